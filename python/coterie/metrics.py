@@ -41,6 +41,13 @@ __all__ = ["MetricsServer", "register", "serve"]
 #: What can be measured.
 Source: TypeAlias = Member | Pool | AsyncPool | Executor | Balancer[Any] | Proxy
 
+# Each returns what is wrong with a member, or an empty text.
+_PROBES = {
+    "/health": measurements.complaint,
+    "/livez": measurements.why_not_alive,
+    "/readyz": measurements.why_not_ready,
+}
+
 
 class _Sample(NamedTuple):
     """A value of one time series. Its name is that of the metric with an ending such as ``_total``."""
@@ -158,10 +165,11 @@ def register(source: Source, *, name: str = "", registry: Any = None) -> None:
 
 
 def serve(address: str, *sources: Source) -> MetricsServer:
-    """Serve metrics over HTTP, in a thread: ``/metrics`` for Prometheus, and ``/health``.
+    """Serve metrics over HTTP, in a thread: ``/metrics`` for Prometheus, and ``/health``, ``/livez`` and ``/readyz``.
 
     ``/health`` answers with status 200 if each member among the sources could carry out a write now, and else with 503 and
-    the reason. Everybody who reaches the address can read the metrics, so it should not be a public one.
+    the reason. ``/livez`` asks only whether they run, and ``/readyz`` also whether they have caught up with the leader, if
+    there is one. Everybody who reaches the address can read the metrics, so it should not be a public one.
     ``/metrics?name[]=NAME&name[]=…`` gives only the series with these names.
 
     Parameters
@@ -201,7 +209,7 @@ class MetricsServer:
     Attributes
     ----------
     url : str
-        The address of the server, to which ``/metrics`` and ``/health`` are added.
+        The address of the server, to which ``/metrics`` and the other paths are added.
 
     Examples
     --------
@@ -235,13 +243,15 @@ class MetricsServer:
                         names = parse_qs(query).get("name[]")
                         text = "".join(_text(metric, names) for metric in [*_process(), *collector.read()])
                         self._answer(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", text)
-                    case "/health":
-                        reason = "; ".join(filter(None, map(measurements.complaint, members)))
+                    case _ if path in _PROBES:
+                        reason = "; ".join(filter(None, map(_PROBES[path], members)))
                         status = HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK
                         health = json.dumps({"health": "false" if reason else "true", "reason": reason})
                         self._answer(status, "application/json", health)
                     case _:
-                        self._answer(HTTPStatus.NOT_FOUND, "text/plain", "try /metrics or /health\n")
+                        self._answer(
+                            HTTPStatus.NOT_FOUND, "text/plain", "try /metrics, /health, /livez or /readyz\n"
+                        )
 
             def _answer(self, status: HTTPStatus, kind: str, text: str) -> None:
                 body = text.encode()

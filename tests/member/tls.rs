@@ -106,6 +106,7 @@ fn a_member_off_loopback_wants_certificates_or_to_be_told_that_it_needs_none() {
     let mut config = group.config("a");
     config.listen = "0.0.0.0:0".to_owned();
     config.peers.clear();
+    config.secret = SecretSource::Automatic;
     let Err(StartError::Config(error)) = Member::start(&config) else { panic!("it started") };
     assert!(error.to_string().contains("is not on loopback: give certificates"), "{error}");
     config.insecure = true;

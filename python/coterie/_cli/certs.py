@@ -20,7 +20,7 @@ def declare(command: argparse.ArgumentParser) -> None:
         "names",
         nargs="+",
         metavar="NAME[=HOST,HOST]",
-        help="names of members and of users, each member with its hosts: name=host,address (default localhost,127.0.0.1,::1)",
+        help="names of members and of users, each member with its hosts: name=host,address,*.domain.example (default localhost,127.0.0.1,::1)",
     )
 
 

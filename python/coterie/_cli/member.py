@@ -5,26 +5,54 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import logging
+import os
 import signal
+import socket
 import sys
 import time
 from typing import Any
 
 from coterie._cli._shared import add_settings, add_trust, log_to_stderr, peers_of, settings_of, trust
+from coterie._cluster.member import measurements, reports
+from coterie._cluster.member.defaults import secret_in
 from coterie._cluster.member.member import Member
 from coterie.exceptions import ConfigError, CoterieError
 
+_log = logging.getLogger("coterie.node")
+
 # Seconds between the main thread's checks whether the member has failed.
 _POLL_INTERVAL = 0.1
+# Seconds for which a notice may wait for room in systemd's socket.
+_NOTIFY_TIMEOUT = 1.0
+# The values of the variable of an option that takes none.
+_SWITCH: dict[str, Any] = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = "Runs one member until SIGTERM or Ctrl-C."
-    command.add_argument("name", help="the member's name, unique in the cluster")
-    add_settings(command, Member, without=("name", "client_listen", "timeout", "secret", "tls"))
+    command.description = (
+        "Runs one member until SIGTERM or Ctrl-C. SIGHUP reloads its secrets and certificates."
+    )
+    command.epilog = (
+        "What is left out comes from the environment: COTERIE_NAME, COTERIE_DATA_DIR for --data-dir, and so on. "
+        "COTERIE_SECRET and COTERIE_NEXT_SECRET have the secrets themselves."
+    )
+    command.add_argument("name", nargs="?", help="the member's name, unique in the cluster")
+    add_settings(
+        command, Member, without=("name", "client_listen", "timeout", "secret", "next_secret", "tls")
+    )
     add_trust(command)
-    command.add_argument("--metrics", metavar="HOST:PORT", help="serve /metrics for Prometheus, and /health")
+    text = "file with a secret that is enough to connect, too, while the cluster moves to it"
+    command.add_argument("--next-secret-file", dest="next_secret", metavar="FILE", help=text)
+    text = "serve /metrics for Prometheus, /health, /livez and /readyz"
+    command.add_argument("--metrics", metavar="HOST:PORT", help=text)
+    # Without defaults, `args` shows which options were given.
+    defaults = {action: action.default for action in command._actions if action.dest != "help"}
+    for action in defaults:
+        action.help = (action.help or "").replace("%(default)s", str(action.default))
+        action.default = argparse.SUPPRESS
+    command.set_defaults(defaults=defaults)
     command.add_argument("--from-parent", action="store_true", help=argparse.SUPPRESS)
 
 
@@ -32,6 +60,11 @@ def run(args: argparse.Namespace) -> int:
     """One member, until SIGTERM, Ctrl-C or a failure."""
     if args.from_parent:
         return _serve_parent(args.name)
+    for action, default in args.defaults.items():
+        if action.dest not in args:
+            setattr(args, action.dest, _from_environment(action, default))
+    if args.name is None:
+        raise ConfigError("the member's name is missing: give it as the first argument, or in COTERIE_NAME")
     if args.data_dir is None:
         raise ConfigError("--data-dir is missing: name a folder for the data of this member")
     log_to_stderr()
@@ -41,16 +74,73 @@ def run(args: argparse.Namespace) -> int:
             from coterie import metrics  # noqa: PLC0415 - slow to import, and few runs need it
 
             stack.enter_context(metrics.serve(args.metrics, member))
-        # The handler only sets a flag, so that the member is closed in order by the `with` statement. Setting an
+        # The handlers only note the signal, so that the member is closed in order by the `with` statement. Setting an
         # `Event` would wait for the lock that the handler's own thread may hold.
         signals: list[int] = []
-        signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+        for handled in (signal.SIGTERM, signal.SIGHUP):
+            signal.signal(handled, lambda number, _: signals.append(number))
         with contextlib.suppress(KeyboardInterrupt):
             print(f"{member.name} listens on {member.address}", flush=True)
-            while not signals:
-                member._raise_if_failed()
-                time.sleep(_POLL_INTERVAL)
+            _supervise(member, signals)
+        _notify("STOPPING=1")
     return 0
+
+
+def _from_environment(action: argparse.Action, default: object) -> object:
+    """Return the value of an option that the command line does not have. An empty variable counts as not set."""
+    variable = "COTERIE_" + [action.dest, *action.option_strings][-1].lstrip("-").replace("-", "_").upper()
+    if variable.endswith("SECRET_FILE"):
+        return secret_in(variable.removesuffix("_FILE"))
+    if not (value := os.environ.get(variable)):
+        return default
+    choices = _SWITCH if action.nargs == 0 else {choice: choice for choice in action.choices or ()}
+    if choices:
+        if value.lower() not in choices:
+            raise ConfigError(f"{variable} is {value!r}; it must be one of {', '.join(choices)}")
+        return choices[value.lower()]
+    try:
+        return action.type(value) if callable(action.type) else value
+    except argparse.ArgumentTypeError as error:
+        raise ConfigError(f"in {variable}, {error}") from None
+
+
+def _supervise(member: Member, signals: list[int]) -> None:
+    """Return at SIGTERM, and raise the member's failure."""
+    must_notify = "NOTIFY_SOCKET" in os.environ
+    while signal.SIGTERM not in signals:
+        member._raise_if_failed()
+        if signal.SIGHUP in signals:
+            signals.remove(signal.SIGHUP)
+            _reload(member)
+        if must_notify and not measurements.why_not_ready(member):
+            must_notify = False
+            _notify("READY=1")
+        time.sleep(_POLL_INTERVAL)
+
+
+def _reload(member: Member) -> None:
+    try:
+        # To report on its secrets and certificates, a member reads their files.
+        report = reports.report(member._core, member._timeout) or {}
+        trouble = report.get("secret_trouble") or report.get("certificate_trouble")
+    except CoterieError as error:
+        trouble = str(error)
+    if trouble:
+        _log.warning("%s could not reload its secrets and certificates: %s", member.name, trouble)
+    else:
+        _log.info("%s has reloaded its secrets and certificates", member.name)
+
+
+def _notify(state: str) -> None:
+    """Send a state to systemd, if it has asked for that (`Type=notify`)."""
+    if path := os.environ.get("NOTIFY_SOCKET"):
+        try:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
+                notices.settimeout(_NOTIFY_TIMEOUT)
+                # An @ stands for the null byte that begins the name of an abstract socket.
+                notices.sendto(state.encode(), "\0" + path[1:] if path.startswith("@") else path)
+        except OSError as error:
+            _log.warning("cannot send %s to NOTIFY_SOCKET, %s: %s", state, path, error)
 
 
 def _serve_parent(name: str) -> int:

@@ -176,6 +176,11 @@ impl MemberCore {
         py.detach(|| self.member.kill());
     }
 
+    /// Let peers connect to a member that joins.
+    fn admit_peers(&self) {
+        self.member.admit_peers();
+    }
+
     /// Cut the member off from the peer called ``name``.
     fn partition(&self, py: Python<'_>, name: &str) {
         py.detach(|| self.member.partition(name));

@@ -7,7 +7,7 @@ use rcgen::{
 };
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, DnsName, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use std::sync::Arc;
 
@@ -64,9 +64,10 @@ impl Authority {
 
     /// Issues a certificate with this name, for these host names or addresses. A client needs none of them.
     pub fn issue(&self, name: &str, names: &[String]) -> Result<IssuedCertificate, AuthorityError> {
-        // The names are checked as the dialling end will parse them.
-        if let Some(wrong) = names.iter().find(|name| ServerName::try_from(name.as_str()).is_err()) {
-            return Err(AuthorityError(format!("{wrong:?} is neither a host name nor an address")));
+        if let Some(wrong) = names.iter().find(|name| !is_host(name)) {
+            let hint =
+                if wrong.contains('*') { "; a wildcard is `*.` before two labels or more" } else { "" };
+            return Err(AuthorityError(format!("{wrong:?} is neither a host name nor an address{hint}")));
         }
         let key = KeyPair::generate().map_err(complain)?;
         let mut params = CertificateParams::new(names.to_vec()).map_err(complain)?;
@@ -98,6 +99,15 @@ impl Authority {
         let verifier = verifier.map_err(|error| unrelated(&error))?;
         let verified = verifier.verify_client_cert(certificate, &[], UnixTime::now());
         verified.map(drop).map_err(|error| unrelated(&error))
+    }
+}
+
+/// Returns whether the dialling end can match a host against this name.
+fn is_host(name: &str) -> bool {
+    match name.strip_prefix("*.") {
+        // The verifier ignores a wildcard that is followed by a single label.
+        Some(domain) => domain.trim_end_matches('.').contains('.') && DnsName::try_from(domain).is_ok(),
+        None => ServerName::try_from(name).is_ok(),
     }
 }
 

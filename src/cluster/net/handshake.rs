@@ -142,9 +142,12 @@ pub enum HandshakeError {
     /// The other end does not use this protocol.
     #[error("the other end does not use Coterie's protocol: {0}")]
     Garbage(&'static str),
-    /// The other end requires TLS, and this end has no certificates.
-    #[error("the other end requires TLS: give `tls`")]
+    /// The other end requires TLS, and this end has sent plain text.
+    #[error("the other end requires TLS: give `tls` if the members have certificates, and else `secret`")]
     Encrypted,
+    /// The other end requires certificates, and this end has only a secret.
+    #[error("the other end requires TLS: give `tls`")]
+    NoCertificate,
     /// The other end refuses the connection.
     #[error("the other end refused the connection: {0}")]
     ByPeer(HandshakeRefusal),
@@ -205,8 +208,14 @@ struct HandshakeVerdict {
     refusal: Option<HandshakeRefusal>,
 }
 
+/// A connection on which a handshake can be made.
+pub trait Channel: AsyncRead + AsyncWrite + Unpin {
+    /// Returns the value that the proofs must cover, because nothing else authenticates this connection's encryption.
+    fn binding(&self) -> io::Result<Option<[u8; 32]>>;
+}
+
 /// Performs the handshake of the end that has dialled. `version` is the newest version that this end knows.
-pub async fn dial_in<S: AsyncRead + AsyncWrite + Unpin>(
+pub async fn dial_in<S: Channel>(
     stream: &mut S,
     hello: &Hello,
     version: u16,
@@ -225,7 +234,8 @@ pub async fn dial_in<S: AsyncRead + AsyncWrite + Unpin>(
         let opening: WireHello = decode(theirs.clone())?;
         // Both hellos hold a fresh challenge, so a recorded proof is useless on another connection. The
         // proofs are over the bytes as they were sent, which may have fields that this build does not know.
-        let said: &[&[u8]] = &[&ours, &theirs];
+        let binding = stream.binding()?;
+        let said = &transcript(&ours, &theirs, binding.as_ref());
         let refusal = opening.refusal(&hello.cluster, version, secret);
         // The proof is sent even when this end refuses, so that the other end can tell the reason for its
         // refusal, too.
@@ -249,24 +259,10 @@ pub async fn dial_in<S: AsyncRead + AsyncWrite + Unpin>(
     in_time(HANDSHAKE_TIMEOUT, handshake).await
 }
 
-/// Calls `dial` with the secret and, while the other end refuses it, with each of those that are accepted, too.
-pub async fn with_each_secret<T, F: Future<Output = Result<T, HandshakeError>>>(
-    secret: Option<&Secret>,
-    dial: impl Fn(Option<Secret>) -> F,
-) -> Result<T, HandshakeError> {
-    let mut secrets = secret.map(Secret::accepted).unwrap_or_default().into_iter();
-    loop {
-        match dial(secrets.next()).await {
-            Err(HandshakeError::ByPeer(HandshakeRefusal::Secret)) if secrets.len() > 0 => {}
-            outcome => return outcome,
-        }
-    }
-}
-
 /// Performs the handshake of the end that was dialled, within `timeout`. `judge` is called once the other end
 /// has proved the secret, with its hello and the newest version that both ends know, and may return a reason
 /// to refuse it.
-pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
+pub async fn accept<S: Channel>(
     timeout: Duration,
     stream: &mut S,
     hello: &Hello,
@@ -288,7 +284,8 @@ pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         let shown = if stranger.is_some() { hello.anonymous() } else { hello.clone() };
         let ours = WireHello::new(&shown, version, secret)?.to_bytes();
         send(stream, &ours).await?;
-        let said: &[&[u8]] = &[&theirs, &ours];
+        let binding = stream.binding()?;
+        let said = &transcript(&theirs, &ours, binding.as_ref());
         let word: HandshakeVerdict = decode(receive(stream).await?)?;
         let proved = accepted.iter().find(|secret| secret.verify(DIALS, said, &word.proof));
         let unproved = secret.filter(|_| proved.is_none());
@@ -310,6 +307,11 @@ pub async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
         }
     })
     .await
+}
+
+/// Returns what the proofs cover. One that was made without a binding never fits a connection that has one.
+fn transcript<'a>(dialling: &'a [u8], accepting: &'a [u8], binding: Option<&'a [u8; 32]>) -> Vec<&'a [u8]> {
+    [dialling, accepting].into_iter().chain(binding.map(<[u8; 32]>::as_slice)).collect()
 }
 
 impl WireHello {
@@ -425,7 +427,13 @@ fn decode<T: Decode>(part: Bytes) -> Result<T, HandshakeError> {
 mod tests {
     use super::*;
     use crate::base::wire::VERSION;
-    use tokio::io::duplex;
+    use tokio::io::{DuplexStream, duplex};
+
+    impl Channel for DuplexStream {
+        fn binding(&self) -> io::Result<Option<[u8; 32]>> {
+            Ok(None)
+        }
+    }
 
     fn hello(name: &str) -> Hello {
         let known =

@@ -16,26 +16,31 @@
 //!
 //! **Unknown connections.** A connection that does not prove in time, and in few bytes, that it belongs to
 //! the cluster is refused and counted ([`Counters`]), and costs nothing else. With TLS ([`Tls`]), both ends
-//! prove this by certificates, and by a secret as well if there is one.
+//! prove this by certificates, and by a secret as well if there is one. A secret alone gives TLS, too
+//! ([`SecretTls`]).
 
 mod authority;
 mod counters;
 mod handshake;
 mod names;
 mod outgoing;
+mod protection;
 mod secret;
+mod secret_tls;
 mod stream;
 mod tls;
 
 pub use authority::{Authority, AuthorityError, IssuedCertificate};
 pub use counters::{Counters, Statistics};
 pub use handshake::{
-    Agreement, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, KnownMember, accept, dial_in,
-    with_each_secret,
+    Agreement, Channel, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, KnownMember, accept,
+    dial_in,
 };
 pub use names::{CertificateOwner, CertificateSummary, PresentedCertificate};
 pub use outgoing::{OutgoingBytes, Priority};
+pub use protection::Protection;
 pub use secret::{Secret, SecretFileError, random_bytes};
+pub use secret_tls::SecretTls;
 pub use stream::{FrameReader, NetworkStream, Receiving, Sending, StreamEnd, connect, prepare};
 pub use tls::{Pem, Tls, TlsError};
 

@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use super::tls::TlsStream;
-use super::{Counters, PART, PROGRESS_EVERY, PresentedCertificate, Tls};
+use super::{Channel, Counters, PART, PROGRESS_EVERY, PresentedCertificate, Tls, secret_tls};
 use crate::base::time::Instant;
 use crate::base::wire::Malformed;
 use crate::base::wire::frame::{self, BadFrame, Frame};
@@ -21,6 +21,8 @@ pub enum NetworkStream {
     Plain(TcpStream),
     /// A connection with TLS, on which both ends have presented certificates.
     Tls(Box<TlsStream>),
+    /// A connection with TLS, whose ends only the proofs of the secret authenticate.
+    SecretTls(Box<TlsStream>),
 }
 
 /// The receiving half of a connection.
@@ -36,12 +38,17 @@ const UNSENT_MAX: u32 = 64 << 10;
 
 /// Connects to an address, with TLS if `tls` is given.
 pub async fn connect(address: &str, tls: Option<&Tls>) -> io::Result<NetworkStream> {
-    let stream = TcpStream::connect(address).await?;
-    prepare(&stream)?;
+    let stream = connect_tcp(address).await?;
     match tls {
         None => Ok(NetworkStream::Plain(stream)),
         Some(tls) => Ok(NetworkStream::Tls(Box::new(tls.connect(address, stream).await?))),
     }
+}
+
+pub(super) async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
+    prepare(&stream)?;
+    Ok(stream)
 }
 
 /// Sets the options of a new connection: bytes are sent without delay, the kernel queues few of them, and the
@@ -66,14 +73,14 @@ impl NetworkStream {
                 let (receiving, sending) = stream.into_split();
                 (Box::new(receiving), Box::new(sending))
             }
-            Self::Tls(stream) => {
+            Self::Tls(stream) | Self::SecretTls(stream) => {
                 let (receiving, sending) = tokio::io::split(stream);
                 (Box::new(receiving), Box::new(sending))
             }
         }
     }
 
-    /// Returns the certificate of the other end; `None` without TLS.
+    /// Returns the certificate of the other end; `None` unless both ends have presented one.
     pub fn certificate(&self) -> Option<PresentedCertificate> {
         let Self::Tls(stream) = self else { return None };
         Some(PresentedCertificate::new(stream.get_ref().1.peer_certificates().unwrap_or_default()))
@@ -83,7 +90,16 @@ impl NetworkStream {
     pub fn tcp(&self) -> &TcpStream {
         match self {
             Self::Plain(stream) => stream,
-            Self::Tls(stream) => stream.get_ref().0,
+            Self::Tls(stream) | Self::SecretTls(stream) => stream.get_ref().0,
+        }
+    }
+}
+
+impl Channel for NetworkStream {
+    fn binding(&self) -> io::Result<Option<[u8; 32]>> {
+        match self {
+            Self::SecretTls(stream) => secret_tls::exporter_value(stream).map(Some),
+            Self::Plain(_) | Self::Tls(_) => Ok(None),
         }
     }
 }
@@ -96,7 +112,7 @@ impl AsyncRead for NetworkStream {
     ) -> Poll<io::Result<()>> {
         match &mut *self {
             Self::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
-            Self::Tls(stream) => Pin::new(stream).poll_read(context, buffer),
+            Self::Tls(stream) | Self::SecretTls(stream) => Pin::new(stream).poll_read(context, buffer),
         }
     }
 }
@@ -109,21 +125,21 @@ impl AsyncWrite for NetworkStream {
     ) -> Poll<io::Result<usize>> {
         match &mut *self {
             Self::Plain(stream) => Pin::new(stream).poll_write(context, bytes),
-            Self::Tls(stream) => Pin::new(stream).poll_write(context, bytes),
+            Self::Tls(stream) | Self::SecretTls(stream) => Pin::new(stream).poll_write(context, bytes),
         }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut *self {
             Self::Plain(stream) => Pin::new(stream).poll_flush(context),
-            Self::Tls(stream) => Pin::new(stream).poll_flush(context),
+            Self::Tls(stream) | Self::SecretTls(stream) => Pin::new(stream).poll_flush(context),
         }
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         match &mut *self {
             Self::Plain(stream) => Pin::new(stream).poll_shutdown(context),
-            Self::Tls(stream) => Pin::new(stream).poll_shutdown(context),
+            Self::Tls(stream) | Self::SecretTls(stream) => Pin::new(stream).poll_shutdown(context),
         }
     }
 }

@@ -5,7 +5,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
-use rustls::{AlertDescription, CertificateError, ClientConfig, RootCertStore, ServerConfig};
+use rustls::{AlertDescription, CertificateError, ClientConfig, InvalidMessage, RootCertStore, ServerConfig};
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io;
@@ -42,7 +42,7 @@ struct LoadedTls {
     /// The contents from which this was made.
     contents: Arc<[Vec<u8>; 3]>,
     client: TlsConnector,
-    server: TlsAcceptor,
+    server: Arc<ServerConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
     owner: CertificateOwner,
     allows_clients: bool,
@@ -203,7 +203,7 @@ impl Tls {
         Ok(LoadedTls {
             contents: Arc::new(contents),
             client: Arc::new(client).into(),
-            server: Arc::new(server).into(),
+            server: Arc::new(server),
             verifier,
             owner,
             allows_clients,
@@ -232,7 +232,11 @@ impl Tls {
 
     /// Performs the TLS handshake of the end that was dialled.
     pub async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream> {
-        self.current().server.accept(stream).await.map(Into::into)
+        TlsAcceptor::from(self.server()).accept(stream).await.map(Into::into)
+    }
+
+    pub(super) fn server(&self) -> Arc<ServerConfig> {
+        self.current().server
     }
 }
 
@@ -339,6 +343,9 @@ pub(super) fn explained(error: &io::Error) -> String {
         Some(rustls::Error::AlertReceived(why)) => format!(
             "the other end refused the certificate of this end ({why:?}): it must be signed by the members' authority"
         ),
+        Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => {
+            "the other end sends plain text: it has no secret or certificate for TLS, or runs an earlier release".to_owned()
+        }
         _ => error.to_string(),
     }
 }

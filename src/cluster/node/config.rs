@@ -9,7 +9,7 @@ use coterie_macros::Settings;
 
 use crate::base::wal;
 use crate::base::wire::{VERSION, VERSION_MIN};
-use crate::cluster::net::{Pem, Secret, Tls};
+use crate::cluster::net::{Pem, Secret, SecretTls, Tls};
 use crate::cluster::raft::{self, InvalidSetting, LeaderLease};
 use crate::cluster::replica;
 use crate::cluster::store;
@@ -28,6 +28,9 @@ pub struct Config {
     /// cluster is formed; later the log determines the members. Empty: the member forms a cluster alone. A
     /// member that is to be added to an existing cluster lists the members of that cluster.
     pub peers: BTreeMap<String, String>,
+    /// Whether the member never forms a cluster. Without a log it waits to be added to one, and talks to no peer before
+    /// [`Member::admit_peers`](super::Member::admit_peers).
+    pub joins: bool,
     /// The directory for the member's write-ahead log and snapshots. Each member needs its own.
     pub data_dir: PathBuf,
     /// The file to which the member appends the audit trail.
@@ -36,7 +39,11 @@ pub struct Config {
     pub cluster: String,
     /// The secret that members and clients must prove to know.
     pub secret: SecretSource,
-    /// The certificates for TLS. Required if `listen` is not a loopback address, unless `insecure` is set.
+    /// A secret that alone admits members and clients, over TLS, beside those that the other settings admit. It lets
+    /// a cluster with certificates, or without any protection, move to a secret while it serves.
+    pub next_secret: Option<SecretSource>,
+    /// The certificates for TLS. Without them, a member that does not listen on loopback requires TLS by its secret,
+    /// unless `insecure` is set.
     pub tls: Option<Certificates>,
     /// Whether the member may listen without TLS at an address that is not loopback. Everyone who can reach
     /// the port (and knows the secret, if there is one) has access then.
@@ -131,8 +138,16 @@ pub(super) struct Checked {
     pub(super) config: Config,
     pub(super) replica: replica::ReplicaSettings,
     pub(super) wal: wal::WalSettings,
+    pub(super) credentials: Credentials,
+}
+
+/// What a member authenticates by.
+#[derive(Clone, Debug)]
+pub(super) struct Credentials {
+    /// The secret of connections in plain text or with certificates.
     pub(super) secret: Option<Secret>,
     pub(super) tls: Option<Tls>,
+    pub(super) secret_tls: Option<SecretTls>,
 }
 
 const NAME_BYTES_MAX: usize = 64;
@@ -146,10 +161,12 @@ impl Config {
             listen: "127.0.0.1:7433".to_owned(),
             advertise: None,
             peers: BTreeMap::new(),
+            joins: false,
             data_dir: data_dir.into(),
             audit: None,
             cluster: "coterie".to_owned(),
             secret: SecretSource::Automatic,
+            next_secret: None,
             tls: None,
             insecure: false,
             observer: false,
@@ -203,31 +220,7 @@ impl Config {
             let complaint = format!("this release knows the formats {VERSION_MIN} to {VERSION}, not {given}");
             return complain("format_version", complaint);
         }
-        let loopback = self.is_on_loopback()?;
-        // Everyone who can reach the port could read and write all data.
-        if !loopback && self.tls.is_none() && !self.insecure {
-            return complain(
-                "listen",
-                format!(
-                    "{} is not on loopback: give certificates with `tls`, or set `insecure` if everyone who \
-                     can reach the port may read and change all data",
-                    self.listen
-                ),
-            );
-        }
-        let tls = self.tls.as_ref().map(Certificates::load).transpose()?;
-        // A member that is alone dials nobody.
-        if let Some(Err(error)) = tls.as_ref().filter(|_| self.peers.len() > 1).map(Tls::check_dialling) {
-            return complain("tls", error.to_string());
-        }
-        let secret = self.secret.load(&self.cluster, loopback && tls.is_none())?;
-        // Members derive the named secrets of users from their own, which therefore cannot be one of them.
-        if let Some(user) = secret.as_ref().and_then(Secret::user) {
-            return complain(
-                "secret",
-                format!("is the named secret of {user:?}; members need the cluster's own"),
-            );
-        }
+        let credentials = self.credentials()?;
         if self.audit.is_some() && self.format_version < store::CALLERS_FROM {
             return complain(
                 "audit",
@@ -237,7 +230,62 @@ impl Config {
         let replica = self.replica();
         replica.check()?;
         let wal = wal::WalSettings { segment_bytes: self.segment_bytes, version: self.format_version };
-        Ok(Checked { config: self.clone(), replica, wal, secret, tls })
+        Ok(Checked { config: self.clone(), replica, wal, credentials })
+    }
+
+    fn credentials(&self) -> Result<Credentials, ConfigError> {
+        let loopback = self.is_on_loopback()?;
+        let tls = self.tls.as_ref().map(Certificates::load).transpose()?;
+        // A member that is alone dials nobody.
+        let dials = self.peers.len() > 1 || self.joins;
+        if let Some(Err(error)) = tls.as_ref().filter(|_| dials).map(Tls::check_dialling) {
+            return complain("tls", error.to_string());
+        }
+        let secret = self.own_secret("secret", &self.secret, loopback && tls.is_none())?;
+        let is_required = !loopback && tls.is_none() && !self.insecure;
+        // Everyone who can reach the port could read and write all data.
+        if is_required && secret.is_none() {
+            return complain(
+                "listen",
+                format!(
+                    "{} is not on loopback: give certificates with `tls`, or a secret of `coterie secret` with \
+                     `secret` or in COTERIE_SECRET; or set `insecure` if everyone who can reach the port may read \
+                     and change all data",
+                    self.listen
+                ),
+            );
+        }
+        // With certificates, a secret is a second condition, and must not be enough.
+        let sufficient = match (&self.next_secret, secret.clone().filter(|_| tls.is_none())) {
+            (None, sufficient) => sufficient,
+            (Some(next), None) => self.own_secret("next_secret", next, false)?,
+            (Some(_), Some(_)) => {
+                let complaint = "this member accepts its secret alone already; to change that secret, put a \
+                                 line `also-accept: SECRET` into its file";
+                return complain("next_secret", complaint);
+            }
+        };
+        let secret_tls = sufficient.map(|secret| SecretTls::new(secret, is_required)).transpose();
+        let secret_tls = secret_tls.or_else(|error| complain("secret", format!("gives no TLS: {error}")))?;
+        Ok(Credentials { secret, tls, secret_tls })
+    }
+
+    fn own_secret(
+        &self,
+        setting: &'static str,
+        source: &SecretSource,
+        loopback: bool,
+    ) -> Result<Option<Secret>, ConfigError> {
+        let secret =
+            source.load(&self.cluster, loopback).map_err(|error| ConfigError { setting, ..error })?;
+        // Members derive the named secrets of users from their own, which therefore cannot be one of them.
+        if let Some(user) = secret.as_ref().and_then(Secret::user) {
+            return complain(
+                setting,
+                format!("is the named secret of {user:?}; members need the cluster's own"),
+            );
+        }
+        Ok(secret)
     }
 
     fn replica(&self) -> replica::ReplicaSettings {

@@ -99,7 +99,7 @@ impl Member {
         address: SocketAddr,
     ) -> Result<Self, StartError> {
         let OpenedDirectory { mut files, wal, records, identity, mut random, audit } = opened;
-        let Checked { config, replica, secret, tls, .. } = checked;
+        let Checked { config, replica, credentials, .. } = checked;
         let (id, name) = (identity.id, config.name.clone());
         let executor = Executor::new(id, Replica::new(id, replica).map_err(ConfigError::from)?, wal);
         let limits = StoreLimits { quota, ..StoreLimits::default() };
@@ -131,7 +131,7 @@ impl Member {
         let handles = (Arc::clone(&inbox), Arc::clone(&shared));
         // The network uses `Rc`, so it and the driver are built on the member's thread.
         let life = move |listener| {
-            let network = MemberNetwork::new(own, &config, (secret, tls), handles.clone(), random.split());
+            let network = MemberNetwork::new(own, &config, credentials, handles.clone(), random.split());
             let ((inbox, shared), work) = (handles, MemberWork::default());
             let driver = Driver {
                 config,
@@ -239,6 +239,12 @@ impl Member {
     /// connections are reset.
     pub fn kill(&self) {
         self.stop(MemberInput::Kill);
+    }
+
+    /// Lets peers connect to a member that [joins](Config::joins). Call it when the cluster has no other member of
+    /// this name: until then, peers would send to this member what is meant for that one.
+    pub fn admit_peers(&self) {
+        self.shared.admits_peers.store(true, SeqCst);
     }
 
     /// For tests: drops all messages to and from the peer `peer` silently. The peer itself is not affected.

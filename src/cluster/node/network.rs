@@ -23,6 +23,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use self::trust::MemberTrust;
 use super::Config;
 use super::clients::{self, ServedConnection};
+use super::config::Credentials;
 use super::inbox::{Inbox, MemberInput};
 use super::log::{LogLevel, MemberLog};
 use super::open_files::{ConnectionRoom, room_for};
@@ -38,8 +39,8 @@ use crate::cluster::net::{
     ADDRESS_BOOK, Agreement, ConnectionParty, Counters, FrameReader, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX,
     HandshakeError, HandshakeRefusal, Hello, INITIAL_QUOTA, KnownMember, MESSAGE, MarkedDescriptor,
     NetworkStream, OutgoingBytes, PEER_PAYLOAD_MAX, PING, PING_EVERY, PresentedCertificate, Priority,
-    Receiving, SILENCE_MAX, Secret, Sending, StreamEnd, Tls, accept, connect, dial_in, ping, prepare,
-    with_each_secret,
+    Protection, Receiving, SILENCE_MAX, Secret, SecretTls, Sending, StreamEnd, Tls, accept, dial_in, ping,
+    prepare,
 };
 use crate::cluster::raft::Membership;
 use crate::cluster::replica::ReplicaMessage;
@@ -58,6 +59,8 @@ pub(super) struct MemberNetwork {
     version_min: Cell<u16>,
     secret: Option<Secret>,
     tls: Option<Tls>,
+    secret_tls: Option<SecretTls>,
+    joins: bool,
     inbox: Arc<Inbox>,
     shared: Arc<PublishedStatus>,
     /// The known members with their names and addresses, by id. This member is always among them.
@@ -112,13 +115,16 @@ pub(super) struct AgreedConnection {
     pub(super) agreement: Agreement,
     /// The certificate of the other end; `None` without TLS.
     pub(super) certificate: Option<PresentedCertificate>,
+    /// Whether a secret alone has authenticated the other end, over TLS.
+    is_secret_tls: bool,
 }
 
 impl AgreedConnection {
     fn new(socket: KnownSocket, stream: NetworkStream, agreement: Agreement) -> Self {
         let certificate = stream.certificate();
+        let is_secret_tls = matches!(stream, NetworkStream::SecretTls(_));
         let (receiving, sending) = stream.split();
-        Self { _socket: socket, receiving, sending, agreement, certificate }
+        Self { _socket: socket, receiving, sending, agreement, certificate, is_secret_tls }
     }
 }
 
@@ -146,7 +152,7 @@ impl MemberNetwork {
     pub(super) fn new(
         own: Hello,
         config: &Config,
-        (secret, tls): (Option<Secret>, Option<Tls>),
+        Credentials { secret, tls, secret_tls }: Credentials,
         (inbox, shared): (Arc<Inbox>, Arc<PublishedStatus>),
         random: Random,
     ) -> Rc<Self> {
@@ -160,6 +166,8 @@ impl MemberNetwork {
             version_min: Cell::new(VERSION_MIN),
             secret,
             tls,
+            secret_tls,
+            joins: config.joins,
             inbox,
             shared,
             address_book: RefCell::new(address_book),
@@ -422,15 +430,23 @@ impl MemberNetwork {
     pub(super) async fn introduce(&self, address: &str) -> Result<AgreedConnection, HandshakeError> {
         // Loads changed certificates here, where the outcome is logged; `Tls` would do it silently.
         self.reload_credentials();
-        with_each_secret(self.secret.as_ref(), |secret| self.introduce_with(address, secret)).await
+        let by_secret = self.secret_tls.as_ref().map(|it| (Protection::Secret(&it.secret), it.is_required));
+        let fallback = by_secret.map(|(protection, _)| protection);
+        let (first, fallback) = match (by_secret, &self.tls) {
+            (Some((protection, true)), _) => (protection, None),
+            (_, Some(tls)) => (Protection::Certificates(tls, self.secret.as_ref()), fallback),
+            (_, None) => (Protection::Plain(self.secret.as_ref()), fallback),
+        };
+        first.dial_or(fallback, |protection, secret| self.introduce_with(address, protection, secret)).await
     }
 
     async fn introduce_with(
         &self,
         address: &str,
+        protection: Protection<'_>,
         secret: Option<Secret>,
     ) -> Result<AgreedConnection, HandshakeError> {
-        let connected = timeout(HANDSHAKE_TIMEOUT, connect(address, self.tls.as_ref())).await;
+        let connected = timeout(HANDSHAKE_TIMEOUT, protection.connect(address)).await;
         let mut stream = connected.map_err(|_| HandshakeError::TooSlow)??;
         let socket = self.register(stream.tcp());
         // A copy, because other tasks change the hello while this one waits.
@@ -589,18 +605,23 @@ impl MemberNetwork {
         prepare(&stream)?;
         // As in `introduce`, for the log.
         self.reload_credentials();
-        let mut stream = match &self.tls {
-            None => NetworkStream::Plain(stream),
-            Some(tls) => {
-                let accepted = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await;
-                NetworkStream::Tls(Box::new(accepted.map_err(|_| HandshakeError::TooSlow)??))
+        let encrypting = async {
+            match (&self.secret_tls, &self.tls) {
+                (Some(secret_tls), tls) => secret_tls.accept(stream, tls.as_ref()).await,
+                (None, Some(tls)) => Ok(NetworkStream::Tls(Box::new(tls.accept(stream).await?))),
+                (None, None) => Ok(NetworkStream::Plain(stream)),
             }
         };
+        let mut stream =
+            timeout(HANDSHAKE_TIMEOUT, encrypting).await.map_err(|_| HandshakeError::TooSlow)??;
         // Rebound so that it is dropped before the stream: the registration must end before the descriptor is
         // closed and may be reused for another socket.
         let socket = socket;
         let own = self.own.borrow().clone();
-        let secret = self.secret.as_ref();
+        let secret = match (&stream, &self.secret_tls) {
+            (NetworkStream::SecretTls(_), Some(secret_tls)) => Some(&secret_tls.secret),
+            _ => self.secret.as_ref(),
+        };
         let may_be_member = self.may_be_peer(stream.certificate().as_ref());
         let judge = |hello: &Hello, version| {
             let is_impostor = hello.party == ConnectionParty::Peer && !may_be_member;
@@ -633,6 +654,14 @@ impl MemberNetwork {
                     self.clients.borrow().len() >= self.clients_max || room != ConnectionRoom::Anybody;
                 is_full.then_some(HandshakeRefusal::Full)
             }
+            // Peers take this refusal quietly, and dial again.
+            ConnectionParty::Peer
+                if self.joins
+                    && self.members.borrow().is_empty()
+                    && !self.shared.admits_peers.load(SeqCst) =>
+            {
+                Some(HandshakeRefusal::Stopping)
+            }
             ConnectionParty::Peer if version < self.version_min.get() => Some(self.too_old()),
             ConnectionParty::Peer => {
                 let members = self.members.borrow();
@@ -651,7 +680,9 @@ impl MemberNetwork {
         let counters = &self.shared.counters;
         let counter = match refused {
             HandshakeError::TooSlow => &counters.too_slow,
-            HandshakeError::Garbage(_) | HandshakeError::Encrypted => &counters.garbage,
+            HandshakeError::Garbage(_) | HandshakeError::Encrypted | HandshakeError::NoCertificate => {
+                &counters.garbage
+            }
             HandshakeError::Here(HandshakeRefusal::OtherCluster) => &counters.other_clusters,
             HandshakeError::Here(HandshakeRefusal::Version { .. }) => &counters.other_versions,
             HandshakeError::Here(HandshakeRefusal::NameTaken { .. }) => &counters.names_taken,
@@ -744,7 +775,7 @@ impl MemberNetwork {
     }
 
     async fn serve_client(&self, mut connection: AgreedConnection, from: SocketAddr) {
-        let caller = self.identify(connection.certificate.as_ref(), &connection.agreement.hello);
+        let caller = self.identify(&connection);
         let client = format!("{} at {from}", caller.described());
         self.log.write(LogLevel::Debug, format!("{client} has connected"));
         let own = self.tls.as_ref().map(Tls::owner);

@@ -59,6 +59,8 @@ pub(super) struct PublishedStatus {
     status: Mutex<NodeStatus>,
     /// Set when the member is about to end: all new connections are refused.
     pub(super) stopping: AtomicBool,
+    /// Set when peers may connect to a member that joins.
+    pub(super) admits_peers: AtomicBool,
 }
 
 /// The leader's lease: until it expires, this member's store may be read without asking other members.
@@ -100,6 +102,7 @@ impl PublishedStatus {
             counters: Counters::default(),
             status: Mutex::new(status),
             stopping: AtomicBool::new(false),
+            admits_peers: AtomicBool::new(false),
         }
     }
 

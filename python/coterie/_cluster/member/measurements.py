@@ -43,3 +43,27 @@ def complaint(member: Member) -> str:
         return f"{member.name}: {error}"
     is_full = reports.is_full(store.size, report.get("quota"), alarm=store.alarm)
     return f"{member.name}: the store has reached its quota" if is_full else ""
+
+
+def why_not_alive(member: Member) -> str:
+    """Return why a member needs a restart; an empty text if it runs and answers."""
+    try:
+        member._status()
+        member.members.list(timeout=_TIMEOUT)
+    except CoterieError as error:
+        return f"{member.name}: {error}"
+    return ""
+
+
+def why_not_ready(member: Member) -> str:
+    """Return why a supervisor should not go on to the next member yet; an empty text if it may."""
+    try:
+        member._core.store_status(_TIMEOUT)
+    except CoterieError:
+        if reason := why_not_alive(member):
+            return reason
+        # Without a leader, the cluster may need the very members that wait for this one to be ready.
+        if member._member.status()["leader"] is not None:
+            return f"{member.name}: it is catching up with the leader"
+    joining = member._joining
+    return f"{member.name}: it is joining" if joining and joining.obstacle and joining.has_majority else ""

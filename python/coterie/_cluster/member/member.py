@@ -7,6 +7,7 @@ import os
 import time
 import weakref
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any, Literal
 
 from coterie._base.exports import public
@@ -24,8 +25,11 @@ from coterie._cluster.client.arguments import (
     whole_number,
 )
 from coterie._cluster.connect.synchronous import Client, Members, connect
+from coterie._cluster.connect.urls import member_addresses
+from coterie._cluster.member import defaults
+from coterie._cluster.member.joining import Joining, must_join
 from coterie._coterie import ClientCore, MemberCore
-from coterie.exceptions import ConfigError, NotLeaderError, StoppedError, UnavailableError
+from coterie.exceptions import AuthError, ConfigError, NotLeaderError, StoppedError, UnavailableError
 
 
 @public("coterie")
@@ -39,15 +43,20 @@ class Member(Client):
     ----------
     name : str
         The member's name, unique in the cluster.
-    listen : str, default "127.0.0.1:7433"
-        ``host:port`` for other members and clients. Port 0 picks a free port at the first start, and the same
-        port at each later start.
+    listen : str, optional
+        ``host:port`` for other members and clients; by default this member's entry in `peers`. Without that entry, or
+        with `advertise`, the default is port 7433 of 127.0.0.1 or, with `join`, of the address from which this machine
+        reaches the cluster. Port 0 picks a free port at the first start, and the same port at each later start.
     advertise : str, optional
         ``host:port`` at which other members and clients reach this member, if that differs from `listen`.
     peers : mapping of str to str, optional
         Names and ``host:port`` of all initial members, including this one. Used only at the first start;
         later the replicated log determines the members. Without `peers`, the member forms a cluster of its
         own.
+    join : str, optional
+        The address of a running cluster, ``coterie://host:port,…``, to which a member without data adds itself. It
+        takes the place of a member of its name that does not run, catches up, and gets its `role`; `wait_for_leader`
+        waits for that. Such a member never forms a cluster, not even with `peers`. One that has joined ignores `join`.
     data_dir : path-like
         The member's folder, which is created if it does not exist. No other process may use it.
     client_listen : None
@@ -58,15 +67,19 @@ class Member(Client):
         The shared secret with which members and clients authenticate, or the path of a file that contains it;
         False: no secret. By default, on loopback, the secret comes from a file of this user below
         ``~/.local/state/coterie``, which is created if it does not exist. A given file is read again for each
-        connection, and a line ``also-accept: SECRET`` in it names a further secret to accept.
+        connection, and a line ``also-accept: SECRET`` in it names a further secret to accept. Off loopback, without
+        `tls` and `insecure`, the member needs a secret, by default that of ``COTERIE_SECRET`` or
+        ``COTERIE_SECRET_FILE``, and encrypts all connections with TLS 1.3. ``coterie secret`` makes one.
+    next_secret : bytes or path-like, optional
+        A secret that is enough to connect, over TLS, beside what the other settings accept. It lets a cluster with
+        certificates, or without any protection, move to a secret while it serves.
     tls : tuple of three path-likes or bytes, optional
         Certificate, private key, and certificate of the authority that signed all certificates, in PEM; see
-        ``coterie certs``. Required to listen on anything but loopback, unless `insecure` is set. The
-        authority's certificate may be followed by its revocation list.
+        ``coterie certs``. The authority's certificate may be followed by its revocation list.
     insecure : bool, default False
-        Allow the member to listen on other addresses than loopback without TLS.
+        Allow plain text, and no secret, on other addresses than loopback.
     role : {"voter", "observer"}, default "voter"
-        The member's role when the cluster is formed; an observer replicates all data but has no vote.
+        The member's role when the cluster is formed or joined; an observer replicates all data but has no vote.
     timeout : float, default 5.0
         Seconds that each request waits for a quorum.
     election_timeout : float, default 0.3
@@ -150,13 +163,15 @@ class Member(Client):
         self,
         name: str,
         *,
-        listen: str = "127.0.0.1:7433",
+        listen: str | None = None,
         advertise: str | None = None,
         peers: Mapping[str, str] | None = None,
+        join: str | None = None,
         data_dir: str | os.PathLike[str],
         client_listen: None = None,
         cluster: str = "coterie",
         secret: File | Literal[False] | None = None,
+        next_secret: File | None = None,
         tls: tuple[File, File, File] | None = None,
         insecure: bool = False,
         role: Literal["voter", "observer"] = "voter",
@@ -181,7 +196,16 @@ class Member(Client):
             raise ConfigError("client_listen is reserved for etcd's interface, which members do not have yet")
         if not isinstance(audit, (str, os.PathLike, type(None))):
             raise refused("audit", audit, "the path of a file")
-        timeout = seconds("timeout", timeout)
+        if not isinstance(next_secret, (bytes, str, os.PathLike, type(None))):
+            raise ConfigError(
+                f"next_secret must be bytes or the path of a file, not {type(next_secret).__name__}"
+            )
+        name, peers, timeout = text("name", name), peer_addresses(peers), seconds("timeout", timeout)
+        directory = Path(directory_path("data_dir", data_dir)).absolute()
+        listen = _listen(name, listen, advertise, peers, join, directory)
+        # Only where the member could not start otherwise, so that the environment changes no program that works.
+        if secret is None and tls is None and not insecure and defaults.is_off_loopback(listen):
+            secret = defaults.secret_in("COTERIE_SECRET")
         spans = {
             "heartbeat_interval": heartbeat_interval,
             "read_lease": read_lease,
@@ -200,14 +224,16 @@ class Member(Client):
         # The names are those of the fields of `Config` in src/cluster/node/config.rs.
         self._member = MemberCore(
             {
-                "name": text("name", name),
-                "data_dir": directory_path("data_dir", data_dir),
+                "name": name,
+                "data_dir": data_dir,
                 "audit": audit,
-                "listen": address("listen", listen),
+                "listen": listen,
                 "advertise": advertise if advertise is None else address("advertise", advertise),
-                "peers": peer_addresses(peers),
+                "peers": peers,
+                "joins": join is not None,
                 "cluster": text("cluster", cluster),
                 "secret": secret_source(secret),
+                "next_secret": next_secret,
                 "tls": certificates(tls),
                 "insecure": bool(insecure),
                 "observer": role == "observer",
@@ -220,8 +246,20 @@ class Member(Client):
         )
         super().__init__(f"member:{name}", self._member.client(grace), timeout)
         trust: dict[str, Any] = {"cluster": cluster, "secret": secret, "tls": tls}
-        self.members = _Members(self._core, timeout, trust)
+        # The leader may have moved to the next secret already, and accept nothing else.
+        moved = [] if next_secret is None else [trust | {"secret": next_secret, "tls": None}]
+        self.members = _Members(self._core, timeout, trust, *moved)
+        self._joining: Joining | None = None
         _living.add(self)
+        if join is not None:
+            try:
+                if must_join(self.members.list(), join, directory, trust):
+                    self._joining = Joining(
+                        self._member, join, directory, timeout, trust, votes=role == "voter"
+                    )
+            except BaseException:
+                self.close()
+                raise
 
     @property
     def name(self) -> str:
@@ -246,7 +284,7 @@ class Member(Client):
         return role
 
     def wait_for_leader(self, timeout: float = 10.0) -> str:
-        """Wait until this member knows of a leader, and return the leader's name.
+        """Wait until this member knows of a leader, and has joined if it is to. Return the leader's name.
 
         Parameters
         ----------
@@ -256,17 +294,25 @@ class Member(Client):
         Raises
         ------
         UnavailableError
-            This member has found no leader after that time.
+            This member has found no leader, or has not joined, after that time.
+        AuthError, ConfigError
+            It cannot join, because the cluster refuses it or a member of its name runs. It has stopped.
         """
         until = time.monotonic() + seconds("timeout", timeout, or_zero=True)
         while True:
             status = self._status()
+            obstacle = self._joining and self._joining.obstacle
             for each in status["members"]:
-                if each["id"] == status["leader"]:
+                if each["id"] == status["leader"] and not obstacle:
                     leader: str = each["name"]
                     return leader
             if time.monotonic() > until:
-                raise UnavailableError(f"{self!r} has found no leader after {timeout:g} s")
+                problem = (
+                    f"not joined after {timeout:g} s: {obstacle}"
+                    if obstacle
+                    else f"found no leader after {timeout:g} s"
+                )
+                raise UnavailableError(f"{self!r} has {problem}")
             time.sleep(0.002)
 
     # Membership changes
@@ -343,7 +389,7 @@ class Member(Client):
         return self._member.status()
 
     def _raise_if_failed(self) -> None:
-        failure = self._member.failure()
+        failure = self._member.failure() or (self._joining and self._joining.failure)
         if failure is not None:
             raise failure
 
@@ -353,6 +399,8 @@ class Member(Client):
         It waits for its clients to move to the leader, at most two seconds for each. Closing twice is allowed.
         """
         _living.discard(self)
+        if self._joining is not None:
+            self._joining.close()
         # The client is closed before the member, because releasing its locks needs a running member.
         super().close()
         self._member.close()
@@ -364,12 +412,36 @@ class Member(Client):
         return f"<Member {self.name!r} at {self.address}: {status['role']} in term {status['term']}>"
 
 
+def _listen(
+    name: str,
+    listen: str | None,
+    advertise: str | None,
+    peers: dict[str, str],
+    join: str | None,
+    directory: Path,
+) -> str:
+    """Check the addresses of a member, and return the one at which it listens."""
+    if join is not None and not text("join", join).startswith("coterie://"):
+        raise refused("join", join, "the address of a cluster: coterie://host:port,host:port")
+    cluster = [] if join is None else member_addresses(join)
+    if listen is None:
+        listen = defaults.listen_address(name, peers, advertise, cluster, directory)
+    if (
+        defaults.is_wildcard(address("listen", listen))
+        and cluster
+        and advertise is None
+        and name not in peers
+    ):
+        raise ConfigError(f"listen: the cluster cannot reach a member at {listen}: give `advertise`, too")
+    return listen
+
+
 class _Members(Members):
     """The attribute `members` of a `Member`: forwards changes to the leader, which the core does not do."""
 
-    def __init__(self, core: ClientCore, timeout: float, trust: dict[str, Any]) -> None:
+    def __init__(self, core: ClientCore, timeout: float, *trusts: dict[str, Any]) -> None:
         super().__init__(core, timeout)
-        self._trust = trust
+        self._trusts = trusts
 
     def _ask_leader(self, change: str, *arguments: Any) -> None:
         try:
@@ -378,8 +450,15 @@ class _Members(Members):
             leader = next((member for member in self.list() if member.id == refusal.leader), None)
             if leader is None or not leader.address:
                 raise
-            with connect(f"coterie://{leader.address}", timeout=self._timeout, **self._trust) as client:
-                client.members._ask_leader(change, *arguments)
+            for trust in self._trusts:
+                try:
+                    with connect(f"coterie://{leader.address}", timeout=self._timeout, **trust) as client:
+                        client.members._ask_leader(change, *arguments)
+                except AuthError:
+                    if trust is self._trusts[-1]:
+                        raise
+                else:
+                    return
 
 
 # All open members. They are closed before the interpreter shuts down, so that no thread outlives it.
@@ -389,4 +468,6 @@ _living: weakref.WeakSet[Member] = weakref.WeakSet()
 @atexit.register
 def _close_all() -> None:
     for member in list(_living):
+        if member._joining is not None:
+            member._joining.close()
         member._member.close()

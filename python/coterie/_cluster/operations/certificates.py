@@ -25,8 +25,8 @@ def issue(directory: Path, name: str, hosts: Sequence[str] = LOOPBACK) -> tuple[
     name : str
         The name in the certificate, by which roles know its owner. The files ``NAME.pem`` and ``NAME-key.pem`` are written or replaced.
     hosts : sequence of str
-        Host names and addresses at which the owner may listen. For a client, which only connects, they do not
-        matter.
+        Host names and addresses at which the owner may listen; ``*.db.example`` stands for each host directly
+        below that domain. For a client, which only connects, they do not matter.
 
     Returns
     -------

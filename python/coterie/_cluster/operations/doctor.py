@@ -597,7 +597,7 @@ def _remedy(silence: Silence, address: str, name: str = "NAME") -> str:
     host, _, port = address.rpartition(":")
     match silence.fault:
         case "stopped":
-            return f"coterie member {name} --data-dir FOLDER --listen {address}  # on its machine, with the same options as before; with an empty folder, never without --peers"
+            return f"coterie member {name} --data-dir FOLDER --listen {address}  # on its machine, with the same options as before; with an empty folder, never without --peers or --join"
         case "silent":
             return f"ss -ltnp 'sport = :{port}'  # on its machine, to see which process listens there"
         case _:

@@ -35,6 +35,10 @@ _CONNECT = 0.5
 # What a refusal says, by the kind of fault, and the option that fixes it. The last one fits all others.
 REFUSALS = {
     "wrong cluster": ("different clusters", "--cluster NAME"),
+    "no credentials": (
+        "and else `secret`",
+        "--secret-file FILE  # or the --tls options, if the members have certificates",
+    ),
     "wrong secret": ("secret", "--secret-file FILE"),
     "wrong version": ("protocol versions", "# with the release of the members"),
     "certificate expired": ("has expired", ""),

@@ -12,8 +12,8 @@ use crate::base::system::{locked, now};
 use crate::base::time::Instant;
 use crate::base::wire::VERSION;
 use crate::cluster::net::{
-    self, Agreement, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, MarkedDescriptor, Receiving,
-    Secret, Sending,
+    self, Agreement, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, MarkedDescriptor, Protection,
+    Receiving, Sending,
 };
 use crate::cluster::replica::asks::{CLIENTS_LIMIT, ReplicaError};
 
@@ -165,8 +165,9 @@ pub(super) async fn dial(
         // After an error the earlier secret is tried. If that is out of date, the members refuse it.
         let _ = secret.reload(ConnectionParty::Client);
     }
-    let reach = |secret: Option<Secret>| async move {
-        let mut stream = net::connect(address, endpoints.tls.as_ref()).await?;
+    let (first, fallback) = Protection::of_client(address, endpoints.tls.as_ref(), endpoints.secret.as_ref());
+    let reach = first.dial_or(fallback, |protection, secret| async move {
+        let mut stream = protection.connect(address).await?;
         // A forked child's copy of the socket would keep the connection, and so the locks, after this process
         // has died.
         let mark = MarkedDescriptor::of(stream.tcp());
@@ -186,8 +187,7 @@ pub(super) async fn dial(
         let (address, socket) = (address.to_owned(), stream.tcp().as_raw_fd());
         let (receiving, sending) = stream.split();
         Ok(OpenConnection { address, hello, socket, version, parts, receiving, sending, _mark: mark })
-    };
-    let reach = net::with_each_secret(endpoints.secret.as_ref(), reach);
+    });
     tokio::time::timeout(timeout, reach).await.unwrap_or(Err(HandshakeError::TooSlow))
 }
 
@@ -204,7 +204,7 @@ fn is_for_good(refused: &HandshakeError) -> bool {
         HandshakeError::Network(error) => {
             matches!(error.kind(), std::io::ErrorKind::PermissionDenied | std::io::ErrorKind::InvalidData)
         }
-        HandshakeError::Encrypted => true,
+        HandshakeError::Encrypted | HandshakeError::NoCertificate => true,
         HandshakeError::TooSlow | HandshakeError::Garbage(_) => false,
     }
 }

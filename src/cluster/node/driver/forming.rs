@@ -22,7 +22,7 @@ const GREETING: Duration = Duration::from_millis(500);
 impl Driver {
     /// Connects to the peers in the settings, until the log determines the members.
     pub(super) fn begin_forming(&mut self, now: Instant) {
-        if self.work.membership.is_empty() {
+        if self.work.membership.is_empty() && !self.config.joins {
             if let Err(failure) = self.adopt_restored_peers() {
                 return self.fail(failure);
             }
@@ -146,6 +146,7 @@ impl Driver {
         self.work.foreign.remove(&hello.id);
         if self.work.membership.is_empty()
             && hello.formed
+            && !self.config.joins
             && hello.members.iter().all(|known| known.id != self.replica().id())
             // Warn once for each peer, not for each of its connections.
             && !self.work.met.get(&hello.name).is_some_and(|before| before.formed)
@@ -169,7 +170,10 @@ impl Driver {
         let known = ReplicaRequest::Met { member: hello.id, semantics: version.min(SEMANTICS) };
         self.executor.request(now, RequestId(INTERNAL_REQUEST), known);
         self.learn(hello.members.clone());
-        if self.work.membership.is_empty() {
+        if self.work.membership.is_empty() && self.config.joins {
+            // Answers go over a connection that this member has dialled, and no log names the leader yet.
+            self.network.dial(&hello.name, &hello.address, None);
+        } else if self.work.membership.is_empty() {
             let is_news = self.work.met.insert(hello.name.clone(), hello).is_none();
             self.form(now);
             if is_news {
@@ -216,19 +220,21 @@ impl Driver {
 
     /// Handles a peer's refusal of this member's connection.
     pub(super) fn be_refused(&mut self, refusal: HandshakeRefusal) {
-        // A member that has the cluster's log goes on, because the peer may have an older log.
+        // A member that has the cluster's log goes on, because the peer may have an older log. So does one that
+        // joins: the peer has not heard yet that its namesake was removed.
         if let HandshakeRefusal::NameTaken { name, id } = refusal
             && self.work.membership.is_empty()
+            && !self.config.joins
         {
-            let after_restore = if self.backup().is_some() {
+            let remedy = if self.backup().is_some() {
                 " with an empty folder. To restore the whole cluster again, first stop all members and restore each; \
                  if you have done so, one of the others still runs on its folder from before"
             } else {
-                ""
+                ", as `join` does"
             };
             let complaint = format!(
                 "{name:?} is a member of the cluster already, with the id {id}, and {} does not have its \
-                 data: start it with its own data, or remove {name:?} from the cluster and add it again{after_restore}",
+                 data: start it with its own data, or remove {name:?} from the cluster and add it again{remedy}",
                 self.directory.path().display()
             );
             self.fail(MemberFailure::Refused { complaint });

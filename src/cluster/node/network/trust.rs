@@ -7,9 +7,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::MemberNetwork;
+use super::{AgreedConnection, MemberNetwork};
 use crate::base::id::NodeId;
-use crate::cluster::net::{CertificateOwner, ConnectionParty, Hello, KnownMember, PresentedCertificate, Tls};
+use crate::cluster::net::{
+    CertificateOwner, ConnectionParty, KnownMember, PresentedCertificate, Secret, Tls,
+};
 use crate::cluster::node::log::LogLevel;
 use crate::cluster::store::Caller;
 
@@ -112,10 +114,11 @@ impl MemberNetwork {
     }
 
     /// Returns who a client is.
-    pub(super) fn identify(&self, certificate: Option<&PresentedCertificate>, hello: &Hello) -> Caller {
+    pub(super) fn identify(&self, connection: &AgreedConnection) -> Caller {
+        let (certificate, hello) = (connection.certificate.as_ref(), &connection.agreement.hello);
         let is_of_a_member = self.is_of_a_member(certificate);
         let name = certificate.map_or("", PresentedCertificate::name);
-        match hello.user().filter(|_| self.secret.is_some()) {
+        match hello.user().filter(|_| self.secret.is_some() || connection.is_secret_tls) {
             // A client's own certificate comes first: with the cluster's secret, it could make any named one.
             Some(user) if is_of_a_member || name.is_empty() => {
                 Caller { name: user.to_owned(), is_trusted: false }
@@ -204,7 +207,10 @@ impl MemberNetwork {
 
     /// Reads the file of the secret again. Returns why it cannot be used.
     pub(in crate::cluster::node) fn secret_trouble(&self) -> Option<String> {
-        let error = self.secret.as_ref()?.reload(ConnectionParty::Peer).err()?;
+        let reload = |secret: &Secret| secret.reload(ConnectionParty::Peer).err();
+        // Without certificates, both are the same secret if there are two.
+        let next = self.secret_tls.as_ref().filter(|_| self.tls.is_some() || self.secret.is_none());
+        let error = self.secret.as_ref().and_then(reload).or(next.and_then(|it| reload(&it.secret)))?;
         self.log.once(LogLevel::Warning, format!("keeps its earlier secret: {error}"));
         Some(error.to_string())
     }

@@ -1,0 +1,71 @@
+"""Where a member listens, and which secret it has, if its caller does not say."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import json
+import os
+import socket
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from coterie.exceptions import ConfigError
+
+_PORT = 7433
+
+
+def listen_address(
+    name: str, peers: Mapping[str, str], advertise: str | None, cluster: Sequence[str], data_dir: Path
+) -> str:
+    """Return the default of `listen`. `cluster` has the addresses of the cluster that the member joins, if any."""
+    # With `advertise`, the entry in `peers` is that of a forwarded port, and may belong to another machine.
+    if name in peers and advertise is None:
+        return peers[name]
+    if not cluster:
+        return f"127.0.0.1:{_PORT}"
+    for address in cluster:
+        with contextlib.suppress(OSError, UnicodeError):
+            return f"{_local_host(address)}:{_PORT}"
+    # The names of the other members may be unknown while those do not run.
+    with contextlib.suppress(OSError, ValueError):
+        return str(json.loads((data_dir / "member.json").read_bytes())["listen"])
+    raise ConfigError(
+        f"join: this machine has no route to {', '.join(cluster)}: correct that, or give `listen`"
+    )
+
+
+def _local_host(address: str) -> str:
+    """Return the host from which this machine reaches an address."""
+    family, _, _, _, target = socket.getaddrinfo(_host_of(address), _PORT, type=socket.SOCK_DGRAM)[0]
+    with socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect(target)  # chooses a route, and sends nothing
+        host = probe.getsockname()[0]
+    return f"[{host}]" if family == socket.AF_INET6 else str(host)
+
+
+def _host_of(address: str) -> str:
+    return address.rpartition(":")[0].strip("[]")
+
+
+def is_wildcard(address: str) -> bool:
+    """Return whether ``host:port`` stands for all interfaces."""
+    return _host_of(address) in ("0.0.0.0", "::")  # noqa: S104 - it is only compared
+
+
+def is_off_loopback(address: str) -> bool:
+    """Return whether other machines may reach ``host:port``. False if the host is unknown."""
+    try:
+        targets = socket.getaddrinfo(_host_of(address), None)
+    except (OSError, UnicodeError):
+        return False
+    return not all(ipaddress.ip_address(target[4][0]).is_loopback for target in targets)
+
+
+def secret_in(variable: str) -> bytes | str | None:
+    """Return the secret in an environment variable, or the path in the variable of that name with ``_FILE``."""
+    secret, path = os.environ.get(variable), os.environ.get(f"{variable}_FILE")
+    if secret and path:
+        raise ConfigError(f"{variable} and {variable}_FILE are both set; unset one of them")
+    # Without white space at its ends, as in a file.
+    return os.fsencode(secret).strip() if secret else path or None

@@ -1,0 +1,102 @@
+//! The choice between plain text, certificates and TLS by a secret, at the end that dials.
+
+use std::io::ErrorKind;
+use std::net::IpAddr;
+
+use super::names::host_of;
+use super::{HandshakeError, HandshakeRefusal, NetworkStream, Secret, Tls, connect, secret_tls};
+
+/// How a connection is protected.
+#[derive(Clone, Copy, Debug)]
+pub enum Protection<'a> {
+    /// Plain text, perhaps with a proof of a secret.
+    Plain(Option<&'a Secret>),
+    /// TLS with certificates at both ends, perhaps with a proof of a secret.
+    Certificates(&'a Tls, Option<&'a Secret>),
+    /// TLS with a proof of a secret that is bound to the session.
+    Secret(&'a Secret),
+}
+
+impl<'a> Protection<'a> {
+    /// Returns what a client tries first, and what it tries if the member does not offer that.
+    ///
+    /// The members decide whether plain text is allowed. Whoever disturbs TLS gains nothing by the second attempt: it
+    /// needs the member's proof in plain text, which a member that requires TLS never gives.
+    pub fn of_client(
+        address: &str,
+        tls: Option<&'a Tls>,
+        secret: Option<&'a Secret>,
+    ) -> (Self, Option<Self>) {
+        let host = host_of(address);
+        let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+        match (tls, secret) {
+            (Some(tls), _) => (Self::Certificates(tls, secret), None),
+            (None, Some(shared)) if !is_local => (Self::Secret(shared), Some(Self::Plain(secret))),
+            (None, _) => (Self::Plain(secret), secret.map(Self::Secret)),
+        }
+    }
+
+    /// Connects to an address. The handshake of [`dial_in`](super::dial_in) must follow.
+    pub async fn connect(self, address: &str) -> Result<NetworkStream, HandshakeError> {
+        match self {
+            Self::Plain(_) => Ok(connect(address, None).await?),
+            Self::Certificates(tls, _) => Ok(connect(address, Some(tls)).await?),
+            Self::Secret(_) => secret_tls::connect(super::stream::connect_tcp(address).await?).await,
+        }
+    }
+
+    /// Calls `dial` with this protection and, if the other end does not offer it, with `fallback`.
+    pub async fn dial_or<T, F: Future<Output = Result<T, HandshakeError>>>(
+        self,
+        fallback: Option<Self>,
+        dial: impl Fn(Self, Option<Secret>) -> F,
+    ) -> Result<T, HandshakeError> {
+        match (self.with_each_secret(&dial).await, fallback) {
+            (Err(first), Some(fallback)) if self.may_be_unknown(&first) => {
+                match fallback.with_each_secret(&dial).await {
+                    // The other end does not offer that one, or wants the certificate that it has just been offered.
+                    Err(HandshakeError::Encrypted) => Err(first),
+                    Err(HandshakeError::NoCertificate) if matches!(self, Self::Certificates(..)) => {
+                        Err(first)
+                    }
+                    outcome => outcome,
+                }
+            }
+            (outcome, _) => outcome,
+        }
+    }
+
+    /// Calls `dial` with the secret and, while the other end refuses it, with each of those that are accepted, too.
+    async fn with_each_secret<T, F: Future<Output = Result<T, HandshakeError>>>(
+        self,
+        dial: &impl Fn(Self, Option<Secret>) -> F,
+    ) -> Result<T, HandshakeError> {
+        let secret = match self {
+            Self::Plain(secret) | Self::Certificates(_, secret) => secret,
+            Self::Secret(secret) => Some(secret),
+        };
+        let mut secrets = secret.map(Secret::accepted).unwrap_or_default().into_iter();
+        loop {
+            match dial(self, secrets.next()).await {
+                Err(HandshakeError::ByPeer(HandshakeRefusal::Secret)) if secrets.len() > 0 => {}
+                outcome => return outcome,
+            }
+        }
+    }
+
+    /// Returns whether an end that does not offer this protection causes this error.
+    fn may_be_unknown(self, error: &HandshakeError) -> bool {
+        match (self, error) {
+            (Self::Plain(_), HandshakeError::Encrypted) => true,
+            (Self::Certificates(..), HandshakeError::Network(error)) => {
+                error.kind() == ErrorKind::PermissionDenied
+            }
+            // A member without TLS closes the connection without a word.
+            (Self::Secret(_), HandshakeError::Network(error)) => matches!(
+                error.kind(),
+                ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::InvalidData
+            ),
+            _ => false,
+        }
+    }
+}

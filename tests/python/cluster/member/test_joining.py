@@ -1,0 +1,154 @@
+"""A member with `join` adds itself to a cluster, or replaces the member of its name, and never forms a cluster."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from waiting import TIMEOUT, eventually, refusing_address
+
+import coterie
+from coterie import AuthError, ConfigError, Member, UnavailableError
+from coterie.__main__ import main
+from coterie._cluster.member import defaults, joining, measurements
+
+
+@pytest.fixture
+def three(tmp_path: Path) -> Iterator[coterie.Cluster]:
+    with coterie.Cluster(3, tmp_path, timeout=TIMEOUT, snapshot_entries=20) as cluster:
+        with cluster.connect(timeout=TIMEOUT) as client:
+            for number in range(50):
+                client.kv["number"] = str(number)
+        yield cluster
+
+
+def joiner(cluster: coterie.Cluster, directory: Path, name: str = "d", **settings: Any) -> Member:
+    settings = {"listen": "127.0.0.1:0", "join": cluster.url, "secret": cluster.secret} | settings
+    return Member(name, data_dir=directory / name, **settings)
+
+
+def votes(cluster: coterie.Cluster) -> dict[str, bool]:
+    with cluster.connect(timeout=TIMEOUT) as client:
+        client.status()
+        return {each.name: each.vote is not None for each in client.members}
+
+
+def test_a_member_joins_once_and_later_starts_undo_no_decision(
+    three: coterie.Cluster, tmp_path: Path
+) -> None:
+    with joiner(three, tmp_path) as member:
+        member.wait_for_leader(TIMEOUT)
+        assert (member.kv.get("number", timeout=TIMEOUT), votes(three)["d"]) == (b"49", True)
+        member.demote("d", timeout=TIMEOUT)
+    with refusing_address() as nowhere, joiner(three, tmp_path, join=f"coterie://{nowhere}") as member:
+        member.wait_for_leader(TIMEOUT)
+        assert not votes(three)["d"]
+    three.member(0).remove("d", timeout=TIMEOUT)
+    with joiner(three, tmp_path) as member:
+        assert member._joining is None
+
+
+def test_an_observer_joins_and_a_join_that_was_interrupted_goes_on(
+    three: coterie.Cluster, tmp_path: Path
+) -> None:
+    with joiner(three, tmp_path, role="observer") as member:
+        member.wait_for_leader(TIMEOUT)
+        assert (member.kv.get("number", timeout=TIMEOUT), votes(three)["d"]) == (b"49", False)
+        identity = member._member.id
+    # As after a crash between `add` and `promote`.
+    (tmp_path / "d" / joining.MARKER).touch()
+    with joiner(three, tmp_path) as member:
+        member.wait_for_leader(TIMEOUT)
+        assert (member._member.id, votes(three)["d"]) == (identity, True)
+
+
+@pytest.mark.parametrize("was_refused", [False, True])
+def test_a_member_whose_directory_is_lost_replaces_itself(
+    three: coterie.Cluster, tmp_path: Path, was_refused: bool
+) -> None:
+    lost = three.wait_for_leader()
+    name, peers = three.names[lost], {each.name: each.address for each in three.member(lost).members}
+    three.kill(lost)
+    shutil.rmtree(tmp_path / name)
+    if was_refused:
+        with joiner(three, tmp_path, name, listen=None, peers=peers, join=None) as member:
+            eventually(member._member.has_ended)
+            assert "as `join` does" in str(member._member.failure())
+    with joiner(three, tmp_path, name, listen=None, peers=peers) as member:
+        member.wait_for_leader(TIMEOUT)
+        assert votes(three) == dict.fromkeys(three.names, True)
+        three.kill((lost + 1) % 3)
+        assert member.kv.get("number", timeout=TIMEOUT) == b"49"
+
+
+def test_a_member_that_runs_is_not_replaced_and_a_wrong_secret_ends_the_attempt(
+    three: coterie.Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(joining, "_ANSWER_TIMEOUT", TIMEOUT)
+    before = three.member(0).members.list()
+    with joiner(three, tmp_path / "other", "n1") as member, pytest.raises(ConfigError, match="'n1' runs at"):
+        member.wait_for_leader(TIMEOUT)
+    with (
+        joiner(three, tmp_path, secret=bytes(32)) as member,
+        pytest.raises(AuthError, match="secret differs"),
+    ):
+        member.wait_for_leader(TIMEOUT)
+    assert [each.id for each in three.member(0).members] == [each.id for each in before]
+
+
+def test_without_a_majority_a_member_waits_and_forms_nothing(three: coterie.Cluster, tmp_path: Path) -> None:
+    three.stop(1)
+    three.stop(2)
+    with joiner(three, tmp_path, peers={"d": "127.0.0.1:0"}, timeout=0.2) as member:
+        assert member._joining is not None
+        first = member._joining.obstacle
+        eventually(lambda: member._joining and member._joining.obstacle != first)
+        with pytest.raises(UnavailableError, match="has not joined after 0 s"):
+            member.wait_for_leader(0)
+        assert (member.role, member.members.list()) == ("waiting", [])
+    three.restart(1)
+    with joiner(three, tmp_path) as member:
+        member.wait_for_leader(TIMEOUT)
+        eventually(lambda: measurements.why_not_ready(member) == "")
+        assert votes(three)["d"]
+
+
+def test_a_directory_of_another_cluster_joins_none(
+    three: coterie.Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(joining, "_ANSWER_TIMEOUT", TIMEOUT)
+    backup, peers = str(tmp_path / "backup"), "d=127.0.0.1:1,e=127.0.0.1:2"
+    assert main(["backup", three.url, backup, "--secret-file", str(tmp_path / "secret")]) == 0
+    assert main(["restore", backup, "--data-dir", str(tmp_path / "d"), "--name", "d", "--peers", peers]) == 0
+    with pytest.raises(ConfigError, match="a restored folder begins a new cluster"):
+        joiner(three, tmp_path)
+    with joiner(three, tmp_path, "alone", join=None) as member:
+        member.kv.put("colour", "green", timeout=TIMEOUT)
+        own = member.url
+    with pytest.raises(ConfigError, match="has a cluster of its own"):
+        joiner(three, tmp_path, "alone")
+    with joiner(three, tmp_path, "alone", join=own) as member:
+        assert member.kv.get("colour", timeout=TIMEOUT) == b"green"
+
+
+def test_the_default_address_is_the_one_that_the_others_know(tmp_path: Path) -> None:
+    peers = {"a": "10.0.0.1:7000"}
+    assert defaults.listen_address("a", peers, None, [], tmp_path) == "10.0.0.1:7000"
+    assert defaults.listen_address("a", peers, "10.0.0.1:7000", [], tmp_path) == "127.0.0.1:7433"
+    assert defaults.listen_address("a", {}, None, [], tmp_path) == "127.0.0.1:7433"
+    assert defaults.listen_address("a", {}, None, ["no..host:1", "127.0.0.1:1"], tmp_path) == "127.0.0.1:7433"
+    with pytest.raises(ConfigError, match="give `listen`"):
+        defaults.listen_address("a", {}, None, ["no..host:1"], tmp_path)
+    (tmp_path / "member.json").write_text(json.dumps({"listen": "10.0.0.4:7433"}))
+    assert defaults.listen_address("a", {}, None, ["no..host:1"], tmp_path) == "10.0.0.4:7433"
+
+
+def test_addresses_with_which_no_member_can_join_are_refused(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="the address of a cluster"):
+        Member("a", data_dir=tmp_path, join="memory:")
+    with pytest.raises(ConfigError, match="give `advertise`"):
+        Member("a", data_dir=tmp_path, join="coterie://127.0.0.1:1", listen="0.0.0.0:0")
