@@ -98,12 +98,18 @@ def encrypted_by_secret(directory: Path, secret: bytes, stack: contextlib.ExitSt
     for name, port in ports.items():
         options = f"{name} --data-dir {name} --listen {ANYWHERE}:{port} --peers {peers} --secret-file secret"
         command = [sys.executable, "-m", "coterie", "member", *options.split()]
+        # A session of its own, as the members of `Cluster` have: Linux shares the processors by session.
         process = subprocess.Popen(
-            command, cwd=directory, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+            command,
+            cwd=directory,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
         )
         stack.callback(stack.enter_context(process).terminate)
         pids.append(process.pid)
-    contestant = Contestant(f"coterie://127.0.0.1:{ports['a']}", {"secret": secret}, pids)
+    url = "coterie://" + ",".join(f"127.0.0.1:{port}" for port in ports.values())
+    contestant = Contestant(url, {"secret": secret}, pids)
     asyncio.run(put(contestant.url, contestant.trust, 1))  # waits until the cluster is formed
     return contestant
 

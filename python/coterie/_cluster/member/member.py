@@ -389,7 +389,7 @@ class Member(Client):
         return self._member.status()
 
     def _raise_if_failed(self) -> None:
-        failure = self._member.failure() or (self._joining and self._joining.failure)
+        failure = self._member.failure() or (self._joining.failure if self._joining else None)
         if failure is not None:
             raise failure
 

@@ -15,6 +15,7 @@ import coterie
 from coterie import AuthError, ConfigError, Member, UnavailableError
 from coterie.__main__ import main
 from coterie._cluster.member import defaults, joining, measurements
+from coterie._cluster.operations.certificates import issue
 
 
 @pytest.fixture
@@ -104,9 +105,7 @@ def test_without_a_majority_a_member_waits_and_forms_nothing(three: coterie.Clus
     three.stop(1)
     three.stop(2)
     with joiner(three, tmp_path, peers={"d": "127.0.0.1:0"}, timeout=0.2) as member:
-        assert member._joining is not None
-        first = member._joining.obstacle
-        eventually(lambda: member._joining and member._joining.obstacle != first)
+        eventually(lambda: member._joining and "just started" not in member._joining.obstacle)
         with pytest.raises(UnavailableError, match="has not joined after 0 s"):
             member.wait_for_leader(0)
         assert (member.role, member.members.list()) == ("waiting", [])
@@ -133,6 +132,19 @@ def test_a_directory_of_another_cluster_joins_none(
         joiner(three, tmp_path, "alone")
     with joiner(three, tmp_path, "alone", join=own) as member:
         assert member.kv.get("colour", timeout=TIMEOUT) == b"green"
+
+
+def test_with_roles_a_member_needs_the_right_to_administer(tmp_path: Path) -> None:
+    shared, own = (issue(tmp_path / "certificates", name) for name in ("members", "d"))
+    with coterie.Cluster(1, tls=shared, timeout=TIMEOUT) as cluster:
+        roles = cluster.member(0).roles
+        roles.enable()
+        with joiner(cluster, tmp_path, tls=own) as member, pytest.raises(AuthError, match="administer"):
+            member.wait_for_leader(TIMEOUT)
+        roles.grant("d", administer=True)
+        with joiner(cluster, tmp_path, tls=own) as member:
+            member.wait_for_leader(TIMEOUT)
+            assert votes(cluster) == {"n0": True, "d": True}
 
 
 def test_the_default_address_is_the_one_that_the_others_know(tmp_path: Path) -> None:
