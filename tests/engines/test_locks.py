@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import contextlib
+import multiprocessing
 import os
+import pickle
 import shutil
 import signal
 import subprocess
@@ -25,6 +26,7 @@ from kazoo.exceptions import LockTimeout
 
 import coterie
 import coterie.aio
+from coterie.__main__ import main
 
 Connect = Callable[..., coterie.client.Client]
 Server = Any  # the class is in conftest.py, which tests cannot import
@@ -208,20 +210,40 @@ def test_a_forked_child_holds_nothing_and_keeps_nothing_held(connect: Connect) -
     assert os.waitpid(child, 0)[1] == 0
 
 
-@pytest.mark.parametrize(
-    ("url", "works"), [("etcd", False), ("zookeeper", False), ("redis", True)], indirect=["url"]
-)
-def test_a_forked_child_must_connect_again_except_to_redis(connect: Connect, works: bool) -> None:
-    client = connect(30)
-    client.kv["a"] = b"1"
-    child = os.fork()
-    if not child:
-        value = None
-        with contextlib.suppress(coterie.StoppedError):
-            value = client.kv.get("a")
-        os._exit(value != (b"1" if works else None))
-    assert os.waitpid(child, 0)[1] == 0
-    assert client.kv["a"] == b"1"
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_a_client_goes_to_other_processes_and_its_locks_stay(connect: Connect, url: str, method: str) -> None:
+    client, has_keys = connect(30), not url.startswith(("file", "shm"))
+    free, held = client.lock(f"free-{method}"), client.lock(f"held-{method}")
+    held.acquire()
+    check = f"""
+assert not client.lock("held-{method}").acquire(blocking=False)
+with client.lock("free-{method}", timeout=30):
+    if {has_keys}:
+        client.kv["{method}"] = str(counter.add())
+"""
+    names = {"client": client, "counter": client.counter(method) if has_keys else None}
+    child = multiprocessing.get_context(method).Process(target=exec, args=(check, names))  # type: ignore[attr-defined]
+    child.start()
+    child.join()
+    assert child.exitcode == 0
+    held.release()
+    assert free.acquire(timeout=30)
+    assert not has_keys or (client.kv[method], client.counter(method).value) == (b"1", 1)
+
+
+@pytest.mark.parametrize("url", ["etcd", "zookeeper", "redis"], indirect=True)
+def test_other_servers_get_no_secret_from_the_environment(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in {
+        "URL": url,
+        "SECRET": "sixteen letters or more",
+        "CLUSTER": "blue",
+        "TIMEOUT": "30",
+    }.items():
+        monkeypatch.setenv(f"COTERIE_{name}", value)
+    assert main(["put", "from", "a command"]) == 0
+    with coterie.connect() as client:
+        assert client.kv["from"] == b"a command"
+        assert b"sixteen" not in pickle.dumps(client)
 
 
 def test_a_dead_holders_child_keeps_nothing_held(

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import copyreg
+import os
 from importlib import import_module
-from typing import Literal, NoReturn, cast
+from pathlib import Path
+from typing import Any, Literal, cast
 
 from coterie import _coterie
 from coterie._base.address import Address, wrong_address
 from coterie._cluster.client.arguments import File, certificates, seconds, secret_source, text
+from coterie._cluster.client.connections import refuse_pickling
 from coterie.exceptions import ConfigError
 
 _FORM = "coterie://host:port,host:port"
@@ -27,15 +30,9 @@ _BACKENDS = {
 _ENCRYPTED = ("coterie", "etcds", "rediss", "zookeepers")
 
 
-def _refuse_pickling(_core: object) -> NoReturn:
-    raise TypeError(
-        "clients and members belong to their process: in a task of a pool, or in another process, connect again"
-    )
-
-
 # All objects of a client or a member refer to one of these.
 for _kind in (_coterie.ClientCore, _coterie.ClientHold, _coterie.ClientWatch, _coterie.MemberCore):
-    copyreg.pickle(_kind, _refuse_pickling)
+    copyreg.pickle(_kind, refuse_pickling)
 
 
 def open_core(
@@ -71,7 +68,7 @@ def open_core(
         module, name = _BACKENDS[scheme]
         # The class implements the methods that the service supports, and refuses the others.
         kind = getattr(import_module(module), name)
-        copyreg.pickle(kind, _refuse_pickling)
+        copyreg.pickle(kind, refuse_pickling)
         return cast("_coterie.ClientCore", kind(str(url), timeout, tls))
     if scheme == "memory" and colon:
         return _coterie.ClientCore.memory(rest or None, grace)
@@ -80,6 +77,16 @@ def open_core(
     raise ConfigError(
         f"{url!r} names no cluster; addresses begin with coterie://, memory:, etcd://, redis://, zookeeper://, file:/// or shm://"
     )
+
+
+def anchored(options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options of a client as they mean the same later, and in a process with another working directory."""
+
+    def anchor(file: Any) -> Any:
+        return str(Path(file).absolute()) if isinstance(file, (str, os.PathLike)) else file
+
+    tls = certificates(options["tls"])
+    return options | {"secret": anchor(options["secret"]), "tls": tls and tuple(map(anchor, tls))}
 
 
 def member_addresses(url: str) -> list[str]:

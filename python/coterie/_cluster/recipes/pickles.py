@@ -13,6 +13,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final, NoReturn
 
+from coterie._cluster.client.connections import Origin
 from coterie._cluster.recipes.shapes import (
     UNKNOWN,
     Shape,
@@ -28,7 +29,18 @@ from coterie.exceptions import StoppedError
 IMMUTABLE: Final = frozenset({bool, bytes, complex, float, int, str, type(None)})
 
 
-class _Pickler(pickle.Pickler):
+class _StorePickler(pickle.Pickler):
+    """Pickles for the store, where everybody who may read the key would find the secret in the pickle of a client."""
+
+    def reducer_override(self, value: Any) -> Any:
+        if type(value) is Origin:
+            raise TypeError(
+                "a client, or a queue or shared object of one, cannot be stored in the cluster; store its name"
+            )
+        return NotImplemented
+
+
+class _Pickler(_StorePickler):
     """Leaves out the module of the object's class, which may be `__main__` in one process and not in others."""
 
     def __init__(self, stream: io.BytesIO, kind: type) -> None:
@@ -46,7 +58,7 @@ class _Pickler(pickle.Pickler):
         return name if is_at_home else None
 
     def reducer_override(self, value: Any) -> Any:
-        return reduced_by_name(value) if isinstance(value, Enum) else NotImplemented
+        return reduced_by_name(value) if isinstance(value, Enum) else super().reducer_override(value)
 
 
 class _ShapeFinder(_Pickler):
@@ -57,7 +69,7 @@ class _ShapeFinder(_Pickler):
         return "" if isinstance(value, type) else None
 
 
-class _ResultPickler(pickle.Pickler):
+class _ResultPickler(_StorePickler):
     """Writes what `pickle.loads` can read, with members of enums by name, and collects the shapes."""
 
     def __init__(self, stream: io.BytesIO) -> None:
@@ -67,7 +79,7 @@ class _ResultPickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         if isinstance(value, type) and (shape := shape_of(value)):
             self.shapes[f"{value.__module__}:{value.__qualname__}"] = shape
-        return reduced_by_name(value) if isinstance(value, Enum) else NotImplemented
+        return reduced_by_name(value) if isinstance(value, Enum) else super().reducer_override(value)
 
 
 class _ResultUnpickler(pickle.Unpickler):
@@ -193,7 +205,7 @@ def _unpickle(*arguments: Any) -> Any:
 _SPECIAL: Final = (type, set, frozenset)
 
 
-class _DigestPickler(pickle.Pickler):
+class _DigestPickler(_StorePickler):
     """Writes equal bytes for equal objects: without references between parts, and without the order of sets."""
 
     def __init__(self, stream: io.BytesIO, home: str | None) -> None:

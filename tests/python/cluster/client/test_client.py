@@ -545,10 +545,8 @@ def test_locks_of_a_client_that_is_gone_are_free_soon(connect: Connect, prefix: 
     assert other.lock(prefix).acquire(timeout=TIMEOUT)
 
 
-def test_a_client_and_its_objects_cannot_be_sent_to_another_process(client: Client) -> None:
+def test_locks_and_transactions_cannot_be_sent_to_another_process(client: Client) -> None:
     for each in (
-        client,
-        client.kv,
         client.members,
         client.lock("a"),
         client.election("a"),
@@ -752,7 +750,7 @@ def test_sigint_from_outside_reaches_a_blocked_acquire() -> None:
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="nothing forks here")
-def test_a_forked_child_is_told_to_connect_anew_and_harms_nobody() -> None:
+def test_a_forked_child_of_a_client_in_memory_is_told_to_connect_anew_and_harms_nobody() -> None:
     program = """
         import os
         import coterie

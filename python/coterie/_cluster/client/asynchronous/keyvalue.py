@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, TypeVar, overload
+from typing import Any, SupportsIndex, TypeVar, overload
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import applying, request_timeout, whole_number
 from coterie._cluster.client.asynchronous.transactions import Transaction
+from coterie._cluster.client.connections import Connection, Origin
 from coterie._cluster.client.keys import chosen_keys, keys_after, pairs_of, range_arguments
 from coterie._cluster.client.tasks import ClientCore
 from coterie._cluster.client.values import Entries, Entry, Key, Value
@@ -191,6 +192,11 @@ class KeyValue:
     def transaction(self) -> Transaction:
         """Return an empty transaction, to which conditions and steps are added before `commit`."""
         return Transaction(self._core, self._timeout)
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
+        if isinstance(self._core, Connection):
+            return Origin.kv, (self._core.origin,)
+        return super().__reduce_ex__(protocol)  # the core refuses
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of a cluster: range() asks for its entries>"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import uuid
 from typing import Self
 
@@ -11,7 +12,7 @@ from coterie._cluster.client.asynchronous.locks import Lost
 from coterie._cluster.client.holds import checked_ttl, lost_error
 from coterie._cluster.client.tasks import ClientCore, ClientHold
 from coterie._cluster.client.values import Key, Value
-from coterie.exceptions import RequestError, UnavailableError
+from coterie.exceptions import RequestError, StoppedError, UnavailableError
 
 NO_LEASES = "keys that vanish with their owner exist only in Coterie's members and in etcd: connect to coterie:// or etcd://"
 
@@ -43,6 +44,7 @@ class KeyLease:
         # The revisions in which this lease has set its keys. A key that somebody else has set since is not ours.
         # None: the answer has not come, but the key is ours whatever its revision is.
         self._revisions: dict[Key, int | None] = {}
+        self._process = os.getpid()
 
     @property
     def lost(self) -> Lost:
@@ -77,6 +79,10 @@ class KeyLease:
 
     async def release(self) -> None:
         """Delete the keys, except those that somebody else has set since."""
+        if self._process != os.getpid():
+            raise StoppedError(
+                "this lease belongs to the process that this one was forked from; open another one"
+            )
         # Releasing the lock does not delete the keys: the cluster's lease lives on, and may serve other
         # locks.
         for key, revision in [*self._revisions.items()]:

@@ -9,10 +9,12 @@ import re
 import threading
 import weakref
 from collections.abc import Callable, Iterable
-from typing import Any, Literal, Self
+from operator import methodcaller
+from typing import Any, Literal, Self, SupportsIndex
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import File, refused, request_timeout, text, whole_number
+from coterie._cluster.client.connections import Connection, Origin, clients
 from coterie._cluster.client.keys import home_of, watched_keys
 from coterie._cluster.client.mapping import KeyValue
 from coterie._cluster.client.synchronous.elections import Election
@@ -23,14 +25,15 @@ from coterie._cluster.client.synchronous.roles import Roles
 from coterie._cluster.client.synchronous.watches import Watch
 from coterie._cluster.client.threads import ClientCore, adapt_core, first_revision
 from coterie._cluster.client.values import Key, Status, status_of
-from coterie._cluster.connect.urls import open_core
+from coterie._cluster.connect.environment import DEFAULTS, cluster_url, completed
+from coterie._cluster.connect.urls import anchored, open_core
 from coterie._cluster.recipes.counters import Tally
 from coterie._cluster.recipes.replicas import Replica
 from coterie._cluster.recipes.synchronous.barriers import ClusterBarrier
 from coterie._cluster.recipes.synchronous.caches import cached, origins
 from coterie._cluster.recipes.synchronous.calls import ObjectFollower
-from coterie._cluster.recipes.synchronous.mirrors import Mirror, flush
-from coterie._cluster.recipes.synchronous.objects import open_object, shared_object
+from coterie._cluster.recipes.synchronous.mirrors import Mirror, Source, at_fork, flush
+from coterie._cluster.recipes.synchronous.objects import open_object, portable, shared_object
 from coterie._cluster.recipes.synchronous.queues import WorkQueue
 from coterie._cluster.recipes.synchronous.services import Service
 
@@ -38,11 +41,11 @@ _RECIPES = ("barrier", "cached", "counter", "object", "queue", "service")
 
 
 def connect(
-    url: str,
+    url: str | None = None,
     *,
-    timeout: float = 5.0,
-    grace: float | None = 0.03,
-    cluster: str = "coterie",
+    timeout: float = DEFAULTS["timeout"],
+    grace: float | None = DEFAULTS["grace"],
+    cluster: str = DEFAULTS["cluster"],
     secret: File | Literal[False] | None = None,
     tls: tuple[File, File, File] | None = None,
 ) -> Client:
@@ -61,6 +64,10 @@ def connect(
         ``zookeeper://host:port,host:port`` and ``redis://host:port/0``. An s after the scheme's name
         (``etcds://``) means TLS. Two more schemes offer only locks and elections, between the processes of
         this machine: ``shm://name`` in shared memory, and ``file:///run/lock/app`` in a directory.
+
+        None: the address is ``COTERIE_URL``. Only then the options that the call leaves out come from the environment,
+        too: ``COTERIE_TIMEOUT``, ``COTERIE_GRACE``, ``COTERIE_CLUSTER``, ``COTERIE_SECRET`` or ``COTERIE_SECRET_FILE``,
+        and ``COTERIE_TLS_CERTIFICATE`` with ``COTERIE_TLS_KEY`` and ``COTERIE_TLS_AUTHORITY``.
     timeout
         Seconds that each request may take, unless the method is given its own `timeout`. Waiting for a lock
         has a separate limit.
@@ -82,8 +89,9 @@ def connect(
     Returns
     -------
     Client
-        Threads may share it. It belongs to this process: a forked child must connect
-        anew.
+        Threads may share it. It belongs to this process: a forked child, or a process that
+        unpickles it, gets a connection of its own. The pickle holds the secret. A client of ``memory:`` cannot leave
+        its process.
 
     Raises
     ------
@@ -99,12 +107,31 @@ def connect(
     ...         print(client.kv.get("color"), lock.token)
     b'red' 3
     """
+    options: dict[str, Any] = {
+        "timeout": timeout,
+        "grace": grace,
+        "cluster": cluster,
+        "secret": secret,
+        "tls": tls,
+    }
+    if url is None:
+        options = completed(url := cluster_url(), **options)
+    origin = Origin(Client, url, anchored(options))
 
     def new_client() -> Client:
-        return Client(url, adapt_core(open_core(url, timeout, grace, cluster, secret, tls), timeout), timeout)
+        # Another process would find an empty store in its own memory, with locks that exclude nobody.
+        if str(url).startswith("memory:"):
+            return Client(origin.url, _open(origin), origin.options["timeout"])
+        client = Client._of(origin)
+        client._core.opened()  # so that wrong settings are reported here
+        return client
 
     origins[client := new_client()] = os.getpid(), new_client
     return client
+
+
+def _open(origin: Origin) -> ClientCore:
+    return adapt_core(open_core(origin.url, **origin.options), origin.options["timeout"])
 
 
 @public("coterie.client")
@@ -144,6 +171,29 @@ class Client:
         self.kv = KeyValue(self._core, timeout)
         self.members = Members(self._core, timeout)
         self.roles = Roles(self._core, self.kv, str(url))
+        # The copies of unpickled shared objects, for the next thread.
+        self._reopened: dict[bytes, ObjectFollower] = {}
+
+    @classmethod
+    def _of(cls, origin: Origin) -> Self:
+        """Return a client that opens its core at the first use in each process."""
+        core: Any = Connection(origin, functools.partial(_open, origin))
+        client = clients[origin.token] = cls(origin.url, core, origin.options["timeout"])
+        at_fork(client, Client._leave_parent)
+        return client
+
+    def _leave_parent(self) -> None:
+        """Forget, in a forked child, what the parent process holds."""
+        self._reentrances_lock = threading.Lock()
+        for reentrance in self._reentered:
+            reentrance.counts.clear()
+        self._reentered.clear()
+        self._reopened.clear()
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
+        if isinstance(self._core, Connection):
+            return Origin.client, (self._core.origin,)
+        return super().__reduce_ex__(protocol)  # the core refuses
 
     def lock(self, name: Key, *, ttl: float = 10.0, timeout: float | None = None) -> Lock:
         """Return a cluster-wide lock.
@@ -285,9 +335,10 @@ class Client:
             they do may depend on nothing but the object and their arguments.
         """
         replica = functools.partial(Replica, text("name", name), factory, codec, version, migrate)
-        return open_object(
-            self._core, self.kv, replica, self._timeout, linearizable=linearizable, replay=replay
-        )
+        modes = {"linearizable": linearizable, "replay": replay}
+        shared = open_object(self._core, self.kv, replica, self._timeout, **modes)
+        opener = methodcaller("object", name, factory, codec=codec, version=version, migrate=migrate, **modes)
+        return portable(shared, Source(self, opener, os.urandom(16)))
 
     def counter(self, name: str) -> Any:
         """Open a number that several processes share: `add` adds to it and returns the sum, `value` reads it.
@@ -307,7 +358,7 @@ class Client:
         if follower is None or not follower.is_current():
             follower = ObjectFollower(self._core, self.kv, "counter", Replica(name, Tally), self._timeout)
             self._counters[name] = follower.open()
-        return shared_object(follower)
+        return portable(shared_object(follower), Source(self, methodcaller("counter", name)))
 
     def lease(self, ttl: float = 10.0, *, outlasts_outages: bool = False) -> KeyLease:
         """Return a lease, which sets keys that vanish with this process.
@@ -363,7 +414,8 @@ class Client:
                 same = self._queues[name] = weakref.WeakValueDictionary()
             queue = same.get(settings)
             if queue is None or queue._failure is not None:
-                queue = same[settings] = WorkQueue(
+                initialize = methodcaller(
+                    "__init__",
                     self._core,
                     self.kv,
                     name,
@@ -372,6 +424,10 @@ class Client:
                     siblings=same,
                     url=str(self._url),
                 )
+                initialize(queue := WorkQueue.__new__(WorkQueue))
+                opener = methodcaller("queue", name, tries=tries, ttl=ttl, retry_delays=settings[2])
+                queue._make_portable(Source(self, opener), initialize)
+                same[settings] = queue
         return queue
 
     def barrier(self, name: str, parties: int, *, ttl: float = 10.0) -> ClusterBarrier:

@@ -308,6 +308,12 @@ class ObjectFollower(Follower):
 
     async def read_latest(self, shared: object, name: str, args: Any, named: dict[str, Any]) -> Any:
         """Return what `read` does, when the copy contains all changes that were completed before. It writes nothing."""
+        await self.update()
+        value = self.read(name, args, named)
+        return shared if value is WHOLE else value
+
+    async def update(self) -> None:
+        """Wait until the copy contains all changes that were completed before."""
         check_not_applying()
         super()._check()
         entries = await self._kv.range(self._prefix, keys_only=True)
@@ -315,8 +321,6 @@ class ObjectFollower(Follower):
         if self._created not in (0, created) and self._created <= entries.revision:
             raise self._deletion()
         await self._catch_up(max((entry.mod_revision for entry in entries), default=0))
-        value = self.read(name, args, named)
-        return shared if value is WHOLE else value
 
     async def _catch_up(self, revision: int) -> None:
         if self._behind:

@@ -5,13 +5,15 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable
-from typing import Any, Self
+from typing import Any, ClassVar, Self, cast
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.asynchronous.keyvalue import KeyValue
+from coterie._cluster.client.connections import keep
 from coterie._cluster.client.tasks import OPERATORS_WAIT, ClientCore
 from coterie._cluster.recipes.asynchronous.calls import ObjectFollower
+from coterie._cluster.recipes.asynchronous.mirrors import Source, at_fork
 from coterie._cluster.recipes.methods import OPERATORS, class_attribute, is_read
 from coterie._cluster.recipes.pickles import IMMUTABLE
 from coterie._cluster.recipes.replicas import WHOLE, Replica
@@ -42,22 +44,21 @@ class SharedObject:
     1 <SharedObject 'prices': {'tea': 3}>
     """
 
-    __slots__ = ("__dict__", "__weakref__", "_follower", "_reads_locally")
+    __slots__ = ("__dict__", "__weakref__", "_follower", "_is_attached", "_source")
+    # After a fork or unpickling it is not set, and its first use comes to `__getattr__`.
     _follower: ObjectFollower
-    _reads_locally: bool
-
-    def __init__(self, follower: ObjectFollower, *, reads_locally: bool) -> None:
-        # Past `__setattr__`, which refuses all attributes.
-        assign = functools.partial(object.__setattr__, self)
-        assign("_follower", follower)
-        assign("_reads_locally", reads_locally)
-        if reads_locally:
-            # So Python finds what was read before without running any of our code.
-            assign("__dict__", follower.attributes)
-            if _is_dict(follower._replica.kind):
-                assign("__getitem__", follower.items.__getitem__)
+    _is_attached: bool
+    _source: Source | None
+    _kind: ClassVar[type]
+    _reads_locally: ClassVar[bool]
 
     def __getattr__(self, name: str) -> Any:
+        if name == "_follower":
+            if not OPERATORS_WAIT:
+                raise StoppedError(
+                    "this shared object comes from another process: open it with `async with` before you read it"
+                )
+            return _reopen(self)
         if name.startswith("_"):
             raise AttributeError(f"a shared object shows no private attributes, such as {name!r}")
         if name == "close" and not hasattr(self._follower._replica.state, name):
@@ -65,6 +66,8 @@ class SharedObject:
         return _call(self, name)
 
     async def __aenter__(self) -> Self:
+        if not self._is_attached:
+            await _reopen(self)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -89,7 +92,9 @@ class SharedObject:
         return [name for name in dir(self._follower._replica.state) if not name.startswith("_")]
 
     def __reduce_ex__(self, protocol: Any) -> Any:
-        return self._follower.__reduce_ex__(protocol)
+        if self._source is None:
+            return self._follower.__reduce_ex__(protocol)
+        return _unpickled, (self._source, self._kind, self._reads_locally)
 
     def __copy__(self) -> Any:
         return self._follower.whole()
@@ -98,6 +103,8 @@ class SharedObject:
         return self._follower.whole()
 
     def __repr__(self) -> str:
+        if not self._is_attached:
+            return "<SharedObject: not open in this process>"
         follower = self._follower
         with follower._changed:
             return f"<SharedObject {follower._replica.name!r}: {follower._replica.state!r}>"
@@ -105,6 +112,8 @@ class SharedObject:
 
 def _call(shared: SharedObject, name: str, /, *args: Any, **named: Any) -> Any:
     """Call a method of a shared object, in this process or in all."""
+    if not (OPERATORS_WAIT or shared._is_attached or (shared._reads_locally and is_read(shared._kind, name))):
+        return _reopen_and_call(shared, name, args, named)
     follower = shared._follower
     # Another shared object as an argument stands for what it contains now.
     args = tuple(map(_plain, args))
@@ -116,6 +125,74 @@ def _call(shared: SharedObject, name: str, /, *args: Any, **named: Any) -> Any:
         value = follower.read(name, args, named)
         return shared if value is WHOLE else value
     return follower.change(shared, name, args, named)
+
+
+# Past `__setattr__`, which refuses all attributes.
+_assign = object.__setattr__
+
+
+def _attach(shared: SharedObject, follower: ObjectFollower) -> None:
+    _assign(shared, "_follower", follower)
+    _assign(shared, "_is_attached", True)
+    if shared._reads_locally:
+        # So Python finds what was read before without running any of our code.
+        _assign(shared, "__dict__", follower.attributes)
+        if _is_dict(shared._kind):
+            _assign(shared, "__getitem__", follower.items.__getitem__)
+
+
+def _detach(shared: SharedObject) -> None:
+    """Leave a shared object without a copy, until its next use."""
+    _assign(shared, "_is_attached", False)
+    _assign(shared, "__dict__", {})
+    if shared._reads_locally and _is_dict(shared._kind):
+        _assign(shared, "__getitem__", functools.partial(_call, shared, "__getitem__"))
+
+
+def _leave_parent(shared: SharedObject) -> None:
+    if shared._is_attached and shared._follower._was_open:
+        object.__delattr__(shared, "_follower")
+        _detach(shared)
+
+
+def portable(shared: SharedObject, source: Source) -> SharedObject:
+    """Let a shared object be pickled and go on in a forked child, if its client can. Return it."""
+    if source.is_portable():
+        _assign(shared, "_source", source)
+        at_fork(shared, _leave_parent)
+    return shared
+
+
+def _unpickled(source: Source, kind: type, reads_locally: bool) -> SharedObject:
+    # No request yet: an error while a worker of `multiprocessing` unpickles its task would lose the task.
+    _detach(shared := _class_for(kind, reads_locally=reads_locally)())
+    return portable(shared, source)
+
+
+async def _reopen(shared: SharedObject) -> ObjectFollower:
+    """Give a shared object a copy that has all changes so far. Tasks with the same pickle share that copy."""
+    client, opener, token = cast("Source", shared._source)
+    follower: ObjectFollower | None = client._reopened.get(token)
+    if follower is not None:
+        try:
+            await follower.update()
+        except StoppedError:  # an earlier task has closed it, or it was deleted
+            follower = None
+    if follower is None:
+        opened: SharedObject = await opener(client)
+        follower = opened._follower
+        if token:  # the client keeps counters by itself
+            keep(client._reopened, token, follower)
+    # Another task may have been faster, and its next read must see what it has changed in its copy.
+    with client._reentrances_lock:
+        if not shared._is_attached:
+            _attach(shared, follower)
+    return shared._follower
+
+
+async def _reopen_and_call(shared: SharedObject, name: str, args: Any, named: dict[str, Any]) -> Any:
+    await _reopen(shared)
+    return await _call(shared, name, *args, **named)
 
 
 def _plain(value: Any) -> Any:
@@ -195,14 +272,17 @@ def _class_for(kind: type, *, reads_locally: bool) -> type[SharedObject]:
     if reads_locally and _is_dict(kind):
         del members["__getitem__"]
         members["__slots__"] = ("__getitem__",)
-    return type(SharedObject.__name__, (SharedObject,), members)
+    return type(
+        SharedObject.__name__, (SharedObject,), members | {"_kind": kind, "_reads_locally": reads_locally}
+    )
 
 
 def shared_object(follower: ObjectFollower, *, reads_locally: bool = True) -> SharedObject:
     """Return what a program uses for an open copy."""
-    return _class_for(follower._replica.kind, reads_locally=reads_locally)(
-        follower, reads_locally=reads_locally
-    )
+    shared = _class_for(follower._replica.kind, reads_locally=reads_locally)()
+    _assign(shared, "_source", None)
+    _attach(shared, follower)
+    return shared
 
 
 async def open_object(

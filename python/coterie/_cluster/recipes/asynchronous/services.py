@@ -106,7 +106,7 @@ class Service(Follower):
 
     async def unregister(self, address: str) -> None:
         """Remove an address that this object has registered. If the cluster is away, it is removed on its return."""
-        if self._core.is_closed():
+        if self._core.is_closed() or self._is_forked:
             self._check()
         async with self._turn:
             if address not in self._own:
@@ -127,7 +127,7 @@ class Service(Follower):
 
         Balancers keep the backends that they have. If the cluster is away, the addresses are removed on its return.
         """
-        if self._core.is_closed():
+        if self._core.is_closed() or self._is_forked:  # the addresses are those of the parent process
             return
         async with self._turn:
             try:

@@ -8,11 +8,12 @@ import time
 import weakref
 from abc import abstractmethod
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NoReturn, Self
+from typing import Any, NamedTuple, NoReturn, Self
 
 from coterie._base.exports import public
 from coterie._base.interrupts import Uninterrupted
 from coterie._cluster.client.arguments import request_timeout, whole_number
+from coterie._cluster.client.connections import Connection
 from coterie._cluster.client.holds import shown
 from coterie._cluster.client.mapping import KeyValue
 from coterie._cluster.client.synchronous.watches import Watch
@@ -38,6 +39,28 @@ _LINGER = 2.0
 _FLUSH_TIMEOUT = 2.0
 
 _followers: weakref.WeakValueDictionary[int, Follower] = weakref.WeakValueDictionary()
+# By id: the objects that begin anew in a forked child, each with the function that does it.
+_renewals: dict[int, tuple[weakref.ref[Any], Callable[[Any], None]]] = {}
+
+
+class Source(NamedTuple):
+    """How another process opens a queue, a shared object or a counter."""
+
+    client: Any
+    #: Takes the client, and calls its method.
+    opener: Callable[[Any], Any]
+    #: The same in all pickles of one shared object.
+    token: bytes = b""
+
+    def is_portable(self) -> bool:
+        """Return whether the client can be used in another process."""
+        return isinstance(self.client._core, Connection)
+
+
+def at_fork(target: object, renew: Callable[[Any], None]) -> None:
+    """Call a function with an object in each forked child, as long as the object lives."""
+    key, forget = id(target), _renewals.pop
+    _renewals[key] = weakref.ref(target, lambda _: forget(key, None)), renew
 
 
 def persist(request: Callable[..., Any], *arguments: Any) -> None:
@@ -54,7 +77,7 @@ def persist(request: Callable[..., Any], *arguments: Any) -> None:
 class Uncopied:
     """The base class of objects of which a copy would be the same thing, or of no use in another process."""
 
-    def __reduce_ex__(self, _protocol: object) -> NoReturn:
+    def __reduce_ex__(self, _protocol: object) -> Any:
         raise TypeError(
             f"a {type(self).__name__} belongs to its client, so it cannot be copied or pickled; in another process, connect again"
         )
@@ -66,6 +89,9 @@ class Follower(Uncopied):
     # Whether programs ask the client for this copy at each use, instead of keeping it.
     _lingers = False
     _is_forked = False
+    # Whether it was open when this process was forked.
+    _was_open = True
+    _source: Source | None = None
 
     def __init__(self, core: ClientCore, kv: KeyValue, prefix: bytes, timeout: float) -> None:
         self._core, self._kv, self._prefix, self._timeout = core, kv, prefix, timeout
@@ -76,6 +102,24 @@ class Follower(Uncopied):
         # The reader of the events holds this list, and so keeps the follower alive while it is in there.
         self._kept: list[Follower] = []
         self._kept_until = 0.0
+
+    def _make_portable(self, source: Source, initialize: Callable[[Any], None]) -> None:
+        """Let this object be pickled, and let `initialize` make it as new in a forked child."""
+
+        def renew(follower: Follower) -> None:
+            if follower._was_open if follower._is_forked else follower._failure is None:
+                vars(follower).clear()
+                initialize(follower)
+                follower._source = source
+
+        if source.is_portable():
+            self._source = source
+            at_fork(self, renew)
+
+    def __reduce_ex__(self, protocol: object) -> Any:
+        if self._source is None:
+            return super().__reduce_ex__(protocol)
+        return self._source.opener, (self._source.client,)
 
     @abstractmethod
     def _install(self, entries: Entries) -> None:
@@ -258,13 +302,17 @@ def _all_followers() -> list[Follower]:
 
 
 def _leave_parent() -> None:
-    """Stop all copies in a forked child, where nothing keeps them current."""
+    """Stop all copies in a forked child, where nothing keeps them current. Then renew what can go on there."""
     for follower in _all_followers():
+        follower._was_open = follower._failure is None
         # The old condition may have been locked at the moment of the fork, and nothing would ever unlock it.
         follower._changed, follower._is_forked = Condition(), True
         follower._fail(
             StoppedError("this object belongs to the process that this one was forked from; connect again")
         )
+    for reference, renew in [*_renewals.values()]:
+        if (target := reference()) is not None:
+            renew(target)
 
 
 if hasattr(os, "register_at_fork"):

@@ -103,7 +103,7 @@ class Service(Follower):
 
     def unregister(self, address: str) -> None:
         """Remove an address that this object has registered. If the cluster is away, it is removed on its return."""
-        if self._core.is_closed():
+        if self._core.is_closed() or self._is_forked:
             self._check()
         with self._turn:
             if address not in self._own:
@@ -124,7 +124,7 @@ class Service(Follower):
 
         Balancers keep the backends that they have. If the cluster is away, the addresses are removed on its return.
         """
-        if self._core.is_closed():
+        if self._core.is_closed() or self._is_forked:  # the addresses are those of the parent process
             return
         with self._turn:
             try:

@@ -1,0 +1,84 @@
+"""The settings of a client that come from the environment. An empty variable counts as not set."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+from coterie.exceptions import ConfigError
+
+_TLS = ("TLS_CERTIFICATE", "TLS_KEY", "TLS_AUTHORITY")
+
+
+class DefaultSeconds(float):
+    """The default of a parameter. Unlike the same number from a caller, it yields to the environment."""
+
+
+class DefaultText(str):
+    """The default of a parameter. Unlike the same text from a caller, it yields to the environment."""
+
+    __slots__ = ()
+
+
+#: The options of `connect` that have other defaults than None.
+DEFAULTS: dict[str, Any] = {
+    "timeout": DefaultSeconds(5.0),
+    "grace": DefaultSeconds(0.03),
+    "cluster": DefaultText("coterie"),
+}
+
+
+def variable(name: str) -> str | None:
+    """Return the value of ``COTERIE_<name>``."""
+    return os.environ.get(f"COTERIE_{name}") or None
+
+
+def cluster_url() -> str:
+    """Return the address for a program that names none."""
+    if (url := variable("URL")) is None:
+        raise ConfigError(
+            "connect() needs an address: pass one, such as coterie://host:7433, or set COTERIE_URL"
+        )
+    return url
+
+
+def completed(url: str, **options: Any) -> dict[str, Any]:
+    """Return options of a client of `url`, with the values of the environment for those that the caller has left out."""
+    readers: dict[str, Any] = {"timeout": _seconds, "grace": _seconds, "tls": _tls}
+    # Other servers never get the cluster's secret.
+    if url.startswith("coterie:"):
+        readers |= {"cluster": variable, "secret": _secret}
+    for name, value in options.items():
+        is_default = isinstance(value, (DefaultSeconds, DefaultText)) or (value is None and name != "grace")
+        if is_default and name in readers and (setting := readers[name](name.upper())) is not None:
+            options[name] = None if setting is False else setting
+    return options
+
+
+def _seconds(name: str) -> float | None:
+    """Return the number in a variable; False for a grace of ``none``."""
+    if (value := variable(name)) is None:
+        return None
+    if name == "GRACE" and value.lower() == "none":
+        return False
+    try:
+        if (number := float(value)) > 0 or (number == 0 and name == "GRACE"):
+            return number
+    except ValueError:
+        pass
+    raise ConfigError(f"COTERIE_{name} is {value!r}; it must be a positive number of seconds")
+
+
+def _secret(name: str) -> bytes | str | None:
+    secret, path = variable(name), variable(f"{name}_FILE")
+    if secret and path:
+        raise ConfigError("COTERIE_SECRET and COTERIE_SECRET_FILE are both set; unset one of them")
+    # Without white space at its ends, as in a file.
+    return os.fsencode(secret).strip() if secret else path
+
+
+def _tls(_name: str) -> tuple[str | None, ...] | None:
+    files = tuple(map(variable, _TLS))
+    if any(files) and not all(files):
+        raise ConfigError(f"{', '.join(f'COTERIE_{name}' for name in _TLS)} must be set together")
+    return files if all(files) else None

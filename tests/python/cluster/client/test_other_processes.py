@@ -1,0 +1,261 @@
+"""Clients, and their queues, objects and counters, after a fork and in pickles."""
+
+from __future__ import annotations
+
+import pickle
+import subprocess
+import sys
+import textwrap
+import uuid
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from waiting import TIMEOUT
+
+import coterie
+import coterie.aio
+from coterie.client import Client
+
+PRELUDE = """
+import asyncio, gc, multiprocessing, os, pickle, sys, traceback
+import coterie, coterie.aio
+
+settings = {"url": sys.argv[1], "secret": bytes.fromhex(sys.argv[2]), "timeout": 60}
+name = sys.argv[3]
+
+def in_child(function):
+    if not (child := os.fork()):
+        try:
+            function()
+        except BaseException:
+            traceback.print_exc()
+            os._exit(1)
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+
+def fails(function, kind=coterie.StoppedError):
+    try:
+        function()
+    except kind:
+        return True
+    return False
+"""
+
+
+def run(cluster: coterie.Cluster, directory: Path, program: str, *arguments: str) -> str:
+    (script := directory / "program.py").write_text(PRELUDE + textwrap.dedent(program))
+    command = [
+        sys.executable,
+        "-Wignore::DeprecationWarning",
+        script,
+        cluster.url,
+        cluster.secret.hex(),
+        uuid.uuid4().hex,
+    ]
+    done = subprocess.run(
+        [*command, *arguments], capture_output=True, text=True, timeout=3 * TIMEOUT, check=False
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout
+
+
+@pytest.fixture
+def client(cluster: coterie.Cluster) -> Iterator[Client]:
+    with cluster.connect(timeout=TIMEOUT) as client:
+        yield client
+
+
+def test_all_that_was_opened_before_a_fork_works_in_children_and_grandchildren(
+    cluster: coterie.Cluster, tmp_path: Path
+) -> None:
+    program = """
+        client = coterie.connect(**settings)
+        kv, lock, jobs = client.kv, client.lock(name), client.queue(name)
+        prices, visits = client.object(name, dict), client.counter(name)
+
+        def use(number):
+            assert (prices.get("tea", 0), visits.value) == (number, number)
+            with lock:
+                kv[name] = str(visits.add())
+            prices["tea"] = number + 1
+            assert prices["tea"] == number + 1
+            jobs.put(str(number))
+            with jobs.get(timeout=60) as job:
+                assert int(job.value) == number
+
+        def child():
+            assert prices["tea"] == 1
+            use(1)
+            in_child(lambda: use(2))
+            client.close()
+            in_child(lambda: fails(lambda: kv.get(name)) or os._exit(1))
+
+        use(0)
+        in_child(child)
+        print(kv[name], visits.add(), prices.pop("tea"), jobs.qsize())
+    """
+    assert run(cluster, tmp_path, program) == "b'3' 4 3 0\n"
+
+
+def test_what_the_parent_holds_stays_with_it(cluster: coterie.Cluster, tmp_path: Path) -> None:
+    program = """
+        client = coterie.connect(**settings)
+        lock, rlock, election = client.lock(name), client.rlock(name + "r"), client.election(name)
+        lease, service, jobs = client.lease(), client.service(name), client.queue(name)
+        lock.acquire(), rlock.acquire(), election.campaign(), lease.put(name, "mine"), service.register("a:1")
+        jobs.put("first"), jobs.put("second"), jobs.put("third")
+        items = [jobs.get(timeout=60), jobs.get(timeout=60)]
+        closed = client.object(name, dict)
+        closed.close()
+
+        def child():
+            assert lock.lost.is_set() and not lock.locked()
+            assert not lock.acquire(blocking=False) and not rlock.acquire(blocking=False)
+            for use in (lock.release, election.resign, lease.release, items[0].done, lambda: service.unregister("a:1"), closed.clear):
+                assert fails(use), use
+            assert fails(lambda: lease.put(name, "theirs"), coterie.LockLostError)
+            service.close()
+            items[0].__exit__(SystemExit, SystemExit(), None)
+            items.clear()
+            with jobs.get(timeout=60) as job:
+                assert job.value == b"third"
+            client.close()
+
+        in_child(child)
+        print(client.kv[name], list(client.service(name)), jobs.qsize())
+        for end in (lock.release, rlock.release, election.resign, items[0].done, items[1].done, client.close):
+            end()
+    """
+    assert run(cluster, tmp_path, program) == "b'mine' ['a:1'] 2\n"
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+@pytest.mark.parametrize("module", ["coterie", "multiprocessing"])
+def test_tasks_of_a_pool_get_clients_queues_objects_and_counters(
+    cluster: coterie.Cluster, tmp_path: Path, module: str, method: str
+) -> None:
+    program = """
+        class Shelf:
+            def __init__(self):
+                self.books = []
+            def add(self, book):
+                self.books.append(book)
+
+        def task(number, client, kv, jobs, shelf, prices, visits):
+            with client.lock(prices["name"]), jobs.get(timeout=60) as job:
+                kv[f"{prices['name']}/{number}"] = job.value
+            shelf.add(number)
+            visits.add()
+            return prices["tea"]
+
+        if __name__ == "__main__":
+            context = multiprocessing.get_context(sys.argv[5])
+            with coterie.connect(**settings) as client:
+                jobs, shelf, prices = client.queue(name), client.object(name + "s", Shelf), client.object(name, dict)
+                shared = client, client.kv, jobs, shelf, prices, client.counter(name)
+                with coterie.Pool(2, context=context) if sys.argv[4] == "coterie" else context.Pool(2) as pool:
+                    for price in range(3):
+                        prices.update(name=name, tea=price)
+                        for number in range(4):
+                            jobs.put("job")
+                        assert pool.starmap(task, [(4 * price + each, *shared) for each in range(4)]) == [price] * 4
+                print(client.kv.count(name + "/"), jobs.qsize(), len(client.object(name + "s", Shelf).books), client.counter(name))
+    """
+    assert run(cluster, tmp_path, program, module, method) == "12 0 12 12\n"
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+def test_a_worker_opens_one_connection_for_a_thousand_tasks(tmp_path: Path, method: str) -> None:
+    program = """
+        def task(client):
+            return client.kv.get("color")
+
+        if __name__ == "__main__":
+            with coterie.connect(**settings) as client:
+                client.kv["color"] = "red"
+                with multiprocessing.get_context(sys.argv[4]).Pool(1) as pool:
+                    print(pool.map(task, [client] * 1000, chunksize=1).count(b"red"))
+    """
+    with coterie.Cluster(1) as cluster:
+        before = cluster.member(0)._member.status()["network"]
+        assert run(cluster, tmp_path, program, method) == "1000\n"
+        after = cluster.member(0)._member.status()["network"]
+    assert after["accepted"] - before["accepted"] == 2, "one of the program, and one of its worker"
+
+
+def test_a_client_for_event_loops_goes_to_other_processes(cluster: coterie.Cluster, tmp_path: Path) -> None:
+    program = """
+        async def use(client, jobs, prices, visits):
+            assert fails(lambda: prices["tea"])
+            async with prices:
+                await jobs.put(str(prices["tea"]))
+            await client.kv.put(name, str(await visits.add()))
+
+        def task(*shared):
+            asyncio.run(use(*shared))
+
+        async def open_all():
+            client = coterie.aio.connect(**settings)
+            prices = await client.object(name, dict)
+            await prices.update(tea=3)
+            return client, client.queue(name), prices, await client.counter(name)
+
+        if __name__ == "__main__":
+            shared = asyncio.run(open_all())
+            in_child(lambda: task(*shared))
+            with multiprocessing.get_context("spawn").Pool(1) as pool:
+                pool.apply(task, shared), pool.apply(task, shared)
+            with coterie.connect(**settings) as client:
+                print(client.kv[name], client.queue(name).qsize())
+    """
+    assert run(cluster, tmp_path, program) == "b'3' 3\n"
+
+
+def test_a_pickle_is_the_same_client_until_that_is_closed(client: Client, cluster: coterie.Cluster) -> None:
+    pickled = pickle.dumps(client)
+    assert cluster.secret in pickled
+    assert pickle.loads(pickled) is client
+    client.close()
+    with pickle.loads(pickled) as again:
+        assert again.kv.get("none") is None
+
+
+def test_a_secret_file_is_found_from_another_directory_and_its_loss_fails_only_the_use(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "secret").write_text("a secret of some length")
+    monkeypatch.chdir(tmp_path)
+    with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret="secret") as member:
+        with coterie.connect(member.url, secret="secret", timeout=TIMEOUT) as client:
+            pickled = pickle.dumps(client.counter("visits"))
+        monkeypatch.chdir(tmp_path / "a")
+        visits = pickle.loads(pickled)
+        assert visits.add() == 1
+        visits._source.client.close()
+        (tmp_path / "secret").unlink()
+        visits = pickle.loads(pickled)
+        with pytest.raises(coterie.ConfigError, match="secret"):
+            visits.add()
+
+
+def test_what_belongs_to_a_process_cannot_be_pickled(client: Client, cluster: coterie.Cluster) -> None:
+    name, member = uuid.uuid4().hex, cluster.member(0)
+    (jobs := client.queue(name)).put("job")
+    with coterie.connect("memory:") as memory, client.lease() as lease, jobs.get(timeout=TIMEOUT) as job:
+        local = (memory.queue(name), memory.counter(name), member, member.kv, member.queue(name))
+        for each in (*local, client.lock(name), client.rlock(name), lease, job, client.mirror(name)):
+            with pytest.raises(TypeError, match="in another process, connect again"):
+                pickle.dumps(each)
+
+
+def test_no_pickle_of_a_client_is_stored_in_the_cluster(client: Client, cluster: coterie.Cluster) -> None:
+    name = uuid.uuid4().hex
+    prices = client.object(name, dict)
+    for each in (client, client.kv, client.queue(name), [client.counter(name)]):
+        with pytest.raises(coterie.ConfigError, match="cannot be stored in the cluster"):
+            prices["tea"] = each
+        for function, arguments in ((lambda each=each: each, ()), (lambda _: 1, (each,))):
+            with pytest.raises((TypeError, coterie.ConfigError), match=r"cannot be (stored|pickled)"):
+                client.cached(name, ttl=60)(function)(*arguments)
+    assert not any(cluster.secret in value for value in client.kv.values())
