@@ -9,6 +9,7 @@ import math
 import re
 from typing import Any
 
+from coterie._cluster.connect.environment import completed, variable
 from coterie.exceptions import ConfigError
 
 DEFAULT_URL = "coterie://127.0.0.1:7433"
@@ -23,17 +24,28 @@ _OPTION_FOR = {
 _PARAMETER = re.compile(r"^(?P<first>\w+): |`(?P<quoted>\w+)`|\b(?P<long>[a-z]+(?:_[a-z]+)+)\b")
 
 
+def default_url() -> str:
+    """Return the address for a command that was given none."""
+    return variable("URL") or DEFAULT_URL
+
+
+def add_cluster_name(command: argparse.ArgumentParser) -> None:
+    """Add the option for the name of the cluster."""
+    text = "the cluster's name (default $COTERIE_CLUSTER, or coterie)"
+    command.add_argument("--cluster", default=variable("CLUSTER") or "coterie", help=text)
+
+
 def add_cluster(command: argparse.ArgumentParser, *, timeout: float) -> None:
     """Add what `status`, `doctor` and `logs` have in common: the cluster to ask, how long to wait, and JSON."""
     command.add_argument(
         "url",
         nargs="?",
-        default=DEFAULT_URL,
-        help="the address of any members: coterie://host:port,… (default %(default)s)",
+        default=default_url(),
+        help=f"the address of any members: coterie://host:port,… (default $COTERIE_URL, or {DEFAULT_URL})",
     )
-    command.add_argument("--cluster", default="coterie", help="the cluster's name (default %(default)s)")
+    add_cluster_name(command)
     text = "seconds that each member has to answer (default %(default)s)"
-    command.add_argument("--timeout", type=positive, default=timeout, help=text)
+    command.add_argument("--timeout", type=positive, default=variable("TIMEOUT") or timeout, help=text)
     command.add_argument("--json", action="store_true", help="print JSON")
 
 
@@ -82,11 +94,15 @@ def add_trust(parser: argparse.ArgumentParser) -> None:
 
 
 def trust(args: argparse.Namespace) -> dict[str, Any]:
-    """Return the values of the options of `add_trust`, as keyword arguments of `connect` and `Member`."""
+    """Return the values of the options of `add_trust`, as keyword arguments of `connect` and `Member`.
+
+    Those that are left out come from the environment.
+    """
     files = (args.tls_certificate, args.tls_key, args.tls_authority)
     if any(files) and not all(files):
         raise ConfigError("--tls-certificate, --tls-key and --tls-authority must be given together")
-    return {"secret": args.secret_file, "tls": files if all(files) else None}
+    url = getattr(args, "url", None) or DEFAULT_URL
+    return completed(url, secret=args.secret_file, tls=files if all(files) else None)
 
 
 def positive(text: str, unit: str = "seconds") -> float:

@@ -92,8 +92,8 @@ def _show(args: argparse.Namespace) -> list[str]:
     complaints = [f"no answer from {', '.join(silent)}"] if silent else []
     if args.json:
         applied = [log and log[1] for log in logs]
-        rows = [_fields(member) | {"applied": each} for member, each in zip(members, applied, strict=True)]
-        print(json.dumps({"status": status and _fields(status), "members": rows}))
+        rows = [fields_of(member) | {"applied": each} for member, each in zip(members, applied, strict=True)]
+        print(json.dumps({"status": status and fields_of(status), "members": rows}))
         if trouble is not None:
             raise trouble
         return complaints
@@ -140,13 +140,14 @@ def _print_table(
 ) -> None:
     rows = [("name", "address", "role", "id", "log")]
     for member, log in zip(members, logs, strict=True):
-        rows.append((member.name, member.address, _role(member), _hex(member.id), _progress(status, log)))
+        rows.append((member.name, member.address, role_of(member), _hex(member.id), _progress(status, log)))
     widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
     for row in rows:
         print("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
 
 
-def _fields(value: MemberInfo | Status) -> dict[str, Any]:
+def fields_of(value: MemberInfo | Status) -> dict[str, Any]:
+    """Return the fields for JSON."""
     fields = value._asdict()
     ids = {f"{name}_hex": fields[name] for name in _IDS if name in fields}
     return fields | {name: None if id is None else _hex(id) for name, id in ids.items()}
@@ -205,7 +206,8 @@ def _progress(status: Status | None, log: tuple[int, int] | None) -> str:
     return "up to date" if behind <= 0 else f"{counted(behind, 'entry', 'entries')} behind"
 
 
-def _role(member: MemberInfo) -> str:
+def role_of(member: MemberInfo) -> str:
+    """Return what a member is in its cluster."""
     if member.leads:
         return "leader"
     return "observer" if member.vote is None else "voter"

@@ -1,0 +1,59 @@
+"""What the commands for keys, locks and members share: their client, and output that is safe in a terminal."""
+
+from __future__ import annotations
+
+import argparse
+import base64
+import json
+import sys
+from typing import Any
+
+from coterie._cli._shared import add_trust, default_url, positive, trust
+from coterie._cluster.client.values import Entry
+from coterie._cluster.connect.environment import DEFAULTS, completed
+from coterie._cluster.connect.synchronous import Client, connect
+
+
+def add_client(command: argparse.ArgumentParser, *, has_json: bool = True) -> None:
+    """Add the options of a client. Its address is an option, because any word could be a key."""
+    command.add_argument(
+        "--url", help="the cluster's address (default $COTERIE_URL, or coterie://127.0.0.1:7433)"
+    )
+    command.add_argument("--cluster", help="the cluster's name (default $COTERIE_CLUSTER, or coterie)")
+    command.add_argument(
+        "--timeout", type=positive, help="seconds for each request (default $COTERIE_TIMEOUT, or 5)"
+    )
+    if has_json:
+        command.add_argument("--json", action="store_true", help="print JSON")
+    add_trust(command)
+
+
+def client_of(args: argparse.Namespace) -> Client:
+    """Return the client for the options of `add_client`."""
+    args.url = default_url() if args.url is None else args.url
+    given = {name: getattr(args, name) for name in ("cluster", "timeout") if getattr(args, name) is not None}
+    return connect(args.url, **completed(args.url, **DEFAULTS | given | trust(args)))
+
+
+def escaped(data: bytes, keep: str = "") -> str:
+    """Return bytes as text, with Python's escapes for backslashes and for all that is not printable, except `keep`."""
+    text = data.replace(b"\\", b"\\\\").decode(errors="backslashreplace")
+    if not text.isprintable():
+        text = "".join(each if each.isprintable() or each in keep else ascii(each)[1:-1] for each in text)
+    return text.encode(encoding := sys.stdout.encoding or "utf-8", "backslashreplace").decode(encoding)
+
+
+def print_entry(args: argparse.Namespace, entry: Entry, *, has_value: bool = True, kind: str = "") -> None:
+    """Print an entry, or an event of some `kind`, as one line: JSON, or columns between tabs."""
+    columns = {"key": entry.key, "value": entry.value} if has_value else {"key": entry.key}
+    if not args.json:
+        print(*([entry.mod_revision, kind] if kind else []), *map(escaped, columns.values()), sep="\t")
+        return
+    fields: dict[str, Any] = {"kind": kind} if kind else {}
+    for name, data in columns.items():
+        try:
+            fields[name] = data.decode()
+        except UnicodeDecodeError:
+            fields[f"{name}_base64"] = base64.b64encode(data).decode()
+    numbers = ("create_revision", "mod_revision", "version")
+    print(json.dumps(fields | {name: getattr(entry, name) for name in numbers}))

@@ -1,0 +1,38 @@
+"""`coterie get`: prints the value of a key."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+
+from coterie._cli._keys import add_client, client_of, escaped, print_entry
+
+# Not 1 or 2, so that a script can tell a missing key from a failure or a wrong option.
+_MISSING = 3
+
+
+def declare(command: argparse.ArgumentParser) -> None:
+    """Add the command's description and arguments."""
+    command.description = (
+        "Prints a value: to a file or a pipe as it is, to a terminal with escapes for control characters. "
+        f"The exit status is {_MISSING} if the key does not exist."
+    )
+    command.add_argument("key", type=os.fsencode)
+    add_client(command)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Print the value, or the entry as JSON."""
+    with client_of(args) as client:
+        entry = client.kv.entry(args.key)
+    if entry is None:
+        print(f"coterie get: the key '{escaped(args.key)}' does not exist", file=sys.stderr)
+        return _MISSING
+    if args.json:
+        print_entry(args, entry)
+    elif sys.stdout.isatty():
+        print(escaped(entry.value.removesuffix(b"\n"), keep="\n\t"))
+    else:
+        sys.stdout.buffer.write(entry.value)
+    return 0

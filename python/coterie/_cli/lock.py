@@ -1,0 +1,137 @@
+"""`coterie lock`: runs a command while this process holds a lock."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import time
+
+from coterie._cli._keys import add_client, client_of
+from coterie._cli._shared import positive
+from coterie._cluster.connect.synchronous import Lock
+from coterie.exceptions import ConfigError, CoterieError, LockLostError
+
+# The exit statuses for a lock that another holds, and for one that was lost.
+_BUSY, _LOST = 75, 76
+# Seconds between two looks at the command. The loss of the lock ends this wait at once.
+_POLL_INTERVAL = 0.02
+# Reads whom to kill, and kills when its input ends: SIGKILL for this process frees the lock, and must end the command.
+_GUARD = 'read target && { read _; kill -s KILL -- "$target"; } 2>/dev/null'
+
+
+def declare(command: argparse.ArgumentParser) -> None:
+    """Add the command's description and arguments."""
+    command.usage = "%(prog)s [options] NAME -- COMMAND [ARGUMENT ...]"
+    command.description = (
+        "Acquires a lock, runs the command with the fencing token in COTERIE_LOCK_TOKEN, and releases the lock. The exit status "
+        f"is the command's; {_BUSY} if another held the lock; {_LOST} if the lock was lost, which ends the command."
+    )
+    command.add_argument("name", metavar="NAME", help="the lock's name")
+    # Unlike "+", this leaves a further -- in the command's arguments in all versions of Python.
+    command.add_argument(
+        "words", metavar="COMMAND", nargs=argparse.PARSER, help="the command and its arguments"
+    )
+    waiting = command.add_mutually_exclusive_group()
+    waiting.add_argument("--wait", type=positive, help="seconds to wait for the lock (default: no limit)")
+    waiting.add_argument("--no-wait", action="store_true", help="give up at once if another holds the lock")
+    text = "seconds until the lock expires if this machine is cut off (default %(default)s)"
+    command.add_argument("--ttl", type=positive, default=10.0, help=text)
+    text = "seconds between SIGTERM and SIGKILL when the lock is lost (default %(default)s)"
+    command.add_argument("--kill-after", type=positive, default=5.0, help=text)
+    add_client(command, has_json=False)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Run the command under the lock."""
+    words = args.words[1:] if args.words[0] == "--" else args.words
+    if not words:
+        raise ConfigError("the command is missing: coterie lock NAME -- COMMAND")
+    with client_of(args) as client:
+        lock = client.lock(os.fsencode(args.name), ttl=args.ttl)
+        if not lock.acquire(not args.no_wait, args.wait):
+            if (trouble := client._core.trouble()) is not None:
+                return _complain(f"{args.name!r} could not be acquired: {trouble}", 1)
+            return _complain(f"{args.name!r} is held by another, so the command was not run", _BUSY)
+        status = _supervise(words, lock, args.kill_after)
+        try:
+            if status is not None:
+                lock.release()
+        except LockLostError:
+            status = None
+        except CoterieError as error:  # the command has run under the lock, so its status counts
+            _complain(f"the lock is released when it expires: {error}", 0)
+    if status is None:
+        return _complain(
+            f"{args.name!r} was lost while the command ran: others may have held it since", _LOST
+        )
+    return status
+
+
+def _complain(message: str, status: int) -> int:
+    print(f"coterie lock: {message}", file=sys.stderr)
+    return status
+
+
+def _supervise(words: list[str], lock: Lock, kill_after: float) -> int | None:
+    """Run the command, and return its status as a shell would; None if it was ended because the lock is lost."""
+    # In a group of its own, signals reach all that the command starts. But such a group cannot read the terminal.
+    has_group = not os.isatty(0)
+    sign = -1 if has_group else 1
+    environment = os.environ | {"COTERIE_LOCK_TOKEN": str(lock.token)}
+    received: list[int] = []
+    for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
+        if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup, where the command must inherit that
+            signal.signal(number, lambda number, _: received.append(number))
+    with subprocess.Popen(["/bin/sh", "-c", _GUARD], stdin=subprocess.PIPE, start_new_session=True) as guard:  # noqa: S603 - a constant
+
+        def announce() -> None:
+            # In the child, so that the command never runs without the guard's knowledge.
+            os.write(guard.stdin.fileno(), b"%d\n" % (sign * os.getpid()))  # type: ignore[union-attr]
+
+        try:
+            child = subprocess.Popen(  # noqa: S603 - the user's own command
+                words,
+                env=environment,
+                process_group=0 if has_group else None,
+                preexec_fn=announce,  # noqa: PLW1509 - it takes no lock
+            )
+        except OSError as error:
+            guard.kill()
+            status = 127 if isinstance(error, FileNotFoundError) else 126
+            return _complain(f"cannot run {words[0]!r}: {error.strerror}", status)
+        target = sign * child.pid
+        while child.poll() is None:
+            while received:
+                # The terminal has sent Ctrl-C and its like to a command in its own group, too.
+                if (number := received.pop(0)) == signal.SIGTERM or has_group:
+                    _signal(target, number)
+            if lock.lost.wait(_POLL_INTERVAL):
+                _end(child, target, kill_after)
+                guard.kill()
+                return None
+        guard.kill()
+    return child.returncode if child.returncode >= 0 else 128 - child.returncode
+
+
+def _end(child: subprocess.Popen[bytes], target: int, kill_after: float) -> None:
+    """End the command, and all processes of its group."""
+    until = time.monotonic() + kill_after
+    _signal(target, signal.SIGTERM)
+    while child.poll() is None or (target < 0 and _signal(target, 0)):
+        if time.monotonic() > until:
+            _signal(target, signal.SIGKILL)
+            break
+        time.sleep(_POLL_INTERVAL)
+    child.wait()
+
+
+def _signal(target: int, number: int) -> bool:
+    """Send a signal to a process or a group, and return whether it exists."""
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(target, number)
+        return True
+    return False

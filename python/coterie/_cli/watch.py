@@ -1,0 +1,38 @@
+"""`coterie watch`: prints the changes of keys."""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import os
+import sys
+
+from coterie._cli._keys import add_client, client_of, print_entry
+from coterie._cli._shared import whole_number
+
+
+def declare(command: argparse.ArgumentParser) -> None:
+    """Add the command's description and arguments."""
+    command.description = (
+        "Prints a line for each change until Ctrl-C: the revision, put or delete, the key and the value."
+    )
+    keys = command.add_mutually_exclusive_group()
+    keys.add_argument("prefix", nargs="?", type=os.fsencode, help="only keys that begin with this")
+    keys.add_argument("--key", type=os.fsencode, help="only this key")
+    command.add_argument(
+        "--start-revision", type=whole_number, help="begin with this revision instead of the next one"
+    )
+    command.add_argument("--limit", type=whole_number, help="end after this many changes")
+    add_client(command)
+
+
+def run(args: argparse.Namespace) -> int:
+    """Print the events."""
+    with (
+        client_of(args) as client,
+        client.watch(args.prefix or "", args.start_revision, key=args.key) as watch,
+    ):
+        for event in itertools.islice(watch, args.limit and min(args.limit, sys.maxsize)):
+            print_entry(args, event.entry, has_value=event.kind == "put", kind=event.kind)
+            sys.stdout.flush()  # a pipe would get the lines in large blocks
+    return 0

@@ -1,0 +1,190 @@
+"""The commands for keys, members and locks."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import pty
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from waiting import TIMEOUT, eventually, is_running
+
+import coterie
+from coterie.__main__ import main
+
+SECRET = b"a secret of some length"
+COTERIE = [sys.executable, "-m", "coterie"]
+HOSTILE = b"\x1b[2J\x07\r\x7f\xc2\x9b\xe2\x80\xae\\\xff\xc3\xa9"
+SHOWN = r"\x1b[2J\x07\r\x7f\x9b\u202e\\\xffé"
+
+Run = Callable[..., str]
+
+
+@pytest.fixture
+def member(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[coterie.Member]:
+    with coterie.Member(
+        "a", listen="127.0.0.1:0", data_dir=tmp_path / "a", secret=SECRET, timeout=TIMEOUT
+    ) as member:
+        for name, value in {"URL": member.url, "SECRET": SECRET.decode(), "TIMEOUT": str(TIMEOUT)}.items():
+            monkeypatch.setenv(f"COTERIE_{name}", value)
+        yield member
+
+
+@pytest.fixture
+def run(member: coterie.Member, capsysbinary: pytest.CaptureFixture[bytes]) -> Run:  # noqa: ARG001 - the commands need it
+    """A function that runs a command, and returns its output; its errors if it is expected to fail."""
+
+    def run(*words: str, status: int = 0) -> str:
+        assert main(words) == status
+        return os.fsdecode(capsysbinary.readouterr()[bool(status)])
+
+    return run
+
+
+def test_keys_are_put_read_listed_and_deleted(run: Run, member: coterie.Member) -> None:
+    assert run("put", "color/a", "red") == ""
+    revision = json.loads(run("put", "color/b", "green", "--json"))["revision"]
+    member.kv["size"] = "9"
+    assert run("get", "color/a") == "red"
+    entry = {
+        "key": "color/b",
+        "value": "green",
+        "create_revision": revision,
+        "mod_revision": revision,
+        "version": 1,
+    }
+    assert json.loads(run("get", "color/b", "--json")) == entry
+    assert run("list", "color/") == "color/a\tred\ncolor/b\tgreen\n"
+    assert run("list", "--keys-only", "--limit", "1") == "color/a\n"
+    assert json.loads(run("list", "--json").splitlines()[1]) == entry
+    assert "--all deletes all keys" in run("delete", "--prefix", "", status=1)
+    assert run("delete", "color/a") == "deleted 1 key\n"
+    assert "'color/a' does not exist" in run("get", "color/a", status=3)
+    assert json.loads(run("delete", "--prefix", "color/", "--json")) == {"deleted": 1}
+    assert run("delete", "--all") == "deleted 1 key\n"
+    assert run("get", "size", "--url", "memory:", status=3)
+
+
+def test_bytes_pass_through_pipes_and_never_reach_a_terminal_raw(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    key = os.fsdecode(HOSTILE)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(HOSTILE + b"\n\t\0")))
+    run("put", key, "-")
+    assert run("get", key) == f"{key}\n\t\0"
+    assert run("list") == f"{SHOWN}\t{SHOWN}\\n\\t\\x00\n"
+    assert run("watch", "--start-revision=1", "--limit=1") == f"2\tput\t{SHOWN}\t{SHOWN}\\n\\t\\x00\n"
+    assert SHOWN in run("get", f"{key}?", status=3)
+    assert {"key_base64", "value_base64"} <= json.loads(run("get", key, "--json")).keys()
+    run("put", "text", "\x1b\x7f\x9b")
+    assert run("get", "text", "--json").rstrip().isprintable()
+    terminal, line = pty.openpty()
+    subprocess.run(
+        [*COTERIE, "get", key], stdout=line, env=os.environ | {"PYTHONUTF8": "1"}, check=True, timeout=TIMEOUT
+    )
+    shown = b""
+    while shown.count(b"\n") < 2:
+        shown += os.read(terminal, 1000)
+    os.close(terminal)
+    os.close(line)
+    assert shown.decode() == f"{SHOWN}\r\n\t\\x00\r\n"
+
+
+def test_a_watch_prints_each_change_at_once(member: coterie.Member) -> None:
+    start = member.kv.put("color", "red")
+    command = [*COTERIE, "watch", "--key=color", f"--start-revision={start}", "--json", "--limit=2"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as watch:
+        assert watch.stdout is not None
+        assert json.loads(watch.stdout.readline())["value"] == "red"
+        member.kv["colors"] = "other"
+        del member.kv["color"]
+        event = json.loads(watch.stdout.readline())
+    assert (event["kind"], event["mod_revision"], "value" in event, watch.returncode) == (
+        "delete",
+        start + 2,
+        False,
+        0,
+    )
+
+
+def test_a_member_is_replaced_with_commands(run: Run, member: coterie.Member, tmp_path: Path) -> None:
+    peers = {"a": member.address, "b": "127.0.0.1:0"}
+    with coterie.Member(
+        "b", listen="127.0.0.1:0", peers=peers, data_dir=tmp_path / "b", secret=SECRET
+    ) as new:
+        assert "the form is: coterie members add NAME HOST:PORT" in run("members", "add", "b", status=1)
+        assert "b was added" in run("members", "add", "b", new.address)
+        assert run("members") == f"a\t{member.address}\tleader\nb\t{new.address}\tobserver\n"
+        assert run("members", "promote", "b") == "b is a voter\n"
+        assert json.loads(run("members", "transfer", "b", "--json")) == {"action": "transfer", "name": "b"}
+        assert run("members", "demote", "a") == "a is an observer\n"
+        assert run("members", "remove", "a", f"--url=coterie://{new.address}") == "a was removed\n"
+        eventually(lambda: len(new.members.list()) == 1)
+        assert json.loads(run("members", "--json", f"--url=coterie://{new.address}"))["name"] == "b"
+
+
+def lock(*words: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        [*COTERIE, "lock", *words],
+        input="input",
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT,
+        check=False,
+    )
+
+
+def test_a_command_runs_under_the_lock_with_its_token_arguments_and_status(member: coterie.Member) -> None:
+    with member.lock("job") as held:
+        for waiting in ("--no-wait", "--wait=0.5"):
+            busy = lock("job", waiting, "--", "echo", "ran")
+            assert (busy.returncode, busy.stdout) == (75, ""), busy.stderr
+    done = lock(
+        "job", "--", "sh", "-c", 'echo "$COTERIE_LOCK_TOKEN" "$@" "$(cat)"; exit 7', "sh", "--", "--ttl"
+    )
+    token, *rest = done.stdout.split()
+    assert (done.returncode, int(token) > held.token, rest) == (7, True, ["--", "--ttl", "input"])
+    assert lock("job", "--", "no-such-program").returncode == 127
+    assert member.lock("job").acquire(timeout=TIMEOUT)
+
+
+@pytest.mark.usefixtures("member")
+def test_a_command_under_a_lock_can_read_the_terminal() -> None:
+    terminal, line = pty.openpty()
+    os.write(terminal, b"typed\n")
+    program = "import os; print(input(), os.getpgrp())"
+    shown = subprocess.check_output(
+        [*COTERIE, "lock", "job", "--", sys.executable, "-c", program], stdin=line, text=True, timeout=TIMEOUT
+    )
+    os.close(terminal)
+    os.close(line)
+    assert shown == f"typed {os.getpgrp()}\n"
+
+
+@pytest.mark.parametrize(("cause", "status"), [("loss", 76), (signal.SIGTERM, 143), (signal.SIGKILL, -9)])
+def test_the_command_and_its_children_end_with_the_lock(
+    member: coterie.Member, cause: str | int, status: int
+) -> None:
+    # After a loss, the child does not yield to SIGTERM.
+    child = f"{'trap : TERM;' if cause == 'loss' else ''} echo $$; while :; do sleep 1; done"
+    command = [*COTERIE, "lock", "job", "--kill-after=0.1", "--", "sh", "-c", 'sh -c "$0"; :', child]
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as holder:
+        assert holder.stdout is not None
+        pid = int(holder.stdout.readline())
+        try:
+            assert not member.lock("job").acquire(blocking=False)
+            if isinstance(cause, str):
+                member._member.kill()
+            else:
+                holder.send_signal(cause)
+            assert holder.wait(TIMEOUT) == status
+            eventually(lambda: not is_running(pid))
+        finally:
+            if is_running(pid):
+                os.killpg(os.getpgid(pid), signal.SIGKILL)
