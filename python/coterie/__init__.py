@@ -8,7 +8,7 @@
 - `mapreduce`, `coterie.bag`: text, JSON lines and other objects in partitions, on all CPUs.
 - `coterie.array`: chunked arrays with the interface of dask.array, on an engine in Rust.
 - `coterie.joblib`: runs scikit-learn, and everything else that uses joblib, on the pool.
-- `Member`, `Cluster`: members of a cluster, with a replicated store.
+- `Member`, `Cluster`: members of a cluster, with a replicated store. `embed`: a member inside the workers of a web service.
 - `connect`: a client of a cluster, for keys and values, watches, locks and elections; `coterie.client` has
   its types. `Fence` checks fencing tokens in the resource that a lock guards.
 - `coterie.metrics`: metrics of members, pools and balancers, for Prometheus.
@@ -90,6 +90,7 @@ if TYPE_CHECKING:
     from coterie._cluster.client.fence import Fence
     from coterie._cluster.connect.synchronous import DatabaseTransaction, connect, recover, transaction
     from coterie._cluster.member.cluster import Cluster
+    from coterie._cluster.member.embedded import embed
     from coterie._cluster.member.member import Member
     from coterie._cluster.recipes.commit import three_phase_commit, two_phase_commit
     from coterie._cluster.recipes.databases import RecoveredPart
@@ -136,6 +137,7 @@ __all__ = [
     "UnknownOutcomeError",
     "WorkerDiedError",
     "connect",
+    "embed",
     "mapreduce",
     "recover",
     "three_phase_commit",
@@ -157,6 +159,7 @@ _LAZY_NAMES = {
     "RecoveredPart": "coterie._cluster.recipes.databases",
     "TaskTimeoutError": "coterie.exceptions",
     "connect": "coterie._cluster.connect.synchronous",
+    "embed": "coterie._cluster.member.embedded",
     "mapreduce": "coterie.bag._mapreduce",
     "recover": "coterie._cluster.connect.synchronous",
     "three_phase_commit": "coterie._cluster.recipes.commit",

@@ -10,6 +10,7 @@
 )]
 
 mod array;
+mod awaitables;
 mod bag;
 #[cfg(any(target_os = "linux", target_os = "macos"))]
 mod bell;
@@ -37,6 +38,8 @@ mod _coterie {
         ArrayBlock, ArrayNode, array_bins, array_compute, array_explain, array_folds, array_part,
         array_replace, array_steps, array_wait,
     };
+    #[pymodule_export]
+    use super::awaitables::{awaitable_call, awaitable_join};
     #[pymodule_export]
     use super::bag::{
         bag_json, bag_json_sums, bag_merged_words, bag_packed, bag_sums, bag_unpacked, bag_words,

@@ -2,6 +2,7 @@
 
 - `Pool`: a pool of worker processes.
 - `connect`: a client of a cluster, for keys and values, watches, locks and elections.
+- `Member`, `Proxy`: start and stop without blocking the loop. `embed`: a member inside the workers of a web service.
 - `transaction`: changes several databases, or none; `recover` ends what dead processes have left of that.
 """
 
@@ -15,7 +16,10 @@ from coterie._base.exports import import_on_use as _import_on_use
 
 if TYPE_CHECKING:
     from coterie._cluster.connect.asynchronous import *
+    from coterie._cluster.member.awaitable import Member
     from coterie._pool.asynchronous import Pool
+    from coterie.aio._embed import embed
+    from coterie.aio._proxy import Proxy
 
 __all__ = [
     "Client",
@@ -26,9 +30,11 @@ __all__ = [
     "KeyValue",
     "Lock",
     "Lost",
+    "Member",
     "Members",
     "Mirror",
     "Pool",
+    "Proxy",
     "RLock",
     "RWLock",
     "Roles",
@@ -40,6 +46,7 @@ __all__ = [
     "WorkItem",
     "WorkQueue",
     "connect",
+    "embed",
     "recover",
     "transaction",
 ]
@@ -48,6 +55,11 @@ __all__ = [
 __getattr__ = _import_on_use(
     __name__,
     dict.fromkeys(__all__, "coterie._cluster.connect.asynchronous")
+    | {
+        "Member": "coterie._cluster.member.awaitable",
+        "Proxy": "coterie.aio._proxy",
+        "embed": "coterie.aio._embed",
+    }
     | {"Pool": f"coterie._pool.{'asynchronous' if sys.platform in ('linux', 'darwin') else 'unsupported'}"},
 )
 

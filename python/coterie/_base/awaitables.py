@@ -1,0 +1,35 @@
+"""Blocking calls in event loops: the start and the end of members and proxies."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+from collections.abc import Callable
+from typing import TypeVar
+
+from coterie import _coterie
+
+_T = TypeVar("_T")
+
+#: Seconds between two looks at a member or a proxy that a task waits for.
+POLL_INTERVAL = 0.01
+
+
+async def in_thread(function: Callable[[], _T]) -> _T:
+    """Call a function in a thread, and return its result.
+
+    A cancellation takes effect when the call has ended, so that the caller can undo it and nothing stays half started.
+    """
+    # Again for each call, so that the threads end before the functions of `atexit` close what they use.
+    atexit.unregister(_coterie.awaitable_join)
+    atexit.register(_coterie.awaitable_join)
+    future: asyncio.Future[_T] = _coterie.awaitable_call(function)
+    cancellation = None
+    while not future.done():
+        try:
+            await asyncio.wait([future])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    if cancellation is not None:
+        raise cancellation from future.exception()
+    return future.result()

@@ -1,0 +1,147 @@
+"""A member of a cluster, for an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import time
+from collections.abc import Generator
+from typing import Any, Self
+
+from coterie._base.awaitables import POLL_INTERVAL, in_thread
+from coterie._base.exports import public
+from coterie._cluster.client.arguments import seconds
+from coterie._cluster.client.tasks import ClientCore
+from coterie._cluster.connect.asynchronous import Client, Members
+from coterie._cluster.member import member as blocking
+from coterie.exceptions import StoppedError, UnavailableError
+
+
+@public("coterie.aio")
+class Member(Client):
+    """One member of a cluster, in this process, which starts and stops without blocking the event loop.
+
+    It takes the arguments of `coterie.Member`, and starts with ``async with`` or ``await``. From then on it is also a
+    `Client`. A start or a `close` that is cancelled leaves no member running.
+
+    Examples
+    --------
+    >>> import asyncio, tempfile
+    >>> import coterie.aio
+    >>> async def main(directory):
+    ...     async with coterie.aio.Member("a", listen="127.0.0.1:0", data_dir=directory) as member:
+    ...         _ = await member.kv.put("color", "green")
+    ...         print(await member.wait_for_leader(), await member.kv.get("color"))
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     asyncio.run(main(directory))
+    a b'green'
+    """
+
+    def __init__(self, name: str, **options: Any) -> None:
+        # A wrong name of an option is reported here, and a wrong value at the start.
+        arguments = inspect.signature(blocking.Member).bind(name, **options)
+        arguments.apply_defaults()
+        self._name, self._options, self._grace = name, options, arguments.arguments["grace"]
+        self._running: blocking.Member | None = None
+        self._changing = asyncio.Lock()
+
+    async def start(self) -> Self:
+        """Read the data directory and begin to listen, unless that is done. It raises what `coterie.Member` raises."""
+
+        def start() -> None:
+            member = self._running = blocking.Member(self._name, **self._options)
+            core = ClientCore(member._member.client(self._grace), member._timeout)
+            Client.__init__(self, member._url, core, member._timeout)
+            self.members = _Members(core, member)
+
+        async with self._changing:
+            if self._running is None:
+                try:
+                    await in_thread(start)
+                except BaseException:
+                    await self._close()
+                    raise
+            self._started()._status()  # a closed member does not start again
+        return self
+
+    def _started(self) -> blocking.Member:
+        if self._running is None:
+            raise StoppedError(f"the member {self._name!r} has not started: use `async with`, or await it")
+        return self._running
+
+    @property
+    def name(self) -> str:
+        """The member's name."""
+        return self._name
+
+    @property
+    def address(self) -> str:
+        """``host:port`` where the member listens."""
+        return self._started().address
+
+    @property
+    def url(self) -> str:
+        """The addresses of all members that this one knows, for `connect`."""
+        return self._started().url
+
+    @property
+    def role(self) -> str:
+        """The member's present role; see `coterie.Member.role`."""
+        return self._started().role
+
+    async def wait_for_leader(self, timeout: float = 10.0) -> str:
+        """Wait until this member knows of a leader, and return its name. Raise `UnavailableError` after `timeout` seconds."""
+        until = time.monotonic() + seconds("timeout", timeout, or_zero=True)
+        while True:
+            try:
+                return self._started().wait_for_leader(0)
+            except UnavailableError:
+                if time.monotonic() > until:
+                    raise UnavailableError(f"{self!r} has found no leader after {timeout:g} s") from None
+            await asyncio.sleep(POLL_INTERVAL)
+
+    async def wait_closed(self) -> None:
+        """Wait until the member has ended. If it has stopped by itself, as after a disk failure, raise the cause."""
+        member = self._started()
+        while not member._member.has_ended():  # noqa: ASYNC110 - the member's threads never call Python
+            await asyncio.sleep(10 * POLL_INTERVAL)
+        member._raise_if_failed()
+
+    async def close(self) -> None:
+        """Shut the member down in order, as `coterie.Member.close` does. Closing twice is allowed."""
+        async with self._changing:
+            await self._close()
+
+    async def _close(self) -> None:
+        if self._running is not None:
+            try:
+                await super().close()
+            finally:
+                await in_thread(self._running.close)
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.start().__await__()
+
+    async def __aenter__(self) -> Self:
+        return await self.start()
+
+    def __getattr__(self, name: str) -> Any:
+        # Only a started member has the attributes of a client.
+        if name in ("kv", "members", "roles", "_core", "_reentrances_lock", "_counters"):
+            self._started()
+        raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+
+    def __repr__(self) -> str:
+        return f"<Member {self._name!r}: not started>" if self._running is None else repr(self._running)
+
+
+class _Members(Members):
+    """The attribute `members` of a `Member`. The blocking member forwards changes to the leader."""
+
+    def __init__(self, core: ClientCore, member: blocking.Member) -> None:
+        super().__init__(core, member._timeout)
+        self._blocking = member.members
+
+    async def _ask_leader(self, change: str, *arguments: Any) -> None:
+        await in_thread(functools.partial(self._blocking._ask_leader, change, *arguments))

@@ -1,0 +1,216 @@
+"""A member inside a web service: of the processes that share a data directory, one runs it, and the others stand by."""
+
+from __future__ import annotations
+
+import atexit
+import fcntl
+import inspect
+import logging
+import os
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+from coterie._cluster.client.arguments import address, directory_path, peer_addresses, refused
+from coterie._cluster.client.connections import Origin
+from coterie._cluster.connect.environment import DEFAULTS, completed
+from coterie._cluster.connect.synchronous import Client
+from coterie._cluster.connect.urls import anchored, member_addresses
+from coterie._cluster.member.member import Member
+from coterie.exceptions import ConfigError, CoterieError
+
+_log = logging.getLogger("coterie.node")
+
+# Seconds between two attempts to take the directory's lock. A blocking `flock` would stop all of gevent's greenlets.
+_POLL_INTERVAL = 0.05
+# Seconds before a member that has failed is started again: at first, and at most.
+_RESTART_DELAY, _RESTART_DELAY_MAX = 0.2, 30.0
+
+_hosts: set[Host] = set()
+
+
+def embed(name: str, *, data_dir: str | os.PathLike[str], **options: Any) -> Client:
+    """Return a client of a cluster whose member on this machine runs inside the processes that call this function.
+
+    Call it once, when the program is imported. Of all processes with the same `data_dir`, one runs the member, and
+    another takes over when that one exits or closes its client. The call does not wait for a majority.
+
+    Parameters
+    ----------
+    name
+        The member's name: the same in all processes of this machine, and unique in the cluster.
+    data_dir
+        The member's directory.
+    **options
+        The other arguments of `Member`. Those that `connect` has, too, come from the environment if they are left out.
+
+    Raises
+    ------
+    ConfigError, StorageError
+        As for `Member`, in the process that starts the member. A process that takes over logs them, and tries again.
+
+    Examples
+    --------
+    >>> import socket, tempfile
+    >>> import coterie
+    >>> with socket.create_server(("127.0.0.1", 0)) as unused:
+    ...     listen = f"127.0.0.1:{unused.getsockname()[1]}"
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     with coterie.embed("a", listen=listen, data_dir=directory) as client:
+    ...         client.counter("visits").add()
+    1
+    """
+    client: Client = open_embedded(EmbeddedClient, Client, name, data_dir, options)
+    return client
+
+
+def open_embedded(
+    kind: Any, plain: type, name: str, data_dir: str | os.PathLike[str], options: dict[str, Any]
+) -> Any:
+    """Do what `embed` does, with a client of the class `kind`, whose base class is `plain`."""
+    # Now, and not only in the process that gets to run the member.
+    inspect.signature(Member).bind(name, data_dir=data_dir, **options)
+    shared = {each: options.get(each, DEFAULTS.get(each)) for each in (*DEFAULTS, "secret", "tls")}
+    shared = anchored(completed("coterie:", **shared))
+    host = Host(name, Path(directory_path("data_dir", data_dir)).absolute(), options | shared)
+    # The origin names the plain class: in a pickle, the client goes without the member.
+    client = kind._of(Origin(plain, _url(name, options), shared))
+    client._host = host
+    host.start()
+    try:
+        client._core.opened()
+    except BaseException:
+        host.stop()
+        raise
+    # A forked child stands by from its first request, so that other children of the program get no thread.
+    client._core.on_open = host.stand_by
+    return client
+
+
+def _url(name: str, options: dict[str, Any]) -> str:
+    """Return the address for clients: this machine's member first, and the others for the time of a takeover."""
+    peers = peer_addresses(options.get("peers"))
+    listen = address("listen", options.get("listen") or peers.get(name) or "127.0.0.1:7433")
+    host, _, port = listen.rpartition(":")
+    if port == "0":
+        raise refused("listen", listen, "a fixed port, at which the other processes find the member")
+    local = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(host, host)  # noqa: S104 - it is only compared
+    own = options.get("advertise") or peers.get(name) or f"{local}:{port}"
+    joined = member_addresses(options["join"]) if options.get("join") else []
+    return "coterie://" + ",".join(dict.fromkeys([own, *peers.values(), *joined]))
+
+
+class Host:
+    """Runs the member while this process has the lock of the data directory, and otherwise waits for that lock."""
+
+    def __init__(self, name: str, directory: Path, options: dict[str, Any]) -> None:
+        self._name, self._directory, self._options = name, directory, options
+        self.reset()
+
+    def reset(self) -> None:
+        """Have no lock, member or thread."""
+        self._lock: int | None = None
+        self._member: Member | None = None
+        self._thread: threading.Thread | None = None
+        self._stopping, self._starting = threading.Event(), threading.Lock()
+
+    def start(self) -> None:
+        """Run the member if no other process does, and stand by from now on."""
+        _hosts.add(self)
+        try:
+            self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            try:
+                self._take_over()
+            except ConfigError:
+                # A killed process may lose this lock a moment before its port and the member's own lock.
+                time.sleep(_RESTART_DELAY)
+                self._take_over()
+        except BaseException:
+            self.stop()
+            raise
+        self.stand_by()
+
+    def stand_by(self) -> None:
+        """Start the thread of this process, unless it runs or was stopped."""
+        with self._starting:
+            if self._thread is None and not self._stopping.is_set():
+                self._thread = threading.Thread(target=self._supervise, name="coterie-standby", daemon=True)
+                self._thread.start()
+
+    def stop(self) -> None:
+        """Close the member if it runs here, and leave it to the other processes."""
+        self._stopping.set()
+        with self._starting:
+            if self._thread is not None:
+                self._thread.join()
+            self._give_up()
+        _hosts.discard(self)
+
+    def _supervise(self) -> None:
+        pause, delay = _POLL_INTERVAL, _RESTART_DELAY
+        while not self._stopping.wait(pause):
+            pause = _POLL_INTERVAL
+            try:
+                if self._member is None:
+                    self._take_over()
+                else:
+                    self._member._raise_if_failed()
+            except (CoterieError, OSError) as error:
+                _log.error("the member %r does not run; next attempt in %g s: %s", self._name, delay, error)
+                self._give_up()
+                pause, delay = delay, min(2 * delay, _RESTART_DELAY_MAX)
+
+    def _take_over(self) -> None:
+        """Start the member, unless another process has the lock."""
+        if self._lock is None:
+            self._lock = os.open(self._directory, os.O_RDONLY)
+        try:
+            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return
+        self._member = Member(self._name, data_dir=self._directory, **self._options)
+        _log.info("process %d runs the member %r", os.getpid(), self._name)
+
+    def _give_up(self) -> None:
+        if self._member is not None:
+            self._member.close()
+        lock, self._lock, self._member = self._lock, None, None
+        if lock is not None:
+            # Closing would not be enough while a child that native code has forked has a copy.
+            fcntl.flock(lock, fcntl.LOCK_UN)
+            os.close(lock)
+
+
+class EmbeddedClient(Client):
+    """The client that `coterie.embed` returns."""
+
+    _host: Host
+
+    def close(self) -> None:
+        """Close the client, and leave the member to the other processes."""
+        try:
+            super().close()
+        finally:
+            self._host.stop()
+
+
+@atexit.register
+def _stop_all() -> None:
+    for host in [*_hosts]:
+        host.stop()
+
+
+# The members of the parent process, which a forked child must neither use nor drop.
+_inherited: list[Member | None] = []
+
+
+def _leave_parent() -> None:
+    for host in _hosts:
+        if host._lock is not None:
+            os.close(host._lock)  # or the lock would outlive the parent
+        _inherited.append(host._member)
+        host.reset()
+
+
+os.register_at_fork(after_in_child=_leave_parent)

@@ -1,0 +1,129 @@
+"""A proxy, for an event loop."""
+
+# ruff: noqa: SLF001 - this is the other half of `balance.Proxy`
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import time
+from collections.abc import Generator, Iterable
+from typing import Any, Self, SupportsFloat
+
+from coterie import balance
+from coterie._base.awaitables import POLL_INTERVAL, in_thread
+from coterie._base.exports import public
+from coterie.exceptions import StoppedError
+
+
+@public("coterie.aio")
+class Proxy:
+    """A `coterie.balance.Proxy` that starts and stops without blocking the event loop.
+
+    It takes the same arguments, and starts with ``async with`` or ``await``. Requests never pass through the event loop.
+
+    Examples
+    --------
+    >>> import asyncio
+    >>> import coterie.aio
+    >>> async def main():
+    ...     async with coterie.aio.Proxy("127.0.0.1:0", ["10.0.0.1:80"]) as proxy:
+    ...         proxy.add("10.0.0.2:80")
+    ...         print(sorted(proxy.stats().backends))
+    >>> asyncio.run(main())
+    ['10.0.0.1:80', '10.0.0.2:80']
+    """
+
+    def __init__(self, listen: str, balancer: balance.Balancer[str] | Iterable[str], **options: Any) -> None:
+        # A wrong name of an option is reported here, and a wrong value at the start.
+        inspect.signature(balance.Proxy.__new__).bind(None, listen, balancer, **options)
+        self._open = functools.partial(balance.Proxy, listen, balancer, **options)
+        self._running: balance.Proxy | None = None
+        self._starting, self._closed = asyncio.Lock(), asyncio.Event()
+
+    async def start(self) -> Self:
+        """Begin to listen, unless that is done. It raises what `coterie.balance.Proxy` raises."""
+
+        def start() -> None:
+            self._running = self._open()
+
+        async with self._starting:
+            if self._closed.is_set():
+                raise StoppedError("the proxy is closed; make a new one")
+            if self._running is None:
+                try:
+                    await in_thread(start)
+                except asyncio.CancelledError:
+                    await self._end()
+                    raise
+        return self
+
+    def _started(self) -> balance.Proxy:
+        if self._running is None:
+            raise StoppedError("the proxy has not started: use `async with`, or await it")
+        return self._running
+
+    @property
+    def address(self) -> str:
+        """The address at which clients connect, ``host:port``."""
+        return self._started().address
+
+    @property
+    def balancer(self) -> balance.Balancer[str]:
+        """The balancer that chooses the backends."""
+        return self._started().balancer
+
+    def add(self, backend: str, weight: SupportsFloat = 1) -> None:
+        """Add a backend, or return a draining one to service."""
+        self._started().add(backend, weight)
+
+    def drain(self, backend: str) -> None:
+        """Send no more requests to a backend, and remove it when its last one has ended."""
+        self._started().drain(backend)
+
+    def remove(self, backend: str) -> None:
+        """Remove a backend at once. Its open requests go on, but are not counted any more."""
+        self._started().remove(backend)
+
+    def stats(self) -> balance.ProxyStats:
+        """Return what the proxy has done so far."""
+        return self._started().stats()
+
+    async def wait_closed(self) -> None:
+        """Wait until another task has closed the proxy."""
+        await self._closed.wait()
+
+    async def close(self, timeout: float = 30.0) -> None:  # noqa: ASYNC109 - it closes, and raises nothing
+        """Take no more connections, wait until all requests have ended, and stop.
+
+        After `timeout` seconds, or when the task is cancelled, the connections of the remaining requests are closed.
+        """
+        until = time.monotonic() + timeout
+        async with self._starting:
+            proxy = self._running
+        try:
+            if proxy is not None:
+                proxy._refuse_more()
+                while proxy.stats().requests_open and proxy._counters() and time.monotonic() < until:  # noqa: ASYNC110 - the proxy's thread never calls Python
+                    await asyncio.sleep(POLL_INTERVAL)
+        finally:
+            await self._end()
+
+    async def _end(self) -> None:
+        try:
+            if self._running is not None:
+                await in_thread(functools.partial(self._running.close, 0))
+        finally:
+            self._closed.set()
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.start().__await__()
+
+    async def __aenter__(self) -> Self:
+        return await self.start()
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __repr__(self) -> str:
+        return "<Proxy: not started>" if self._running is None else repr(self._running)

@@ -1,0 +1,132 @@
+//! Awaitables for calls that block, such as the start and the end of a member.
+//!
+//! pyo3-async-runtimes completes the futures. Its Tokio runtime is not used, because that is global, does not
+//! survive a fork, and may call into an interpreter that is shutting down. Here each awaitable has one thread.
+
+use std::any::Any;
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::thread;
+use std::time::Duration;
+
+use coterie_macros::shielded;
+use pyo3::prelude::*;
+use pyo3_async_runtimes::TaskLocals;
+use pyo3_async_runtimes::generic::{self, ContextExt, JoinError, Runtime};
+use tokio::sync::oneshot;
+
+use crate::base::time::Instant;
+use crate::cluster::client::park;
+
+/// Call ``function`` in a new thread, and return a future of the running event loop for its result.
+#[shielded]
+#[pyfunction]
+pub(super) fn awaitable_call(py: Python<'_>, function: Py<PyAny>) -> PyResult<Bound<'_, PyAny>> {
+    generic::future_into_py::<Threads, _, _>(py, async move {
+        Python::attach(move |py| function.into_bound(py).call0().map(Bound::unbind))
+    })
+}
+
+/// Wait until all threads of ``awaitable_call`` have ended. The interpreter must not shut down before.
+#[shielded]
+#[pyfunction]
+#[expect(clippy::disallowed_methods, reason = "only the end of a program waits here")]
+pub(super) fn awaitable_join(py: Python<'_>) -> PyResult<()> {
+    while Running::count(RUNNING.load(SeqCst)) > 0 {
+        py.detach(|| thread::sleep(Duration::from_millis(1)));
+        py.check_signals()?;
+    }
+    Ok(())
+}
+
+/// A process id in the upper half, and the number of its running threads in the lower. A forked child has none of them.
+static RUNNING: AtomicU64 = AtomicU64::new(0);
+
+/// Counts a thread in [`RUNNING`] while it lives.
+struct Running;
+
+impl Running {
+    fn new() -> Self {
+        let process = u64::from(std::process::id()) << 32;
+        let _ = RUNNING.fetch_update(SeqCst, SeqCst, |word| Some(process | (Self::count(word) + 1)));
+        Self
+    }
+
+    fn count(word: u64) -> u64 {
+        if word >> 32 == u64::from(std::process::id()) { word & u64::from(u32::MAX) } else { 0 }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = RUNNING.fetch_update(SeqCst, SeqCst, |word| (Self::count(word) > 0).then(|| word - 1));
+    }
+}
+
+thread_local! {
+    /// Whether this is the thread of an awaitable.
+    static RUNS_TASK: Cell<bool> = const { Cell::new(false) };
+}
+
+/// The runtime: a task gets a new thread, which also runs the tasks that it spawns.
+struct Threads;
+
+impl Runtime for Threads {
+    type JoinError = TaskPanic;
+    type JoinHandle = Pin<Box<dyn Future<Output = Result<(), TaskPanic>> + Send>>;
+
+    #[expect(clippy::disallowed_methods, reason = "bindings may spawn")]
+    fn spawn<F: Future<Output = ()> + Send + 'static>(task: F) -> Self::JoinHandle {
+        let (finish, finished) = oneshot::channel();
+        let run = move || drop(finish.send(catch_unwind(AssertUnwindSafe(|| block_on(task)))));
+        if RUNS_TASK.get() {
+            run();
+        } else {
+            let running = Running::new();
+            thread::spawn(move || {
+                RUNS_TASK.set(true);
+                run();
+                drop(running);
+            });
+        }
+        Box::pin(async { finished.await.unwrap_or(Ok(())).map_err(TaskPanic) })
+    }
+
+    fn spawn_blocking<F: FnOnce() + Send + 'static>(function: F) -> Self::JoinHandle {
+        Self::spawn(async { function() })
+    }
+}
+
+/// No task awaits Python's coroutines, so none needs to know its event loop.
+impl ContextExt for Threads {
+    fn scope<F, R>(_: TaskLocals, task: F) -> Pin<Box<dyn Future<Output = R> + Send>>
+    where
+        F: Future<Output = R> + Send + 'static,
+    {
+        Box::pin(task)
+    }
+
+    fn get_task_locals() -> Option<TaskLocals> {
+        None
+    }
+}
+
+struct TaskPanic(Box<dyn Any + Send>);
+
+impl JoinError for TaskPanic {
+    fn is_panic(&self) -> bool {
+        true
+    }
+
+    fn into_panic(self) -> Box<dyn Any + Send> {
+        self.0
+    }
+}
+
+/// Runs a task on this thread. Not by Tokio, inside whose runtime a member could not start or drop its own.
+fn block_on(task: impl Future<Output = ()> + Send) {
+    let mut task = pin!(task);
+    park(Instant::NEVER, &mut |context| task.as_mut().poll(context));
+}
