@@ -107,8 +107,8 @@ def _supervise(words: list[str], lock: Lock, kill_after: float) -> int | None:
         while child.poll() is None:
             while received:
                 # The terminal has sent Ctrl-C and its like to a command in its own group, too.
-                if (number := received.pop(0)) == signal.SIGTERM or has_group:
-                    _signal(target, number)
+                if (pending := received.pop(0)) == signal.SIGTERM or has_group:
+                    _signal(target, pending)
             if lock.lost.wait(_POLL_INTERVAL):
                 _end(child, target, kill_after)
                 guard.kill()

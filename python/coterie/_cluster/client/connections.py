@@ -107,6 +107,11 @@ class Connection:
         refuse_pickling(self)
 
 
+def origin_of(core: object) -> Origin | None:
+    """Return the origin of the client with this core; None if it cannot leave its process."""
+    return core.origin if isinstance(core, Connection) else None
+
+
 def _leave_parent() -> None:
     _opening[0] = threading.RLock()
     for connection in [*_connections]:

@@ -96,9 +96,9 @@ class Member(Client):
         while True:
             try:
                 return self._started().wait_for_leader(0)
-            except UnavailableError:
+            except UnavailableError as error:
                 if time.monotonic() > until:
-                    raise UnavailableError(f"{self!r} has found no leader after {timeout:g} s") from None
+                    raise UnavailableError(str(error).replace("after 0 s", f"after {timeout:g} s")) from None
             await asyncio.sleep(POLL_INTERVAL)
 
     async def wait_closed(self) -> None:

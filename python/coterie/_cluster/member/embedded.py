@@ -98,7 +98,9 @@ def _url(name: str, options: dict[str, Any]) -> str:
     local = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(host, host)  # noqa: S104 - it is only compared
     own = options.get("advertise") or peers.get(name) or f"{local}:{port}"
     joined = member_addresses(options["join"]) if options.get("join") else []
-    return "coterie://" + ",".join(dict.fromkeys([own, *peers.values(), *joined]))
+    # A member that joins without an address chooses one that is not known here.
+    is_known = not joined or options.get("listen") or options.get("advertise")
+    return "coterie://" + ",".join(dict.fromkeys([*([own] if is_known else []), *peers.values(), *joined]))
 
 
 class Host:

@@ -98,7 +98,7 @@ def test_members_start_wait_change_and_stop_in_an_event_loop(tmp_path: Path) -> 
         with pytest.raises(coterie.StoppedError, match="has not started"):
             await a.kv.get("color")
         async with a:
-            with pytest.raises(coterie.UnavailableError, match="no leader"):
+            with pytest.raises(coterie.UnavailableError, match=r"no leader after 0\.02 s"):
                 await a.wait_for_leader(0.02)
             # The second member could never start if this wait blocked the loop.
             leader, _ = await asyncio.gather(a.wait_for_leader(TIMEOUT), b.start())

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, SupportsIndex, TypeVar, overload
 
 from coterie._cluster.client.arguments import applying, request_timeout, whole_number
-from coterie._cluster.client.connections import Connection, Origin
+from coterie._cluster.client.connections import Origin, origin_of
 from coterie._cluster.client.keys import chosen_keys, keys_after, pairs_of, range_arguments
 from coterie._cluster.client.synchronous.transactions import Transaction
 from coterie._cluster.client.threads import ClientCore
@@ -185,8 +185,8 @@ class KeyValue:
         return Transaction(self._core, self._timeout)
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
-        if isinstance(self._core, Connection):
-            return Origin.kv, (self._core.origin,)
+        if (origin := origin_of(self._core)) is not None:
+            return Origin.kv, (origin,)
         return super().__reduce_ex__(protocol)  # the core refuses
 
     def __repr__(self) -> str:

@@ -10,7 +10,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable
 from operator import methodcaller
-from typing import Any, Literal, Self, SupportsIndex
+from typing import Any, Literal, Self, SupportsIndex, cast
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import File, refused, request_timeout, text, whole_number
@@ -21,7 +21,7 @@ from coterie._cluster.client.asynchronous.locks import Lock, Reentrance, RLock, 
 from coterie._cluster.client.asynchronous.members import Members
 from coterie._cluster.client.asynchronous.roles import Roles
 from coterie._cluster.client.asynchronous.watches import Watch
-from coterie._cluster.client.connections import Connection, Origin, clients
+from coterie._cluster.client.connections import Connection, Origin, clients, origin_of
 from coterie._cluster.client.keys import home_of, watched_keys
 from coterie._cluster.client.tasks import ClientCore, adapt_core, first_revision
 from coterie._cluster.client.values import Key, Status, status_of
@@ -126,7 +126,7 @@ def connect(
         if str(url).startswith("memory:"):
             return Client(origin.url, _open(origin), origin.options["timeout"])
         client = Client._of(origin)
-        client._core.opened()  # so that wrong settings are reported here
+        cast("Connection", client._core).opened()  # so that wrong settings are reported here
         return client
 
     origins[client := new_client()] = os.getpid(), new_client
@@ -197,8 +197,8 @@ class Client:
         self._reopened.clear()
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
-        if isinstance(self._core, Connection):
-            return Origin.client, (self._core.origin,)
+        if (origin := origin_of(self._core)) is not None:
+            return Origin.client, (origin,)
         return super().__reduce_ex__(protocol)  # the core refuses
 
     def lock(self, name: Key, *, ttl: float = 10.0, timeout: float | None = None) -> Lock:
