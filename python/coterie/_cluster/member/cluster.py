@@ -74,7 +74,7 @@ class Cluster:
     -----
     A member is given by its number, which counts from 0, by its name, or as a `MemberInfo` from
     `Client.members`. `kill`, `pause` and `partition` simulate the failures of machines and networks, so that
-    a program can be tested against them.
+    a program can be tested against them. A notebook displays a cluster as a table of its members.
 
     Examples
     --------
@@ -342,7 +342,7 @@ class Cluster:
             for number, member in enumerate(self._members)
         ]
 
-    def _rows(self) -> list[tuple[str, str, str, str]]:
+    def _rows(self) -> list[tuple[str, str, str, str, str]]:
         rows = []
         for number, status in enumerate(self._statuses()):
             if self._members[number] is None:
@@ -352,15 +352,17 @@ class Cluster:
             else:
                 state = "starting" if status is None else status["role"]
             term = "" if status is None else f"term {status['term']}"
-            rows.append((str(number), self._addresses[number], state, term))
+            applied = "" if status is None else f"{status['applied']:,}"
+            rows.append((self.names[number], self._addresses[number], state, term, applied))
         return rows
 
     def __repr__(self) -> str:
-        each = ", ".join(f"{number}: {' '.join(filter(None, rest))}" for number, _, *rest in self._rows())
+        each = ", ".join(f"{number}: {row[2]} {row[3]}".rstrip() for number, row in enumerate(self._rows()))
         return f"<Cluster of {len(self.names)}: {each}>"
 
     def _repr_html_(self) -> str:
-        head = "".join(f"<th>{title}</th>" for title in ("member", "address", "role", "term"))
+        titles = ("member", "address", "role", "term", "entries applied")
+        head = "".join(f"<th>{title}</th>" for title in titles)
         rows = "".join(
             "<tr>" + "".join(f"<td>{html.escape(cell)}</td>" for cell in row) + "</tr>"
             for row in self._rows()
