@@ -47,3 +47,10 @@ if PATH="$PWD/.venv/engines/unpacked/usr/bin:$PATH" command -v prometheus; then
 elif ! scripts/unpack.sh .venv/engines bookworm prometheus; then
     echo "there is no prometheus: install Debian's package"
 fi
+# The browser for the dashboard's test, with those of its libraries that this machine lacks.
+if PATH="$unpacked/usr/lib/chromium:$PATH" command -v chromium; then
+    :
+elif ! missing=$(apt-get --simulate install --no-install-recommends chromium | awk '/^Inst / { print $2 }') ||
+    ! xargs scripts/unpack.sh .venv/engines bookworm <<< "$missing"; then
+    echo "there is no chromium: install Debian's package"
+fi

@@ -1,0 +1,164 @@
+"""Lists the locks, queues, services and keys of a store, with a bounded number of requests. Decodes no stored object."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+from urllib.parse import quote, unquote_to_bytes
+
+from coterie._cluster.client.keys import prefix_end
+from coterie._cluster.client.synchronous.keyvalue import KeyValue
+from coterie._cluster.client.values import Entry
+from coterie.exceptions import AuthError
+
+Row = dict[str, Any]
+
+# The most rows of a table, examples in a row, clients of a lock that are read, and bytes of a name that are shown.
+ROWS, _EXAMPLES, _CLIENTS, _SHOWN = 50, 8, 1000, 200
+# The longest key that may be part of an address, in bytes.
+_LINKED = 8192
+# Each `client.lease()` holds a lock with this prefix.
+_LEASES = b"coterie/lease/"
+# For each purpose of `src/cluster/store/places.rs`: its kind of lock, and the purposes for which it waits.
+_PURPOSES = {
+    "lock": ("lock", ("lock", "any")),
+    "any": ("lock", ("lock", "election", "any")),
+    "election": ("election", ("election", "any")),
+    "reader": ("read-write lock", ("writer",)),
+    "writer": ("read-write lock", ("reader", "writer")),
+    "permit": ("semaphore", ("permit",)),
+}
+
+
+class Contents:
+    """Reads the tables of the page, as far as the client's role allows. `requests` counts the reads."""
+
+    def __init__(self, kv: KeyValue) -> None:
+        self._kv, self.requests = kv, 0
+
+    def locks(self, search: bytes) -> Row:
+        """Return the locks, semaphores and elections whose names begin with `search`."""
+        purposes: dict[bytes, list[str]] = {}
+        for purpose in _PURPOSES:
+            area = f"\0queue/{purpose}/".encode()
+
+            def group(key: bytes, area: bytes = area) -> bytes:
+                return area + _LEASES if key.startswith(area + _LEASES) else key[: key.rindex(b"\0") + 1]
+
+            for prefix in self._groups(area + search, group, limit=ROWS + 2):
+                if prefix != area + _LEASES:
+                    purposes.setdefault(prefix[len(area) : -1], []).append(purpose)
+        rows = [row for name in sorted(purposes)[:ROWS] for row in self._lock(name, purposes[name])]
+        return {"rows": rows, "more": len(purposes) > ROWS}
+
+    def queues(self, search: bytes) -> Row:
+        """Return the queues whose names begin with `search`."""
+        parts = {"backlog": b"live/item/", "consumers": b"live/consumer/", "failures": b"failed/"}
+        return self._recipes(
+            "queue", search, lambda home: {it: self._count(home + parts[it]) for it in parts}
+        )
+
+    def services(self, search: bytes) -> Row:
+        """Return the services whose names begin with `search`."""
+
+        def describe(home: bytes) -> Row:
+            addresses = sorted(shown(entry.value) for entry in self._range(home, limit=_EXAMPLES))
+            return {"addresses": addresses, "count": self._count(home)}
+
+        return self._recipes("service", search, describe)
+
+    def keys(self, prefix: bytes, start: bytes) -> Row:
+        """Return the keys below `prefix` from `start` on. Those that agree up to the next slash are one row."""
+        groups = self._groups(prefix, lambda key: _through_slash(key, len(prefix)), start)
+        rows = []
+        for key, entry in [*groups.items()][:ROWS]:
+            row: Row = {"name": shown(key[len(prefix) :] or key)}
+            if key == prefix or not key.endswith(b"/"):
+                rows.append(row | {"revision": entry.mod_revision})
+            else:
+                rows.append(row | {"count": self._count(key), "prefix": len(key) < _LINKED and key.hex()})
+        path = [shown(part) for part in prefix.split(b"/")[:-1]]
+        following = [*groups][ROWS][:_LINKED].hex() if len(groups) > ROWS else None
+        return {"rows": rows, "path": path, "prefix": prefix.hex(), "start": start.hex(), "next": following}
+
+    def _lock(self, name: bytes, purposes: list[str]) -> list[Row]:
+        """Return a row for each kind of lock with this name. A client holds unless an older request excludes it."""
+        clients = []
+        for purpose in purposes:
+            prefix = f"\0queue/{purpose}/".encode() + name + b"\0"
+            entries = self._range(prefix, limit=_CLIENTS + 1, keys_only=purpose != "permit")
+            if len(entries) > _CLIENTS:  # the oldest request may be among those that were not read
+                kind = _PURPOSES[purpose][0]
+                return [{"name": shown(name), "kind": kind, "holders": [], "waiting": self._count(prefix)}]
+            # A longer name may contain the separator.
+            clients += [
+                (it.create_revision, purpose, it) for it in entries if b"\0" not in it.key[len(prefix) :]
+            ]
+        rows: dict[str, Row] = {}
+        older: Counter[str] = Counter()
+        for token, purpose, entry in sorted(clients):
+            kind, rivals = _PURPOSES[purpose]
+            row = rows.setdefault(
+                kind, {"name": shown(name), "kind": kind, "holders": [], "holding": 0, "waiting": 0}
+            )
+            holds = sum(older[rival] for rival in rivals) < (int(entry.value) if purpose == "permit" else 1)
+            older[purpose] += 1
+            row["holding" if holds else "waiting"] += 1
+            if holds and row["holding"] <= _EXAMPLES:
+                label = purpose if purpose in ("reader", "writer") else ""
+                if purpose == "election":
+                    label = "".join(shown(it.value) for it in self._range(entry.key, limit=1))
+                row["holders"].append({"label": label, "token": token, "lease": f"{entry.lease:x}"})
+        return [*rows.values()]
+
+    def _recipes(self, kind: str, search: bytes, describe: Callable[[bytes], Row]) -> Row:
+        area = f"coterie/{kind}/".encode()
+        homes = [
+            *self._groups(area + quote(search, safe="").encode(), lambda it: _through_slash(it, len(area)))
+        ]
+        rows = [
+            {"name": shown(unquote_to_bytes(it[len(area) :].rstrip(b"/"))), **describe(it)}
+            for it in homes[:ROWS]
+        ]
+        return {"rows": rows, "more": len(homes) > ROWS}
+
+    def _groups(
+        self, prefix: bytes, group: Callable[[bytes], bytes], start: bytes = b"", limit: int = ROWS + 1
+    ) -> dict[bytes, Entry]:
+        """Return the first groups of keys, each with its first entry. A group is a key, or a prefix that is skipped."""
+        groups: dict[bytes, Entry] = {}
+        while len(groups) < limit:
+            entries = self._range(prefix, start=start or None, limit=limit, keys_only=True)
+            for entry in entries:
+                groups.setdefault(group(entry.key), entry)
+            if len(entries) < limit:
+                break
+            # A group that is a prefix ends with its separator, so there is a key after it.
+            last = group(entries[-1].key)
+            start = last + b"\0" if last == entries[-1].key else prefix_end(last) or b""
+        return groups
+
+    def _range(self, prefix: bytes, **options: Any) -> list[Entry]:
+        self.requests += 1
+        try:
+            return self._kv.range(prefix, **options)
+        except AuthError:  # the role may read nothing of this range
+            return []
+
+    def _count(self, prefix: bytes) -> int | None:
+        self.requests += 1
+        try:
+            return self._kv.count(prefix)
+        except AuthError:
+            return None
+
+
+def shown(data: bytes) -> str:
+    """Return the beginning of a name or a value as text, with escapes for all that is not printable."""
+    text = data[:_SHOWN].decode(errors="backslashreplace")
+    return "".join(it if it.isprintable() else ascii(it)[1:-1] for it in text) + "…" * (len(data) > _SHOWN)
+
+
+def _through_slash(key: bytes, offset: int) -> bytes:
+    return key[: key.find(b"/", offset) + 1] or key

@@ -1,0 +1,140 @@
+"""Collects what the page shows. The cluster is asked only when a page asks, and pages share the answers."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Iterable
+from typing import Any
+
+from coterie._cluster.client.synchronous.keyvalue import KeyValue
+from coterie._cluster.connect.urls import member_addresses, open_core
+from coterie._cluster.operations.dashboard.contents import Contents, Row
+from coterie._cluster.operations.doctor import UPGRADE_TIME, diagnose
+from coterie._cluster.operations.examination import REFUSALS, Facts, gather
+from coterie.exceptions import AuthError, CoterieError
+
+# Seconds for which an answer is reused at least and at most, and seconds that the charts cover.
+_REUSE, _REUSE_MAX, _HISTORY = 1.0, 30.0, 600
+# A member counts keys one by one. So a table is reused for this many times as long as it took to read.
+_REST = 20
+
+# The name of a method of `Contents`, and its arguments.
+_Table = tuple[Any, ...]
+
+
+class Overview:
+    """The state of a cluster. The parameters are those of `doctor.examine`; raises `AuthError` if all members refuse."""
+
+    def __init__(self, url: str, timeout: float, cluster: str, trust: dict[str, Any]) -> None:
+        self._given, self._timeout, self._cluster, self._trust = (
+            member_addresses(url),
+            timeout,
+            cluster,
+            trust,
+        )
+        self._lock = threading.Lock()
+        # The last facts with a list of members, which outlast an outage of all.
+        self._known = Facts()
+        self._history: deque[Row] = deque(maxlen=_HISTORY)
+        # For each life of a member: its reads, its writes, and the seconds that the writes took.
+        self._totals: dict[tuple[int, int], tuple[int, int, float]] = {}
+        self._own_reads, self._examined = 0, -math.inf
+        self._tables: dict[_Table, tuple[float, Row]] = {}
+        self._examine()
+        refusals = [it.why for it in self._facts.silences.values() if it.fault in REFUSALS]
+        if refusals and not self._facts.answers:
+            raise AuthError(refusals[0])
+
+    def read(self, search: bytes = b"", prefix: bytes = b"", start: bytes = b"") -> Row:
+        """Return all that the page shows. `search` begins the names of locks, queues and services; see `Contents.keys`."""
+        wanted: list[_Table] = [(name, search) for name in ("locks", "queues", "services")]
+        wanted.append(("keys", prefix, start))
+        with self._lock:
+            if time.monotonic() > self._examined + _REUSE:
+                self._examine()
+            facts, now = self._facts, time.monotonic()
+            self._tables = {table: kept for table, kept in self._tables.items() if kept[0] > now}
+            trouble = self._read_tables([table for table in wanted if table not in self._tables])
+            return {
+                "cluster": self._cluster,
+                "available": facts.has_majority and facts.leader is not None,
+                "findings": [finding._asdict() for finding in diagnose(facts)],
+                "members": self._members(),
+                "store": facts.store and {**facts.store._asdict(), "digest": None},
+                "quota": min((report["quota"] for report in facts.reports), default=None),
+                "history": [it for it in self._history if it["time"] > self._examined - _HISTORY],
+                "trouble": trouble,
+                **{table[0]: self._tables[table][1] for table in wanted if table in self._tables},
+            }
+
+    def _examine(self) -> None:
+        # Also the members that were learned of, because those that were given may be the ones that fail.
+        addresses = dict.fromkeys([*self._given, *(it.address for it in self._known.members if it.address)])
+        self._facts = facts = gather(_url(addresses), self._timeout, self._cluster, self._trust, ())
+        facts.upgrade_time, self._known = UPGRADE_TIME, facts if facts.members else self._known
+        now, totals = time.monotonic(), {}
+        for report in (report for report in facts.reports if "latency" in report):
+            read, write = report["latency"]["read"], report["latency"]["write"]
+            totals[report["id"], report["start"]] = sum(read["counts"]), sum(write["counts"]), write["sum"]
+        point: Row = {"time": now, "size": facts.store and facts.store.size}
+        if both := totals.keys() & self._totals.keys():
+            reads, writes, seconds = (
+                sum(totals[it][n] - self._totals[it][n] for it in both) for n in range(3)
+            )
+            point["reads"] = max(reads - self._own_reads, 0) / (now - self._examined)
+            point["writes"] = writes / (now - self._examined)
+            point["latency"] = seconds / writes if writes else None
+        self._history.append(point)
+        # After the reports, `gather` has read the status of the store and the state of the archive.
+        self._own_reads = 2 * bool(facts.store) + bool(facts.archive)
+        self._totals, self._examined = totals, now
+
+    def _members(self) -> list[Row]:
+        facts, rows = self._facts, []
+        answers = {answer.id: answer for answer in facts.answers_of(facts.members)}
+        committed = max((answer.committed for answer in answers.values()), default=0)
+        for member in self._known.members:
+            leads = facts.has_majority and facts.leader == member
+            role = "leader" if leads else "observer" if member.vote is None else "voter"
+            row: Row = {"name": member.name, "address": member.address, "role": role}
+            if answer := answers.get(member.id):
+                row |= {
+                    "term": answer.term,
+                    "lag": committed - answer.applied,
+                    "follows": answer.leader is not None,
+                }
+                row |= {
+                    it: (answer.report or {}).get(it) for it in ("connections", "resident_bytes", "disk_free")
+                }
+            rows.append(row)
+        return rows
+
+    def _read_tables(self, tables: list[_Table]) -> str | None:
+        """Read these tables, and return why that has failed, if it has."""
+        if not self._facts.has_majority or self._facts.leader is None:
+            self._tables.clear()
+            return "reading needs a leader and a majority"
+        if not tables:
+            return None
+        members = self._facts.answers_of(self._facts.members)
+        url = _url(address for address, answer in self._facts.answers.items() if answer in members)
+        try:
+            core = open_core(url, self._timeout, None, self._cluster, **self._trust, waits=False)
+            with contextlib.closing(core):
+                for table in tables:
+                    contents, began = Contents(KeyValue(core, self._timeout)), time.monotonic()
+                    rows = getattr(contents, table[0])(*table[1:])
+                    now = time.monotonic()
+                    self._tables[table] = now + max(_REUSE, min(_REST * (now - began), _REUSE_MAX)), rows
+                    self._own_reads += contents.requests
+        except CoterieError as error:
+            return str(error)
+        return None
+
+
+def _url(addresses: Iterable[str]) -> str:
+    return "coterie://" + ",".join(addresses)

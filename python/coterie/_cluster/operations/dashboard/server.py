@@ -1,0 +1,93 @@
+"""Serves the page and its data on loopback, to those who know the token in its address."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import secrets
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler
+from importlib.resources import files
+from socketserver import ThreadingTCPServer
+from urllib.parse import parse_qsl
+
+from coterie._cluster.operations.dashboard.overview import Overview
+from coterie.exceptions import CoterieError
+
+_FILES = {"": "text/html", "page.css": "text/css", "page.js": "text/javascript"}
+# Another name would be that of a site which has pointed it at loopback. The port may be that of a tunnel.
+_HOST = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d+)?", re.IGNORECASE)
+_HEADERS = {
+    "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "
+    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
+    "Cache-Control": "no-store",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+}
+
+
+class DashboardServer(ThreadingTCPServer):
+    """Listens on a port of loopback; 0: any free one. `url` is the address of the page."""
+
+    allow_reuse_address = daemon_threads = True
+
+    def __init__(self, overview: Overview, port: int = 0) -> None:
+        super().__init__(("127.0.0.1", port), _Handler)
+        self.overview, self.root = overview, f"/{secrets.token_urlsafe(24)}/"
+        self.url = f"http://127.0.0.1:{self.server_address[1]}{self.root}"
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: DashboardServer
+    timeout = 30
+
+    def handle(self) -> None:
+        with contextlib.suppress(ConnectionError):  # the page was closed
+            super().handle()
+
+    def do_GET(self) -> None:
+        status, kind, text = self._answer()
+        body = text.encode(errors="backslashreplace")
+        self.send_response(status)
+        own = {"Content-Type": f"{kind}; charset=utf-8", "Content-Length": str(len(body))}
+        for name, value in (_HEADERS | own).items():
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(body)
+
+    def _answer(self) -> tuple[HTTPStatus, str, str]:
+        root = self.server.root
+        if not _HOST.fullmatch(self.headers.get("Host", "")):
+            return HTTPStatus.FORBIDDEN, "text/plain", "The host must be 127.0.0.1 or localhost.\n"
+        if not secrets.compare_digest(self.path[: len(root)].encode(), root.encode()):
+            return (
+                HTTPStatus.FORBIDDEN,
+                "text/plain",
+                "Open the whole address that the command has printed.\n",
+            )
+        name, _, query = self.path[len(root) :].partition("?")
+        if name in _FILES:
+            return (
+                HTTPStatus.OK,
+                _FILES[name],
+                (files(__package__) / (name or "page.html")).read_text("utf-8"),
+            )
+        if name == "state":
+            return self._state(dict(parse_qsl(query)))
+        return HTTPStatus.NOT_FOUND, "text/plain", "There is no such page.\n"
+
+    def _state(self, fields: dict[str, str]) -> tuple[HTTPStatus, str, str]:
+        try:
+            prefix, start = (bytes.fromhex(fields.get(it, "")) for it in ("prefix", "start"))
+        except ValueError:
+            return HTTPStatus.BAD_REQUEST, "text/plain", "prefix and start must be hexadecimal.\n"
+        try:
+            state = self.server.overview.read(fields.get("search", "").encode(), prefix, start)
+        except (CoterieError, OSError) as error:  # such as a file with credentials that is gone
+            return HTTPStatus.SERVICE_UNAVAILABLE, "text/plain", f"{error}\n"
+        return HTTPStatus.OK, "application/json", json.dumps(state)
+
+    def log_message(self, *_: object) -> None:
+        """Log nothing: each path contains the token."""
