@@ -21,9 +21,11 @@ from kazoo.client import KazooClient
 from kazoo.handlers.threading import KazooTimeoutError
 
 from coterie._base.ports import free_ports
+from coterie._pool.remote import clusters
 
 sys.path.insert(0, str(Path(__file__).parent))
 sys.path.insert(0, str(Path(__file__).parents[1] / "chaos"))
+from cluster_servers import DaskServer, RayServer
 from proxy import Proxy
 
 # Where `make engines` puts programs.
@@ -378,3 +380,32 @@ def proxy() -> Iterator[Proxy]:
     proxy = Proxy(0)
     yield proxy
     proxy.close()
+
+
+@pytest.fixture(scope="session")
+def dask_address() -> Iterator[str]:
+    """The address of a Dask cluster with two worker processes, which all tests share."""
+    with DaskServer() as server:
+        yield server.address
+
+
+@pytest.fixture(scope="session")
+def ray_server() -> Iterator[RayServer]:
+    """A Ray cluster with two CPUs, which all tests share."""
+    pytest.importorskip("ray")
+    with RayServer() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def ray_address(ray_server: RayServer) -> Iterator[str]:
+    """The address of that cluster. A process has one connection to Ray, so it is closed after each file."""
+    yield ray_server.address
+    if (cluster := clusters.named.get("ray")) is not None:
+        cluster.close()
+
+
+@pytest.fixture(scope="module", params=["dask", "ray"])
+def cluster_address(request: pytest.FixtureRequest) -> str:
+    """The address of each of these clusters in turn."""
+    return str(request.getfixturevalue(f"{request.param}_address"))

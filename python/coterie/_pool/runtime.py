@@ -29,7 +29,7 @@ from coterie.exceptions import ConfigError, StoppedError, TaskError, WorkerDiedE
 
 if TYPE_CHECKING:
     # Imported only where they are used: they take longer to load than a worker takes to start.
-    from coterie._pool.remote.clusters import RemoteWorkers
+    from coterie._pool.remote.workers import RemoteWorkers
     from coterie._pool.seeds import Seeds
 
 # How many recently used functions stay defined in the workers, so that repeated single calls need not resend
@@ -58,7 +58,7 @@ class Runtime:
         self.pool = weakref.ref(pool)
         self.cluster: RemoteWorkers | None = None
         if engine is not None:
-            from coterie._pool.remote.clusters import RemoteWorkers  # noqa: PLC0415 - few need one
+            from coterie._pool.remote.workers import RemoteWorkers  # noqa: PLC0415 - few need one
 
             self.cluster = RemoteWorkers(engine, processes, options.retries, initializer, initargs, name)
             processes = self.cluster.size

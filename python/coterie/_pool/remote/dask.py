@@ -2,138 +2,336 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import inspect
 import logging
+import operator
 import os
+import pickle
+import pkgutil
 import sys
+import threading
 import uuid
-from collections.abc import Callable
-from concurrent.futures import CancelledError
+import warnings
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import CancelledError, Future
 from typing import Any
 
+import distributed
+from dask import config, task_spec
+from distributed.deploy.subprocess import SubprocessWorker
+
 from coterie._pool import cpus
-from coterie._pool.remote.clusters import Cluster
-from coterie._pool.remote.tasks import PREFIX
+from coterie._pool.progress import INTERVAL
+from coterie._pool.remote import dask_plugin, modules
+from coterie._pool.remote.clusters import Cluster, kept, named
+from coterie._pool.remote.graph import Handle, Output, Source, Task, calls, constant
+from coterie._pool.remote.tasks import ENTRY, VERSIONS, failure_in, size_of, unfit
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
-# Seconds that a cluster may take to answer, and to have a worker.
+# Seconds that a cluster may take to answer.
 _TIMEOUT = 20.0
 # Seconds that the workers of a new cluster on this machine may take to start.
 _STARTING = 60.0
+# In bytes. A smaller shared argument is part of each task, which then need not wait for another worker.
+_SMALL = 1 << 14
+# Graphs hold only functions of Python itself, and bytes: a worker dies of a task that it cannot unpickle, and the
+# scheduler unpickles all of them.
+_ENTER = task_spec.Task(None, pkgutil.resolve_name, ENTRY)
+_ASK_VERSIONS = "'Python %d.%d' % __import__('sys').version_info[:2] + ' and coterie ' + __import__('coterie').__version__"
+
+
+def connect(engine: Any, processes: int | None) -> DaskCluster:
+    """Return the cluster of a client, of a cluster object or at an address.
+
+    For ``"dask"`` it is that of this program's default client, or of Dask's settings, or else one on this machine.
+    """
+    if engine == "dask":
+        try:
+            engine = distributed.default_client()
+        except ValueError:
+            engine = config.get("scheduler-address", None)
+    if engine is None:
+        cluster = named.get(("dask", processes))
+        if cluster is None or not cluster.is_open:
+            cluster = named["dask", processes] = _identified(*_local(processes or cpus.available()))
+            named.setdefault(("dask", None), cluster)
+        return cluster  # type: ignore[return-value]
+    is_client = isinstance(engine, distributed.Client)
+    if is_client and (engine.asynchronous or engine.status != "running"):
+        raise ConfigError(f"the client must be open, and not asynchronous: {engine!r}")
+    address = getattr(engine, "scheduler_address", engine)
+    name = engine.id if is_client else address.replace("dask://", "tcp://")
+    cluster = named.get(name)
+    if cluster is None or not cluster.is_open:
+        if is_client:
+            # The client keeps it for its next use.
+            cluster = engine._coterie_cluster = _identified(engine)
+        else:
+            security = getattr(engine, "security", None)
+            try:
+                client = _Client(name, set_as_default=False, timeout=_TIMEOUT, security=security)
+            except (OSError, TimeoutError) as error:
+                raise UnavailableError(f"no cluster answers at {address}: {error}") from error
+            except TypeError as error:  # as for tls:// without certificates
+                raise ConfigError(f"Dask's settings do not fit {address}: {error}") from error
+            cluster = _identified(client, [client])
+            if not cluster.is_ours:
+                kept[name] = cluster
+        named[name] = cluster
+    return cluster  # type: ignore[return-value]
+
+
+def _identified(client: Any, ours: Sequence[Any] = ()) -> Cluster:
+    """Return the open engine of a client's scheduler, or else a new one, which closes `ours` at its end."""
+    scheduler = client.scheduler_info(n_workers=0)["id"]
+    cluster = named.get(scheduler)
+    if cluster is not None and cluster.is_open:
+        _close(client, ours, [])
+    else:
+        cluster = named[scheduler] = DaskCluster(client, ours)
+    return cluster
+
+
+def _local(workers: int) -> tuple[Any, list[Any]]:
+    """Start a cluster on this machine, and return its client and what has to be closed.
+
+    The workers are separate commands. Dask's `LocalCluster` would run the program's main script in each worker.
+    """
+    # Give the workers this program's import path.
+    paths = os.pathsep.join(path or os.getcwd() for path in sys.path)  # noqa: PTH109 - a str
+    settings = {"host": "127.0.0.1", "nthreads": 1, "memory_limit": 0, "silence_logs": logging.CRITICAL}
+    worker = {
+        "cls": SubprocessWorker,
+        "options": {"worker_kwargs": {**settings, "env": {"PYTHONPATH": paths}}},
+    }
+    scheduler = {
+        "cls": distributed.Scheduler,
+        "options": {"host": "127.0.0.1", "port": 0, "dashboard": False},
+    }
+    with contextlib.ExitStack() as started:
+        try:
+            cluster = distributed.SpecCluster(
+                dict.fromkeys(range(workers), worker), scheduler, silence_logs=logging.CRITICAL
+            )
+            started.callback(cluster.close)
+            client = distributed.Client(cluster, set_as_default=False)
+            started.callback(client.close)
+            client.wait_for_workers(workers, timeout=_STARTING)
+        except (OSError, TimeoutError) as error:
+            raise UnavailableError(f"a Dask cluster on this machine did not start: {error}") from error
+        started.pop_all()
+    return client, [client, cluster]
+
+
+def _close(client: Any, ours: Sequence[Any], plugins: list[str]) -> None:
+    if (
+        client.status != "closed" and client.asynchronous
+    ):  # the garbage collector runs in the client's own thread
+        threading.Thread(target=_close, args=(client, ours, plugins)).start()
+        return
+    for name in plugins if client.status == "running" else ():
+        with contextlib.suppress(Exception):  # the scheduler has ended or restarted
+            client.sync(client.unregister_worker_plugin, name, callback_timeout=_TIMEOUT)
+    for each in ours:
+        each.close()
+
+
+class _Client(distributed.Client):  # type: ignore[misc,unused-ignore]
+    """Closes when its scheduler has gone. Dask's client would try to reconnect and log errors, even if it is idle."""
+
+    async def _reconnect(self) -> None:
+        self.scheduler_comm = None
+        for state in self.futures.values():
+            state.cancel(reason="scheduler-connection-lost")
+        await self._close(fast=True)
+
+
+class _Handlers(dask_plugin.Handlers):
+    def __reduce__(self) -> Any:
+        return eval, ("exec(source, globals()) or Handlers()", {"source": inspect.getsource(dask_plugin)})
+
+
+class _Modules(distributed.WorkerPlugin):  # type: ignore[misc,unused-ignore]
+    """Gives the script's modules to each worker before it receives a value of one of their classes."""
+
+    def __init__(self, sent: modules.Modules) -> None:
+        self._pickled = pickle.dumps(sent)
+
+    def __reduce__(self) -> Any:
+        # A worker would not start if this failed for want of Coterie.
+        source = "try: plugin.modules = loads(pickled)\nexcept ImportError: pass"
+        names = {
+            "source": source,
+            "loads": pickle.loads,
+            "pickled": self._pickled,
+            "plugin": distributed.WorkerPlugin(),
+        }
+        return eval, ("exec(source, globals()) or plugin", names)
 
 
 class DaskCluster(Cluster):
-    """A Dask cluster.
+    """A Dask cluster."""
 
-    Without an address, it is the cluster of this program's default client, or else a new one on this machine.
-    """
+    def __init__(self, client: Any, ours: Sequence[Any]) -> None:
+        self._client, self._plugins = client, list[str]()
+        super().__init__(_close, client, ours, self._plugins)
+        self.address, self.is_ours = client.scheduler.address, len(ours) > 1
+        # What the scheduler has been sent, and over which connection: a new one may lead to a new scheduler.
+        self._sent: dict[str, tuple[Any, Any]] = {}
+        self._sending = threading.Lock()
 
-    def __init__(self, engine: str, processes: int | None) -> None:
-        try:
-            import distributed  # noqa: PLC0415 - an extra
-        except ImportError:
-            raise ConfigError(f"engine={engine!r} needs Dask: pip install 'coterie[dask]'") from None
-        self._distributed = distributed
-        # The clients and clusters that were created here, and are closed with the pool.
-        self._ours: list[Any] = []
-        address = engine.partition("://")[2]
-        try:
-            self._client = self._reached(address) if address else self._present() or self._local(processes)
-            self._client.wait_for_workers(1, timeout=_TIMEOUT)
-        except (OSError, TimeoutError) as error:
-            self.close()
-            raise UnavailableError(f"no cluster with a worker answers at {engine}: {error}") from error
-        self.size = sum(self._client.nthreads().values())
-        self._limit_attempts()
+    @property
+    def is_open(self) -> bool:
+        return super().is_open and self._client.status == "running"
 
-    def _limit_attempts(self) -> None:
-        from coterie._pool.remote.dask_plugin import RunsOnce  # noqa: PLC0415 - it needs Dask
+    def _count(self) -> int:
+        return sum(self._client.nthreads().values())
 
-        try:
-            self._client.register_plugin(RunsOnce())
-        except Exception as error:  # noqa: BLE001 - whatever the scheduler answers
-            logging.getLogger("coterie.pool").warning(
-                "Dask's scheduler cannot import coterie, so it runs a call again when its worker dies: %r",
-                error,
-            )
+    def _register(self, name: str, version: Any, plugin: Callable[[], Any]) -> None:
+        with self._sending:
+            if self._sent.get(name) != (state := (self._client.scheduler_comm, version)):
+                self._client.register_plugin(plugin(), name=name)
+                self._sent[name] = state
 
-    def _reached(self, address: str) -> Any:
-        client = self._distributed.Client(f"tcp://{address}", set_as_default=False, timeout=_TIMEOUT)
-        self._ours.append(client)
-        return client
-
-    def _present(self) -> Any:
-        try:
-            return self._distributed.default_client()
-        except ValueError:
+    def _send_modules(self) -> str | None:
+        """Send the script's modules if they have changed, and return their digest."""
+        self.require_open()
+        sent = modules.of_script()
+        if sent is None:
             return None
+        self._plugins[:] = [f"coterie-modules-{self._client.id}"]
+        self._register(self._plugins[0], sent, lambda: _Modules(sent))
+        return sent.digest
 
-    def _local(self, processes: int | None) -> Any:
-        """Start a cluster on this machine, and return its client.
+    def start(self, sources: Sequence[Source]) -> list[Handle]:
+        digest, token = self._send_modules(), uuid.uuid4().hex
+        graph: dict[Any, Any] = {}
+        values: dict[Task | Output, Any] = {}
+        # The number of tasks of each name.
+        groups: dict[str, int] = {}
 
-        The workers are separate commands. Dask's `LocalCluster` would run the program's main script in each
-        worker.
-        """
-        from distributed.deploy.subprocess import SubprocessWorker  # noqa: PLC0415
+        def add(name: str, function: Callable[..., Any], *args: Any) -> Any:
+            key = (f"{name}-{token}", len(graph))
+            graph[key] = task_spec.Task(key, function, *args)
+            groups[key[0]] = groups.get(key[0], 0) + 1
+            return task_spec.TaskRef(key)
 
-        # Give the workers this program's import path.
-        paths = os.pathsep.join(path or os.getcwd() for path in sys.path)  # noqa: PTH109 - a str
-        settings = {"host": "127.0.0.1", "nthreads": 1, "memory_limit": 0, "silence_logs": logging.CRITICAL}
-        worker = {
-            "cls": SubprocessWorker,
-            "options": {"worker_kwargs": {**settings, "env": {"PYTHONPATH": paths}}},
-        }
-        scheduler = {
-            "cls": self._distributed.Scheduler,
-            # No retries by Dask, because the pool retries tasks itself.
-            "options": {"host": "127.0.0.1", "port": 0, "dashboard": False, "allowed_failures": 0},
-        }
-        cluster = self._distributed.SpecCluster(
-            dict.fromkeys(range(processes or cpus.available()), worker),
-            scheduler,
-            silence_logs=logging.CRITICAL,
+        def value(source: Source) -> Any:
+            if isinstance(source, Handle):
+                return task_spec.TaskRef(self.own(source).key)
+            if isinstance(source, Output) and source not in values:
+                name = f"{source.task.name}-part"
+                values[source] = add(name, operator.getitem, values[source.task], source.position)
+                del groups[f"{name}-{token}"]
+            return values[source]
+
+        wanted = {source for source in sources if type(source) is Task}
+        for task, pickled, dependencies in calls(sources):
+            parcel = constant(task)
+            if parcel is None:
+                inputs = map(value, dependencies)
+                values[task] = add(task.name, operator.call, _ENTER, VERSIONS, digest, pickled, *inputs)
+            elif size_of(parcel) < _SMALL and task not in wanted:
+                values[task] = parcel
+            else:
+                values[task] = add(task.name, tuple, parcel)
+        keys = [value(source).key for source in sources if not isinstance(source, Handle)]
+        futures = iter(self._client.get(graph, keys, sync=False) if keys else ())
+        return [one if isinstance(one, Handle) else Handle(self, next(futures), groups) for one in sources]
+
+    def _poll(self, handles: Sequence[Handle]) -> bool:
+        futures = [self.own(handle) for handle in handles]
+        if any(future.status != "finished" for future in futures):
+            self.require_open()
+            self._client.sync(_wait_briefly, futures)
+        for future in futures:
+            if future.status in ("error", "cancelled"):
+                future.result()
+        return all(future.status == "finished" for future in futures)
+
+    def _unfinished(self, graphs: list[Any]) -> int | None:
+        self._register(_Handlers.name, None, _Handlers)
+        names = [name for groups in graphs for name in groups]
+        count: int | None = self._client.sync(self._client.scheduler.coterie_unfinished, names=names)
+        return count
+
+    def _total(self, graph: Any) -> int:
+        return sum(graph.values())
+
+    def _cancel(self, handles: Sequence[Handle]) -> None:
+        self._client.cancel(
+            [each.reference for each in handles if each.reference.status in ("pending", "lost")]
         )
-        self._ours.append(cluster)
-        client = self._distributed.Client(cluster, set_as_default=False)
-        self._ours.append(client)
-        client.wait_for_workers(len(cluster.worker_spec), timeout=_STARTING)
-        return client
 
-    def submit(self, function: Callable[..., Any], *args: Any) -> _DaskTask:
-        key = f"{PREFIX}-{uuid.uuid4().hex}"
-        return _DaskTask(self._client.submit(function, *args, key=key, pure=False))
+    def _gather(self, references: list[Any]) -> list[Any]:
+        return list(self._client.gather(references))
 
-    def place(self, thing: object) -> Any:
-        # Inside a list, because Dask would send the elements of a tuple one by one.
-        return self._client.scatter([thing], hash=False)[0]
+    def prepare_calls(self) -> None:
+        self._register(_Handlers.name, None, _Handlers)
+        if (error := self._unfit_workers()) is not None:
+            raise error
 
-    def close(self) -> None:
-        while self._ours:
-            # In reverse order: a client is closed before its cluster.
-            self._ours.pop().close()
+    def submit(self, task: Task, resources: Mapping[str, float]) -> Future[Any]:
+        digest = self._send_modules()
+        self._register(_Handlers.name, None, _Handlers)
+        ((_, pickled, handles),) = calls([task])
+        key = f"{task.name}-{uuid.uuid4().hex}"
+        inputs = [task_spec.TaskRef(self.own(handle).key) for handle in handles]  # type: ignore[arg-type]
+        announce = task_spec.Task(None, pkgutil.resolve_name, f"{__name__}:_enter_once")
+        graph = {key: task_spec.Task(key, operator.call, announce, key, VERSIONS, digest, pickled, *inputs)}
+        with warnings.catch_warnings() if size_of(pickled) > 1 << 20 else contextlib.nullcontext():
+            if size_of(pickled) > 1 << 20:
+                warnings.filterwarnings("ignore", "Sending large graph")
+            future = self._client.get(graph, key, sync=False, resources=dict(resources), fifo_timeout=0)
 
+        async def result() -> Any:
+            try:
+                return await future._result()
+            except CancelledError as error:  # asyncio would take it for the cancellation of this coroutine
+                raise self.translated(error) from None
+            finally:
+                future.release()  # which cancels a task that has not begun
 
-class _DaskTask:
-    """A task on a Dask cluster."""
+        return asyncio.run_coroutine_threadsafe(result(), self._client.loop.asyncio_loop)
 
-    def __init__(self, future: Any) -> None:
-        self._future = future
-
-    def result(self) -> Any:
-        from distributed.scheduler import KilledWorker  # noqa: PLC0415 - loaded since the cluster was reached
-
-        try:
-            return self._future.result()
-        except KilledWorker as error:
+    def translated(self, error: BaseException) -> BaseException:
+        if (failure := failure_in(error)) is not None:
+            return failure
+        if isinstance(error, distributed.KilledWorker):
             where = getattr(error.last_worker, "address", "a worker")
-            raise WorkerDiedError(f"{where} ended while it ran this, or had this to run next") from error
-        except CancelledError as error:
-            if "lost dependencies" in str(error):
-                raise WorkerDiedError("the worker that had the arguments of this ended") from error
-            if getattr(error, "reason", None) in ("scheduler-connection-lost", "scheduler-restart"):
-                raise UnavailableError(
-                    f"the connection to the Dask scheduler was lost, or the scheduler was restarted: {error}"
-                ) from error
-            raise
+            return WorkerDiedError(f"{where} ended while it ran {error.task}")
+        is_lost = getattr(error, "reason", None) in ("scheduler-connection-lost", "scheduler-restart")
+        if is_lost or not self.is_open or isinstance(error, distributed.comm.CommClosedError):
+            return UnavailableError(
+                f"the connection to the Dask scheduler was lost, or the scheduler was restarted: {error}"
+            )
+        if isinstance(error, (ImportError, AttributeError)):
+            return self._unfit_workers() or error
+        return error
 
-    def cancel(self) -> None:
-        self._future.cancel()
+    def _unfit_workers(self) -> ConfigError | None:
+        """Return the error that names the workers without this program's versions, if there are any."""
+        answers = self._client.run(eval, _ASK_VERSIONS, {}, on_error="return")
+        wrong = {
+            address: answer if isinstance(answer, str) else f"no coterie ({answer})"
+            for address, answer in answers.items()
+            if answer != VERSIONS and not isinstance(answer, OSError)  # such a worker has just left
+        }
+        return unfit(wrong) if wrong else None
+
+
+async def _wait_briefly(futures: list[Any]) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(INTERVAL):
+            for future in futures:
+                if future.status != "finished" and await future.exception(asynchronous=True) is not None:
+                    return
+
+
+def _enter_once(key: str, *args: Any) -> Any:
+    """Run a pool's task on a worker, after telling the scheduler not to repeat it."""
+    worker = distributed.get_worker()
+    distributed.utils.sync(worker.loop, worker.scheduler.coterie_run_once, key=key)
+    return pkgutil.resolve_name(ENTRY)(*args)

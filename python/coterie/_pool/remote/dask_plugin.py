@@ -1,4 +1,4 @@
-"""An extension of Dask's scheduler for the tasks of pools. It is imported by schedulers."""
+"""An extension of Dask's scheduler. It is sent as source text and imports nothing of Coterie, which a scheduler may lack."""
 
 from __future__ import annotations
 
@@ -6,20 +6,22 @@ from typing import Any
 
 from distributed import Scheduler, SchedulerPlugin
 
-from coterie._pool.remote.tasks import PREFIX
 
+class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
+    """Lets the scheduler answer two more requests."""
 
-class RunsOnce(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
-    """Ends a pool's task when its worker has died.
+    name, idempotent = "coterie-handlers", True
 
-    Dask itself would run the task again, on three more workers by default. But a pool decides this, by its
-    `retries`, because a task may have effects.
-    """
-
-    name, idempotent = "coterie-runs-once", True
-
-    def update_graph(self, scheduler: Scheduler, *, keys: set[Any], **_: Any) -> None:
-        """Treat new tasks as if they had only one attempt left."""
-        for key in keys:
-            if str(key).startswith(PREFIX) and (task := scheduler.tasks.get(key)) is not None:
+    def start(self, scheduler: Scheduler) -> None:  # type: ignore[override,unused-ignore]
+        def run_once(key: Any) -> None:
+            # Dask would run a task again on three more workers if its worker dies. But a pool decides this, by its
+            # `retries`, because a call may have effects. So a call that begins has only one attempt left.
+            if (task := scheduler.tasks.get(key)) is not None:
                 task.suspicious = scheduler.allowed_failures
+
+        def unfinished(names: list[str]) -> int | None:
+            groups = [scheduler.task_groups[name] for name in names if name in scheduler.task_groups]
+            states = ("waiting", "queued", "no-worker", "processing")
+            return sum(group.states[state] for group in groups for state in states) if groups else None
+
+        scheduler.handlers.update(coterie_run_once=run_once, coterie_unfinished=unfinished)

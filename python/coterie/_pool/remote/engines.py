@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import weakref
 from collections.abc import Iterator, Sequence
-from contextvars import ContextVar
+from importlib import import_module
 from typing import Any
 
+from coterie._base.address import Address, wrong_address
+from coterie._pool.pool import Pool
 from coterie._pool.progress import Watcher
-from coterie._pool.remote.graph import Engine, Handle, Output, Source, Task, call, calls
+from coterie._pool.remote import clusters
+from coterie._pool.remote.graph import Engine, Handle, Output, Source, Task, call, calls, chosen
+from coterie._pool.remote.on_pool import PoolEngine
+from coterie.exceptions import ConfigError
 
-_default: ContextVar[Engine | None] = ContextVar("engine", default=None)
+# The kind of cluster, and its usual port, for each scheme of addresses.
+_SCHEMES = {"dask": ("dask", 8786), "tcp": ("dask", 8786), "tls": ("dask", 8786), "ray": ("ray", 10001)}
+# The engines of pools on this machine, by the addresses of the pools, which they keep alive.
+_of_pools: weakref.WeakValueDictionary[int, Engine] = weakref.WeakValueDictionary()
 
 
 @contextlib.contextmanager
@@ -29,32 +39,70 @@ def use_engine(engine: Any) -> Iterator[None]:
     ...     int(da.arange(5).sum().compute())
     10
     """
-    token = _default.set(None if engine is None else open_engine(engine))
+    token = chosen.set((None if engine is None else open_engine(engine), engine, os.getpid()))
     try:
         yield
     finally:
-        _default.reset(token)
+        chosen.reset(token)
 
 
 def default_engine() -> Engine | None:
     """Return the engine of the `use_engine` block in which this code runs."""
-    return _default.get()
+    engine, name, process = chosen.get() or (None, None, 0)
+    if process != os.getpid():  # a forked worker is not inside the block
+        return None
+    return open_engine(name) if isinstance(engine, clusters.Cluster) and not engine.is_open else engine
 
 
 def is_client(thing: object) -> bool:
     """Whether an object is a `distributed.Client`."""
-    return any(
-        kind.__module__ == "distributed.client" and kind.__name__ == "Client" for kind in type(thing).__mro__
-    )
+    return _is_instance(thing, "distributed.client.Client")
 
 
-def open_engine(engine: Any) -> Engine:
-    """Return the engine for an address, a `distributed.Client` or a pool. It stays open while something refers to it."""
+def _is_instance(thing: object, name: str) -> bool:
+    return any(f"{kind.__module__}.{kind.__name__}" == name for kind in type(thing).__mro__)
+
+
+def open_engine(engine: Any, processes: int | None = None) -> Engine:
+    """Return the engine for an address, a `distributed.Client` or a pool. It stays open while something refers to it.
+
+    `processes` is the size of a cluster that has to be started.
+    """
     if isinstance(engine, Engine):
         return engine
-    from coterie._pool.remote.dask_graphs import DaskEngine  # noqa: PLC0415
+    if isinstance(engine, Pool):
+        runtime = engine._check_running()
+        if runtime.cluster is not None:
+            return runtime.cluster.engine
+        return _of_pools.setdefault(id(engine), PoolEngine(engine))
+    kind = "dask"
+    if not is_client(engine) and not _is_instance(engine, "distributed.deploy.cluster.Cluster"):
+        kind, engine = _checked(engine)
+    try:
+        import_module("distributed" if kind == "dask" else "ray")
+    except ImportError:
+        raise ConfigError(f"engine={engine!r} needs {kind.title()}: pip install 'coterie[{kind}]'") from None
+    with clusters.lock:
+        cluster: Engine = import_module(f"coterie._pool.remote.{kind}").connect(engine, processes)
+    return cluster
 
-    return DaskEngine.of(engine)
+
+def _checked(engine: object) -> tuple[str, str]:
+    """Return the kind of cluster that a text names, and the text with a port."""
+    scheme, colon, address = engine.partition("://") if isinstance(engine, str) else ("", "", "")
+    if scheme not in _SCHEMES or not (address or engine in ("dask", "ray")):
+        raise ConfigError(
+            f"engine is {engine!r}; it must be 'dask', 'ray', an address that begins with dask://, tcp://, tls:// or "
+            "ray://, a distributed.Client, or None for this machine"
+        )
+    kind, port = _SCHEMES[scheme]
+    if not colon:
+        return kind, scheme
+    form = f"{scheme}://host:port"
+    parts = Address.of(str(engine), form, port)
+    if parts.user or parts.path or parts.more or len(parts.hosts) > 1:
+        raise wrong_address(str(engine), form, "it names one server, and nothing else")
+    return kind, f"{scheme}://{parts.hosts[0]}"
 
 
 class InProcess(Engine):

@@ -6,14 +6,19 @@ graph to the cluster, which orders the tasks, moves their results between worker
 
 from __future__ import annotations
 
+import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 from coterie._pool.functions import Dumper, Main
-from coterie._pool.progress import Watcher
-from coterie._pool.remote.tasks import Parcel, opened, packed
+from coterie._pool.progress import Watcher, bar as new_bar
+from coterie._pool.remote.tasks import Parcel, guarded, opened, packed
 from coterie.exceptions import ConfigError
+
+#: The engine of the `use_engine` block in which code runs, how it was named, and the process that has entered the block.
+chosen: ContextVar[tuple[Engine | None, Any, int] | None] = ContextVar("engine", default=None)
 
 
 class Task:
@@ -45,11 +50,13 @@ class Output(NamedTuple):
 class Handle:
     """A result that stays on the workers until this object is dropped. It keeps the connection open."""
 
-    __slots__ = ("engine", "reference")
+    __slots__ = ("engine", "graph", "reference")
 
-    def __init__(self, engine: Engine, reference: Any) -> None:
+    def __init__(self, engine: Engine, reference: Any, graph: Any = None) -> None:
         #: `reference` is a future of Dask's, or an object reference of Ray's.
         self.engine, self.reference = engine, reference
+        #: What the engine knows of the tasks that were started together with this one.
+        self.graph = graph
 
     def __reduce__(self) -> Any:
         raise TypeError("data that were persisted on a cluster cannot be pickled; compute them first")
@@ -68,12 +75,20 @@ def _unchanged(parcel: Parcel) -> Parcel:
     return parcel
 
 
+def constant(task: Task) -> Parcel | None:
+    """Return the result of a task that only stands for a `Shared`, which an engine need not run; otherwise None."""
+    return task.args[0] if task.function is _unchanged else None
+
+
 #: What stands for a value on a worker.
 Source = Task | Output | Handle
 
 
 class Engine(ABC):
     """Workers that run graphs of tasks."""
+
+    #: Whether the workers are those of a pool on this machine.
+    is_local = False
 
     @property
     @abstractmethod
@@ -108,6 +123,46 @@ class Engine(ABC):
                 "these data were persisted on another cluster; compute there, or leave out engine="
             )
         return handle.reference
+
+
+class Polled(Engine):
+    """An engine that is asked again and again whether values exist."""
+
+    def wait(self, handles: Sequence[Handle], progress: bool | Watcher = False) -> None:
+        for handle in handles:
+            self.own(handle)
+        graphs = list({id(handle.graph): handle.graph for handle in handles}.values())
+        total = sum(map(self._total, graphs))
+        bar, done = new_bar(progress, total, "tasks"), 0
+        try:
+            while not self._poll(handles):
+                if bar is not None and (unfinished := self._unfinished(graphs)) is not None:
+                    bar.to(done := max(done, total - unfinished))
+            if bar is not None:
+                bar.to(total)
+        except BaseException:
+            with contextlib.suppress(Exception):  # the connection is lost
+                self._cancel(handles)
+            raise
+        finally:
+            if bar is not None:
+                bar.close()
+
+    @abstractmethod
+    def _poll(self, handles: Sequence[Handle]) -> bool:
+        """Wait for a moment, and return whether the values exist."""
+
+    @abstractmethod
+    def _total(self, graph: Any) -> int:
+        """Return the number of tasks of a handle's graph."""
+
+    @abstractmethod
+    def _unfinished(self, graphs: list[Any]) -> int | None:
+        """Return how many tasks of these graphs have yet to end; None if unknown."""
+
+    @abstractmethod
+    def _cancel(self, handles: Sequence[Handle]) -> None:
+        """Cancel the tasks that have not run."""
 
 
 class _Slot(NamedTuple):
@@ -158,6 +213,11 @@ def _with_slots(args: tuple[Any, ...]) -> list[Any]:
     return [list(map(slot, arg)) if type(arg) is list else slot(arg) for arg in args]
 
 
+def enter(versions: str, modules: Any, *args: Any) -> Any:
+    """Run a task on a worker of a cluster, with the arguments of `call`."""
+    return guarded(versions, modules, call, *args)
+
+
 def call(pickled: Parcel, *values: Any) -> Any:
     """Run a task on a worker, with the values of its dependencies."""
     function, args = opened(pickled)
@@ -165,6 +225,11 @@ def call(pickled: Parcel, *values: Any) -> Any:
     def value(one: Any) -> Any:
         if not isinstance(one, _Slot):
             return one
-        return opened(values[one.position]) if one.is_pickled else values[one.position]
+        return opened(values[one.position], copy=True) if one.is_pickled else values[one.position]
 
-    return function(*(list(map(value, arg)) if type(arg) is list else value(arg) for arg in args))
+    # A worker may be a thread of the client.
+    token = chosen.set(None)
+    try:
+        return function(*(list(map(value, arg)) if type(arg) is list else value(arg) for arg in args))
+    finally:
+        chosen.reset(token)

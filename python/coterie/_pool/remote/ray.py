@@ -2,98 +2,239 @@
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable
-from concurrent.futures import CancelledError
+import contextlib
+import os
+import pkgutil
+from collections.abc import Mapping, Sequence
+from concurrent.futures import CancelledError, Future, InvalidStateError
 from typing import Any
 
+import ray
+
 from coterie._pool import cpus
-from coterie._pool.remote import local_ray
-from coterie._pool.remote.clusters import Cluster
+from coterie._pool.progress import INTERVAL
+from coterie._pool.remote import local_ray, modules
+from coterie._pool.remote.clusters import Cluster, kept, lock, named
+from coterie._pool.remote.graph import Handle, Output, Source, Task, calls, constant
+from coterie._pool.remote.tasks import ENTRY, VERSIONS, failure_in, size_of, unfit
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
-# A process has only one connection to Ray, which all its pools share. The last pool to close also closes the
-# connection, if a pool has opened it.
-_lock = threading.Lock()
-_pools = 0
-_opened: str | None = None
+# In bytes. A smaller shared argument is part of each task.
+_SMALL = 1 << 12
+# A process has only one connection to Ray. This is the process that has used it, which a fork inherits.
+_owner: int | None = None
+# Stands for the connection if it was opened here.
+_opened: object = None
+
+
+def connect(engine: str, processes: int | None) -> RayCluster:
+    """Return the cluster at an address.
+
+    For ``"ray"`` it is the one to which this program is connected, or that of ``RAY_ADDRESS``, or else one on this machine.
+    """
+    global _owner, _opened  # noqa: PLW0603 - as Ray's own connection
+    if _owner not in (None, os.getpid()) and ray.is_initialized():
+        raise ConfigError("Ray cannot be used in a process that was forked from one that is connected to it")
+    _owner = os.getpid()
+    address = engine if "://" in engine else os.environ.get("RAY_ADDRESS") or "local"
+    if getattr(kept.get("ray"), "address", address) != address:
+        del kept["ray"]  # which closes it, unless it is in use
+    cluster: Any = named.get("ray")
+    if cluster is not None and not cluster.is_open:
+        cluster.close()
+        cluster = None
+    if ray.is_initialized():
+        if "://" in engine and engine != getattr(cluster, "address", None):
+            raise ConfigError(
+                f"this program is already connected to another Ray cluster than {engine}; engine='ray' uses that cluster"
+            )
+        if cluster is None:
+            # Either the program has connected itself, or the engine that has did not get to close yet.
+            cluster = named["ray"] = RayCluster(None, _opened := _opened and object())
+        return cluster  # type: ignore[no-any-return]
+    try:
+        if address == "local":
+            local_ray.start(processes or cpus.available())
+        else:
+            ray.init(address)
+    except (ConnectionError, TimeoutError) as error:
+        raise UnavailableError(f"no cluster answers at {address}: {error}") from error
+    _opened = object()
+    cluster = named["ray"] = RayCluster(address, _opened)
+    if address != "local":
+        kept["ray"] = cluster
+    return cluster
+
+
+def _close(connection: object) -> None:
+    global _opened  # noqa: PLW0603 - as above
+    with lock:
+        # A connection that the program has opened itself stays open.
+        if connection is not None and connection is _opened:
+            _opened = None
+            ray.shutdown()
+
+
+class _Graph:
+    """The tasks of one graph.
+
+    Each returns None beside its results. That shows its end or its exception, and does not keep a result in memory.
+    """
+
+    def __init__(self) -> None:
+        self.total, self.pending = 0, list[Any]()
+        self.ends: dict[Any, Any] = {}
 
 
 class RayCluster(Cluster):
-    """A Ray cluster.
+    """A Ray cluster."""
 
-    Without an address, it is the cluster to which this program is connected, or else a new one on this
-    machine.
-    """
+    def __init__(self, address: str | None, connection: object) -> None:
+        super().__init__(_close, connection)
+        self.address, self.is_ours = address, address == "local"
+        self._session = _session()
+        entry = ENTRY
 
-    def __init__(self, engine: str, processes: int | None) -> None:
+        # A local function is sent by value, so that a worker without Coterie can say so.
+        def coterie(outputs: int | None, *args: Any) -> Any:
+            result = pkgutil.resolve_name(entry)(*args)
+            return (result, None) if outputs is None else (*result, None) if outputs else None
+
+        self._function = ray.remote(coterie)
+        self._variants: dict[Any, Any] = {}
+        self._modules: tuple[modules.Modules | None, Any] = (None, None)
+
+    @property
+    def is_open(self) -> bool:
+        return super().is_open and _session() is self._session
+
+    def _count(self) -> int:
+        return int(ray.cluster_resources().get("CPU", 0))
+
+    def _remote(self, task: Task, pickled: Any, inputs: list[Any], **options: Any) -> list[Any]:
+        """Submit a task, and return the references of its results and of its end."""
+        count = 1 + (1 if task.outputs is None else task.outputs)
+        variant = (task.name, count, repr(options))
+        if variant not in self._variants:
+            self._variants[variant] = self._function.options(name=task.name, num_returns=count, **options)
+        # A worker unpickles arguments in order: the modules first, and then the values that may need them.
+        references = self._variants[variant].remote(
+            task.outputs, VERSIONS, self._modules[1], pickled, *inputs
+        )
+        return references if count > 1 else [references]  # type: ignore[no-any-return]
+
+    def _send_modules(self) -> None:
+        self.require_open()
+        if (sent := modules.of_script()) is not self._modules[0]:
+            self._modules = (sent, sent and ray.put(sent))
+
+    def start(self, sources: Sequence[Source]) -> list[Handle]:
+        self._send_modules()
+        graph, results = _Graph(), dict[Task, list[Any]]()
+
+        def value(source: Source) -> Any:
+            if isinstance(source, Handle):
+                return self.own(source)
+            return results[source.task][source.position] if isinstance(source, Output) else results[source][0]
+
+        wanted = {source for source in sources if type(source) is Task}
         try:
-            import ray  # noqa: PLC0415 - an extra
-        except ImportError:
-            raise ConfigError(f"engine={engine!r} needs Ray: pip install 'coterie[ray]'") from None
-        self._ray, self._is_open = ray, False
-        # What Ray needs to call a function. Making this uploads the function to the cluster.
-        self._remotes: dict[Callable[..., Any], Any] = {}
-        self._open(engine, processes)
-        self.size = max(1, int(ray.cluster_resources().get("CPU", 1)))
+            for task, pickled, dependencies in calls(sources):
+                parcel = constant(task)
+                if parcel is None or task in wanted:
+                    results[task] = self._remote(task, pickled, list(map(value, dependencies)))
+                    graph.pending.append(results[task][-1])
+                else:
+                    results[task] = [parcel if size_of(parcel) < _SMALL else ray.put(parcel)]
+        except BaseException:
+            self._cancel([Handle(self, None, graph)])
+            raise
+        graph.total = len(graph.pending)
+        for source in sources:
+            if not isinstance(source, Handle):
+                graph.ends[value(source)] = results[source.task if isinstance(source, Output) else source][-1]
+        return [one if isinstance(one, Handle) else Handle(self, value(one), graph) for one in sources]
 
-    def _open(self, engine: str, processes: int | None) -> None:
-        global _opened, _pools  # noqa: PLW0603 - as Ray's own connection
-        with _lock:
-            if not self._ray.is_initialized():
-                try:
-                    if "://" in engine:
-                        self._ray.init(engine)
-                    else:
-                        local_ray.start(processes or cpus.available())
-                except (ConnectionError, TimeoutError) as error:
-                    raise UnavailableError(f"no cluster answers at {engine}: {error}") from error
-                _opened = engine
-            elif "://" in engine and engine != _opened:
-                raise ConfigError(
-                    f"this program is already connected to another Ray cluster than {engine}; engine='ray' uses that cluster"
-                )
-            _pools += 1
-            self._is_open = True
-
-    def submit(self, function: Callable[..., Any], *args: Any) -> _RayTask:
-        if function not in self._remotes:
-            # No retries by Ray, because the pool retries tasks itself.
-            self._remotes[function] = self._ray.remote(max_retries=0)(function)
-        return _RayTask(self._ray, self._remotes[function].remote(*args))
-
-    def place(self, thing: object) -> Any:
-        return self._ray.put(thing)
-
-    def close(self) -> None:
-        global _opened, _pools  # noqa: PLW0603 - as above
-        with _lock:
-            if self._is_open:
-                self._is_open = False
-                _pools -= 1
-                # A connection that the program has opened itself stays open.
-                if _pools == 0 and _opened is not None:
-                    _opened = None
-                    self._ray.shutdown()
-
-
-class _RayTask:
-    """A task on a Ray cluster."""
-
-    def __init__(self, ray: Any, reference: Any) -> None:
-        self._ray, self._reference = ray, reference
-
-    def result(self) -> Any:
-        errors = self._ray.exceptions
+    def _poll(self, handles: Sequence[Handle]) -> bool:
+        self.require_open()
+        ends = list({handle.graph.ends[self.own(handle)] for handle in handles})
         try:
-            return self._ray.get(self._reference)
-        except errors.TaskCancelledError as error:
-            raise CancelledError from error
-        except (errors.WorkerCrashedError, errors.NodeDiedError, errors.OutOfMemoryError) as error:
-            raise WorkerDiedError(f"a worker of the cluster ended while it ran this: {error}") from error
-        except errors.ObjectLostError as error:
-            raise WorkerDiedError(f"the node that had the arguments of this ended: {error}") from error
+            ray.get(ends, timeout=INTERVAL)
+        except ray.exceptions.GetTimeoutError:
+            # Ray passes an exception on to a task only when all its other arguments exist, so look for it here.
+            for graph in {handle.graph for handle in handles}:
+                ended, graph.pending = ray.wait(graph.pending, num_returns=len(graph.pending) or 1, timeout=0)
+                ray.get(ended)
+            return False
+        return True
 
-    def cancel(self) -> None:
-        # With force, Ray kills the worker, and so also ends a task that is in compiled code.
-        self._ray.cancel(self._reference, force=True)
+    def _unfinished(self, graphs: list[Any]) -> int | None:
+        return sum(len(graph.pending) for graph in graphs)
+
+    def _total(self, graph: Any) -> int:
+        return int(graph.total)
+
+    def _cancel(self, handles: Sequence[Handle]) -> None:
+        for graph in {handle.graph for handle in handles}:
+            for end in reversed(graph.pending):
+                ray.cancel(end)
+
+    def _gather(self, references: list[Any]) -> list[Any]:
+        return list(ray.get(references))
+
+    def submit(self, task: Task, resources: Mapping[str, float]) -> Future[Any]:
+        self._send_modules()
+        ((_, pickled, handles),) = calls([task])
+        own = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}
+        options: dict[str, Any] = {own[name]: amount for name, amount in resources.items() if name in own}
+        options["resources"] = {name: amount for name, amount in resources.items() if name not in own}
+        # No retries by Ray, because the pool retries tasks itself.
+        inputs = [self.own(handle) for handle in handles]  # type: ignore[arg-type]
+        references = self._remote(task, pickled, inputs, max_retries=0, **options)[:1]
+        result: Future[Any] = Future()
+
+        def arrived(future: Future[Any]) -> None:
+            with contextlib.suppress(InvalidStateError):  # it was cancelled
+                error = future.exception()
+                result.set_result(future.result()) if error is None else result.set_exception(error)
+
+        def ended(future: Future[Any]) -> None:
+            reference = references.pop()
+            if future.cancelled():
+                # With force, Ray kills the worker, and so also ends a task that is in compiled code.
+                ray.cancel(reference, force=True)
+
+        references[0].future().add_done_callback(arrived)
+        result.add_done_callback(ended)
+        return result
+
+    def translated(self, error: BaseException) -> BaseException:
+        errors = ray.exceptions
+        if isinstance(error, errors.RayTaskError):
+            if (failure := failure_in(error.cause)) is not None:
+                return failure
+            if isinstance(error.cause, (ImportError, AttributeError)):
+                return unfit({f"{error.pid} on {error.ip}": f"no or another coterie ({error.cause})"})
+            error = error.cause
+        if isinstance(error, errors.TaskCancelledError):
+            return CancelledError()
+        died = (
+            errors.WorkerCrashedError,
+            errors.NodeDiedError,
+            errors.OutOfMemoryError,
+            errors.ObjectLostError,
+        )
+        if isinstance(error, died):
+            return WorkerDiedError(
+                f"a worker of the cluster ended while it ran this or had its data: {error}"
+            )
+        if isinstance(error, ConnectionError):
+            return UnavailableError(f"the connection to the Ray cluster was lost: {error}")
+        return error
+
+
+def _session() -> object:
+    """Return something that stays the same object as long as this process has the same connection."""
+    if ray.util.client.ray.is_connected():
+        return ray.util.client.ray.get_context().client_worker
+    return ray._private.worker.global_worker.node if ray.is_initialized() else None

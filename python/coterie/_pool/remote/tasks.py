@@ -1,15 +1,22 @@
-"""The functions that workers of a Dask or Ray cluster run for a pool."""
+"""The functions that workers of a Dask or Ray cluster run."""
 
 from __future__ import annotations
 
 import functools
+import os
 import pickle
+import socket
+import sys
 import threading
 from collections.abc import Callable
 from typing import Any
 
+from coterie._coterie import version
+from coterie._pool import limits
 from coterie._pool.functions import CallStyle, Dumper, call_with
-from coterie._pool.worker import Codec
+from coterie._pool.remote import modules
+from coterie._pool.worker import Codec, rebuild_error
+from coterie.exceptions import ConfigError
 
 #: A pickled object, with its large buffers beside the pickle.
 Parcel = tuple[bytes, list[bytearray]]
@@ -17,8 +24,11 @@ Parcel = tuple[bytes, list[bytearray]]
 #: encodes it.
 EncodedOutcome = tuple[bool, Any]
 
-# The beginning of the names of Dask's tasks, by which `dask_plugin` knows them.
-PREFIX = "coterie-call"
+#: The name of the function with which each task begins. Its first parameter stays the same in all versions.
+ENTRY = "coterie._pool.remote.graph:enter"
+VERSIONS = f"Python {sys.version_info[0]}.{sys.version_info[1]} and coterie {version()}"
+#: This process, if it has opened a cluster. Workers may be threads of it.
+client_process = 0
 
 _lock = threading.Lock()
 # The ids of the pools whose initializer was called in this process.
@@ -33,9 +43,55 @@ def packed(dump: Dumper, thing: object) -> Parcel:
     return bytes(body), [bytearray(view) for view in views]
 
 
-def opened(parcel: Parcel) -> Any:
-    """Unpickle an object. Its arrays are writable."""
-    return pickle.loads(parcel[0], buffers=parcel[1])
+def opened(parcel: Parcel, *, copy: bool = False) -> Any:
+    """Unpickle an object. Its arrays are writable; without `copy` they use the parcel's memory."""
+    return pickle.loads(parcel[0], buffers=map(bytearray, parcel[1]) if copy else parcel[1])
+
+
+def size_of(parcel: Parcel) -> int:
+    """Return the number of bytes."""
+    return len(parcel[0]) + sum(map(len, parcel[1]))
+
+
+def unfit(workers: dict[str, str]) -> ConfigError:
+    """Return the error for workers that cannot run tasks, from what each one has."""
+    named = "; ".join(f"worker {worker} has {what}" for worker, what in list(workers.items())[:5])
+    return ConfigError(f"{named}. Install {VERSIONS} on all workers, as this program has them")
+
+
+def guarded(
+    versions: str, sent: modules.Modules | str | None, function: Callable[..., Any], *args: Any
+) -> Any:
+    """Prepare this worker for a client, and call a function. `sent` are the client's modules, or their digest."""
+    try:
+        if versions != VERSIONS:
+            raise ConfigError(  # noqa: TRY301 - it travels like the others
+                f"worker {os.getpid()} on {socket.gethostname()} has {VERSIONS}. "
+                f"Install {versions} on all workers, as this program has them"
+            )
+        _limit_threads()
+        if (sent := modules.received.get(sent) if isinstance(sent, str) else sent) is not None:
+            sent.activate()
+        return function(*args)
+    except BaseException as error:  # noqa: BLE001 - Dask's worker would end with SystemExit
+        # Ray would change the exception's class, and a scheduler may lack that class.
+        carrier = RuntimeError(f"{type(error).__name__} in a task of coterie")
+        vars(carrier)["coterie_failure"] = Codec().failure(error)
+    raise carrier
+
+
+def failure_in(carrier: BaseException) -> BaseException | None:
+    """Return the exception of a task if `guarded` has raised this one for it."""
+    failure = vars(carrier).get("coterie_failure")
+    return None if failure is None else rebuild_error(failure, "a task")
+
+
+@functools.cache
+def _limit_threads() -> None:
+    """Let numeric libraries use one thread, as a cluster runs a task on each CPU; unless it has its own setting."""
+    if client_process != os.getpid() and not limits.is_decided():
+        limits.announce(1)
+        limits.limit(1, None)
 
 
 def run(

@@ -1,0 +1,129 @@
+"""Runs graphs of tasks on a pool of this machine. Values between tasks stay in this process."""
+
+from __future__ import annotations
+
+import heapq
+import queue
+import threading
+from collections import defaultdict
+from collections.abc import Sequence
+from concurrent import futures
+from typing import TYPE_CHECKING, Any
+
+from coterie._pool.progress import INTERVAL
+from coterie._pool.remote.graph import Handle, Output, Polled, Source, Task, call, calls, constant
+
+if TYPE_CHECKING:
+    from coterie._pool.pool import Pool
+
+
+class PoolEngine(Polled):
+    """The workers of a pool. The reference of a handle is a future."""
+
+    is_local = True
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+
+    @property
+    def size(self) -> int:
+        return self._pool._processes
+
+    def start(self, sources: Sequence[Source]) -> list[Handle]:
+        graph = _Graph(self, sources)
+        handles = [
+            Handle(self, graph.results[one], graph.count) if one in graph.results else one for one in sources
+        ]
+        threading.Thread(target=graph.run, args=(self._pool,), name="CoterieGraph", daemon=True).start()
+        return handles  # type: ignore[return-value]
+
+    def _poll(self, handles: Sequence[Handle]) -> bool:
+        done, pending = futures.wait(list(map(self.own, handles)), INTERVAL, futures.FIRST_EXCEPTION)
+        for future in done:
+            future.result()
+        return not pending
+
+    def _total(self, graph: Any) -> int:
+        return int(graph.total)
+
+    def _unfinished(self, graphs: list[Any]) -> int | None:
+        return sum(graph.unfinished for graph in graphs)
+
+    def _cancel(self, handles: Sequence[Handle]) -> None:
+        for handle in handles:
+            handle.graph.is_cancelled = True
+
+    def fetch(self, handles: Sequence[Handle]) -> list[Any]:
+        return [self.own(handle).result() for handle in handles]
+
+
+class _Count:
+    """What handles know of their graph, which does not keep its other values in memory."""
+
+    def __init__(self, total: int) -> None:
+        self.total = self.unfinished = total
+        self.is_cancelled = False
+
+
+class _Graph:
+    """Hands out each task when its arguments exist; depth first, so that few values exist at a time."""
+
+    def __init__(self, engine: PoolEngine, sources: Sequence[Source]) -> None:
+        # Only the steps that still need a value refer to its future.
+        values: defaultdict[Source, futures.Future[Any]] = defaultdict(futures.Future)
+        self._steps: dict[int, tuple[Any, list[futures.Future[Any]], list[futures.Future[Any]], bool]] = {}
+        for task, pickled, dependencies in calls(sources):
+            if (parcel := constant(task)) is not None:
+                values[task].set_result(parcel)
+                continue
+            inputs = [engine.own(one) if isinstance(one, Handle) else values[one] for one in dependencies]
+            outputs = [task] if task.outputs is None else map(task.__getitem__, range(task.outputs))
+            step = (pickled, inputs, [values[one] for one in outputs], task.outputs is None)
+            self._steps[len(self._steps)] = step
+        self.results = {one: values[one] for one in sources if isinstance(one, (Task, Output))}
+        self.count = _Count(len(self._steps))
+
+    def run(self, pool: Pool) -> None:
+        # An event is the index of a step of which an argument exists, or else a finished call with its outputs.
+        events: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        missing = {index: len(step[1]) + 1 for index, step in self._steps.items()}
+        for index in missing:
+            events.put(index)
+            self._notify(index, events)
+        ready: list[int] = []
+        running = 0
+        try:
+            while self.count.unfinished:
+                event = events.get()
+                if self.count.is_cancelled:
+                    raise futures.CancelledError  # noqa: TRY301 - the results get it below
+                if type(event) is int:
+                    missing[event] -= 1
+                    if not missing[event]:
+                        heapq.heappush(ready, event)
+                else:
+                    _pass_on(*event)
+                    self.count.unfinished, running = self.count.unfinished - 1, running - 1
+                del event
+                while ready and events.empty() and running <= pool._processes:
+                    self._submit(pool, heapq.heappop(ready), events)
+                    running += 1
+        except BaseException as error:  # noqa: BLE001 - it belongs to the results
+            self._steps.clear()
+            for result in self.results.values():
+                if not result.done():
+                    result.set_exception(error)
+
+    def _notify(self, index: int, events: queue.SimpleQueue[Any]) -> None:
+        for value in self._steps[index][1]:
+            value.add_done_callback(lambda _: events.put(index))
+
+    def _submit(self, pool: Pool, index: int, events: queue.SimpleQueue[Any]) -> None:
+        pickled, inputs, outputs, is_single = self._steps.pop(index)
+        future = pool.submit(call, pickled, *(value.result() for value in inputs))
+        future.add_done_callback(lambda done: events.put((done, outputs, is_single)))
+
+
+def _pass_on(done: futures.Future[Any], outputs: list[futures.Future[Any]], is_single: bool) -> None:
+    for output, value in zip(outputs, [done.result()] if is_single else done.result(), strict=True):
+        output.set_result(value)
