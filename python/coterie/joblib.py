@@ -19,7 +19,7 @@ import os
 import pickle
 import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, TypeAlias
 
 import cloudpickle  # type: ignore[import-untyped]
@@ -69,6 +69,8 @@ def register(name: str = "coterie", *, make_default: bool = False) -> None:
 
 # joblib's default for `max_nbytes`.
 _MAX_NBYTES = 1 << 20
+# The settings that are passed on to a pool on a cluster.
+_OF_CLUSTERS = ("engine", "resources")
 
 
 class _MappedFiles:
@@ -190,6 +192,9 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     same file; so does each array above `max_nbytes`, if joblib is given `max_nbytes`, `temp_folder` or
     `mmap_mode`. Calls may themselves run in parallel, in threads.
 
+    With the settings `engine` and `resources`, as those of a pool, calls run on a cluster. `n_jobs` is then the
+    number of calls at a time, by default as many as the cluster can run.
+
     Examples
     --------
     >>> import joblib
@@ -205,12 +210,30 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     _wanted: _Wanted = (0, None, None, ())
     _files: _MappedFiles | None = None
 
+    # Keeps a cluster open between two calls of joblib.
+    _engine: Any = None
+    _of_cluster: Mapping[str, Any] = {}
+
+    @property
+    def default_n_jobs(self) -> int:
+        """The value of `n_jobs` where none is given."""
+        return 1 if self.backend_kwargs.get("engine") is None else -1
+
     def effective_n_jobs(self, n_jobs: int | None) -> int:
         """Return the number of workers for a value of `n_jobs`."""
+        engine = self._of_cluster.get("engine", self.backend_kwargs.get("engine"))
+        count = self._count(n_jobs, engine)
+        return count if engine is None else max(count, 2)  # joblib would run a single job in this process
+
+    def _count(self, n_jobs: int | None, engine: Any) -> int:
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
-        if n_jobs is None:
-            return 1
+        n_jobs = n_jobs or self.default_n_jobs
+        if n_jobs < 0 and engine is not None:
+            from coterie._pool.remote.engines import open_engine  # noqa: PLC0415 - few need one
+
+            self._engine = open_engine(engine)
+            return int(max(self._engine.size + 1 + n_jobs, 1))
         # As in joblib, -1 means all CPUs, and -2 all but one.
         return n_jobs if n_jobs > 0 else max(cpus.available() + 1 + n_jobs, 1)
 
@@ -225,28 +248,41 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         max_nbytes: float | None = _MAX_NBYTES,
         temp_folder: str | None = None,
         mmap_mode: str | None = "r",
-        **_settings: Any,
+        **settings: Any,
     ) -> int:
         """Prepare the workers, and return their number."""
-        n_jobs = self.effective_n_jobs(n_jobs)
-        if n_jobs == 1:
+        given = self.backend_kwargs | settings
+        self._of_cluster = cluster = {
+            name: given[name] for name in _OF_CLUSTERS if given.get(name) is not None
+        }
+        asked, n_jobs = n_jobs, self._count(n_jobs, cluster.get("engine"))
+        if n_jobs == 1 and not cluster:
             # As joblib's own backends do: a single job runs in this process.
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
         self.parallel = parallel
         initializer = initializer or self.backend_kwargs.get("initializer")
         initargs = initargs or self.backend_kwargs.get("initargs", ())
-        self._wanted = (n_jobs, self.inner_max_num_threads, initializer, initargs)
-        self._pool = _idle.take(self._wanted)
-        self._files = _MappedFiles(max_nbytes, temp_folder, mmap_mode, self._pool)
+        self._wanted = (asked if cluster else n_jobs, self.inner_max_num_threads, initializer, initargs)
+        if cluster:
+            # With all CPUs, the pool follows a cluster that grows.
+            workers = None if asked in (None, -1) else n_jobs
+            self._pool = Pool(
+                workers, initializer, initargs, blas_threads=self.inner_max_num_threads, **cluster
+            )
+            self._engine = self._pool._runtime.cluster and self._pool._runtime.cluster.engine
+            n_jobs = self.effective_n_jobs(asked)
+        else:
+            self._pool = _idle.take(self._wanted)
+            self._files = _MappedFiles(max_nbytes, temp_folder, mmap_mode, self._pool)
         return n_jobs
 
     def submit(self, func: Callable[[], Any], callback: Callable[[Any], None] | None = None) -> Any:
         """Run `func` in a worker; `callback` gets the argument for :meth:`retrieve_result_callback`."""
-        if self._pool is None or self._files is None:
+        if self._pool is None:
             raise StoppedError("this joblib call has ended and accepts no more tasks")
         done = callback or (lambda _: None)
         return self._pool.apply_async(
-            _Call(func, self._files),
+            func if self._files is None else _Call(func, self._files),
             callback=lambda value: done((value, None)),
             error_callback=lambda error: done((None, error)),
         )
@@ -260,9 +296,11 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
 
     def terminate(self) -> None:
         """Finish a call of joblib, and keep the workers for the next one."""
-        if self._pool is not None:
+        if self._pool is not None and self._pool._cluster is not None:
+            self._pool.terminate()
+        elif self._pool is not None:
             _idle.keep((self._wanted, self._pool))
-            self._pool = None
+        self._pool = None
         self._end_files()
         self.reset_batch_stats()
 
@@ -278,7 +316,9 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self._end_files()
         if ensure_ready:
             n_jobs, _, initializer, initargs = self._wanted
-            self.configure(n_jobs, self.parallel, None, None, initializer, initargs, *settings)
+            self.configure(
+                n_jobs, self.parallel, None, None, initializer, initargs, *settings, **self._of_cluster
+            )
 
     def _end_files(self) -> None:
         if self._files is not None:

@@ -11,13 +11,22 @@ import subprocess
 import sys
 import tempfile
 import time
+import uuid
 from pathlib import Path
 from typing import Self
 
 import psutil
+from waiting import eventually
 
 from coterie._base.ports import free_ports
 from coterie._pool.remote import clusters
+
+
+def meet(directory: Path, *_: object, count: int = 2) -> int:
+    """Return the id of this process as soon as `count` calls with this directory run at the same time."""
+    (directory / uuid.uuid4().hex).touch()
+    eventually(lambda: len(list(directory.iterdir())) >= count)
+    return os.getpid()
 
 
 class ClusterServer:

@@ -21,11 +21,12 @@ from kazoo.client import KazooClient
 from kazoo.handlers.threading import KazooTimeoutError
 
 from coterie._base.ports import free_ports
-from coterie._pool.remote import clusters
+from coterie._pool.remote.engines import open_engine
 
 sys.path.insert(0, str(Path(__file__).parent))
 sys.path.insert(0, str(Path(__file__).parents[1] / "chaos"))
 from cluster_servers import DaskServer, RayServer
+
 from proxy import Proxy
 
 # Where `make engines` puts programs.
@@ -400,9 +401,8 @@ def ray_server() -> Iterator[RayServer]:
 @pytest.fixture(scope="module")
 def ray_address(ray_server: RayServer) -> Iterator[str]:
     """The address of that cluster. A process has one connection to Ray, so it is closed after each file."""
-    yield ray_server.address
-    if (cluster := clusters.named.get("ray")) is not None:
-        cluster.close()
+    with contextlib.closing(open_engine(ray_server.address)):  # type: ignore[type-var]
+        yield ray_server.address
 
 
 @pytest.fixture(scope="module", params=["dask", "ray"])

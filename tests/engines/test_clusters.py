@@ -10,13 +10,13 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import distributed
 import numpy as np
 import pytest
+from cluster_servers import meet
 
 import coterie
 import coterie.array as da
@@ -28,10 +28,10 @@ pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(120)]
 ENGINES = ["dask", "ray"]
 
 
-@pytest.fixture(scope="module", params=ENGINES)
-def pool(request: pytest.FixtureRequest) -> Iterator[coterie.Pool]:
+@pytest.fixture(scope="module")
+def pool(cluster_address: str) -> Iterator[coterie.Pool]:
     """A pool with two workers, which all tests of an engine share."""
-    with coterie.Pool(2, engine=request.param) as pool:
+    with coterie.Pool(2, engine=cluster_address) as pool:
         yield pool
 
 
@@ -49,12 +49,8 @@ def test_all_calls_give_what_they_give_here(pool: coterie.Pool) -> None:
     assert told == [[1, 2]]
 
 
-def test_work_is_done_elsewhere_and_by_more_than_one(pool: coterie.Pool) -> None:
-    def who(_: int) -> int:
-        time.sleep(0.2)
-        return os.getpid()
-
-    pids = set(pool.map(who, range(8), chunksize=1))
+def test_work_is_done_elsewhere_and_by_more_than_one(pool: coterie.Pool, tmp_path: Path) -> None:
+    pids = set(pool.map(meet, [tmp_path] * 2, chunksize=1))
     assert len(pids) == 2
     assert os.getpid() not in pids
 
@@ -90,12 +86,6 @@ def test_arrays_are_computed_there(pool: coterie.Pool) -> None:
         x.compute(engine=pool, memory_limit="1 GiB")
 
 
-def test_a_worker_that_dies_costs_what_it_ran(pool: coterie.Pool) -> None:
-    with pytest.raises(coterie.WorkerDiedError):
-        pool.apply(os._exit, (3,))
-    assert pool.map(abs, [-1]) == [1]
-
-
 def test_an_iterator_draws_no_more_than_is_wanted(pool: coterie.Pool) -> None:
     drawn = list[int]()
 
@@ -129,8 +119,7 @@ def test_ctrl_c_ends_the_map(pool: coterie.Pool) -> None:
     assert pool.apply(abs, (-1,)) == 1
 
 
-@pytest.mark.parametrize("engine", ENGINES)
-def test_other_settings_mean_the_same(engine: str, tmp_path: Path) -> None:
+def test_other_settings_mean_the_same(cluster_address: str, tmp_path: Path) -> None:
     def begin(name: str) -> None:
         os.environ["BEGUN"] = name
 
@@ -140,7 +129,7 @@ def test_other_settings_mean_the_same(engine: str, tmp_path: Path) -> None:
             os._exit(1)
         return os.environ["BEGUN"]
 
-    with coterie.Pool(1, begin, ("yes",), engine=engine, retries=1, seed=7) as pool:
+    with coterie.Pool(1, begin, ("yes",), engine=cluster_address, retries=1, seed=7) as pool:
         assert pool.apply(dies_once, (tmp_path / "died",)) == "yes"
         there = pool.map(lambda _: random.random(), range(5))
     with coterie.Pool(1, seed=7) as pool:
@@ -156,29 +145,24 @@ def runs_once(path: Path, data: bytes) -> int:
     return len(data)
 
 
-@pytest.mark.parametrize("engine", ENGINES)
-def test_a_call_is_retried_whatever_its_size(engine: str, tmp_path: Path) -> None:
-    with coterie.Pool(1, engine=engine, retries=1) as pool:
+def test_a_call_is_retried_whatever_its_size(cluster_address: str, tmp_path: Path) -> None:
+    with coterie.Pool(1, engine=cluster_address, retries=1) as pool:
         for size in (10, 1_000_000):
             path = tmp_path / f"{size}"
             assert pool.apply(runs_once, (path, bytes(size))) == size
             assert path.stat().st_size == 2
 
 
-def test_dask_itself_does_not_repeat_a_call(tmp_path: Path) -> None:
+def test_the_cluster_itself_does_not_repeat_a_call(pool: coterie.Pool, tmp_path: Path) -> None:
     """Though a cluster with usual settings repeats the tasks of a dead worker three times."""
-    address, stop = dask_scheduler(lambda: 0)
-    try:
-        with coterie.Pool(engine=address) as pool, pytest.raises(coterie.WorkerDiedError):
-            pool.apply(runs_once, (tmp_path / "runs", b""))
-        assert (tmp_path / "runs").stat().st_size == 1
-    finally:
-        stop()
+    with pytest.raises(coterie.WorkerDiedError):
+        pool.apply(runs_once, (tmp_path / "runs", b""))
+    assert pool.map(abs, [-1]) == [1]
+    assert (tmp_path / "runs").stat().st_size == 1
 
 
-@pytest.mark.parametrize("engine", ENGINES)
-def test_executors_and_event_loops_have_engines_too(engine: str) -> None:
-    with coterie.Executor(1, engine=engine) as executor:
+def test_executors_and_event_loops_have_engines_too(cluster_address: str) -> None:
+    with coterie.Executor(1, engine=cluster_address) as executor:
         running = executor.submit(time.sleep, 5)
         waiting = executor.submit(abs, -1)
         while not running.running():
@@ -189,36 +173,10 @@ def test_executors_and_event_loops_have_engines_too(engine: str) -> None:
         assert list(executor.map(pow, [2, 3], [3, 2])) == [8, 9]
 
     async def main() -> list[int]:
-        async with aio.Pool(1, engine=engine) as pool:
+        async with aio.Pool(1, engine=cluster_address) as pool:
             return [*await pool.map(abs, [-1, -2, -3], chunksize=2), await pool.apply(abs, (-4,))]
 
     assert asyncio.run(main()) == [1, 2, 3, 4]
-
-
-def dask_scheduler(_: Callable[[], int]) -> tuple[str, Callable[[], None]]:
-    cluster = distributed.LocalCluster(
-        n_workers=2, threads_per_worker=1, host="127.0.0.1", dashboard_address=None
-    )
-    return cluster.scheduler_address.replace("tcp", "dask"), cluster.close
-
-
-def ray_head(free_port: Callable[[], int]) -> tuple[str, Callable[[], None]]:
-    port, client = free_port(), free_port()
-    program = f"from coterie._pool.remote import local_ray; local_ray.serve(2, {port}, {client})"
-    process = subprocess.Popen(
-        [sys.executable, "-c", program],
-        # gRPC's fork handlers sometimes crash the process that Ray starts for a new client.
-        env=os.environ | {"GRPC_ENABLE_FORK_SUPPORT": "0"},
-        stdout=subprocess.DEVNULL,
-        stderr=subprocess.DEVNULL,
-        start_new_session=True,
-    )
-
-    def stop() -> None:
-        os.killpg(process.pid, signal.SIGTERM)
-        process.wait()
-
-    return f"ray://127.0.0.1:{client}", stop
 
 
 def said_by(*program: str) -> str:
@@ -237,16 +195,9 @@ def test_one_program_gives_the_same_wherever_its_work_is_done() -> None:
     assert "17984 primes" in said.pop()
 
 
-@pytest.mark.parametrize("start", [dask_scheduler, ray_head])
-def test_an_address_leads_to_a_cluster_that_stays(
-    start: Callable[[Any], tuple[str, Callable[[], None]]], any_port: Callable[[], int]
-) -> None:
-    address, stop = start(any_port)
-    try:
-        for _ in range(2):
-            assert "17984 primes" in said_by_the_example(address)
-    finally:
-        stop()
+def test_an_address_leads_to_a_cluster_that_stays(cluster_address: str) -> None:
+    for _ in range(2):
+        assert "17984 primes" in said_by_the_example(cluster_address)
 
 
 LEARNING = """
@@ -269,15 +220,8 @@ with coterie.Pool(2, engine=address) as pool:  # several models share a connecti
 """
 
 
-@pytest.mark.parametrize("start", [dask_scheduler, ray_head])
-def test_models_learn_the_same_on_a_cluster(
-    start: Callable[[Any], tuple[str, Callable[[], None]]], any_port: Callable[[], int]
-) -> None:
-    address, stop = start(any_port)
-    try:
-        assert said_by("-c", LEARNING, address) == said_by("-c", LEARNING)
-    finally:
-        stop()
+def test_models_learn_the_same_on_a_cluster(cluster_address: str) -> None:
+    assert said_by("-c", LEARNING, cluster_address) == said_by("-c", LEARNING)
 
 
 def test_what_an_engine_cannot_do_is_refused_before_anything_starts(monkeypatch: pytest.MonkeyPatch) -> None:

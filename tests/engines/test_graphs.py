@@ -7,13 +7,13 @@ import operator
 import os
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from waiting import eventually, wait_for_file
 
 import coterie
 from coterie._pool.remote.engines import default_engine, open_engine
@@ -40,7 +40,7 @@ def test_values_pass_between_tasks_and_graphs(engine: Engine) -> None:
     assert engine.fetch(others) == [("x", 0), [4], 113]
     assert engine.run([Task("negate", operator.neg, kept), kept]) == [-113, 113]
     assert engine.run([]) == []
-    assert engine.size == 2
+    eventually(lambda: engine.size == 2)
 
 
 def test_workers_of_clusters_have_directories_of_their_own(engine: Engine) -> None:
@@ -59,7 +59,7 @@ def test_each_task_has_its_own_copy_of_what_is_shared(engine: Engine, length: in
 
 
 def test_exceptions_arrive_as_they_were_raised(engine: Engine) -> None:
-    with pytest.raises(KeyError) as raised:
+    with pytest.raises(KeyError, match="missing") as raised:
         engine.run([Task("after", abs, Task("fail", lambda: dict[str, int]()["missing"]))])
     assert (type(raised.value), raised.value.args) == (KeyError, ("missing",))
     assert '["missing"]' in str(raised.value.__cause__)
@@ -77,10 +77,8 @@ def test_a_task_is_repeated_after_the_death_of_its_worker(engine: Engine, tmp_pa
     assert engine.run([Task("die", dies_once, Task("first", abs, -7))]) == [7]
 
 
-def wait_for_file(path: Path, *_: object) -> None:
-    until = time.monotonic() + 60
-    while not path.exists() and time.monotonic() < until:
-        time.sleep(0.01)
+def after_file(path: Path, *_: object) -> None:
+    wait_for_file(path)
 
 
 def test_progress_counts_all_tasks(engine: Engine, tmp_path: Path) -> None:
@@ -92,7 +90,7 @@ def test_progress_counts_all_tasks(engine: Engine, tmp_path: Path) -> None:
             (tmp_path / "seen").touch()
 
     first = [Task("first", abs, number) for number in range(4)]
-    engine.run([Task("last", wait_for_file, tmp_path / "seen", first)], watch)
+    engine.run([Task("last", after_file, tmp_path / "seen", first)], watch)
     assert counts[-2:] == [(4, 5), (5, 5)]
 
 

@@ -223,7 +223,7 @@ class Pool:
         try:
             value: R = await awaited.future
         except asyncio.CancelledError:
-            queue.calls.withdraw(runtime, awaited)
+            queue.calls.withdraw(awaited)
             raise
         return value
 

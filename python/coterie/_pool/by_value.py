@@ -23,8 +23,7 @@ from collections.abc import Callable, Iterator, Mapping
 from types import CodeType, FunctionType
 from typing import Any, Protocol
 
-from coterie._pool import initialized
-from coterie._pool.initialized import addresses, cells_set, closure_of, namespaces_set
+from coterie._pool.initialized import addresses, closure_of, record
 from coterie._pool.reach import Namespace, contents, globals_of, module_name, names_in, reached
 
 _USES = ("LOAD_GLOBAL", "STORE_GLOBAL")
@@ -146,12 +145,7 @@ def _read_only(array: Any) -> Any:
 
 def _generator(address: int, pickled: bytes) -> Any:
     """Return a random generator; in a worker, the same one as long as the sender's has not changed."""
-    return (_kept_generator if initialized.is_worker else _kept_generator.__wrapped__)(address, pickled)
-
-
-@functools.lru_cache(64)
-def _kept_generator(_address: int, pickled: bytes) -> Any:
-    return pickle.loads(pickled)
+    return record().generator(address, pickled)
 
 
 def _make_function(
@@ -166,14 +160,14 @@ def _make_function(
 
     `neighbour` is a function that was sent by name, and whose globals it has to share.
     """
-    namespace, names = namespaces_set.get(module_name(copies), (copies, set()))
-    if neighbour is not None and initialized.is_worker:
+    namespace, names = record().namespaces.get(module_name(copies), (copies, set()))
+    if neighbour is not None and record().is_worker:
         namespace = neighbour.__globals__
     elif names.isdisjoint(assigned):
         namespace = copies
     name, defaults, closure = arguments
     if closure:
-        closure = tuple(map(cells_set.get, sent_cells, closure))
+        closure = tuple(map(record().cells.get, sent_cells, closure))
     function = FunctionType(code, namespace, name, defaults, closure)
     if closure:
         addresses[function] = sent_cells
@@ -185,10 +179,10 @@ def _set_function_state(
 ) -> None:
     """Finish unpickling a function with cloudpickle's `set_state`, but keep what the worker has set."""
     own = function.__globals__
-    namespace, names = namespaces_set.get(module_name(own), (own, set()))
+    namespace, names = record().namespaces.get(module_name(own), (own, set()))
     values = {name: namespace[name] for name in names if name in namespace}
     values.update({name: own[name] for name in (*kept, "__builtins__") if name in own})
-    cells = [(cell, contents(cell)) for address, cell in closure_of(function) if address in cells_set]
+    cells = [(cell, contents(cell)) for address, cell in closure_of(function) if address in record().cells]
     original = values.get(function.__name__)
     set_state(function, state)
     own.update(values)
@@ -200,7 +194,7 @@ def _set_function_state(
 
 def _make_class(module: str, name: str, make: Callable[..., type], *arguments: Any) -> Any:
     """Return the worker's own class of that name if the initializer has changed it, or else cloudpickle's."""
-    namespace, names = namespaces_set.get(module, ({}, set()))
+    namespace, names = record().namespaces.get(module, ({}, set()))
     is_own = name in names and issubclass(type(namespace.get(name)), type)
     return namespace[name] if is_own else make(*arguments)
 
@@ -210,5 +204,7 @@ def _set_class_state(set_state: Callable[..., None], kind: type, state: Any) -> 
     # A result has brought the class back. Its methods would get copies of the globals, and never see a change again.
     if _origins.setdefault(kind, None) == os.getpid():
         return
-    if not any(namespace.get(name) is kind for namespace, names in namespaces_set.values() for name in names):
+    if not any(
+        namespace.get(name) is kind for namespace, names in record().namespaces.values() for name in names
+    ):
         set_state(kind, state)

@@ -15,7 +15,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import CancelledError, _base
 from concurrent.futures.process import BrokenProcessPool, _RemoteTraceback
 from concurrent.futures.thread import BrokenThreadPool, ThreadPoolExecutor
@@ -76,7 +76,7 @@ class Future(concurrent.futures.Future[R]):
             cancelled.
         """
         works = self._works
-        if works is not None and not self.done() and not works.withdraw(works.runtime, self, force=force):
+        if works is not None and not self.done() and not works.withdraw(self, force=force):
             return False
         self._works = None
         if not super().cancel():
@@ -187,7 +187,8 @@ class PoolOptions(TypedDict, total=False):
     seed: int | None
     progress: bool | Watcher | None
     name: str | None
-    engine: str | None
+    engine: Any
+    resources: Mapping[str, float] | None
     blas_threads: int | None
     logs: bool
 
@@ -437,7 +438,7 @@ class Executor(concurrent.futures.Executor):
 
     def _end_workers(self, *, kill: bool = False) -> None:
         works = self._works
-        if works.runtime.threads:
+        if works.runtime.threads or works.runtime.cluster is not None:
             raise ConfigError(
                 "threads and workers of other engines cannot be ended, only processes on this machine"
             )

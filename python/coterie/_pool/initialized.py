@@ -7,6 +7,7 @@ import pickle
 import sys
 import weakref
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -16,24 +17,51 @@ from coterie._pool.reach import Namespace, contents, globals_of, held, module_na
 _COMPARED_BYTES = 1 << 16
 _IMMUTABLE = (str, bytes, int, float, complex, type(None), type(...), ModuleType)
 
-is_worker = False
-# By the name of a module: the initializer's namespace, and the names that it has set there.
-namespaces_set: dict[str, tuple[Namespace, set[str]]] = {}
-# The variables of closures that the initializer has set, by the address of their cells in the pool's process.
-cells_set: dict[int, CellType] = {}
-# Those addresses for each closure that was sent by value. A forked worker has its own cells at the same addresses.
+
+class Record:
+    """What a worker keeps between the tasks of a pool."""
+
+    def __init__(self, *, is_worker: bool) -> None:
+        self.is_worker = is_worker
+        # By the name of a module: the initializer's namespace, and the names that it has set there.
+        self.namespaces: dict[str, tuple[Namespace, set[str]]] = {}
+        # The variables of closures that the initializer has set, by the address of their cells in the pool's process.
+        self.cells: dict[int, CellType] = {}
+        # Unpickles a random generator; in a worker, the same one as long as the sender's has not changed.
+        self.generator = functools.lru_cache(64 if is_worker else 0)(
+            lambda _address, data: pickle.loads(data)
+        )
+
+
+_of_process = Record(is_worker=False)
+#: A worker of a cluster serves several pools, so there each task says whose record applies.
+of_task: ContextVar[Record | None] = ContextVar("record", default=None)
+# The addresses of the cells of each closure that was sent by value. A forked worker has its own cells at the same addresses.
 addresses: weakref.WeakKeyDictionary[FunctionType, tuple[int, ...]] = weakref.WeakKeyDictionary()
 
 
+def record() -> Record:
+    """Return the record of the pool whose task runs."""
+    return of_task.get() or _of_process
+
+
 def initialize(initializer: Callable[..., object] | None, arguments: tuple[Any, ...]) -> None:
-    """Call a worker's initializer, and record the globals and the variables of closures that it sets."""
-    global is_worker  # noqa: PLW0603 - it describes the process
-    is_worker = True
+    """Make this process a worker, and call its initializer."""
+    global _of_process  # noqa: PLW0603 - it describes the process
     # A worker of a nested pool has inherited the records of the worker that forked it.
-    namespaces_set.clear()
-    cells_set.clear()
-    if initializer is None:
-        return
+    _of_process = Record(is_worker=True)
+    of_task.set(None)
+    if initializer is not None:
+        call_initializer(_of_process, initializer, arguments, shares_main=True)
+
+
+def call_initializer(
+    record: Record, initializer: Callable[..., object], arguments: tuple[Any, ...], *, shares_main: bool
+) -> None:
+    """Call an initializer, and record the globals and the variables of closures that it sets.
+
+    `shares_main` says whether the ``__main__`` of this process is that of the pool's program.
+    """
     functions, objects = reached(initializer, arguments)
     main = vars(sys.modules["__main__"])
     namespaces = {id(main): main} | {id(each.__globals__): each.__globals__ for each in functions}
@@ -46,7 +74,9 @@ def initialize(initializer: Callable[..., object] | None, arguments: tuple[Any, 
     def is_set(value: Any, earlier: Any) -> bool:
         return value is not earlier or not changed.isdisjoint(map(id, (value, *held(value))))
 
-    cells_set.update({address: cell for address, cell, earlier in cells if is_set(contents(cell), earlier)})
+    record.cells.update(
+        {address: cell for address, cell, earlier in cells if is_set(contents(cell), earlier)}
+    )
     for key, namespace in namespaces.items():
         names = globals_of((each for each in functions if each.__globals__ is namespace), "STORE_GLOBAL")
         names.update(
@@ -54,7 +84,10 @@ def initialize(initializer: Callable[..., object] | None, arguments: tuple[Any, 
         )
         names = {name for name in names & namespace.keys() if not name.startswith("__")}
         if names:
-            namespaces_set[module_name(namespace)] = _copy_to_imported_module(namespace, names), names
+            module = module_name(namespace)
+            is_imported = shares_main or module != "__main__"
+            target = _copy_to_imported_module(namespace, names) if is_imported else namespace
+            record.namespaces[module] = target, names
 
 
 def closure_of(function: FunctionType) -> Iterator[tuple[int, CellType]]:

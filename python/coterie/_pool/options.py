@@ -23,6 +23,13 @@ def _is_positive_int(value: Any) -> bool:
     return isinstance(value, int) and value > 0
 
 
+def _is_amounts(value: Any) -> bool:
+    return isinstance(value, Mapping) and all(
+        isinstance(name, str) and isinstance(amount, (int, float)) and amount >= 0
+        for name, amount in value.items()
+    )
+
+
 # What each setting must be, unless it is None, and the error otherwise. Those of multiprocessing keep its errors.
 _RULES: tuple[tuple[str, Callable[[Any], bool], type[Exception], str], ...] = (
     *((name, _has("__index__"), ConfigError, "an int") for name in ("processes", "seed", *_SIZES)),
@@ -30,6 +37,7 @@ _RULES: tuple[tuple[str, Callable[[Any], bool], type[Exception], str], ...] = (
     ("task_timeout", lambda value: value > 0, ConfigError, "positive"),
     ("context", _has("get_start_method"), ConfigError, "one like multiprocessing.get_context('spawn')"),
     ("progress", lambda value: type(value) is bool or callable(value), ConfigError, "a bool or a function"),
+    ("resources", _is_amounts, ConfigError, "a mapping of names to amounts, like {'GPU': 1}"),
     ("backend", lambda value: value in ("process", "thread"), ConfigError, "'process' or 'thread'"),
     *((name, lambda value: 0 <= value < _SANE, ConfigError, "0 or more") for name in _SIZES),
     ("processes", lambda value: value >= 1, ValueError, "Number of processes must be at least 1"),
@@ -52,6 +60,8 @@ def checked(given: Mapping[str, Any]) -> SimpleNamespace:
     for name in _NOT_FOR_CLUSTERS if given["engine"] is not None else ():
         if given[name] not in (None, "process"):
             raise ConfigError(f"{name} is for workers on this machine; it cannot be combined with engine=")
+    if given["resources"] is not None and given["engine"] is None:
+        raise ConfigError("resources are those of a cluster's workers; they need engine=")
     monkey = sys.modules.get("gevent.monkey")
     if monkey is not None and any(map(monkey.is_module_patched, ("threading", "socket"))):
         raise ConfigError(

@@ -75,10 +75,13 @@ class Pool:
         memory of the machine, or of the control group. Once the limit is reached, they are copied instead;
         with 0 always. Arguments of waiting calls and maps are pickled ahead only until there are enough to
         keep the workers busy, and 64 MiB of them (or `memory_limit`, if that is less).
-    engine : str, optional
-        A cluster that runs the tasks instead of workers of this pool: ``"dask://host:port"`` or
-        ``"ray://host:port"``. ``"dask"`` or ``"ray"`` alone uses the cluster that this program is connected
-        to, or else starts a cluster on this machine that ends with the pool.
+    engine : str or distributed.Client, optional
+        A cluster that runs the tasks instead of workers of this pool: an address that begins with ``dask://``,
+        ``tcp://``, ``tls://`` or ``ray://``, or a client or a cluster object of Dask's. ``"dask"`` or ``"ray"``
+        alone uses the cluster that this program is connected to, or that ``DASK_SCHEDULER_ADDRESS`` or
+        ``RAY_ADDRESS`` names, or else starts a cluster on this machine that ends with the pool.
+    resources : mapping of str to float, optional
+        What each task needs of the cluster's resources, such as ``{"GPU": 1}``. Tasks wait until a worker has that.
     progress : bool or callable, optional
         Whether maps draw a progress bar while a caller waits for them (tqdm's, if it is installed; else a
         line on the standard error). A callable is called with the number of finished items and the total
@@ -140,7 +143,8 @@ class Pool:
         seed: int | None = None,
         progress: bool | bars.Watcher | None = None,
         name: str | None = None,
-        engine: str | None = None,
+        engine: Any = None,
+        resources: Mapping[str, float] | None = None,
         blas_threads: int | None = None,
         logs: bool = True,
     ) -> None:

@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from coterie._pool.runtime import Runtime
 
 R = TypeVar("R")
-T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
 # Maximum number of items of a lazy map that are drawn from the input and have no result yet.
@@ -74,7 +73,7 @@ class Calls:
         elif not runtime.is_alive():
             self._notify(runtime)  # the pool ended before this call was registered: fail it here
 
-    def withdraw(self, runtime: Runtime, receiver: Receiver, *, force: bool = False) -> bool:
+    def withdraw(self, receiver: Receiver, *, force: bool = False) -> bool:
         """Cancel a call, by killing its worker if `force`; return whether the call was cancelled in time."""
         index = cast("int", receiver._index)
         # Under the lock, `_notify` cannot pass on the result at the same time.
@@ -82,7 +81,7 @@ class Calls:
             if index not in self._receivers:
                 return False
             if not self.job.withdraw(index):
-                if not force or not runtime.end_runners(self.job, index):
+                if not force or not self.job.kill_runners(index):
                     return False
                 self._ended.add(index)
             del self._receivers[index]
@@ -259,8 +258,7 @@ class MapResult(AsyncResult[R]):
 
     _map: PoolMap
     _bar: Bar | None = None
-    # The number of items, and how many of them make up one task of the pool's core.
-    _count, _of_each = 0, 1
+    _count = 0
     # Whether the thread that waits for the map also hands out its items, and whether these are in a list or tuple:
     # other sequences may make their items one by one, in the same memory.
     _is_fed = _is_list = False
@@ -280,16 +278,15 @@ class MapResult(AsyncResult[R]):
         func, style, items = runtime.with_seeds(func, style, items)
         if chunksize is None:
             # The default of multiprocessing: four chunks for each worker, rounded up.
-            chunksize = -(-self._count // (4 * runtime.processes))
+            chunksize = -(-self._count // (4 * runtime.expected_size))
         function, chunks = runtime.define_map(func, style, items, chunksize, fails_once=True)
         is_observed = self._callback_done is not None
         # Results are taken as they arrive, because each has its slot in the list already.
         self._job = job = runtime.core.open_map(max(1, chunksize), False, is_observed)
-        items, self._of_each = runtime.spread(items, chunksize)
         items = items if isinstance(items, Sized) else list(items)
         self._is_list = isinstance(items, (list, tuple))
         self._bar = new_bar(runtime.progress, self._count, runtime.name)
-        self._map = PoolMap(job, function, len(items), items if waits else None, chunks)
+        self._map = runtime.new_map(job, function, len(items), items if waits else None, chunks)
         if is_observed:
             # Before any item is handed out, so that no notice is missed.
             runtime.listeners[job.id] = self
@@ -313,7 +310,7 @@ class MapResult(AsyncResult[R]):
         if outcome is None:
             # The pool has ended before the map.
             return True, runtime.termination_error()
-        values, failure = outcome if runtime.cluster is None else gathered(*outcome)
+        values, failure = outcome
         return (False, values) if failure is None else (True, failure)
 
     def _unchanged(self, runtime: Runtime) -> contextlib.AbstractContextManager[object]:
@@ -347,7 +344,7 @@ class MapResult(AsyncResult[R]):
         """Update the progress bar."""
         progress = None if self._job is None else self._job.progress()
         if progress is not None:
-            bar.to(min(self._count, progress[0] * self._of_each))
+            bar.to(min(self._count, progress[0]))
 
     def _notify(self, _runtime: Runtime) -> None:
         """Take the results that have arrived."""
@@ -439,23 +436,6 @@ def _left(end: float | None) -> float | None:
     return None if end is None else max(0.0, end - time.monotonic())
 
 
-def batches(items: Iterable[T], size: int) -> Iterator[list[T]]:
-    """Yield the items in lists of `size`, which are the tasks of a cluster.
-
-    If the iterable raises an exception, the items of the incomplete list are lost.
-    """
-    drawn = iter(items)
-    while batch := list(itertools.islice(drawn, size)):
-        yield batch
-
-
-def gathered(results: list[Any], failure: BaseException | None) -> tuple[list[Any], BaseException | None]:
-    """Return the values of the items of all batches, and the first failure or None."""
-    outcomes = list(itertools.chain.from_iterable(results)) if failure is None else []
-    failure = failure or next((value for failed, value in outcomes if failed), None)
-    return [value for _, value in outcomes], failure
-
-
 class _Raised:
     """Marks an exception among the values of a lazy map."""
 
@@ -499,9 +479,7 @@ class IMapIterator(Iterator[R]):
         self._function, self._chunks = runtime.define_map(func, style, iterable, chunksize, fails_once=False)
         self._job = runtime.core.open_map(chunksize, is_sorted, is_observed)
         total = len(iterable) if isinstance(iterable, Sized) else None
-        # The number of items in each task of a cluster; 1 for workers on this machine.
-        iterable, self._of_each = runtime.spread(iterable, chunksize)
-        self._chunksize = chunksize if runtime.cluster is None else 1
+        self._chunksize = chunksize
         self._bar = new_bar(runtime.progress, total, runtime.name)
         self._runtime: Runtime | None = runtime
         self._pool = runtime.pool()  # as in `AsyncResult`
@@ -515,8 +493,8 @@ class IMapIterator(Iterator[R]):
         self._error: BaseException | None = None
         self._ready: deque[R | _Raised] = deque()
         self._low = 0
-        self._window = window or (2 * len(runtime.starter.workers()) + 2) * (
-            self._chunksize if self._chunks else 1
+        self._window = window or (2 * runtime.expected_size + 2) * (
+            chunksize if self._chunks or runtime.cluster else 1
         )
         self._window_max = window or _WINDOW_MAX
         self._lock = threading.RLock()
@@ -619,12 +597,6 @@ class IMapIterator(Iterator[R]):
             from coterie._pool.outcome import Outcome  # noqa: PLC0415 - dataclasses take longer to load than a worker
 
             outcomes = self._job.outcomes()
-            if runtime.cluster is not None:
-                outcomes = [
-                    (index * self._of_each + position, failed, value)
-                    for index, _, batch in outcomes
-                    for position, (failed, value) in enumerate(batch)
-                ]
             values = [
                 Outcome(index, error=value) if failed else Outcome(index, value)
                 for index, failed, value in outcomes
@@ -633,8 +605,6 @@ class IMapIterator(Iterator[R]):
             values, failures = self._job.fetch()
             for position in failures:
                 values[position] = _Raised(values[position])
-            if runtime.cluster is not None:
-                values = [_Raised(value) if failed else value for batch in values for failed, value in batch]
         if values:
             runtime.catch_up()
             self._ready.extend(values)

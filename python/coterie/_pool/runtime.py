@@ -13,14 +13,14 @@ from multiprocessing.reduction import ForkingPickler
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-from coterie._coterie import PoolCore, PoolFunction, PoolJob
+from coterie._coterie import PoolCore, PoolFunction, PoolJob, PoolMap
 from coterie._pool import cpus, forks, shutdown
 from coterie._pool.chunks import Chunks, is_constant
 from coterie._pool.functions import CALL, ONE, CallStyle, InContext, is_importable
 from coterie._pool.host import Host
 from coterie._pool.method import chosen_method
 from coterie._pool.relay import Begin, Relay
-from coterie._pool.results import Calls, IMapIterator, batches
+from coterie._pool.results import Calls, IMapIterator
 from coterie._pool.starters import Late, Starter
 from coterie._pool.starters.choice import choose_starter
 from coterie._pool.starters.threads import Threads
@@ -29,7 +29,7 @@ from coterie.exceptions import ConfigError, StoppedError, TaskError, WorkerDiedE
 
 if TYPE_CHECKING:
     # Imported only where they are used: they take longer to load than a worker takes to start.
-    from coterie._pool.remote.workers import RemoteWorkers
+    from coterie._pool.remote.core import RemoteCore
     from coterie._pool.seeds import Seeds
 
 # How many recently used functions stay defined in the workers, so that repeated single calls need not resend
@@ -56,13 +56,16 @@ class Runtime:
         initializer, initargs = options.initializer, tuple(options.initargs)
         # Weak, because the pool has the runtime. Unfinished results refer to both.
         self.pool = weakref.ref(pool)
-        self.cluster: RemoteWorkers | None = None
+        # A weak reference: the core's threads keep the host alive, and a pool that is dropped must still be
+        # collected.
+        host = Host(weakref.ref(self))
+        self.cluster: RemoteCore | None = None
         if engine is not None:
-            from coterie._pool.remote.workers import RemoteWorkers  # noqa: PLC0415 - few need one
+            from coterie._pool.remote.core import RemoteCore  # noqa: PLC0415 - few need one
 
-            self.cluster = RemoteWorkers(engine, processes, options.retries, initializer, initargs, name)
-            processes = self.cluster.size
-        processes = processes or cpus.available()
+            self.cluster = RemoteCore(host.notify, options)
+        processes = processes or (cpus.available() if self.cluster is None else self.cluster.size)
+        self.new_map: Callable[..., Any] = PoolMap if self.cluster is None else self.cluster.new_map
         self._seeds: Seeds | None = None
         if options.seed is not None:
             from coterie._pool.seeds import Seeds  # noqa: PLC0415 - see TYPE_CHECKING
@@ -76,13 +79,9 @@ class Runtime:
         # By the number of the job.
         self.listeners: dict[int, Listener] = {}
         self.lazy_maps: weakref.WeakSet[IMapIterator[Any]] = weakref.WeakSet()
-        # For a cluster, each thread of this process submits a task and waits for it.
-        threads = options.backend == "thread" or engine is not None
+        threads = options.backend == "thread"
         self.relay: Relay | None = None
-        # A weak reference: the core's threads keep the host alive, and a pool that is dropped must still be
-        # collected.
-        host = Host(weakref.ref(self))
-        self.core = PoolCore(
+        self.core: PoolCore = cast("Any", self.cluster) or PoolCore(
             host,
             processes,
             retries=options.retries,
@@ -94,10 +93,12 @@ class Runtime:
         # The single calls whose results are fetched one by one, and those with callbacks, from the first one on.
         self.calls = self.core.open_calls(False)
         self.observed_calls: Calls | None = None
-        if threads:
-            workers = self.cluster or Threads(initializer, initargs, name or "CoteriePoolThread")
+        if self.cluster is not None:
+            starter: Starter | Late = cast("Any", self.cluster)
+        elif threads:
+            workers = Threads(initializer, initargs, name or "CoteriePoolThread")
             workers.core = self.core
-            starter: Starter | Late = Late(lambda: workers, None) if is_late else workers
+            starter = Late(lambda: workers, None) if is_late else workers
         else:
             relay = self.relay = Relay() if options.logs else None
             files = [tuple(self.core.files(worker)) for worker in range(processes)]
@@ -191,6 +192,8 @@ class Runtime:
         self, func: Callable[..., Any], style: CallStyle, items: object, size: int, *, fails_once: bool
     ) -> tuple[PoolFunction, Chunks | None]:
         """Return the function of a map with chunks of `size`, and how its items share objects; None if they do not."""
+        if self.cluster is not None:
+            return self._function(func, style), None
         # If each item is a chunk, none sees what others have changed in the function.
         is_fresh = size <= 1 and not self.threads and not is_constant(func, self.starter.main)
         function = self._function(func, style, is_fresh=is_fresh, fails_once=fails_once)
@@ -210,7 +213,7 @@ class Runtime:
         """
         core = self.core
         if self.cluster is not None:
-            return core.define(ONE, self.cluster.batches(func, style))
+            return cast("PoolFunction", self.cluster.define(style, func))
         if self.threads:
             return core.define(style, InContext(func), fails_once=fails_once)
         if not is_importable(func, self.starter.main):
@@ -233,11 +236,10 @@ class Runtime:
                     self._functions.popitem(last=False)
             return function
 
-    def spread(self, items: Iterable[Any], chunksize: int) -> tuple[Iterable[Any], int]:
-        """Return the tasks to hand out, and the number of items in each: for a cluster a task is a chunk."""
-        if self.cluster is None:
-            return items, 1
-        return batches(items, max(1, chunksize)), max(1, chunksize)
+    @property
+    def expected_size(self) -> int:
+        """The number of workers for which to cut a map."""
+        return self.processes if self.cluster is None else self.cluster.expected_size
 
     def with_seeds(
         self, func: Callable[..., Any], style: CallStyle, items: Iterable[Any]
@@ -252,11 +254,6 @@ class Runtime:
     ) -> tuple[PoolFunction, Any]:
         """Return a single call's function, and the call's item."""
         args, kwds = tuple(args), dict(kwds)
-        if self.cluster is not None:
-            if self._seeds is not None:
-                func, args, kwds = self._seeds.of(func, CALL), ((0, (args, kwds)),), {}
-            remote: tuple[Any, ...] = (self.cluster.call, (func, args, kwds), {})
-            return self._cached_function(_call, ONE, lambda call: call), remote
         if self.threads:
             # The function is sent along with its arguments, so that nothing refers to it after the call.
             return self._cached_function(_call, ONE, lambda call: call), (InContext(func), args, kwds)
@@ -288,13 +285,7 @@ class Runtime:
                 while job.runners(item) and time.monotonic() < end:
                     time.sleep(0.005)
         finally:
-            self.end_runners(job, item)
-
-    def end_runners(self, job: PoolJob, item: int | None) -> int:
-        """End the workers that run a job, or one single call, and return how many there were."""
-        if self.cluster is not None:
-            return self.cluster.cancel(job.runners(item))
-        return job.kill_runners(item)
+            job.kill_runners(item)
 
     def drop(self, job: PoolJob) -> None:
         """Forget a job: its items that no worker has started, and its results."""
@@ -331,7 +322,7 @@ class Runtime:
 
 
 def _call(call: tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]) -> Any:
-    """Run a single call. Worker threads, and those that wait for a cluster, call this for each."""
+    """Run a single call. Worker threads call this for each."""
     function, args, kwds = call
     return function(*args, **kwds)
 

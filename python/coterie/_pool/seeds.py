@@ -21,10 +21,10 @@ class Seeds:
 
     def of(self, function: Callable[..., Any], style: CallStyle) -> Callable[..., Any]:
         """Wrap `function` for the next call of the pool; its items become pairs of index and item."""
-        return functools.partial(_call_seeded, function, style, f"{self._seed}/{next(self._calls)}")
+        return functools.partial(call_seeded, function, style, f"{self._seed}/{next(self._calls)}")
 
 
-def _call_seeded(function: Callable[..., Any], style: CallStyle, call: str, numbered: tuple[int, Any]) -> Any:
+def call_seeded(function: Callable[..., Any], style: CallStyle, call: str, numbered: tuple[int, Any]) -> Any:
     """Call a function after seeding Python's `random` and NumPy's legacy global generator."""
     index, item = numbered
     digest = hashlib.blake2b(f"{call}/{index}".encode(), digest_size=32).digest()

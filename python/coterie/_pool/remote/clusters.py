@@ -88,6 +88,16 @@ class Cluster(Polled):
     def prepare_calls(self) -> None:
         """Prepare for `submit`, and raise if it is known already that workers cannot run tasks."""
 
+    def on_workers(self, function: Callable[..., None], *args: Any) -> None:
+        """Let each worker call a function, if the cluster can do that."""
+
+    @abstractmethod
+    def ask_for(self, pool: str, tasks: int) -> int:
+        """Tell a cluster that scales by itself how many tasks a pool could run at a time.
+
+        Return how many tasks beyond its size it has to be given for that.
+        """
+
     @abstractmethod
     def submit(self, task: Task, resources: Mapping[str, float]) -> Future[Any]:
         """Start a pool's task, which is not repeated if its worker dies. Its exception is yet to be `translated`."""

@@ -15,7 +15,7 @@ import threading
 import uuid
 import warnings
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import CancelledError, Future
+from concurrent.futures import Future
 from typing import Any
 
 import distributed
@@ -69,18 +69,22 @@ def connect(engine: Any, processes: int | None) -> DaskCluster:
             # The client keeps it for its next use.
             cluster = engine._coterie_cluster = _identified(engine)
         else:
-            security = getattr(engine, "security", None)
-            try:
-                client = _Client(name, set_as_default=False, timeout=_TIMEOUT, security=security)
-            except (OSError, TimeoutError) as error:
-                raise UnavailableError(f"no cluster answers at {address}: {error}") from error
-            except TypeError as error:  # as for tls:// without certificates
-                raise ConfigError(f"Dask's settings do not fit {address}: {error}") from error
-            cluster = _identified(client, [client])
-            if not cluster.is_ours:
-                kept[name] = cluster
+            cluster = _reached(name, getattr(engine, "security", None))
         named[name] = cluster
     return cluster  # type: ignore[return-value]
+
+
+def _reached(address: str, security: Any) -> Cluster:
+    try:
+        client = _Client(address, set_as_default=False, timeout=_TIMEOUT, security=security)
+    except (OSError, TimeoutError) as error:
+        raise UnavailableError(f"no cluster answers at {address}: {error}") from error
+    except TypeError as error:  # as for tls:// without certificates
+        raise ConfigError(f"Dask's settings do not fit {address}: {error}") from error
+    cluster = _identified(client, [client])
+    if not cluster.is_ours:
+        kept[address] = cluster
+    return cluster
 
 
 def _identified(client: Any, ours: Sequence[Any] = ()) -> Cluster:
@@ -273,6 +277,15 @@ class DaskCluster(Cluster):
         if (error := self._unfit_workers()) is not None:
             raise error
 
+    def on_workers(self, function: Callable[..., None], *args: Any) -> None:
+        if self.is_open:
+            with contextlib.suppress(Exception):  # the connection was lost, or a worker does not answer
+                self._client.sync(self._client.run, function, *args, on_error="ignore", callback_timeout=1)
+
+    def ask_for(self, pool: str, tasks: int) -> int:
+        self._client.sync(self._client.scheduler.coterie_ask_for, pool=pool, tasks=tasks)
+        return 0
+
     def submit(self, task: Task, resources: Mapping[str, float]) -> Future[Any]:
         digest = self._send_modules()
         self._register(_Handlers.name, None, _Handlers)
@@ -289,8 +302,6 @@ class DaskCluster(Cluster):
         async def result() -> Any:
             try:
                 return await future._result()
-            except CancelledError as error:  # asyncio would take it for the cancellation of this coroutine
-                raise self.translated(error) from None
             finally:
                 future.release()  # which cancels a task that has not begun
 

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import math
+import time
 from typing import Any
 
 from distributed import Scheduler, SchedulerPlugin
 
+# Seconds for which the request of a pool counts.
+_VALID = 3.0
+
 
 class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
-    """Lets the scheduler answer two more requests."""
+    """Lets the scheduler answer more requests, and count the work that pools hold back."""
 
     name, idempotent = "coterie-handlers", True
 
@@ -24,4 +29,21 @@ class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
             states = ("waiting", "queued", "no-worker", "processing")
             return sum(group.states[state] for group in groups for state in states) if groups else None
 
-        scheduler.handlers.update(coterie_run_once=run_once, coterie_unfinished=unfinished)
+        # A pool submits no more tasks than can run, so an adaptive cluster would not see a reason to grow.
+        requests: dict[str, tuple[float, int]] = {}
+        own_target = scheduler.adaptive_target
+
+        def ask_for(pool: str, tasks: int) -> None:
+            for expired in [each for each, (end, _) in requests.items() if end < time.monotonic()]:
+                del requests[expired]
+            requests[pool] = (time.monotonic() + _VALID, tasks)
+
+        def adaptive_target(target_duration: Any = None) -> int:
+            tasks = sum(tasks for end, tasks in requests.values() if end > time.monotonic())
+            threads = scheduler.total_nthreads / max(1, len(scheduler.workers))
+            return int(max(own_target(target_duration), math.ceil(tasks / max(1, threads))))
+
+        scheduler.adaptive_target = scheduler.handlers["adaptive_target"] = adaptive_target  # type: ignore[method-assign,unused-ignore]
+        scheduler.handlers.update(
+            coterie_run_once=run_once, coterie_unfinished=unfinished, coterie_ask_for=ask_for
+        )

@@ -182,6 +182,9 @@ class RayCluster(Cluster):
     def _gather(self, references: list[Any]) -> list[Any]:
         return list(ray.get(references))
 
+    def ask_for(self, pool: str, tasks: int) -> int:  # noqa: ARG002 - Ray's autoscaler counts the tasks that wait
+        return 0 if self.is_ours else max(0, min(self.size, tasks - self.size))
+
     def submit(self, task: Task, resources: Mapping[str, float]) -> Future[Any]:
         self._send_modules()
         ((_, pickled, handles),) = calls([task])

@@ -1,4 +1,4 @@
-"""The functions that workers of a Dask or Ray cluster run."""
+"""What is sent to the workers of a Dask or Ray cluster, and what they do around each task."""
 
 from __future__ import annotations
 
@@ -7,32 +7,24 @@ import os
 import pickle
 import socket
 import sys
-import threading
 from collections.abc import Callable
 from typing import Any
 
 from coterie._coterie import version
 from coterie._pool import limits
-from coterie._pool.functions import CallStyle, Dumper, call_with
+from coterie._pool.functions import Dumper
 from coterie._pool.remote import modules
 from coterie._pool.worker import Codec, rebuild_error
 from coterie.exceptions import ConfigError
 
 #: A pickled object, with its large buffers beside the pickle.
 Parcel = tuple[bytes, list[bytearray]]
-#: The result of an item: whether it failed, and its pickled value, or its exception as `Codec.failure`
-#: encodes it.
-EncodedOutcome = tuple[bool, Any]
 
 #: The name of the function with which each task begins. Its first parameter stays the same in all versions.
 ENTRY = "coterie._pool.remote.graph:enter"
 VERSIONS = f"Python {sys.version_info[0]}.{sys.version_info[1]} and coterie {version()}"
 #: This process, if it has opened a cluster. Workers may be threads of it.
 client_process = 0
-
-_lock = threading.Lock()
-# The ids of the pools whose initializer was called in this process.
-_set_up: set[str] = set()
 
 
 def packed(dump: Dumper, thing: object) -> Parcel:
@@ -92,41 +84,3 @@ def _limit_threads() -> None:
     if client_process != os.getpid() and not limits.is_decided():
         limits.announce(1)
         limits.limit(1, None)
-
-
-def run(
-    pool: str, initializer: bytes | None, definition: bytes, style: CallStyle, items: Parcel
-) -> list[EncodedOutcome]:
-    """Call a function with each item, and return the results.
-
-    Before the first call for a pool in this process, the pool's initializer is called.
-    """
-    codec = Codec()
-    # A worker may have several threads, and none may begin before the initializer has returned.
-    with _lock:
-        if initializer is not None and pool not in _set_up:
-            try:
-                _loaded(initializer)()
-            except BaseException as error:  # noqa: BLE001 - whatever a user's function raises
-                return [(True, codec.failure(error))] * len(opened(items))
-            _set_up.add(pool)
-    return [_outcome(codec, definition, style, item) for item in opened(items)]
-
-
-def _outcome(codec: Codec, definition: bytes, style: CallStyle, item: Any) -> EncodedOutcome:
-    try:
-        # Inside the `try`, so that a function that cannot be unpickled fails its items and not the task.
-        result = call_with(_loaded(definition), style, item)
-    except BaseException as error:  # noqa: BLE001 - whatever a user's function raises
-        return True, codec.failure(error)
-    try:
-        return False, packed(codec.dumps, result)
-    except Exception as why:  # noqa: BLE001 - whatever a user's __reduce__ raises
-        return True, codec.encoding_failure(why, result)
-
-
-@functools.lru_cache(32)
-def _loaded(definition: bytes) -> Callable[..., Any]:
-    """Unpickle a function. Cached, because many tasks call the same function."""
-    function: Callable[..., Any] = pickle.loads(definition)
-    return function

@@ -1,0 +1,143 @@
+"""How a worker of a cluster runs the items of pools. It may serve several pools, on several threads."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import pickle
+import random
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from coterie._pool import initialized
+from coterie._pool.functions import CallStyle, call_with
+from coterie._pool.reach import module_name, reached
+from coterie._pool.remote.tasks import Parcel, opened, packed
+from coterie._pool.worker import Codec
+
+# A worker keeps what initializers have set for at most this many pools. It may not hear of a pool's end.
+_POOLS_MAX = 8
+# These modules draw from `random` on a worker of Dask's while tasks run, to estimate the size of a message for instance.
+_DRAWING = ("dask.sizeof", "distributed.comm.core", "distributed.utils_comm", "tornado.ioloop")
+# Stands for a global that does not exist.
+_ABSENT = object()
+
+
+class _PoolState(initialized.Record):
+    """What a pool's initializer has set in this process."""
+
+    def __init__(self) -> None:
+        super().__init__(is_worker=True)
+        self.is_ready = False
+        # The globals that it has set in imported modules, each with the value that is not in the module now.
+        self.globals: list[list[Any]] = []
+
+    def initialize(self, initializer: Callable[..., object], arguments: tuple[Any, ...]) -> None:
+        names = {module_name(each.__globals__) for each in reached(initializer, arguments)[0]} - {"__main__"}
+        before = {name: dict(vars(sys.modules[name])) for name in names if name in sys.modules}
+        initialized.call_initializer(self, initializer, arguments, shares_main=False)
+        self.globals = [
+            [vars(sys.modules[module]), name, before[module].get(name, _ABSENT)]
+            for module in before.keys() & self.namespaces.keys()
+            for name in self.namespaces[module][1]
+        ]
+        self.swap()
+        self.is_ready = True
+
+    def swap(self) -> None:
+        """Put this pool's globals into the imported modules, or take them out again."""
+        for entry in self.globals:
+            namespace, name, value = entry
+            entry[2] = namespace.pop(name, _ABSENT)
+            if value is not _ABSENT:
+                namespace[name] = value
+
+
+class _Turns:
+    """Lets tasks run at the same time only if they agree on the state of the process."""
+
+    def __init__(self) -> None:
+        # A task that waits for its turn keeps later ones from overtaking it.
+        self._entrance, self._changed = threading.Lock(), threading.Condition()
+        self._owner: object = None
+        self._count = 0
+
+    @contextlib.contextmanager
+    def take(self, state: _PoolState, *, alone: bool) -> Iterator[None]:
+        with self._entrance, self._changed:
+            owner = object() if alone else state if state.globals else None
+            self._changed.wait_for(lambda: not self._count or self._owner is owner)
+            if not self._count:
+                state.swap()
+            self._owner, self._count = owner, self._count + 1
+            has_swapped = bool(state.globals)
+        try:
+            yield
+        finally:
+            with self._changed:
+                self._count -= 1
+                if has_swapped and not self._count:
+                    state.swap()
+                self._changed.notify_all()
+
+
+_turns, _lock = _Turns(), threading.Lock()
+# By the id of the pool; the one that was used last is at the end.
+_states: dict[str, _PoolState] = {}
+
+
+def run(
+    pool: str, is_seeded: bool, initializer: bytes | None, definition: bytes, style: CallStyle, items: Parcel
+) -> list[tuple[bool, Any]] | bytes:
+    """Call a function with each item; return whether it has failed, and its pickled value or exception.
+
+    If the pool's initializer fails, return only its exception.
+    """
+    codec = Codec()
+    with _lock:
+        state = _states[pool] = _states.pop(pool, None) or _PoolState()
+        if len(_states) > _POOLS_MAX:
+            # Those without an initializer go first.
+            del _states[min(list(_states)[:-1], key=lambda each: _states[each].is_ready)]
+    token = initialized.of_task.set(state)
+    try:
+        if initializer is not None and not state.is_ready:
+            try:
+                with _turns.take(state, alone=True):
+                    if not state.is_ready:  # another thread was first
+                        state.initialize(*pickle.loads(initializer))
+            except BaseException as error:  # noqa: BLE001 - whatever a user's function raises
+                return codec.failure(error)
+        # The generators that a seed sets belong to the whole process.
+        for module in map(sys.modules.get, _DRAWING if is_seeded else ()):
+            if getattr(module, "random", None) is random:
+                vars(module)["random"] = random.Random()  # noqa: S311 - not for secrets
+        with _turns.take(state, alone=is_seeded):
+            # Anew for each chunk, which so does not see what others have changed in the function.
+            function = pickle.loads(definition)
+            return [_outcome(codec, function, style, item) for item in opened(items)]
+    finally:
+        initialized.of_task.reset(token)
+
+
+def _outcome(codec: Codec, function: Callable[..., Any], style: CallStyle, item: Any) -> tuple[bool, Any]:
+    try:
+        result = call_with(function, style, item)
+    except BaseException as error:  # noqa: BLE001 - whatever a user's function raises
+        return True, codec.failure(error)
+    try:
+        return False, packed(codec.dumps, result)
+    except Exception as why:  # noqa: BLE001 - whatever a user's __reduce__ raises
+        return True, codec.encoding_failure(why, result)
+
+
+def forget(pool: str) -> None:
+    """Free what the initializer of a pool has set."""
+    with _lock:
+        state = _states.pop(pool, None)
+    # Its functions and their globals refer to each other, so they would wait for the garbage collector.
+    if state is not None:
+        del state
+        gc.collect()

@@ -1,0 +1,537 @@
+"""The core of a pool that runs its tasks on a Dask or Ray cluster. It has the interface of `PoolCore`.
+
+One thread submits chunks of items and takes their results, however many run. A second one runs the callbacks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import math
+import queue
+import re
+import threading
+import time
+import uuid
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterable
+from concurrent.futures import CancelledError, Future
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+from coterie._pool import seeds
+from coterie._pool.functions import CallStyle, Dumper, Main
+from coterie._pool.remote import chunks, clusters
+from coterie._pool.remote.clusters import Cluster
+from coterie._pool.remote.engines import open_engine
+from coterie._pool.remote.graph import Handle, Task
+from coterie._pool.remote.tasks import Parcel, opened, packed, size_of
+from coterie._pool.worker import rebuild_error
+from coterie.exceptions import ConfigError, TaskError, UnavailableError, WorkerDiedError
+
+# In bytes. A larger function or initializer is sent only once.
+_LARGE = 1 << 18
+# Bytes of items that are pickled before their turn.
+_AHEAD = 64 << 20
+# Seconds between two looks at the size of the cluster while items wait.
+_TICK = 1.0
+# Seconds within which a cluster that scales by itself should finish the waiting items; the same as Dask's default.
+_TARGET = 5.0
+# Unless `processes` is given, maps are cut for at least this many workers: the cluster may grow.
+_EXPECTED = 16
+
+
+class _Pickle:
+    """A pickled function or initializer."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data = data
+        self._handle: Handle | None = None
+
+    def argument(self, engine: Cluster) -> bytes | Handle:
+        """Return what to give to a task. The result of a task, unlike scattered data, survives its worker."""
+        if len(self._data) <= _LARGE:
+            return self._data
+        if self._handle is None or self._handle.engine is not engine:
+            (self._handle,) = engine.start([Task("function", bytes, self._data)])
+        return self._handle
+
+
+class _Function(NamedTuple):
+    name: str
+    style: CallStyle
+    definition: _Pickle
+
+
+class _Chunk:
+    """The items of one task of the cluster."""
+
+    def __init__(self, job: Job, first: int, function: _Function, items: list[Any]) -> None:
+        self.job, self.first, self.count, self.function, self.items = job, first, len(items), function, items
+        self.parcel: Parcel | None = None
+        self.future: Future[Any] | None = None
+        self.deaths, self.began = 0, 0.0
+
+
+class RemoteCore:
+    """Hands the items of a pool to a cluster, as many at a time as it can run. It is also the pool's starter."""
+
+    main, starts_early = Main(), False
+
+    def __init__(self, notify: Callable[[int], None], options: SimpleNamespace) -> None:
+        self._notify, self._options, self._id = notify, options, uuid.uuid4().hex
+        self._dump = Dumper(self.main)
+        begin = (options.initializer, tuple(options.initargs))
+        self._initializer = options.initializer and _Pickle(self._dump.function(begin)[0])
+        self.engine = self._open()
+        #: The number of tasks that can run at a time.
+        self.size: int = options.processes or self.engine.size
+        self._is_fixed = options.processes is not None or self.engine.is_ours
+        # Its lock is reentrant, because the garbage collector drops jobs. The cluster is never called under it.
+        self.changed = threading.Condition()
+        self.waiting: OrderedDict[tuple[int, int], _Chunk] = OrderedDict()
+        self.running: set[_Chunk] = set()
+        # The maps that may get more items, and the jobs that have a listener.
+        self.unsealed: set[int] = set()
+        self.observed: set[int] = set()
+        # A chunk that has ended or is to be cancelled; None if something else has changed.
+        self.events: queue.SimpleQueue[_Chunk | None] = queue.SimpleQueue()
+        self._notices: queue.SimpleQueue[int | None] = queue.SimpleQueue()
+        self._ids, self._counts, self._began = itertools.count(), Counter[str](), time.monotonic()
+        self._is_closed = self._is_stopped = False
+        self._failure: tuple[str, Any] | None = None
+        name = options.name or "CoteriePool"
+        self._dispatcher = threading.Thread(target=self._dispatch, name=f"{name}-dispatcher", daemon=True)
+        self._notifier = threading.Thread(target=self._pass_on, name=f"{name}-callbacks", daemon=True)
+
+    def _open(self) -> Cluster:
+        with clusters.lock:
+            earlier = set(clusters.kept)
+            engine = open_engine(self._options.engine, self._options.processes)
+            for name in clusters.kept.keys() - earlier:  # a pool's own connection ends with it
+                del clusters.kept[name]
+        if not isinstance(engine, Cluster):
+            raise ConfigError("the engine of a pool must be a cluster, not a pool on this machine")
+        engine.prepare_calls()
+        return engine
+
+    @property
+    def expected_size(self) -> int:
+        """The number of workers for which to cut a map."""
+        return self.size if self._is_fixed else max(self.size, _EXPECTED)
+
+    def define(self, style: CallStyle, function: Callable[..., Any]) -> _Function:
+        inner: Any = function
+        while isinstance(inner, functools.partial):
+            inner = inner.args[0] if inner.func is seeds.call_seeded else inner.func
+        name = getattr(inner, "__name__", type(inner).__name__)
+        # Dask takes the words of a key up to the first one that is not made of letters for its name.
+        name = "-".join(re.findall("[A-Za-z_]+", self._options.name or name)) or "call"
+        return _Function(name, style, _Pickle(self._dump.function(function)[0]))
+
+    def open_map(self, chunk: int, is_sorted: bool, is_observed: bool) -> Job:
+        job = self.open_calls(is_observed)
+        job.chunk, job.is_sorted = chunk, is_sorted
+        self.unsealed.add(job.id)
+        return job
+
+    def new_map(self, job: Job, function: _Function, _count: int, items: Any, _chunks: None) -> Map:
+        if items is not None:
+            job.offer(function, items, sealed=True)
+        return Map(job)
+
+    def open_calls(self, is_observed: bool) -> Job:
+        job = Job(self, next(self._ids))
+        if is_observed:
+            self.observed.add(job.id)
+        return job
+
+    def enter(self, chunk: _Chunk) -> None:
+        """Let a chunk wait for its turn. It is pickled now, so that the caller may change its objects."""
+        if self._counts["ahead"] < _AHEAD:
+            try:
+                self._pickle(chunk)
+            except Exception as error:  # noqa: BLE001 - it belongs to the items
+                self._deliver(chunk, [(True, error)] * chunk.count)
+                return
+        with self.changed:
+            self.waiting[chunk.job.id, chunk.first] = chunk
+        self.events.put(None)
+
+    def _pickle(self, chunk: _Chunk) -> Parcel:
+        if chunk.parcel is None:
+            chunk.parcel, chunk.items = packed(self._dump, chunk.items), []
+            with self.changed:
+                self._counts["ahead"] += size_of(chunk.parcel)
+        return chunk.parcel
+
+    def forget(self, chunk: _Chunk) -> None:
+        """Remove a chunk that has ended or was withdrawn."""
+        with self.changed:
+            self.waiting.pop((chunk.job.id, chunk.first), None)
+            self.running.discard(chunk)
+            self._counts["ahead"] -= 0 if chunk.parcel is None else size_of(chunk.parcel)
+            chunk.parcel = chunk.future = None
+        self.events.put(None)
+
+    def _deliver(self, chunk: _Chunk, outcomes: list[tuple[bool, Any]]) -> None:
+        with self.changed:
+            chunk.job.receive(chunk.first, outcomes)
+            self._counts["done"] += chunk.count
+            self.notice(chunk.job)
+            self.forget(chunk)
+
+    def notice(self, job: Job) -> None:
+        """Wake those who wait for a job. The lock is held."""
+        self.changed.notify_all()
+        if job.id in self.observed:
+            self._notices.put(job.id)
+
+    # The dispatcher
+
+    def _dispatch(self) -> None:
+        looked = time.monotonic()
+        try:
+            while not self._is_stopped and not (self._is_closed and self._is_idle()):
+                with contextlib.suppress(queue.Empty):
+                    self._take(self.events.get(timeout=_TICK if self.waiting else None))
+                if self.waiting and time.monotonic() - looked >= _TICK:
+                    looked = time.monotonic()
+                    with contextlib.suppress(Exception):  # the running tasks report a lost connection
+                        self._follow_cluster()
+                while not self._is_stopped and self._submit_next():
+                    pass
+        except BaseException as error:  # noqa: BLE001 - it is raised in the threads that wait for a result
+            self._fail("object", error)
+        finally:
+            for chunk in list(self.running):
+                self._take(chunk)
+            self._notices.put(None)
+
+    def _is_idle(self) -> bool:
+        with self.changed:
+            return not (self.waiting or self.running or self.unsealed)
+
+    def _follow_cluster(self) -> None:
+        """Learn the size of the cluster, and tell it how many workers would have work."""
+        with self.changed:
+            oldest = max((time.monotonic() - chunk.began for chunk in self.running), default=0)
+        seconds = max(oldest, self._counts["nanoseconds"] / 1e9 / max(1, self._counts["tasks"]))
+        wanted = len(self.running) + math.ceil(len(self.waiting) * min(1, seconds / _TARGET))
+        limit = self._options.processes
+        extra = self.engine.ask_for(self._id, min(wanted, limit or wanted))
+        self.size = limit or self.engine.size + extra
+
+    def _submit_next(self) -> bool:
+        with self.changed:
+            if not self.waiting or len(self.running) >= self.size:
+                return False
+            chunk = self.waiting.popitem(last=False)[1]
+            chunk.began = time.monotonic()
+            self.running.add(chunk)
+        self._submit(chunk)
+        return True
+
+    def _submit(self, chunk: _Chunk) -> None:
+        options, (name, style, definition) = self._options, chunk.function
+        try:
+            if not self.engine.is_open and self.engine.close.alive and not self.engine.is_ours:
+                self._reconnect()
+            engine, parcel = self.engine, self._pickle(chunk)
+            pool = (
+                self._id,
+                options.seed is not None,
+                self._initializer and self._initializer.argument(engine),
+            )
+            task = Task(name, chunks.run, *pool, definition.argument(engine), style, parcel)
+            chunk.future = engine.submit(task, options.resources or {})
+        except Exception as error:  # noqa: BLE001 - it belongs to the items
+            self._deliver(chunk, [(True, error)] * chunk.count)
+        else:
+            self._counts["sent"] += size_of(parcel)
+            events = self.events
+            chunk.future.add_done_callback(lambda _: events.put(chunk))
+
+    def _reconnect(self) -> None:
+        try:
+            self.engine = self._open()
+        except UnavailableError as error:
+            # Otherwise each of them would wait as long again.
+            for chunk in list(self.waiting.values()):
+                self._deliver(chunk, [(True, error)] * chunk.count)
+            raise
+
+    def _take(self, chunk: _Chunk | None) -> None:
+        """Pass on the results of a chunk, or cancel it if it has not ended."""
+        if chunk is None or chunk.future is None:
+            return
+        if chunk.future.cancel():
+            if not self._is_stopped:
+                self._deliver(chunk, [(True, CancelledError())] * chunk.count)
+        elif self._is_stopped:
+            pass
+        elif (error := chunk.future.exception()) is not None:
+            error = self.engine.translated(error)
+            is_death = isinstance(error, WorkerDiedError)
+            chunk.deaths += is_death
+            self._counts["deaths"] += is_death
+            if is_death and chunk.deaths <= self._options.retries and not chunk.job.is_dropped:
+                self._submit(chunk)
+            else:
+                self._deliver(chunk, [(True, error)] * chunk.count)
+        elif isinstance(outcomes := chunk.future.result(), bytes):
+            self._fail("initializer", outcomes)
+        else:
+            received = sum(len(value) if failed else size_of(value) for failed, value in outcomes)
+            spent = int((time.monotonic() - chunk.began) * 1e9)
+            self._counts.update(tasks=1, nanoseconds=spent, received=received)
+            self._deliver(chunk, [_read(index, *each) for index, each in enumerate(outcomes, chunk.first)])
+
+    def _pass_on(self) -> None:
+        while (job := self._notices.get()) is not None:
+            self._notify(job)
+        # Only now: a listener of a stopped pool fails the calls whose results it does not have.
+        self.terminate()
+        for job in list(self.observed):
+            self._notify(job)
+
+    # Life cycle
+
+    def watch(self) -> None:
+        self._dispatcher.start()
+        self._notifier.start()
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.events.put(None)
+
+    def terminate(self) -> None:
+        with self.changed:
+            self._is_stopped = True
+            self.waiting.clear()
+            self.changed.notify_all()
+        self.events.put(None)
+
+    def _fail(self, kind: str, value: Any) -> None:
+        self._failure = (kind, value)
+        self.terminate()
+
+    def failure(self) -> tuple[str, Any] | None:
+        return self._failure
+
+    def is_stopped(self) -> bool:
+        return self._is_stopped
+
+    def wait_stopped(self) -> None:
+        if self._dispatcher is not threading.current_thread():
+            self._dispatcher.join()
+
+    def join_threads(self) -> None:
+        if threading.current_thread() not in (self._dispatcher, self._notifier):
+            self._notifier.join()
+
+    def stop(self) -> None:
+        """Free what the workers keep for this pool, and let go of the cluster."""
+        engine = vars(self).pop("engine", None)
+        if engine is not None and self._initializer is not None:
+            engine.on_workers(chunks.forget, self._id)
+        self.running.clear()
+        self._initializer = self._options.engine = None
+
+    def _do_nothing(self, *_: object) -> None:
+        pass
+
+    populate = reap = dismiss = _do_nothing
+
+    def leave(self) -> None:
+        self.changed = threading.Condition()  # a thread of the parent may have held it
+
+    def workers(self) -> list[Any]:
+        return []
+
+    def statistics(self) -> dict[str, Any]:
+        counts, spent = self._counts, self._counts["nanoseconds"]
+        with self.changed:
+            waiting = sum(chunk.count for chunk in [*self.waiting.values(), *self.running])
+        return dict.fromkeys(("encoding", "decoding", "pumping"), 0) | {
+            "seconds": time.monotonic() - self._began,
+            "spent": (0, spent, 0),
+            "workers": [(0, (spent / self.size,))] * self.size,
+            "done": counts["done"],
+            "waiting": waiting,
+            "started": self.size,
+            "deaths": counts["deaths"],
+            "traffic": (counts["sent"], counts["received"]),
+            "memory": (0, 0),
+        }
+
+
+def _read(index: int, failed: bool, encoded: Any) -> tuple[bool, Any]:
+    """Return whether an item failed, and its value or its exception."""
+    if failed:
+        return True, rebuild_error(encoded, f"item {index}", index)
+    try:
+        return False, opened(encoded)
+    except Exception as why:  # noqa: BLE001 - whatever a user's class raises
+        error = TaskError(f"the result of item {index} cannot be unpickled: {why!r}", index=index)
+        error.__cause__ = why
+        return True, error
+
+
+class Job:
+    """The items of a map, or single calls, and their results. It has the interface of `PoolJob`."""
+
+    chunk, is_sorted = 1, False
+
+    def __init__(self, core: RemoteCore, number: int) -> None:
+        self._core, self.id = core, number
+        self._offered = self._finished = self._fetched = 0
+        self._is_sealed = self._is_abandoned = self.is_dropped = False
+        # The items of an incomplete chunk.
+        self._rest: list[Any] = []
+        self._results: dict[int, tuple[bool, Any]] = {}
+        self._forgotten: set[int] = set()
+
+    def offer(self, function: _Function, items: Iterable[Any], sealed: bool, _chunks: None = None) -> None:
+        for item in items:
+            self._rest.append(item)
+            if len(self._rest) == self.chunk:
+                self._enter(function, self._rest)
+                self._rest = []
+        if sealed:
+            if self._rest:
+                self._enter(function, self._rest)
+            self._seal()
+
+    def _seal(self) -> None:
+        with self._core.changed:
+            self._is_sealed, self._rest = True, []
+            self._core.notice(self)
+            self._core.unsealed.discard(self.id)
+        self._core.events.put(None)
+
+    def offer_call(self, function: _Function, item: Any, _waits: bool) -> int:
+        return self._enter(function, [item])
+
+    def _enter(self, function: _Function, items: list[Any]) -> int:
+        with self._core.changed:
+            first, self._offered = self._offered, self._offered + len(items)
+        if not self.is_dropped:
+            self._core.enter(_Chunk(self, first, function, items))
+        return first
+
+    def wanted_items(self, most: int) -> int:
+        window = (2 * self._core.size + 2) * self.chunk
+        return max(0, min(most, window) - (self._offered - self._fetched))
+
+    def receive(self, first: int, outcomes: list[tuple[bool, Any]]) -> None:
+        """Take the results of a chunk. The lock is held."""
+        self._finished += len(outcomes)
+        if first in self._forgotten:
+            self._forgotten.remove(first)
+        elif not self._is_abandoned:
+            self._results.update(enumerate(outcomes, first))
+
+    def is_over(self) -> bool:
+        return self._is_sealed and self._finished == self._offered
+
+    def progress(self) -> tuple[int, int, bool] | None:
+        with self._core.changed:
+            return None if self.is_dropped else (self._finished, self._offered, self.is_over())
+
+    def wait(self, timeout: float | None, call: int | None = None) -> bool:
+        def has_result() -> bool:
+            if call is None and not self.is_sorted:
+                return bool(self._results)
+            return (self._fetched if call is None else call) in self._results
+
+        return self.wait_for(has_result, timeout)
+
+    def wait_for(self, condition: Callable[[], bool], timeout: float | None) -> bool:
+        """Wait until a condition holds or no more results will come; return False if the time is up before."""
+        with self._core.changed:
+            return self._core.changed.wait_for(
+                lambda: condition() or self.is_over() or self.is_dropped or self._core.is_stopped(),
+                timeout and min(timeout, threading.TIMEOUT_MAX),
+            )
+
+    def outcomes(self, call: int | None = None) -> list[tuple[int, bool, Any]]:
+        with self._core.changed:
+            if call is not None:
+                indices = [call] if call in self._results else []
+            elif self.is_sorted:
+                indices = list(
+                    itertools.takewhile(self._results.__contains__, itertools.count(self._fetched))
+                )
+            else:
+                indices = list(self._results)
+            self._fetched += len(indices)
+            return [(index, *self._results.pop(index)) for index in indices]
+
+    def fetch(self) -> tuple[list[Any], list[int]]:
+        outcomes = self.outcomes()
+        return [value for *_, value in outcomes], [at for at, each in enumerate(outcomes) if each[1]]
+
+    def forget(self, call: int) -> None:
+        with self._core.changed:
+            if self._results.pop(call, None) is None:
+                self._forgotten.add(call)
+
+    def withdraw(self, call: int) -> bool:
+        with self._core.changed:
+            chunk = self._core.waiting.get((self.id, call))
+            if chunk is not None:
+                self._core.forget(chunk)
+            return chunk is not None
+
+    def interrupt(self, item: int | None) -> int:
+        """Without `item`, begin no further items. Workers of a cluster get no signal."""
+        with self._core.changed:
+            for job, first in list(self._core.waiting) if item is None else ():
+                if job == self.id:
+                    self.withdraw(first)
+        return 0
+
+    def runners(self, item: int | None) -> list[_Chunk]:
+        with self._core.changed:
+            return [
+                each for each in list(self._core.running) if each.job is self and item in (None, each.first)
+            ]
+
+    def kill_runners(self, item: int | None) -> int:
+        runners = self.runners(item)
+        for chunk in runners:
+            self._core.events.put(chunk)
+        return len(runners)
+
+    def abandon(self) -> None:
+        self._is_abandoned, self._results = True, {}
+
+    def cancel(self) -> None:
+        with self._core.changed:
+            self._core.observed.discard(self.id)
+            if not self.is_over():
+                self.interrupt(None)
+            self.is_dropped = True
+            self.abandon()
+            self._seal()
+
+
+class Map:
+    """The results of a map. It has the interface of `PoolMap`."""
+
+    def __init__(self, job: Job) -> None:
+        self._job = job
+
+    def advance(self, timeout: float | None) -> bool:
+        return self._job.wait_for(bool, timeout)
+
+    def results(self) -> tuple[list[Any], Any] | None:
+        if self._job.is_dropped or not self._job.is_over():
+            return None
+        outcomes = self._job.outcomes()  # in the order of their arrival
+        for _, failed, value in outcomes:
+            if failed:
+                return [], value
+        return [value for *_, value in sorted(outcomes, key=lambda outcome: outcome[0])], None
