@@ -22,7 +22,7 @@ import joblib
 import numpy as np
 import pytest
 from cluster_servers import DaskServer, meet
-from waiting import eventually
+from waiting import eventually, is_running
 
 import coterie
 import coterie.joblib
@@ -114,7 +114,7 @@ def test_pools_do_not_share_the_globals_of_an_imported_module(threaded: Any) -> 
         maps = [pool.map_async(read_factor, range(8), 1) for pool in (twos, threes, plain)]
         assert [set(each.get(60)) for each in maps] == [{2}, {3}, {1}]
         states = [weakref.ref(state) for state in chunks._states.values() if state.is_ready]
-    assert [state() for state in states] == [None, None]
+    eventually(lambda: [state() for state in states] == [None, None])
 
 
 def test_a_seed_gives_the_same_on_threads(threaded: Any) -> None:
@@ -200,6 +200,16 @@ def test_a_cluster_is_the_same_however_it_is_named(threaded: Any) -> None:
     del engine
     gc.collect()
     assert open_engine(address) is kept()
+
+
+def test_a_cluster_that_was_started_here_ends_when_nothing_refers_to_it() -> None:
+    engine = open_engine("dask", 1)
+    assert open_engine("dask") is engine
+    (handle,) = engine.start([Task("pid", os.getpid)])
+    del engine
+    (pid,) = handle.engine.run([handle])
+    del handle
+    eventually(lambda: not is_running(pid))
 
 
 def test_ray_address_names_the_cluster(ray_address: str) -> None:

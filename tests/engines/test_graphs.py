@@ -109,6 +109,23 @@ def test_ctrl_c_cancels_what_waits(engine: Engine, tmp_path: Path) -> None:
     assert not (tmp_path / "ran").exists()
 
 
+class Counted:
+    alive = 0
+
+    def __init__(self, *_: object) -> None:
+        Counted.alive += 1
+        self.others = Counted.alive
+
+    def __del__(self) -> None:
+        Counted.alive -= 1
+
+
+def test_a_pool_frees_values_after_their_last_use() -> None:
+    tasks = [Task("look", operator.attrgetter("others"), Task("make", Counted)) for _ in range(100)]
+    with coterie.Pool(2, backend="thread") as pool:
+        assert max(open_engine(pool).run(tasks)) < 20
+
+
 def test_tasks_do_not_see_the_clients_engine(engine: Engine) -> None:
     with coterie.use_engine(engine):
         assert default_engine() is engine

@@ -78,8 +78,10 @@ class _Turns:
         finally:
             with self._changed:
                 self._count -= 1
-                if has_swapped and not self._count:
-                    state.swap()
+                if not self._count:
+                    self._owner = None
+                    if has_swapped:
+                        state.swap()
                 self._changed.notify_all()
 
 
@@ -97,7 +99,7 @@ def run(
     """
     codec = Codec()
     with _lock:
-        state = _states[pool] = _states.pop(pool, None) or _PoolState()
+        state = _states[pool] = _states.pop(pool) if pool in _states else _PoolState()
         if len(_states) > _POOLS_MAX:
             # Those without an initializer go first.
             del _states[min(list(_states)[:-1], key=lambda each: _states[each].is_ready)]

@@ -39,6 +39,7 @@ class Cluster(Polled):
         self._owner = tasks.client_process = os.getpid()
         self.close = weakref.finalize(self, _in_process, self._owner, close, *args)
         self._size = (-_SIZE_AGE, 0)
+        self._sizes: set[int] = set()
         # Again for each cluster, so that it runs before what Dask and Ray have registered.
         atexit.unregister(close_all)
         atexit.register(close_all)
@@ -61,7 +62,13 @@ class Cluster(Polled):
             self.require_open()
             with self._translating():
                 self._size = (time.monotonic(), self._count())
+            self._sizes.add(self._size[1])
         return max(1, self._size[1])
+
+    @property
+    def is_elastic(self) -> bool:
+        """Whether the cluster was seen without a worker, or with another size."""
+        return 0 in self._sizes or len(self._sizes) > 1
 
     def wait(self, handles: Sequence[Handle], progress: bool | Watcher = False) -> None:
         with self._translating():

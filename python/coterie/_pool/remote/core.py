@@ -38,7 +38,7 @@ _AHEAD = 64 << 20
 _TICK = 1.0
 # Seconds within which a cluster that scales by itself should finish the waiting items; the same as Dask's default.
 _TARGET = 5.0
-# Unless `processes` is given, maps are cut for at least this many workers: the cluster may grow.
+# Unless `processes` is given, maps are cut for at least this many workers on a cluster that changes its size.
 _EXPECTED = 16
 
 
@@ -87,7 +87,6 @@ class RemoteCore:
         self.engine = self._open()
         #: The number of tasks that can run at a time.
         self.size: int = options.processes or self.engine.size
-        self._is_fixed = options.processes is not None or self.engine.is_ours
         # Its lock is reentrant, because the garbage collector drops jobs. The cluster is never called under it.
         self.changed = threading.Condition()
         self.waiting: OrderedDict[tuple[int, int], _Chunk] = OrderedDict()
@@ -119,7 +118,10 @@ class RemoteCore:
     @property
     def expected_size(self) -> int:
         """The number of workers for which to cut a map."""
-        return self.size if self._is_fixed else max(self.size, _EXPECTED)
+        if self._options.processes is None:
+            with contextlib.suppress(UnavailableError):  # the tasks report it, or reconnect
+                return max(self.engine.size, _EXPECTED if self.engine.is_elastic else 1)
+        return self.size
 
     def define(self, style: CallStyle, function: Callable[..., Any]) -> _Function:
         inner: Any = function

@@ -42,7 +42,7 @@ _ENTER = task_spec.Task(None, pkgutil.resolve_name, ENTRY)
 _ASK_VERSIONS = "'Python %d.%d' % __import__('sys').version_info[:2] + ' and coterie ' + __import__('coterie').__version__"
 
 
-def connect(engine: Any, processes: int | None) -> DaskCluster:
+def connect(engine: Any, processes: int | None) -> Cluster:
     """Return the cluster of a client, of a cluster object or at an address.
 
     For ``"dask"`` it is that of this program's default client, or of Dask's settings, or else one on this machine.
@@ -57,7 +57,7 @@ def connect(engine: Any, processes: int | None) -> DaskCluster:
         if cluster is None or not cluster.is_open:
             cluster = named["dask", processes] = _identified(*_local(processes or cpus.available()))
             named.setdefault(("dask", None), cluster)
-        return cluster  # type: ignore[return-value]
+        return cluster
     is_client = isinstance(engine, distributed.Client)
     if is_client and (engine.asynchronous or engine.status != "running"):
         raise ConfigError(f"the client must be open, and not asynchronous: {engine!r}")
@@ -71,7 +71,7 @@ def connect(engine: Any, processes: int | None) -> DaskCluster:
         else:
             cluster = _reached(name, getattr(engine, "security", None))
         named[name] = cluster
-    return cluster  # type: ignore[return-value]
+    return cluster
 
 
 def _reached(address: str, security: Any) -> Cluster:

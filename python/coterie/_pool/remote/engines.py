@@ -10,7 +10,6 @@ from importlib import import_module
 from typing import Any
 
 from coterie._base.address import Address, wrong_address
-from coterie._pool.pool import Pool
 from coterie._pool.progress import Watcher
 from coterie._pool.remote import clusters
 from coterie._pool.remote.graph import Engine, Handle, Output, Source, Task, call, calls, chosen
@@ -70,7 +69,7 @@ def open_engine(engine: Any, processes: int | None = None) -> Engine:
     """
     if isinstance(engine, Engine):
         return engine
-    if isinstance(engine, Pool):
+    if _is_instance(engine, "coterie.Pool"):
         runtime = engine._check_running()
         if runtime.cluster is not None:
             return runtime.cluster.engine

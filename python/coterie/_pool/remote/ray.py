@@ -27,7 +27,7 @@ _owner: int | None = None
 _opened: object = None
 
 
-def connect(engine: str, processes: int | None) -> RayCluster:
+def connect(engine: str, processes: int | None) -> Cluster:
     """Return the cluster at an address.
 
     For ``"ray"`` it is the one to which this program is connected, or that of ``RAY_ADDRESS``, or else one on this machine.
@@ -39,7 +39,7 @@ def connect(engine: str, processes: int | None) -> RayCluster:
     address = engine if "://" in engine else os.environ.get("RAY_ADDRESS") or "local"
     if getattr(kept.get("ray"), "address", address) != address:
         del kept["ray"]  # which closes it, unless it is in use
-    cluster: Any = named.get("ray")
+    cluster = named.get("ray")
     if cluster is not None and not cluster.is_open:
         cluster.close()
         cluster = None
@@ -51,7 +51,7 @@ def connect(engine: str, processes: int | None) -> RayCluster:
         if cluster is None:
             # Either the program has connected itself, or the engine that has did not get to close yet.
             cluster = named["ray"] = RayCluster(None, _opened := _opened and object())
-        return cluster  # type: ignore[no-any-return]
+        return cluster
     try:
         if address == "local":
             local_ray.start(processes or cpus.available())
@@ -121,7 +121,7 @@ class RayCluster(Cluster):
         references = self._variants[variant].remote(
             task.outputs, VERSIONS, self._modules[1], pickled, *inputs
         )
-        return references if count > 1 else [references]  # type: ignore[no-any-return]
+        return references if count > 1 else [references]
 
     def _send_modules(self) -> None:
         self.require_open()
@@ -162,8 +162,8 @@ class RayCluster(Cluster):
             ray.get(ends, timeout=INTERVAL)
         except ray.exceptions.GetTimeoutError:
             # Ray passes an exception on to a task only when all its other arguments exist, so look for it here.
-            for graph in {handle.graph for handle in handles}:
-                ended, graph.pending = ray.wait(graph.pending, num_returns=len(graph.pending) or 1, timeout=0)
+            for graph in {handle.graph for handle in handles if handle.graph.pending}:
+                ended, graph.pending = ray.wait(graph.pending, num_returns=len(graph.pending), timeout=0)
                 ray.get(ended)
             return False
         return True
