@@ -7,7 +7,7 @@ import os
 import weakref
 from collections.abc import Iterator, Sequence
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from coterie._base.address import Address, wrong_address
 from coterie._pool.progress import Watcher
@@ -15,6 +15,9 @@ from coterie._pool.remote import clusters
 from coterie._pool.remote.graph import Engine, Handle, Output, Source, Task, call, calls, chosen
 from coterie._pool.remote.on_pool import PoolEngine
 from coterie.exceptions import ConfigError
+
+if TYPE_CHECKING:
+    from coterie._pool.pool import Pool
 
 # The kind of cluster, and its usual port, for each scheme of addresses.
 _SCHEMES = {"dask": ("dask", 8786), "tcp": ("dask", 8786), "tls": ("dask", 8786), "ray": ("ray", 10001)}
@@ -70,7 +73,8 @@ def open_engine(engine: Any, processes: int | None = None) -> Engine:
     if isinstance(engine, Engine):
         return engine
     if _is_instance(engine, "coterie.Pool"):
-        runtime = engine._check_running()
+        pool: Pool = engine
+        runtime = pool._check_running()
         if runtime.cluster is not None:
             return runtime.cluster.engine
         return _of_pools.setdefault(id(engine), PoolEngine(engine))
