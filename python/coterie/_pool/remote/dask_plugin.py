@@ -1,25 +1,49 @@
-"""An extension of Dask's scheduler for the tasks of pools. It is imported by schedulers."""
+"""An extension of Dask's scheduler. It is sent as source text and imports nothing of Coterie, which a scheduler may lack."""
 
 from __future__ import annotations
 
+import math
+import time
 from typing import Any
 
 from distributed import Scheduler, SchedulerPlugin
 
-from coterie._pool.remote.tasks import PREFIX
+# Seconds for which the request of a pool counts.
+_VALID = 3.0
 
 
-class RunsOnce(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
-    """Ends a pool's task when its worker has died.
+class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
+    """Lets the scheduler answer more requests, and count the work that pools hold back."""
 
-    Dask itself would run the task again, on three more workers by default. But a pool decides this, by its
-    `retries`, because a task may have effects.
-    """
+    name, idempotent = "coterie-handlers", True
 
-    name, idempotent = "coterie-runs-once", True
-
-    def update_graph(self, scheduler: Scheduler, *, keys: set[Any], **_: Any) -> None:
-        """Treat new tasks as if they had only one attempt left."""
-        for key in keys:
-            if str(key).startswith(PREFIX) and (task := scheduler.tasks.get(key)) is not None:
+    def start(self, scheduler: Scheduler) -> None:  # type: ignore[override,unused-ignore]
+        def run_once(key: Any) -> None:
+            # Dask would run a task again on three more workers if its worker dies. But a pool decides this, by its
+            # `retries`, because a call may have effects. So a call that begins has only one attempt left.
+            if (task := scheduler.tasks.get(key)) is not None:
                 task.suspicious = scheduler.allowed_failures
+
+        def unfinished(names: list[str]) -> int | None:
+            groups = [scheduler.task_groups[name] for name in names if name in scheduler.task_groups]
+            states = ("waiting", "queued", "no-worker", "processing")
+            return sum(group.states[state] for group in groups for state in states) if groups else None
+
+        # A pool submits no more tasks than can run, so an adaptive cluster would not see a reason to grow.
+        requests: dict[str, tuple[float, int]] = {}
+        own_target = scheduler.adaptive_target
+
+        def ask_for(pool: str, tasks: int) -> None:
+            for expired in [each for each, (end, _) in requests.items() if end < time.monotonic()]:
+                del requests[expired]
+            requests[pool] = (time.monotonic() + _VALID, tasks)
+
+        def adaptive_target(target_duration: Any = None) -> int:
+            tasks = sum(tasks for end, tasks in requests.values() if end > time.monotonic())
+            threads = scheduler.total_nthreads / max(1, len(scheduler.workers))
+            return int(max(own_target(target_duration), math.ceil(tasks / max(1, threads))))
+
+        scheduler.adaptive_target = scheduler.handlers["adaptive_target"] = adaptive_target  # type: ignore[method-assign,unused-ignore]
+        scheduler.handlers.update(
+            coterie_run_once=run_once, coterie_unfinished=unfinished, coterie_ask_for=ask_for
+        )
