@@ -110,8 +110,9 @@ class Bag(Lazy):
 
     def __iter__(self) -> Iterator[Any]:
         """Compute the elements; those of the first partitions come while the others are computed."""
-        with running() as run:
-            for part in run.results(shared(call(concrete, part) for part in self._expressions)):
+        with running(self._expressions) as run:
+            parts = shared(call(concrete, part) for part in self._expressions)
+            for part in run.results(parts, one_by_one=True):
                 yield from part
 
     def _chained(self, function: Function, *args: Any, **kwds: Any) -> Self:
@@ -238,8 +239,11 @@ class Bag(Lazy):
         return self.npartitions if npartitions is None else positive(npartitions, "npartitions")
 
     def persist(self, **settings: Unpack[Settings]) -> Self:
-        """Compute the bag now, and keep its partitions for later computations, outside of this process's memory."""
-        with running(**settings) as run:
+        """Compute the bag now, and keep its partitions for later computations, outside of this process's memory.
+
+        On a cluster they stay on the workers, and the new bag is computed there without `engine`.
+        """
+        with running(self._expressions, **settings) as run:
             parts = run.stored(shared(self._expressions))
         skip_calls = SkipCalls(self._expressions).of(self._expressions)
         for part in parts:
@@ -259,13 +263,13 @@ class Bag(Lazy):
             return type(self)([call(itertools.islice, call(joined, *parts), k)])
         elements: tuple[Any, ...] = ()
         tasks: dict[Task, Task] = {}
-        with running() as run:
+        with running(parts) as run:
             # One partition at a time, and lazily within it, so that a few elements of a large bag cost
             # little.
             for part in parts:
                 if len(elements) < k:
                     first = call(concrete, call(itertools.islice, part, k - len(elements)))
-                    elements += tuple(next(run.results(shared([first], tasks))))
+                    elements += tuple(next(run.results(run.prepared(shared([first], tasks)))))
         if len(elements) < k and warn:
             import warnings  # noqa: PLC0415 - seldom needed
 

@@ -6,13 +6,12 @@ import contextlib
 import csv
 import itertools
 import re
-import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from coterie.bag._files import Text, counted_back, cut, lines
-from coterie.bag._tasks import here
+from coterie.bag._tasks import here, warn
 
 _DELIMITERS = ",;\t|"
 # How many lines show the layout of a file.
@@ -157,7 +156,7 @@ def _check_doubts(table: _Table, tables: list[_Table], given: Format, start: int
             continue
         if not (is_default and makes_sense):
             raise csv.Error(doubt)
-        warnings.warn(doubt, stacklevel=1)
+        warn(doubt)
         return
 
 

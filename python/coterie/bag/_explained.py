@@ -4,11 +4,57 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
+from coterie.bag._keys import combined
 from coterie.bag._sharing import shared
-from coterie.bag._tasks import Call, Piece, Stored, alone, steps
+from coterie.bag._tasks import Call, Piece, Task, alone, needs_workers, steps
+
+
+# The operations that functions in expressions belong to.
+_OPERATIONS = {
+    function: name
+    for name, functions in {
+        "read_text": "Lines decoded",
+        "read_json": "_documents",
+        "read_csv": "rows",
+        "read_parquet": "records",
+        "map": "mapped mapped_together starmapped",
+        "map_partitions": "applied",
+        "filter": "filtered",
+        "flatten": "flattened",
+        "repartition": "halved",
+        "accumulate": "accumulated",
+        "reduction": "reduced merged_results",
+        "frequencies": "count",
+        "distinct": "add_first",
+        "foldby": "add_folded",
+        "reduce_by_key": "add_up add_values",
+        "mapreduce": "bag_sums as_pairs",
+        "groupby": "keyed",
+        "join": "looked_up sided paired",
+        "sort": "ordered ranges sample cuts",
+        "to_textfiles": "draft_text write",
+        "to_parquet": "schemas draft",
+        "to_dataframe": "frame",
+    }.items()
+    for function in functions.split()
+}
+
+
+def operation(expression: Any, names: Mapping[Task, str]) -> str:
+    """Return the name of the last operation in an expression, for a cluster's dashboard; `names` has those of tasks."""
+    if type(expression) is Piece:
+        return names[expression.task]
+    if type(expression) is not Call:
+        return "bag"
+    # What is done with the keys is the first argument of `combined`.
+    function = expression.args[0] if expression.function is combined else expression.function
+    function = function.func if type(function) is functools.partial else function
+    inner = (operation(arg, names) for arg in expression.args)
+    own = _OPERATIONS.get(getattr(function, "__name__", ""))
+    return own or next((name for name in inner if name != "bag"), "bag")
 
 
 def explained(expressions: Iterable[Any]) -> str:
@@ -28,7 +74,7 @@ def _text(expression: Any) -> str:
     function, args, kwds, _ = expression
     if function is alone:
         return _text(args[0])
-    inputs = [arg for arg in args if isinstance(arg, (Call, Piece, Stored))]
+    inputs = list(filter(needs_workers, args))
     own = ", ".join(filter(None, map(_name, [arg for arg in (*args, *kwds.values()) if callable(arg)])))
     # Inputs with the same description, such as the results of many partitions, are named once.
     before = " + ".join(dict.fromkeys(map(_text, inputs)))

@@ -10,7 +10,7 @@ from typing import Any, Unpack
 
 from coterie.bag import _elements as each
 from coterie.bag._explained import explained
-from coterie.bag._running import Settings, running
+from coterie.bag._running import Settings, home, running
 from coterie.bag._sharing import in_order, shared
 from coterie.bag._tasks import Call, Stored, Task, as_returned, call, concrete, once
 
@@ -57,7 +57,7 @@ class Item(Lazy):
     def to_delayed(self) -> Any:
         """Return a `dask.delayed` object that computes the value."""
         # Dask runs this in a worker of its own, which should not start another pool.
-        return _delayed()(self.compute)(scheduler="sync")
+        return _delayed()(self.compute)(scheduler=None if home(self._expressions) else "sync")
 
     @staticmethod
     def from_delayed(value: Any) -> Item:
@@ -91,12 +91,13 @@ def compute(*args: Any, **settings: Unpack[Settings]) -> tuple[Any, ...]:
         The number of worker processes; by default one for each core.
     memory_limit : int or str, default "1 GiB"
         The memory that all workers together may use for grouping, joining and sorting. What does not fit is stored in a temporary
-        file.
+        file. On a cluster the default is at least 256 MiB for each task that runs.
     progress : bool or callable, default False
         Whether to draw a progress bar for each step: see `coterie.Pool`.
-    engine : str or Pool, optional
-        The workers: a `coterie.Pool`, which is left open, or a cluster, ``"dask://host:port"`` or ``"ray://host:port"``.
-    scheduler : {"processes", "threads", "sync"}, optional
+    engine : str, Pool or distributed.Client, optional
+        The workers: a `coterie.Pool`, which is left open, or a cluster, such as ``"dask://host:port"`` or
+        ``"ray://host:port"``. By default the cluster on which a bag was persisted, or that of `coterie.use_engine`.
+    scheduler : {"processes", "threads", "sync"} or distributed.Client, optional
         As in dask: worker processes, threads of this process, or the calling thread alone, for a debugger.
 
     Examples
@@ -121,7 +122,7 @@ def compute(*args: Any, **settings: Unpack[Settings]) -> tuple[Any, ...]:
         if isinstance(arg, Lazy)
         for part in arg._expressions
     ]
-    with running(**settings) as run:
+    with running(wanted, **settings) as run:
         results = run.results(shared(wanted))
         return tuple(_value(arg, results) for arg in args)
 
@@ -169,16 +170,17 @@ def delayed_parts(parts: Sequence[Any], settings: Settings) -> list[Any]:
     """Return a `dask.delayed` object for each partition. What they need together, such as a shuffle, is one more."""
     has_settings = bool(settings)
     # Dask runs these in workers of its own, which should not start further pools.
-    if not settings.keys() & {"engine", "scheduler", "processes", "num_workers"}:
+    if not settings.keys() & {"engine", "scheduler", "processes", "num_workers"} and home(parts) is None:
         settings = {**settings, "scheduler": "sync"}
     delayed, items = _delayed(), [Item(call(as_returned, part)) for part in parts]
-    if not any(type(node) is Task for node in in_order(parts)[0]):
-        return [delayed(functools.partial(item.compute, **settings))() for item in items]
-    prepared = delayed(functools.partial(_prepare, items, settings))()
-    results = [
-        delayed(functools.partial(_Prepared.compute, index=index, **settings))(prepared)
-        for index in range(len(parts))
-    ]
+    if any(type(node) is Task for node in in_order(parts)[0]):
+        prepared = delayed(functools.partial(_prepare, items, settings))()
+        results = [
+            delayed(functools.partial(_Prepared.compute, index=index, **settings))(prepared)
+            for index in range(len(parts))
+        ]
+    else:
+        results = [delayed(functools.partial(item.compute, **settings))() for item in items]
     if not has_settings:
         _DELAYED.update({result.key: item for result, item in zip(results, items, strict=True)})
     return results
@@ -206,8 +208,9 @@ class _Prepared:
 
 
 def _prepare(items: list[Item], settings: Settings) -> _Prepared:
-    with running(**settings) as run:
-        return _Prepared(run.prepared(shared(item._expressions[0] for item in items)))
+    parts = [item._expressions[0] for item in items]
+    with running(parts, **settings) as run:
+        return _Prepared(run.prepared(shared(parts)))
 
 
 def _delayed() -> Any:

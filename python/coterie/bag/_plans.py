@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal
 
 from coterie.bag import _elements as each, _keys as keys, _sorting as sorting
-from coterie.bag._tasks import Call, Piece, Stored, Task, call, joined, once
+from coterie.bag._tasks import Call, Held, Piece, Stored, Task, call, joined, once
 
 # How many results are merged at a time.
 _SPLIT = 8
@@ -56,7 +56,7 @@ def _divided(parts: Sequence[Any], shares: Sequence[int]) -> Iterator[list[Any]]
         yield [part] if share == 1 else [Piece(task, index) for index in range(share)]
 
 
-def sized(parts: Sequence[Stored], size: int) -> list[Call]:
+def sized(parts: Sequence[Stored | Held], size: int) -> list[Call]:
     """Divide and join partitions until their pickles have about a size."""
     shares = [max(1, -(-part.size // size)) for part in parts]
     groups: list[list[Any]] = []

@@ -1,22 +1,30 @@
-"""The settings of a computation, and its pool."""
+"""The settings of a computation, and its workers."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+import itertools
+import warnings
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from coterie._base.sizes import parse_bytes
-from coterie.bag._tasks import Run
+from coterie._pool.remote.engines import default_engine, is_client, open_engine
+from coterie._pool.remote.graph import Engine, Handle
+from coterie._pool.remote.on_pool import PoolEngine
+from coterie.bag._sharing import in_order, inputs
+from coterie.bag._tasks import Held, Run, held
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
     from coterie._pool.pool import Pool
 
-__all__ = ["Settings", "running"]
+__all__ = ["Settings", "home", "running"]
 
 # The memory that all workers together may use for grouping, unless the user says something else.
 _MEMORY = 1 << 30
+# The least that each task on a cluster gets by default, since the workers may be hundreds.
+_TASK_MEMORY = 1 << 28
 # How often a partition is tried again after its worker died.
 _RETRIES = 2
 _ALONE = ("sync", "synchronous", "single-threaded")
@@ -36,13 +44,13 @@ class Settings(TypedDict, total=False):
     num_workers: int | None
     memory_limit: float | str | None
     progress: bool | Callable[[int, int | None], object]
-    engine: str | Pool | None
-    scheduler: str | None
+    engine: Any
+    scheduler: Any
 
 
 @contextlib.contextmanager
-def running(**settings: Unpack[Settings]) -> Iterator[Run]:
-    """Provide workers for a computation."""
+def running(expressions: Sequence[Any], /, **settings: Unpack[Settings]) -> Iterator[Run]:
+    """Provide workers for the computation of expressions."""
     if unknown := settings.keys() - Settings.__annotations__:
         raise TypeError(
             f"a computation has no setting {min(unknown)!r}, only {', '.join(Settings.__annotations__)}"
@@ -51,16 +59,38 @@ def running(**settings: Unpack[Settings]) -> Iterator[Run]:
     memory = _MEMORY if limit is None else parse_bytes(limit)
     if memory < 1 << 20:
         raise ConfigError(f"memory_limit must be 1 MiB or more, not {limit!r}")
-    with _pool(settings) as pool:
-        workers = 1 if pool is None else pool._processes
-        # Workers of a cluster cannot open this machine's temporary file, so their results travel in messages.
-        run = Run(pool, max(1 << 20, memory // workers), shares_files=pool is None or pool._cluster is None)
-        yield run
+    persisted_on = home(expressions)
+    with _workers(settings, persisted_on) as workers:
+        if persisted_on is not None and workers is not persisted_on:
+            raise ConfigError(
+                "this bag was persisted on a cluster, and cannot be computed elsewhere: leave out engine= and scheduler="
+            )
+        if isinstance(workers, Engine):
+            from coterie.bag._cluster import ClusterRun  # noqa: PLC0415 - it imports most of the package
+
+            budget = max(memory // workers.size, _TASK_MEMORY if limit is None else 1 << 20)
+            run: Run = ClusterRun(workers, budget, settings.get("progress") or False)
+        else:
+            run = Run(workers, max(1 << 20, memory // (1 if workers is None else workers._processes)))
+        with contextlib.closing(run):
+            yield run
         run.warn()
 
 
+def home(expressions: Sequence[Any]) -> Engine | None:
+    """Return the cluster on which parts of expressions were persisted, if there is one."""
+    if not held:
+        return None
+    parts = itertools.chain(expressions, *map(inputs, in_order(expressions)[0]))
+    engines = {part.source.engine for part in parts if type(part) is Held and type(part.source) is Handle}
+    if len(engines) > 1:
+        raise ConfigError("these bags were persisted on different clusters: persist them on the same one")
+    return next(iter(engines), None)
+
+
 @contextlib.contextmanager
-def _pool(settings: Settings) -> Iterator[Pool | None]:
+def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine | Pool | None]:
+    """Provide a cluster, a pool on this machine, or None for the calling thread."""
     from coterie._pool.pool import Pool  # noqa: PLC0415 - multiprocessing loads slowly
 
     engine, scheduler = settings.get("engine"), settings.get("scheduler")
@@ -69,22 +99,40 @@ def _pool(settings: Settings) -> Iterator[Pool | None]:
     }
     if {"processes", "num_workers"} <= given or {"engine", "scheduler"} <= given:
         raise ConfigError(f"these settings exclude each other: {', '.join(sorted(given))}")
-    if isinstance(engine, Pool):
-        if len(given) > 1 or settings.get("progress"):
-            raise ConfigError("a pool has its own settings: give it alone")
-        yield engine
-        return
-    if scheduler in _ALONE:
-        if len(given) > 1:
-            raise ConfigError(
-                f"scheduler={scheduler!r} uses the calling thread alone: leave out the number of processes"
-            )
-        yield None
-        return
-    if scheduler not in _BACKENDS:
-        known = ", ".join(map(repr, (*filter(None, _BACKENDS), *_ALONE)))
-        raise ConfigError(f"scheduler={scheduler!r} is not one of {known}")
-    options: dict[str, Any] = {"engine": engine} if engine is not None else {"backend": _BACKENDS[scheduler]}
     processes = settings.get("num_workers") if "num_workers" in given else settings.get("processes")
-    with Pool(processes, retries=_RETRIES, progress=settings.get("progress"), name="bag", **options) as pool:
-        yield pool
+    if is_client(scheduler):
+        engine = scheduler
+    elif engine is None and scheduler is None:
+        engine = persisted_on or default_engine()
+    if engine is not None:
+        yield _opened(engine, processes, has_progress=bool(settings.get("progress")))
+    elif scheduler in _BACKENDS:
+        options: dict[str, Any] = {"backend": _BACKENDS[scheduler], "progress": settings.get("progress")}
+        with Pool(processes, retries=_RETRIES, name="bag", **options) as pool:
+            yield pool
+    elif scheduler not in _ALONE:
+        known = ", ".join(map(repr, (*filter(None, _BACKENDS), *_ALONE)))
+        raise ConfigError(f"scheduler={scheduler!r} is not one of {known}, or a distributed.Client")
+    elif processes is not None:
+        raise ConfigError(
+            f"scheduler={scheduler!r} uses the calling thread alone: leave out the number of processes"
+        )
+    else:
+        yield None
+
+
+def _opened(engine: Any, processes: int | None, *, has_progress: bool) -> Engine | Pool:
+    """Return the cluster, or the pool on this machine, that `engine=` stands for."""
+    if processes is not None and not isinstance(engine, str):
+        raise ConfigError(
+            "a pool has its own settings, and so has a cluster: leave out the number of processes, or choose new "
+            "workers on this machine with scheduler='processes'"
+        )
+    if processes is not None and "://" in engine:
+        warnings.warn(f"all workers of {engine} are used: leave out the number of processes", stacklevel=7)
+    opened = open_engine(engine, processes)
+    if not isinstance(opened, PoolEngine):
+        return opened
+    if has_progress:
+        raise ConfigError("a pool has its own settings: give it alone")
+    return opened._pool

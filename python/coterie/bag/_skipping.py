@@ -9,7 +9,7 @@ from typing import Any
 from coterie.bag import _elements as each
 from coterie.bag._known import Lines
 from coterie.bag._sharing import in_order, inputs
-from coterie.bag._tasks import Call, Piece, Stored, joined
+from coterie.bag._tasks import Call, Held, Piece, Stored, joined
 from coterie.exceptions import ConfigError
 
 _numbers = itertools.count(1)
@@ -99,7 +99,10 @@ class SkipCalls:
         """Return those of some of the expressions, or of their parts."""
         nodes = (part.task if type(part) is Piece else part for part in expressions)
         return frozenset().union(
-            *(node.skip_calls if type(node) is Stored else self._calls.get(id(node), ()) for node in nodes)
+            *(
+                node.skip_calls if type(node) in (Stored, Held) else self._calls.get(id(node), ())
+                for node in nodes
+            )
         )
 
 

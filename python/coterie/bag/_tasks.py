@@ -14,9 +14,11 @@ import functools
 import itertools
 import os
 import pickle
+import sys
 import tempfile
 import threading
 import warnings
+import weakref
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from typing import IO, TYPE_CHECKING, Any, NamedTuple
@@ -25,6 +27,7 @@ from coterie._pool.functions import Main, dump_by_name, dump_by_value
 
 if TYPE_CHECKING:
     from coterie._pool.pool import Pool
+    from coterie._pool.remote.graph import Source
 
 # A part of a stored stream: its pickle, or its offset in the file and its length.
 _Extent = bytes | tuple[int, int]
@@ -37,6 +40,8 @@ _PICKLE = 1 << 20
 _NO_CALLS = frozenset[int]()
 # How many of the skipped elements are described.
 _REASONS = 3
+#: For each number of `Skips` how many elements were left out, and why some of them.
+Skipped = dict[int, tuple[int, list[str]]]
 
 
 class Call(NamedTuple):
@@ -80,8 +85,8 @@ def once(expression: Any) -> Piece:
     return Piece(Task(call(alone, expression)))
 
 
-class _Shared(NamedTuple):
-    """An argument that several tasks have: it is sent to the workers once."""
+class Slot(NamedTuple):
+    """An argument that reaches the worker beside the expression, such as one that several tasks have."""
 
     slot: int
 
@@ -94,15 +99,16 @@ def joined(*parts: Iterable[Any]) -> Iterator[Any]:
 class _Here(threading.local):
     """What a worker knows about the task that it runs."""
 
-    shared: tuple[Any, ...] = ()
+    shared: Sequence[Any] = ()
     #: The file for large results; None if there is none that all workers reach.
     path: str | None = None
     #: How many bytes this worker may hold in memory.
     budget: int = 0
     #: Returns the file and line that were read last.
     location: Callable[[], str] | None = None
-    #: For each number of `Skips` how many elements were left out, and why some of them.
-    skipped: dict[int, tuple[int, list[str]]]
+    skipped: Skipped
+    #: The warnings for the caller, if this worker's own would not be seen.
+    warnings: list[str] | None = None
     #: How many were left out in all.
     skip_count: int = 0
 
@@ -112,7 +118,7 @@ here = _Here()
 
 def evaluate(expression: Any) -> Any:
     """Evaluate an expression in this process."""
-    if type(expression) is _Shared:
+    if type(expression) is Slot:
         return here.shared[expression.slot]
     if type(expression) is not Call:
         return expression
@@ -140,14 +146,14 @@ class Failure(Exception):  # noqa: N818 - it carries an error
         return f"{type(self.error).__name__}: {self.error}\n{self.location}"
 
 
-def _work(
-    shared: tuple[Any, ...], path: str | None, budget: int, expression: Any
-) -> tuple[Any, dict[int, tuple[int, list[str]]]]:
+def work(
+    shared: Sequence[Any], path: str | None, budget: int, expression: Any, warnings: list[str] | None = None
+) -> tuple[Any, Skipped]:
     """Evaluate an expression in a worker. Return its value, and which elements were skipped."""
     mine = vars(here)
     before = mine.copy()  # a function of a bag may compute a bag itself
     mine.clear()
-    mine.update(shared=shared, path=path, budget=budget, skipped={})
+    mine.update(shared=shared, path=path, budget=budget, skipped={}, warnings=warnings)
     try:
         return evaluate(expression), here.skipped
     except Exception as error:
@@ -163,6 +169,26 @@ def _work(
     finally:
         mine.clear()
         mine.update(before)
+
+
+@contextlib.contextmanager
+def located() -> Iterator[None]:
+    """Raise the error that a `Failure` carries, with the line that was read last as a note."""
+    try:
+        yield
+    except Failure as failure:
+        error = failure.error
+        error.add_note(failure.location)
+        # The error is shown alone, with the worker's traceback as its cause.
+        raise error from (error.__cause__ if failure.__cause__ is error else failure.__cause__)
+
+
+def warn(message: str) -> None:
+    """Give a warning in a worker."""
+    if here.warnings is None:
+        warnings.warn(message, stacklevel=1)
+    else:
+        here.warnings.append(message)
 
 
 def skip(error: Exception, number: int) -> None:
@@ -234,7 +260,7 @@ def store(streams: Iterable[Iterable[Any]]) -> list[list[_Extent]]:
     return [
         # What a shuffle gives is stored there already.
         list(stream.extents)
-        if type(stream) is Stored and str(stream.file) == here.path
+        if type(stream) is Stored and (stream.file and str(stream.file)) == here.path
         else list(_stored(stream))
         for stream in streams
     ]
@@ -326,6 +352,10 @@ class Stored:
     def __iter__(self) -> Iterator[Any]:
         return itertools.chain.from_iterable(self.batches())
 
+    def __sizeof__(self) -> int:
+        # Dask decides by this where tasks run, and what is moved to disk.
+        return sum(map(sys.getsizeof, self.extents))
+
     @property
     def size(self) -> int:
         """The number of bytes of its pickles."""
@@ -345,6 +375,20 @@ class Stored:
                     file = os.open(str(self.file), os.O_RDONLY)
                     stack.callback(os.close, file)
                 yield extent if isinstance(extent, bytes) else _read(file, *extent)
+
+
+class Held:
+    """A stream that is stored on the workers of a cluster."""
+
+    __slots__ = ("__weakref__", "size", "skip_calls", "source")
+
+    def __init__(self, source: Source, size: int = 0) -> None:
+        self.source, self.size, self.skip_calls = source, size, _NO_CALLS
+        held.add(self)
+
+
+#: All that exist. As long as there is none, no expression has to be searched.
+held = weakref.WeakSet[Held]()
 
 
 def _read(file: int, start: int, length: int) -> bytes:
@@ -385,12 +429,13 @@ class Run:
         self._file = Spill() if shares_files else None
         self._done: dict[Task, list[Stored]] = {}
         # By the number of a partition's `Skips`, because a partition may be computed several times.
-        self._skipped: dict[int, tuple[int, list[str]]] = {}
+        self._skipped: Skipped = {}
+        self._warnings: dict[str, None] = {}
 
-    def results(self, expressions: Sequence[Any]) -> Iterator[Any]:
-        """Evaluate expressions on the workers, and yield their values in order."""
-        if not any(type(each) in (Call, Piece, Stored) for each in expressions):
-            yield from expressions  # they are data of this process
+    def results(self, expressions: Sequence[Any], *, one_by_one: bool = False) -> Iterator[Any]:  # noqa: ARG002 - a pool always does
+        """Evaluate expressions on the workers, and yield their values in order; `one_by_one` each as soon as it exists."""
+        if not any(map(needs_workers, expressions)):
+            yield from expressions
             return
         self._finish(expressions)
         yield from self._values(expressions)
@@ -402,29 +447,28 @@ class Run:
 
     def _values(self, expressions: Iterable[Any]) -> Iterator[Any]:
         shared, expressions = _share([self._bound(each) for each in expressions])
-        work = functools.partial(_work, shared, None if self._file is None else self._file.path, self._budget)
-        values = map(work, expressions) if self._pool is None else self._pool.imap(work, expressions)
-        try:
+        worker = functools.partial(
+            work, shared, None if self._file is None else self._file.path, self._budget
+        )
+        values = map(worker, expressions) if self._pool is None else self._pool.imap(worker, expressions)
+        with located():
             for value, skipped in values:
                 self._skipped |= skipped
                 yield value
-        except Failure as caught:
-            failure = caught
-        else:
-            return
-        # Outside of the `except` block, so that the error is shown alone, with the worker's traceback as its cause.
-        failure.error.add_note(failure.location)
-        if failure.__cause__ is not failure.error:
-            failure.error.__cause__ = failure.__cause__
-        raise failure.error
 
-    def stored(self, expressions: Sequence[Any]) -> list[Stored]:
+    def stored(self, expressions: Sequence[Any]) -> list[Any]:
         """Evaluate partitions, and store them."""
         results = self.results([call(store, call(alone, expression)) for expression in expressions])
         return [Stored(self._file, extents) for (extents,) in results]
 
+    def close(self) -> None:
+        """Free what the tasks have stored."""
+        self._done.clear()
+
     def warn(self) -> None:
-        """Say how many elements were skipped, if there were any."""
+        """Give the workers' warnings, and say how many elements were skipped, if there were any."""
+        for message in self._warnings:
+            warnings.warn(message, stacklevel=4)
         count = sum(skipped for skipped, _ in self._skipped.values())
         if count:
             reasons = [reason for _, some in self._skipped.values() for reason in some]
@@ -448,11 +492,17 @@ class Run:
         return expression.changed(self._bound) if type(expression) is Call else expression
 
 
-def _leaves(expressions: Iterable[Any]) -> Iterator[Any]:
+def needs_workers(expression: Any) -> bool:
+    """Return whether an expression is more than data of this process."""
+    return type(expression) in (Call, Piece, Stored, Held)
+
+
+def leaves(expressions: Iterable[Any]) -> Iterator[Any]:
+    """Yield the arguments in expressions that are no calls."""
     for expression in expressions:
         if type(expression) is Call:
-            yield from _leaves(expression.args)
-            yield from _leaves(expression.kwds.values())
+            yield from leaves(expression.args)
+            yield from leaves(expression.kwds.values())
         else:
             yield expression
 
@@ -461,7 +511,7 @@ def steps(expressions: Iterable[Any], done: Container[Task] = ()) -> Iterator[li
     """Yield the tasks that expressions need, then those that these need, and so on, except those that are done."""
     while tasks := list(
         dict.fromkeys(
-            leaf.task for leaf in _leaves(expressions) if type(leaf) is Piece and leaf.task not in done
+            leaf.task for leaf in leaves(expressions) if type(leaf) is Piece and leaf.task not in done
         )
     ):
         yield tasks
@@ -470,17 +520,17 @@ def steps(expressions: Iterable[Any], done: Container[Task] = ()) -> Iterator[li
 
 def _share(expressions: list[Any]) -> tuple[tuple[Any, ...], list[Any]]:
     """Take the arguments that several expressions have out of them: functions, and large objects."""
-    leaves = {id(leaf): leaf for leaf in _leaves(expressions)}
+    objects = {id(leaf): leaf for leaf in leaves(expressions)}
     # An argument counts once for each expression. They go by id, since many cannot be hashed.
     seen = Counter(
-        id(leaf) for expression in expressions for leaf in {id(x): x for x in _leaves([expression])}.values()
+        id(leaf) for expression in expressions for leaf in {id(x): x for x in leaves([expression])}.values()
     )
-    slots = {address: slot for slot, address in enumerate(each for each in leaves if seen[each] > 1)}
+    slots = {address: slot for slot, address in enumerate(each for each in objects if seen[each] > 1)}
 
     def shared(expression: Any) -> Any:
         if type(expression) is Call:
             return expression.changed(shared)
         slot = slots.get(id(expression))
-        return expression if slot is None else _Shared(slot)
+        return expression if slot is None else Slot(slot)
 
-    return tuple(leaves[address] for address in slots), list(map(shared, expressions))
+    return tuple(objects[address] for address in slots), list(map(shared, expressions))

@@ -156,6 +156,11 @@ def _rename(draft: str, path: str, options: Options) -> None:
     if system.mv.__qualname__ == "AbstractFileSystem.mv":
         system.cp_file(draft, inner)
         system.rm_file(draft)
+    elif type(system) is Disk and not system.exists(draft):
+        raise FileNotFoundError(
+            f"a worker has written {draft}, but it is not there: on a cluster, write to a directory that this machine "
+            "and all workers share, or to an object store"
+        )
     else:
         system.mv(draft, inner)
 
