@@ -96,7 +96,8 @@ class ClusterRun(tasks.Run):
         reports, self._reports = self._reports, []
         kept = [each for streams in self._streams.values() for each in streams]
         # Another graph would compute these streams again, with other elements if functions draw random numbers.
-        handles = self._engine.start([*reports, *kept, *sources])
+        with tasks.located():
+            handles = self._engine.start([*reports, *kept, *sources])
         rest = iter(handles[len(reports) :])
         for streams in self._streams.values():
             streams[:] = itertools.islice(rest, len(streams))

@@ -177,10 +177,15 @@ def located() -> Iterator[None]:
     try:
         yield
     except Failure as failure:
-        error = failure.error
+        error, context = failure.error, failure.error.__context__
         error.add_note(failure.location)
-        # The error is shown alone, with the worker's traceback as its cause.
-        raise error from (error.__cause__ if failure.__cause__ is error else failure.__cause__)
+        # The error is shown without the `Failure`, with the worker's traceback as its cause.
+        if failure.__cause__ is not error:
+            error.__cause__ = failure.__cause__
+        try:
+            raise error
+        finally:
+            error.__context__ = context
 
 
 def warn(message: str) -> None:
