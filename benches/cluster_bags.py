@@ -50,9 +50,10 @@ def _texts(directory: Path, count: int) -> tuple[str, int]:
 def workloads(directory: Any, scale: float) -> dict[str, tuple[Callable[[str], Any], Callable[[], Any], int]]:
     """Write the data, and return for each workload our function, that of dask.bag, and the bytes of its data."""
     directory = Path(directory).resolve()
-    texts, text_bytes = _texts(directory / "texts", int(400_000 * scale))
+    texts, text_bytes = _texts(directory / "texts", int(100_000 * scale))
     logs, log_bytes = _logs(directory / "logs", int(400_000 * scale))
-    few, few_bytes = _logs(directory / "few-logs", int(160_000 * scale))
+    some, some_bytes = _logs(directory / "some-logs", int(200_000 * scale))
+    few, few_bytes = _logs(directory / "few-logs", int(40_000 * scale))
 
     # Each program is the same for both libraries.
     def words(bag: Any, **settings: Any) -> Any:
@@ -64,7 +65,7 @@ def workloads(directory: Any, scale: float) -> dict[str, tuple[Callable[[str], A
         return round(errors.pluck("ms").mean().compute(**settings), 6)
 
     def foldby(bag: Any, **settings: Any) -> Any:
-        records = bag.read_text(logs).map(json.loads)
+        records = bag.read_text(some).map(json.loads)
         totals = records.foldby("user", lambda total, record: total + record["ms"], 0, operator.add, 0)
         return sorted(totals.compute(**settings))
 
@@ -74,7 +75,7 @@ def workloads(directory: Any, scale: float) -> dict[str, tuple[Callable[[str], A
         return medians.sum().compute(**settings)
 
     def persist(bag: Any, **settings: Any) -> Any:
-        records = bag.read_text(few).map(json.loads).persist(**settings)
+        records = bag.read_text(some).map(json.loads).persist(**settings)
         return [records.pluck(name).sum().compute() for name in ("id", "ms", "status")]
 
     def write(bag: Any, **settings: Any) -> Any:
@@ -86,9 +87,9 @@ def workloads(directory: Any, scale: float) -> dict[str, tuple[Callable[[str], A
     programs = {
         "count words": (words, text_bytes),
         "filter JSON, mean": (mean, log_bytes),
-        "foldby": (foldby, log_bytes),
+        "foldby": (foldby, some_bytes),
         "groupby, medians": (groupby, few_bytes),
-        "persist, three sums": (persist, few_bytes),
+        "persist, three sums": (persist, some_bytes),
         "filter JSON, write": (write, log_bytes),
     }
     return {

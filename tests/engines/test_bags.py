@@ -3,9 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
+import random
+import shutil
+import subprocess
+import sys
 from collections import Counter
 from pathlib import Path
+from typing import Any
 
+import distributed
 import pytest
 
 import coterie
@@ -15,12 +22,11 @@ from coterie import bag
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(120)]
 
 
-@pytest.mark.parametrize("engine", ["dask", "ray"])
-def test_a_program_runs_on_a_cluster(engine: str, tmp_path: Path) -> None:
+def test_a_program_runs_on_a_pool_of_a_cluster(cluster_address: str, tmp_path: Path) -> None:
     path = tmp_path / "a.jsonl"
     path.write_text("".join(f'{{"user": "{n % 7}", "ms": {n}}}\n' for n in range(1000)) + "{broken")
     records = bag.read_json(path, blocksize="4 kB")
-    with coterie.Pool(2, engine=engine) as pool:
+    with coterie.Pool(2, engine=cluster_address) as pool:
         with pytest.raises(json.JSONDecodeError) as caught:
             records.count().compute(engine=pool)
         assert caught.value.__notes__ == [f"The last line read was line 1001 of {path}."]
@@ -32,3 +38,75 @@ def test_a_program_runs_on_a_cluster(engine: str, tmp_path: Path) -> None:
             999,
             998,
         ]
+
+
+def test_relative_paths_a_large_shuffle_and_persist(
+    cluster_address: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with coterie.use_engine(cluster_address):
+        bag.range(500, npartitions=7).map(str).to_textfiles("out/*.gz")
+        groups = bag.read_text("out").map(int).groupby(lambda n: n % 31)
+        kept = groups.persist()
+    wanted, seen = groups.compute(scheduler="sync"), []
+    shutil.rmtree("out")
+    assert kept.compute(progress=lambda *counts: seen.append(counts)) == wanted == list(kept)
+    assert seen[-1] == (7, 7)
+    assert kept.sort(0).pluck(0).take(9) == tuple(range(9))
+
+
+def test_shuffled_output_is_whole_after_the_death_of_a_worker(cluster_address: str, tmp_path: Path) -> None:
+    def text(number: int) -> str:
+        if number == 333 and not (tmp_path / "died").exists():
+            (tmp_path / "died").touch()
+            os._exit(1)
+        return str(number)
+
+    numbers = bag.range(500, npartitions=7).map(lambda n: n * 7 % 500).sort()
+    numbers.map(text).to_textfiles(tmp_path / "out", engine=cluster_address)
+    assert (tmp_path / "died").exists()
+    assert len(list((tmp_path / "out").iterdir())) == 7
+    assert bag.read_text(tmp_path / "out").map(int).compute(scheduler="sync") == list(range(500))
+
+
+@pytest.mark.parametrize("setting", ["engine", "scheduler"])
+def test_a_client_stands_for_its_cluster(dask_address: str, setting: Any) -> None:
+    with distributed.Client(dask_address.replace("dask:", "tcp:"), set_as_default=False) as client:
+        where = bag.range(2, npartitions=2).map(lambda _: distributed.get_worker().address)
+        assert set(where.compute(**{setting: client})) <= client.nthreads().keys()
+
+
+def test_settings_that_a_graph_lacks_give_a_warning(dask_address: str) -> None:
+    drawn = bag.range(4, npartitions=2).map(lambda _: random.random()).sort()
+    with coterie.Pool(2, seed=1) as pool:
+        wanted = drawn.compute(engine=pool)
+    with coterie.Pool(2, engine=dask_address, seed=1) as pool, pytest.warns(match="through this process"):
+        assert drawn.compute(engine=pool) == wanted
+    with coterie.Pool(2, int, engine=dask_address) as pool, pytest.warns(match="through this process"):
+        assert drawn.count().compute(engine=pool) == 4
+    with pytest.warns(match="all workers"):
+        assert drawn.count().compute(engine=dask_address, processes=1) == 4
+
+
+SCRIPT = """
+import dataclasses, os, sys, tracemalloc
+from coterie import bag
+
+@dataclasses.dataclass(frozen=True)
+class Key:
+    number: int
+
+def grouped(count):
+    records = bag.range(count, npartitions=8).map(lambda n: (n % 100, os.urandom(10_000)))
+    return records.groupby(0).persist(engine=sys.argv[1]).map(lambda group: len(group[1])).sum().compute()
+
+counts = bag.range(80, npartitions=8).map(lambda n: Key(n % 2)).frequencies(npartitions=8)
+assert counts.compute(engine=sys.argv[1]) == [(Key(0), 40), (Key(1), 40)]
+tracemalloc.start()
+assert grouped(5000) == 5000
+assert tracemalloc.get_traced_memory()[1] < 3_000_000, tracemalloc.get_traced_memory()
+"""
+
+
+def test_a_script_groups_its_own_classes_and_50_mb_without_holding_them(dask_address: str) -> None:
+    subprocess.run([sys.executable, "-c", SCRIPT, dask_address], check=True, timeout=100)

@@ -15,9 +15,9 @@ from coterie._base.sizes import parse_bytes
 from coterie.bag import _elements as each, _keys as keys, _parquet, _plans as plans, _writing
 from coterie.bag._compression import check_compression
 from coterie.bag._elements import Function
-from coterie.bag._lazy import Item, Lazy, as_expression, as_tuple, delayed_parts
+from coterie.bag._lazy import Item, Lazy, as_expression, as_tuple, compute, delayed_parts
 from coterie.bag._plans import positive, tree
-from coterie.bag._running import Settings, running
+from coterie.bag._running import Settings, home, running
 from coterie.bag._sharing import shared
 from coterie.bag._skipping import SkipCalls, in_step, skip_errors
 from coterie.bag._tasks import Call, Piece, Task, as_returned, call, concrete, joined, once
@@ -27,7 +27,7 @@ from coterie.exceptions import ConfigError
 _tuple = as_tuple
 __getattr__ = import_on_use(
     __name__,
-    dict.fromkeys(("compute", "_computed"), "coterie.bag._lazy")
+    {"_computed": "coterie.bag._lazy"}
     | dict.fromkeys(
         ("bag_range", "concat", "from_delayed", "from_sequence", "zip_bags"), "coterie.bag._creation"
     ),
@@ -230,7 +230,10 @@ class Bag(Lazy):
         if (npartitions is None) == (partition_size is None):
             raise ValueError("repartition needs either npartitions or partition_size")
         if partition_size is not None:
-            return type(self)(plans.sized(self.persist()._expressions, max(1, parse_bytes(partition_size))))
+            size, parts = max(1, parse_bytes(partition_size)), self.persist()._expressions
+            measured = [Item(call(getattr, part, "size")) for part in parts]
+            sizes = compute(*measured, scheduler=None if home(parts) else "sync")
+            return type(self)(plans.sized(parts, sizes, size))
         count = self._count(npartitions)
         return self if count == self.npartitions else type(self)(plans.repartition(self._expressions, count))
 

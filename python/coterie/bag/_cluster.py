@@ -47,7 +47,9 @@ class ClusterRun(tasks.Run):
     def results(self, expressions: Sequence[Any], *, one_by_one: bool = False) -> Iterator[Any]:
         remote = list(filter(tasks.needs_workers, expressions))
         self._finish(remote)
-        handles, _ = self._run(self._added(remote, _result), waits=not one_by_one)
+        handles, _ = self._run(
+            [self._task(*task, _result) for task in self._named(remote)], waits=not one_by_one
+        )
         values = self._fetched(handles, 1 if one_by_one else 16 * self._engine.size)
         for expression in expressions:
             yield next(values) if tasks.needs_workers(expression) else expression
@@ -73,10 +75,9 @@ class ClusterRun(tasks.Run):
 
     def stored(self, expressions: Sequence[Any]) -> list[Any]:
         self._finish(expressions)
-        parts = self._added([call(tasks.alone, part) for part in expressions], _reported, outputs=2)
-        self._reports += [part[1] for part in parts]
-        handles, sizes = self._run([part[0] for part in parts])
-        return [Held(handle, sizes[part]) for handle, part in zip(handles, parts, strict=True)]
+        named = self._named([call(tasks.alone, part) for part in expressions])
+        handles, _ = self._run([self._outputs(name, part, 1)[0] for name, part in named])
+        return list(map(Held, handles))
 
     def close(self) -> None:
         # The traceback of an error refers to this object, which would keep the values on the workers.
@@ -94,7 +95,7 @@ class ClusterRun(tasks.Run):
             needed = {leaf.task for leaf in leaves(later) if type(leaf) is Piece}
             self._streams = {task: streams for task, streams in self._streams.items() if task in needed}
         reports, self._reports = self._reports, []
-        kept = [each for streams in self._streams.values() for each in streams]
+        kept = list(itertools.chain(*self._streams.values()))
         # Another graph would compute these streams again, with other elements if functions draw random numbers.
         with tasks.located():
             handles = self._engine.start([*reports, *kept, *sources])
@@ -124,8 +125,10 @@ class ClusterRun(tasks.Run):
             due = [task for task in steps.pop() if task not in self._names]
             senders = {task: None for first in due for task in shuffles.get(first, ())}
             sent: dict[Task, graph.Task] = {}
-            for task, expression in zip(due, self._sharing([task.expression for task in due]), strict=True):
-                name = self._names[task] = operation(task.expression, self._names)
+            for task, (name, expression) in zip(
+                due, self._named([task.expression for task in due]), strict=True
+            ):
+                self._names[task] = name
                 if task in senders:
                     sent[task] = self._task(name, expression, _together, outputs=2)
                     self._reports.append(sent[task][1])
@@ -174,13 +177,10 @@ class ClusterRun(tasks.Run):
             task = self._task(name, expression, _several, outputs=count)
         return [task[index] for index in range(count)]
 
-    def _added(
-        self, expressions: list[Any], function: Callable[..., Any], outputs: int | None = None
-    ) -> list[graph.Task]:
-        return [
-            self._task(operation(original, self._names), expression, function, outputs=outputs)
-            for original, expression in zip(expressions, self._sharing(expressions), strict=True)
-        ]
+    def _named(self, expressions: list[Any]) -> list[tuple[str, Any]]:
+        """Return the name and the expression for each task of a step."""
+        names = [operation(expression, self._names) for expression in expressions]
+        return list(zip(names, self._sharing(expressions), strict=True))
 
     def _task(
         self, name: str, expression: Any, function: Callable[..., Any], outputs: int | None = None

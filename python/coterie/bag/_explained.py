@@ -11,7 +11,6 @@ from coterie.bag._keys import combined
 from coterie.bag._sharing import shared
 from coterie.bag._tasks import Call, Piece, Task, alone, needs_workers, steps
 
-
 # The operations that functions in expressions belong to.
 _OPERATIONS = {
     function: name

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal
 
 from coterie.bag import _elements as each, _keys as keys, _sorting as sorting
-from coterie.bag._tasks import Call, Held, Piece, Stored, Task, call, joined, once
+from coterie.bag._tasks import Call, Piece, Task, call, joined, once
 
 # How many results are merged at a time.
 _SPLIT = 8
@@ -56,14 +56,14 @@ def _divided(parts: Sequence[Any], shares: Sequence[int]) -> Iterator[list[Any]]
         yield [part] if share == 1 else [Piece(task, index) for index in range(share)]
 
 
-def sized(parts: Sequence[Stored | Held], size: int) -> list[Call]:
-    """Divide and join partitions until their pickles have about a size."""
-    shares = [max(1, -(-part.size // size)) for part in parts]
+def sized(parts: Sequence[Any], sizes: Sequence[int], size: int) -> list[Call]:
+    """Divide and join partitions whose pickles have `sizes`, until they have about `size`."""
+    shares = [max(1, -(-whole // size)) for whole in sizes]
     groups: list[list[Any]] = []
     room = 0.0
     # Large partitions are divided first. Then neighbours are joined while they fit, which keeps the order.
-    for part, share, pieces in zip(parts, shares, _divided(parts, shares), strict=True):
-        length = part.size / share
+    for whole, share, pieces in zip(sizes, shares, _divided(parts, shares), strict=True):
+        length = whole / share
         for piece in pieces:
             if length > room or not groups:
                 groups.append([])

@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import sys
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from coterie._base.sizes import parse_bytes
-from coterie._pool.remote.engines import default_engine, is_client, open_engine
-from coterie._pool.remote.graph import Engine, Handle
-from coterie._pool.remote.on_pool import PoolEngine
 from coterie.bag._sharing import in_order, inputs
 from coterie.bag._tasks import Held, Run, held
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
     from coterie._pool.pool import Pool
+    from coterie._pool.remote.graph import Engine
 
 __all__ = ["Settings", "home", "running"]
 
@@ -51,6 +50,8 @@ class Settings(TypedDict, total=False):
 @contextlib.contextmanager
 def running(expressions: Sequence[Any], /, **settings: Unpack[Settings]) -> Iterator[Run]:
     """Provide workers for the computation of expressions."""
+    from coterie._pool.pool import Pool  # noqa: PLC0415 - multiprocessing loads slowly
+
     if unknown := settings.keys() - Settings.__annotations__:
         raise TypeError(
             f"a computation has no setting {min(unknown)!r}, only {', '.join(Settings.__annotations__)}"
@@ -65,13 +66,15 @@ def running(expressions: Sequence[Any], /, **settings: Unpack[Settings]) -> Iter
             raise ConfigError(
                 "this bag was persisted on a cluster, and cannot be computed elsewhere: leave out engine= and scheduler="
             )
-        if isinstance(workers, Engine):
-            from coterie.bag._cluster import ClusterRun  # noqa: PLC0415 - it imports most of the package
+        if workers is None or isinstance(workers, Pool):
+            budget = max(1 << 20, memory // (1 if workers is None else workers._processes))
+            # Workers of a cluster cannot open this machine's temporary file, so their results travel in messages.
+            run = Run(workers, budget, shares_files=workers is None or workers._cluster is None)
+        else:
+            from coterie.bag._cluster import ClusterRun  # noqa: PLC0415 - few need it
 
             budget = max(memory // workers.size, _TASK_MEMORY if limit is None else 1 << 20)
-            run: Run = ClusterRun(workers, budget, settings.get("progress") or False)
-        else:
-            run = Run(workers, max(1 << 20, memory // (1 if workers is None else workers._processes)))
+            run = ClusterRun(workers, budget, settings.get("progress") or False)
         with contextlib.closing(run):
             yield run
         run.warn()
@@ -82,7 +85,7 @@ def home(expressions: Sequence[Any]) -> Engine | None:
     if not held:
         return None
     parts = itertools.chain(expressions, *map(inputs, in_order(expressions)[0]))
-    engines = {part.source.engine for part in parts if type(part) is Held and type(part.source) is Handle}
+    engines: set[Engine] = {part.source.engine for part in parts if type(part) is Held}
     if len(engines) > 1:
         raise ConfigError("these bags were persisted on different clusters: persist them on the same one")
     return next(iter(engines), None)
@@ -100,12 +103,11 @@ def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine
     if {"processes", "num_workers"} <= given or {"engine", "scheduler"} <= given:
         raise ConfigError(f"these settings exclude each other: {', '.join(sorted(given))}")
     processes = settings.get("num_workers") if "num_workers" in given else settings.get("processes")
-    if is_client(scheduler):
-        engine = scheduler
-    elif engine is None and scheduler is None:
-        engine = persisted_on or default_engine()
-    if engine is not None:
-        yield _opened(engine, processes, has_progress=bool(settings.get("progress")))
+    if (engine := _chosen(engine, scheduler, persisted_on)) is not None:
+        workers = _opened(engine, processes)
+        if isinstance(workers, Pool) and settings.get("progress"):
+            raise ConfigError("a pool has its own settings: give it alone")
+        yield workers
     elif scheduler in _BACKENDS:
         options: dict[str, Any] = {"backend": _BACKENDS[scheduler], "progress": settings.get("progress")}
         with Pool(processes, retries=_RETRIES, name="bag", **options) as pool:
@@ -121,8 +123,24 @@ def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine
         yield None
 
 
-def _opened(engine: Any, processes: int | None, *, has_progress: bool) -> Engine | Pool:
-    """Return the cluster, or the pool on this machine, that `engine=` stands for."""
+def _chosen(engine: Any, scheduler: Any, persisted_on: Engine | None) -> Any:
+    """Return what stands for `engine=`, or None."""
+    if engine is not None or isinstance(scheduler, str):
+        return engine
+    # That module loads slowly. Without it, no `use_engine` block has begun.
+    if scheduler is None and "coterie._pool.remote.engines" not in sys.modules:
+        return persisted_on
+    from coterie._pool.remote.engines import default_engine, is_client  # noqa: PLC0415 - see above
+
+    if scheduler is None:
+        return persisted_on or default_engine()
+    return scheduler if is_client(scheduler) else None
+
+
+def _opened(engine: Any, processes: int | None) -> Engine | Pool:
+    """Return the cluster, or the pool, that runs the tasks for `engine=`."""
+    from coterie._pool.pool import Pool  # noqa: PLC0415 - multiprocessing loads slowly
+
     if processes is not None and not isinstance(engine, str):
         raise ConfigError(
             "a pool has its own settings, and so has a cluster: leave out the number of processes, or choose new "
@@ -130,9 +148,16 @@ def _opened(engine: Any, processes: int | None, *, has_progress: bool) -> Engine
         )
     if processes is not None and "://" in engine:
         warnings.warn(f"all workers of {engine} are used: leave out the number of processes", stacklevel=7)
-    opened = open_engine(engine, processes)
-    if not isinstance(opened, PoolEngine):
-        return opened
-    if has_progress:
-        raise ConfigError("a pool has its own settings: give it alone")
-    return opened._pool
+    if isinstance(engine, Pool) and engine._cluster is None:
+        return engine
+    if isinstance(engine, Pool) and (engine._runtime._seeds or engine._cluster._initializer_there):
+        warnings.warn(
+            "only a pool's own tasks get its initializer and seed, so all data of shuffles and of persist go through "
+            "this process: give the cluster's address as engine= to keep them on the workers",
+            stacklevel=7,
+        )
+        return engine
+    from coterie._pool.remote import engines, on_pool  # noqa: PLC0415 - they load slowly
+
+    opened = engines.open_engine(engine, processes)
+    return opened._pool if isinstance(opened, on_pool.PoolEngine) else opened

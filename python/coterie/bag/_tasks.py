@@ -27,7 +27,6 @@ from coterie._pool.functions import Main, dump_by_name, dump_by_value
 
 if TYPE_CHECKING:
     from coterie._pool.pool import Pool
-    from coterie._pool.remote.graph import Source
 
 # A part of a stored stream: its pickle, or its offset in the file and its length.
 _Extent = bytes | tuple[int, int]
@@ -383,12 +382,12 @@ class Stored:
 
 
 class Held:
-    """A stream that is stored on the workers of a cluster."""
+    """A stream that is stored on the workers of a cluster: a `Handle`, or while a graph is built, any `Source`."""
 
-    __slots__ = ("__weakref__", "size", "skip_calls", "source")
+    __slots__ = ("__weakref__", "skip_calls", "source")
 
-    def __init__(self, source: Source, size: int = 0) -> None:
-        self.source, self.size, self.skip_calls = source, size, _NO_CALLS
+    def __init__(self, source: Any) -> None:
+        self.source, self.skip_calls = source, _NO_CALLS
         held.add(self)
 
 

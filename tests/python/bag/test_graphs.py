@@ -108,7 +108,9 @@ def test_a_random_chain_gives_what_it_gives_on_one_machine(
 
 def test_what_a_shuffle_and_another_result_need_is_computed_once(engine: graph.Engine) -> None:
     drawn = bag.range(90, npartitions=9).map(lambda _: os.urandom(4))
-    ordered, again, plain = bag.compute(drawn.sort(), drawn.groupby(0).pluck(1).flatten(), drawn, engine=engine)
+    ordered, again, plain = bag.compute(
+        drawn.sort(), drawn.groupby(0).pluck(1).flatten(), drawn, engine=engine
+    )
     assert ordered == sorted(again) == sorted(plain)
 
 
@@ -215,7 +217,10 @@ def test_output_is_whole_if_tasks_run_twice(tmp_path: Path) -> None:
     bag.range(4, npartitions=2).map(str).to_textfiles(tmp_path, engine=Twice())
     with pytest.raises(ZeroDivisionError):
         bag.range(4, npartitions=2).map(lambda n: str(1 / (3 - n))).to_textfiles(tmp_path, engine=Twice())
-    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"0.part": "0\n1", "1.part": "2\n3"}
+    assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {
+        "0.part": "0\n1",
+        "1.part": "2\n3",
+    }
 
 
 def test_a_directory_that_only_the_workers_have_is_named(tmp_path: Path) -> None:
