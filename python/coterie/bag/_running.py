@@ -148,15 +148,17 @@ def _opened(engine: Any, processes: int | None) -> Engine | Pool:
         )
     if processes is not None and "://" in engine:
         warnings.warn(f"all workers of {engine} are used: leave out the number of processes", stacklevel=7)
-    if isinstance(engine, Pool) and engine._cluster is None:
-        return engine
-    if isinstance(engine, Pool) and (engine._runtime._seeds or engine._cluster._initializer_there):
-        warnings.warn(
-            "only a pool's own tasks get its initializer and seed, so all data of shuffles and of persist go through "
-            "this process: give the cluster's address as engine= to keep them on the workers",
-            stacklevel=7,
-        )
-        return engine
+    if isinstance(engine, Pool):
+        if engine._cluster is None:
+            return engine
+        options = engine._cluster._options
+        if options.initializer or options.resources or options.seed is not None:
+            warnings.warn(
+                "only a pool's own tasks get its initializer, seed and resources, so the data of shuffles and of persist "
+                "go through this process: give the cluster's address as engine= to keep them on the workers",
+                stacklevel=7,
+            )
+            return engine
     from coterie._pool.remote import engines, on_pool  # noqa: PLC0415 - they load slowly
 
     opened = engines.open_engine(engine, processes)
