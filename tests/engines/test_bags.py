@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import random
@@ -14,6 +15,7 @@ from typing import Any
 
 import distributed
 import pytest
+from waiting import eventually
 
 import coterie
 from coterie import bag
@@ -86,6 +88,20 @@ def test_settings_that_a_graph_lacks_give_a_warning(dask_address: str) -> None:
         assert drawn.count().compute(engine=pool) == 4
     with pytest.warns(match="all workers"):
         assert drawn.count().compute(engine=dask_address, processes=1) == 4
+
+
+@pytest.mark.parametrize("compute", [bag.compute, bag.Bag.persist])
+def test_an_error_that_is_kept_holds_no_data_on_the_workers(
+    dask_address: str, compute: Any, tmp_path: Path
+) -> None:
+    (tmp_path / "a").write_text("1\n" * 40)
+    groups = bag.read_json(tmp_path / "a", blocksize=10).groupby(abs).map(lambda _: 1 / 0)
+    with pytest.raises(ZeroDivisionError) as caught:
+        compute(groups, engine=dask_address)
+    gc.collect()
+    with distributed.Client(dask_address.replace("dask:", "tcp:"), set_as_default=False) as client:
+        eventually(lambda: "groupby" not in str(list(client.has_what().values())))
+    assert caught.value.__traceback__
 
 
 SCRIPT = """

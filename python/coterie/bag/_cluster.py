@@ -9,6 +9,7 @@ from __future__ import annotations
 import itertools
 import operator
 import pickle
+import traceback
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
@@ -56,16 +57,13 @@ class ClusterRun(tasks.Run):
 
     def _fetched(self, handles: list[graph.Handle], count: int) -> Iterator[Any]:
         """Yield results, which come `count` at a time, and are then freed on the workers."""
-        try:
-            while handles:
-                with tasks.located():
-                    self._engine.wait(handles[:count])
-                for pickled, report in self._engine.fetch(handles[:count]):
-                    self._note(report)
-                    yield pickle.loads(pickled)
-                del handles[:count]
-        finally:
-            handles.clear()
+        while handles:
+            with tasks.located():
+                self._engine.wait(handles[:count])
+            for pickled, report in self._engine.fetch(handles[:count]):
+                self._note(report)
+                yield pickle.loads(pickled)
+            del handles[:count]
 
     def prepared(self, expressions: Sequence[Any]) -> list[Any]:
         self._keeps_all = True
@@ -79,10 +77,12 @@ class ClusterRun(tasks.Run):
         handles, _ = self._run([self._outputs(name, part, 1)[0] for name, part in named])
         return list(map(Held, handles))
 
-    def close(self) -> None:
-        # The traceback of an error refers to this object, which would keep the values on the workers.
+    def failed(self, error: BaseException) -> None:
+        # A notebook keeps the last error, whose traceback would keep the values on the workers.
         self._streams.clear()
         self._reports.clear()
+        for raised in (error, error.__context__ or error):  # the second is the cluster's own
+            traceback.clear_frames(raised.__traceback__)
 
     def _run(
         self, sources: Sequence[graph.Source], later: Iterable[Any] = (), *, waits: bool = True
@@ -99,16 +99,12 @@ class ClusterRun(tasks.Run):
         # Another graph would compute these streams again, with other elements if functions draw random numbers.
         with tasks.located():
             handles = self._engine.start([*reports, *kept, *sources])
+            self._engine.wait(handles if waits else handles[: len(reports)], self._progress)
         rest = iter(handles[len(reports) :])
         for streams in self._streams.values():
             streams[:] = itertools.islice(rest, len(streams))
-        try:
-            with tasks.located():
-                self._engine.wait(handles if waits else handles[: len(reports)], self._progress)
-            sizes = map(self._note, self._engine.fetch(handles[: len(reports)]))
-            return list(rest), {report.task: size for report, size in zip(reports, sizes, strict=True)}
-        finally:
-            del handles, rest
+        sizes = map(self._note, self._engine.fetch(handles[: len(reports)]))
+        return list(rest), {report.task: size for report, size in zip(reports, sizes, strict=True)}
 
     def _note(self, report: Report) -> int:
         size, skipped, warnings = report

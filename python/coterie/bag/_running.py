@@ -75,8 +75,11 @@ def running(expressions: Sequence[Any], /, **settings: Unpack[Settings]) -> Iter
 
             budget = max(memory // workers.size, _TASK_MEMORY if limit is None else 1 << 20)
             run = ClusterRun(workers, budget, settings.get("progress") or False)
-        with contextlib.closing(run):
+        try:
             yield run
+        except BaseException as error:
+            run.failed(error)
+            raise
         run.warn()
 
 

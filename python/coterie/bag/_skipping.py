@@ -100,7 +100,7 @@ class SkipCalls:
         nodes = (part.task if type(part) is Piece else part for part in expressions)
         return frozenset().union(
             *(
-                node.skip_calls if type(node) in (Stored, Held) else self._calls.get(id(node), ())
+                node.skip_calls if isinstance(node, (Stored, Held)) else self._calls.get(id(node), ())
                 for node in nodes
             )
         )

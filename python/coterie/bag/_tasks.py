@@ -465,7 +465,7 @@ class Run:
         results = self.results([call(store, call(alone, expression)) for expression in expressions])
         return [Stored(self._file, extents) for (extents,) in results]
 
-    def close(self) -> None:
+    def failed(self, error: BaseException) -> None:  # noqa: ARG002 - a cluster needs it
         """Free what the tasks have stored."""
         self._done.clear()
 
