@@ -15,9 +15,9 @@ from coterie._base.sizes import parse_bytes
 from coterie.bag import _elements as each, _keys as keys, _parquet, _plans as plans, _writing
 from coterie.bag._compression import check_compression
 from coterie.bag._elements import Function
-from coterie.bag._lazy import Item, Lazy, as_expression, as_tuple, delayed_parts
+from coterie.bag._lazy import Item, Lazy, as_expression, as_tuple, compute, delayed_parts
 from coterie.bag._plans import positive, tree
-from coterie.bag._running import Settings, running
+from coterie.bag._running import Settings, home, running
 from coterie.bag._sharing import shared
 from coterie.bag._skipping import SkipCalls, in_step, skip_errors
 from coterie.bag._tasks import Call, Piece, Task, as_returned, call, concrete, joined, once
@@ -27,7 +27,7 @@ from coterie.exceptions import ConfigError
 _tuple = as_tuple
 __getattr__ = import_on_use(
     __name__,
-    dict.fromkeys(("compute", "_computed"), "coterie.bag._lazy")
+    {"_computed": "coterie.bag._lazy"}
     | dict.fromkeys(
         ("bag_range", "concat", "from_delayed", "from_sequence", "zip_bags"), "coterie.bag._creation"
     ),
@@ -110,8 +110,9 @@ class Bag(Lazy):
 
     def __iter__(self) -> Iterator[Any]:
         """Compute the elements; those of the first partitions come while the others are computed."""
-        with running() as run:
-            for part in run.results(shared(call(concrete, part) for part in self._expressions)):
+        with running(self._expressions) as run:
+            parts = shared(call(concrete, part) for part in self._expressions)
+            for part in run.results(parts, one_by_one=True):
                 yield from part
 
     def _chained(self, function: Function, *args: Any, **kwds: Any) -> Self:
@@ -229,7 +230,10 @@ class Bag(Lazy):
         if (npartitions is None) == (partition_size is None):
             raise ValueError("repartition needs either npartitions or partition_size")
         if partition_size is not None:
-            return type(self)(plans.sized(self.persist()._expressions, max(1, parse_bytes(partition_size))))
+            size, parts = max(1, parse_bytes(partition_size)), self.persist()._expressions
+            measured = [Item(call(getattr, part, "size")) for part in parts]
+            sizes = compute(*measured, scheduler=None if home(parts) else "sync")
+            return type(self)(plans.sized(parts, sizes, size))
         count = self._count(npartitions)
         return self if count == self.npartitions else type(self)(plans.repartition(self._expressions, count))
 
@@ -238,8 +242,11 @@ class Bag(Lazy):
         return self.npartitions if npartitions is None else positive(npartitions, "npartitions")
 
     def persist(self, **settings: Unpack[Settings]) -> Self:
-        """Compute the bag now, and keep its partitions for later computations, outside of this process's memory."""
-        with running(**settings) as run:
+        """Compute the bag now, and keep its partitions for later computations, outside of this process's memory.
+
+        On a cluster they stay on the workers, and the new bag is computed there without `engine`.
+        """
+        with running(self._expressions, **settings) as run:
             parts = run.stored(shared(self._expressions))
         skip_calls = SkipCalls(self._expressions).of(self._expressions)
         for part in parts:
@@ -259,13 +266,13 @@ class Bag(Lazy):
             return type(self)([call(itertools.islice, call(joined, *parts), k)])
         elements: tuple[Any, ...] = ()
         tasks: dict[Task, Task] = {}
-        with running() as run:
+        with running(parts) as run:
             # One partition at a time, and lazily within it, so that a few elements of a large bag cost
             # little.
             for part in parts:
                 if len(elements) < k:
                     first = call(concrete, call(itertools.islice, part, k - len(elements)))
-                    elements += tuple(next(run.results(shared([first], tasks))))
+                    elements += tuple(next(run.results(run.prepared(shared([first], tasks)))))
         if len(elements) < k and warn:
             import warnings  # noqa: PLC0415 - seldom needed
 

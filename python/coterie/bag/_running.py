@@ -1,22 +1,29 @@
-"""The settings of a computation, and its pool."""
+"""The settings of a computation, and its workers."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+import itertools
+import sys
+import warnings
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from coterie._base.sizes import parse_bytes
-from coterie.bag._tasks import Run
+from coterie.bag._sharing import in_order, inputs
+from coterie.bag._tasks import Held, Run, held
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
     from coterie._pool.pool import Pool
+    from coterie._pool.remote.graph import Engine
 
-__all__ = ["Settings", "running"]
+__all__ = ["Settings", "home", "running"]
 
 # The memory that all workers together may use for grouping, unless the user says something else.
 _MEMORY = 1 << 30
+# The least that each task on a cluster gets by default, since the workers may be hundreds.
+_TASK_MEMORY = 1 << 28
 # How often a partition is tried again after its worker died.
 _RETRIES = 2
 _ALONE = ("sync", "synchronous", "single-threaded")
@@ -36,13 +43,15 @@ class Settings(TypedDict, total=False):
     num_workers: int | None
     memory_limit: float | str | None
     progress: bool | Callable[[int, int | None], object]
-    engine: str | Pool | None
-    scheduler: str | None
+    engine: Any
+    scheduler: Any
 
 
 @contextlib.contextmanager
-def running(**settings: Unpack[Settings]) -> Iterator[Run]:
-    """Provide workers for a computation."""
+def running(expressions: Sequence[Any], /, **settings: Unpack[Settings]) -> Iterator[Run]:
+    """Provide workers for the computation of expressions."""
+    from coterie._pool.pool import Pool  # noqa: PLC0415 - multiprocessing loads slowly
+
     if unknown := settings.keys() - Settings.__annotations__:
         raise TypeError(
             f"a computation has no setting {min(unknown)!r}, only {', '.join(Settings.__annotations__)}"
@@ -51,16 +60,43 @@ def running(**settings: Unpack[Settings]) -> Iterator[Run]:
     memory = _MEMORY if limit is None else parse_bytes(limit)
     if memory < 1 << 20:
         raise ConfigError(f"memory_limit must be 1 MiB or more, not {limit!r}")
-    with _pool(settings) as pool:
-        workers = 1 if pool is None else pool._processes
-        # Workers of a cluster cannot open this machine's temporary file, so their results travel in messages.
-        run = Run(pool, max(1 << 20, memory // workers), shares_files=pool is None or pool._cluster is None)
-        yield run
+    persisted_on = home(expressions)
+    with _workers(settings, persisted_on) as workers:
+        if persisted_on is not None and workers is not persisted_on:
+            raise ConfigError(
+                "this bag was persisted on a cluster, and cannot be computed elsewhere: leave out engine= and scheduler="
+            )
+        if workers is None or isinstance(workers, Pool):
+            budget = max(1 << 20, memory // (1 if workers is None else workers._processes))
+            # Workers of a cluster cannot open this machine's temporary file, so their results travel in messages.
+            run = Run(workers, budget, shares_files=workers is None or workers._cluster is None)
+        else:
+            from coterie.bag._cluster import ClusterRun  # noqa: PLC0415 - few need it
+
+            budget = max(memory // workers.size, _TASK_MEMORY if limit is None else 1 << 20)
+            run = ClusterRun(workers, budget, settings.get("progress") or False)
+        try:
+            yield run
+        except BaseException as error:
+            run.failed(error)
+            raise
         run.warn()
 
 
+def home(expressions: Sequence[Any]) -> Engine | None:
+    """Return the cluster on which parts of expressions were persisted, if there is one."""
+    if not held:
+        return None
+    parts = itertools.chain(expressions, *map(inputs, in_order(expressions)[0]))
+    engines: set[Engine] = {part.source.engine for part in parts if type(part) is Held}
+    if len(engines) > 1:
+        raise ConfigError("these bags were persisted on different clusters: persist them on the same one")
+    return next(iter(engines), None)
+
+
 @contextlib.contextmanager
-def _pool(settings: Settings) -> Iterator[Pool | None]:
+def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine | Pool | None]:
+    """Provide a cluster, a pool on this machine, or None for the calling thread."""
     from coterie._pool.pool import Pool  # noqa: PLC0415 - multiprocessing loads slowly
 
     engine, scheduler = settings.get("engine"), settings.get("scheduler")
@@ -69,22 +105,64 @@ def _pool(settings: Settings) -> Iterator[Pool | None]:
     }
     if {"processes", "num_workers"} <= given or {"engine", "scheduler"} <= given:
         raise ConfigError(f"these settings exclude each other: {', '.join(sorted(given))}")
-    if isinstance(engine, Pool):
-        if len(given) > 1 or settings.get("progress"):
-            raise ConfigError("a pool has its own settings: give it alone")
-        yield engine
-        return
-    if scheduler in _ALONE:
-        if len(given) > 1:
-            raise ConfigError(
-                f"scheduler={scheduler!r} uses the calling thread alone: leave out the number of processes"
-            )
-        yield None
-        return
-    if scheduler not in _BACKENDS:
-        known = ", ".join(map(repr, (*filter(None, _BACKENDS), *_ALONE)))
-        raise ConfigError(f"scheduler={scheduler!r} is not one of {known}")
-    options: dict[str, Any] = {"engine": engine} if engine is not None else {"backend": _BACKENDS[scheduler]}
     processes = settings.get("num_workers") if "num_workers" in given else settings.get("processes")
-    with Pool(processes, retries=_RETRIES, progress=settings.get("progress"), name="bag", **options) as pool:
-        yield pool
+    if (engine := _chosen(engine, scheduler, persisted_on)) is not None:
+        workers = _opened(engine, processes)
+        if isinstance(workers, Pool) and settings.get("progress"):
+            raise ConfigError("a pool has its own settings: give it alone")
+        yield workers
+    elif scheduler in _BACKENDS:
+        options: dict[str, Any] = {"backend": _BACKENDS[scheduler], "progress": settings.get("progress")}
+        with Pool(processes, retries=_RETRIES, name="bag", **options) as pool:
+            yield pool
+    elif scheduler not in _ALONE:
+        known = ", ".join(map(repr, (*filter(None, _BACKENDS), *_ALONE)))
+        raise ConfigError(f"scheduler={scheduler!r} is not one of {known}, or a distributed.Client")
+    elif processes is not None:
+        raise ConfigError(
+            f"scheduler={scheduler!r} uses the calling thread alone: leave out the number of processes"
+        )
+    else:
+        yield None
+
+
+def _chosen(engine: Any, scheduler: Any, persisted_on: Engine | None) -> Any:
+    """Return what stands for `engine=`, or None."""
+    if engine is not None or isinstance(scheduler, str):
+        return engine
+    # That module loads slowly. Without it, no `use_engine` block has begun.
+    if scheduler is None and "coterie._pool.remote.engines" not in sys.modules:
+        return persisted_on
+    from coterie._pool.remote.engines import default_engine, is_client  # noqa: PLC0415 - see above
+
+    if scheduler is None:
+        return persisted_on or default_engine()
+    return scheduler if is_client(scheduler) else None
+
+
+def _opened(engine: Any, processes: int | None) -> Engine | Pool:
+    """Return the cluster, or the pool, that runs the tasks for `engine=`."""
+    from coterie._pool.pool import Pool  # noqa: PLC0415 - multiprocessing loads slowly
+
+    if processes is not None and not isinstance(engine, str):
+        raise ConfigError(
+            "a pool has its own settings, and so has a cluster: leave out the number of processes, or choose new "
+            "workers on this machine with scheduler='processes'"
+        )
+    if processes is not None and "://" in engine:
+        warnings.warn(f"all workers of {engine} are used: leave out the number of processes", stacklevel=7)
+    if isinstance(engine, Pool):
+        if engine._cluster is None:
+            return engine
+        options = engine._cluster._options
+        if options.initializer or options.resources or options.seed is not None:
+            warnings.warn(
+                "only a pool's own tasks get its initializer, seed and resources, so the data of shuffles and of persist "
+                "go through this process: give the cluster's address as engine= to keep them on the workers",
+                stacklevel=7,
+            )
+            return engine
+    from coterie._pool.remote import engines, on_pool  # noqa: PLC0415 - they load slowly
+
+    opened = engines.open_engine(engine, processes)
+    return opened._pool if isinstance(opened, on_pool.PoolEngine) else opened
