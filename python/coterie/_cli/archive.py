@@ -6,7 +6,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from coterie._cli._shared import add_trust, counted, log_to_stderr, positive, trust
+from coterie._cli._shared import add_cluster_name, add_trust, counted, log_to_stderr, positive, trust
 from coterie._cluster.operations import archive, archive_reader, backups
 from coterie.exceptions import ConfigError
 
@@ -37,7 +37,7 @@ def declare(command: argparse.ArgumentParser) -> None:
         action="store_true",
         help="for verify: do not fail for changes that were never archived",
     )
-    command.add_argument("--cluster", default="coterie", help="the cluster's name (default %(default)s)")
+    add_cluster_name(command)
     add_trust(command)
 
 

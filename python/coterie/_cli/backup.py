@@ -8,6 +8,7 @@ from pathlib import Path
 
 from coterie import _coterie
 from coterie._cli._shared import add_trust, counted, positive, trust, whole_number
+from coterie._cluster.connect.environment import variable
 from coterie._cluster.operations import backups
 from coterie.exceptions import ConfigError
 
@@ -71,7 +72,8 @@ def _back_up(args: argparse.Namespace, file: str) -> tuple[int, int, int]:
         raise ConfigError("--accept-loss is for a backup from a folder: a running cluster loses nothing")
     if args.quota is not None:
         raise ConfigError("--quota is for a backup from a folder: a running cluster knows its quota")
-    return backups.back_up(args.data_dir, file, args.timeout or 30.0, args.cluster or "coterie", trust(args))
+    cluster = args.cluster or variable("CLUSTER") or "coterie"
+    return backups.back_up(args.data_dir, file, args.timeout or 30.0, cluster, trust(args))
 
 
 def _back_up_directory(args: argparse.Namespace, file: str) -> tuple[int, int, int]:

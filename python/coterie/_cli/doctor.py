@@ -27,7 +27,7 @@ def declare(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--upgrade-time",
         type=positive,
-        default=3600.0,
+        default=doctor.UPGRADE_TIME,
         help="seconds for which members may run different releases (default %(default)s)",
     )
     add_trust(command)

@@ -8,7 +8,7 @@ import os
 from typing import Any
 
 from coterie import _coterie
-from coterie._cli._shared import DEFAULT_URL, add_trust, positive, trust
+from coterie._cli._shared import DEFAULT_URL, add_cluster_name, add_trust, default_url, positive, trust
 from coterie._cluster.client.rules import user_name
 from coterie._cluster.connect.synchronous import Client
 from coterie._cluster.connect.urls import open_core
@@ -35,13 +35,16 @@ def declare(command: argparse.ArgumentParser) -> None:
         "member's certificate or with the cluster's own secret, may always do everything."
     )
     command.add_argument(
-        "words", nargs="*", metavar="[URL] ACTION [NAME]", help=f"by default {DEFAULT_URL}, and list"
+        "words",
+        nargs="*",
+        metavar="[URL] ACTION [NAME]",
+        help=f"by default $COTERIE_URL or {DEFAULT_URL}, and list",
     )
     for right, what in _RIGHTS.items():
         text = f"{what}; '' stands for all; may be given several times"
         command.add_argument(f"--{right}", action="append", metavar="PREFIX", help=text)
     command.add_argument("--administer", action="store_true", default=None, help="everything")
-    command.add_argument("--cluster", default="coterie", help="the cluster's name (default %(default)s)")
+    add_cluster_name(command)
     command.add_argument("--json", action="store_true", help="print the rights as JSON")
     command.add_argument("--timeout", type=positive, default=5.0, help="seconds (default %(default)s)")
     add_trust(command)
@@ -50,7 +53,7 @@ def declare(command: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Change the roles if asked to, and print them."""
     # The URL is optional and comes before the action, which argparse cannot tell apart by position.
-    url = next((word for word in args.words if "://" in word), DEFAULT_URL)
+    url = next((word for word in args.words if "://" in word), default_url())
     action, *names = [word for word in args.words if word != url] or ["list"]
     if _ACTIONS.get(action) != len(names):
         forms = ", ".join(name + " NAME" * count for name, count in _ACTIONS.items())
@@ -62,7 +65,7 @@ def run(args: argparse.Namespace) -> int:
         if not user_name(names[0]).strip() or args.json:
             raise ConfigError("a named secret needs a name, and is printed as it is")
         # Named secrets are derived from the cluster's own, so no member is asked.
-        print(_coterie.named_secret(names[0], args.cluster, args.secret_file))
+        print(_coterie.named_secret(names[0], args.cluster, trust(args)["secret"]))
         return 0
     core = open_core(url, args.timeout, None, args.cluster, **trust(args), waits=False)
     with Client(url, core, args.timeout) as client:

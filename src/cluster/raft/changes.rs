@@ -133,9 +133,11 @@ impl Raft {
             // `matched` says little before the peer has accepted an append, so a learner must also be
             // replicating.
             let entries = self.log.last().index - peer.matched;
-            if peer.stage != ProgressState::Replicate && !self.membership().is_voter(id)
-                || entries > BEHIND_MAX
-            {
+            // One that has come back with the whole log acknowledges no probe, so its answer to the last heartbeat
+            // must do.
+            let is_back = entries == 0 && peer.round == self.round;
+            let follows = peer.stage == ProgressState::Replicate || is_back;
+            if !follows && !self.membership().is_voter(id) || entries > BEHIND_MAX {
                 return Err(RaftError::Behind { id, entries });
             }
         }

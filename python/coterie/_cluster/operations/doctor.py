@@ -17,6 +17,8 @@ from coterie._cluster.member.reports import ARCHIVE, Report, is_full
 from coterie._cluster.operations.chains import path_of
 from coterie._cluster.operations.examination import REFUSALS, Facts, Silence, gather
 
+#: Seconds for which members may run different releases, by default.
+UPGRADE_TIME = 3600.0
 # Days before it expires from which on a certificate is a finding.
 _WARNED_DAYS = 30
 # A disk is nearly full if less is free than this many times what the member's next files need.
@@ -82,13 +84,7 @@ def examine(
     """
     facts = gather(url, timeout, cluster, trust, data_dirs)
     facts.upgrade_time = upgrade_time
-    findings = [finding for rule in _RULES for finding in rule(facts)]
     leader = facts.leader
-    # The cluster is healthy only if a majority has proved it, even if no rule has found a cause.
-    if not findings and (facts.store is None or leader is None):
-        findings = [
-            Finding("no majority", None, "no majority has confirmed the leader in time", "coterie status")
-        ]
     known = {member.address for member in facts.members}
     summary = {
         "other_addresses": sorted(set(facts.silences) - known) if facts.answers else [],
@@ -98,7 +94,18 @@ def examine(
             answer.name for answer in facts.answers_of(facts.members) if answer.report is None
         ],
     }
-    return findings, summary
+    return diagnose(facts), summary
+
+
+def diagnose(facts: Facts) -> list[Finding]:
+    """Return what is wrong according to these facts, the cause first."""
+    findings = [finding for rule in _RULES for finding in rule(facts)]
+    # The cluster is healthy only if a majority has proved it, even if no rule has found a cause.
+    if not findings and (facts.store is None or facts.leader is None):
+        return [
+            Finding("no majority", None, "no majority has confirmed the leader in time", "coterie status")
+        ]
+    return findings
 
 
 # Rules. Each yields what it finds; the first ones name the causes of the later ones.

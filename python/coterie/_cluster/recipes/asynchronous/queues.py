@@ -125,7 +125,7 @@ class WorkItem(Uncopied):
     def __init__(self, queue: WorkQueue, stored: StoredItem) -> None:
         self._queue, self._stored = queue, stored
         self.value, self.tries = stored.value, stored.tries
-        self._is_over = False
+        self._is_over, self._process = False, os.getpid()
 
     async def done(self) -> None:
         """Remove the item from the queue for good.
@@ -166,6 +166,8 @@ class WorkItem(Uncopied):
         self._is_over = self._is_over or self._queue._finish_beside(self._stored, returned)
 
     def _check(self) -> None:
+        if self._process != os.getpid():
+            raise StoppedError(f"{self!r} belongs to the process that this one was forked from")
         if self._is_over:
             raise RequestError(f"{self!r} was done or given back before: get another item")
 
@@ -176,7 +178,7 @@ class WorkItem(Uncopied):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._is_over:
+        if self._is_over or self._process != os.getpid():
             return
         returned = None
         if error is not None:
@@ -190,7 +192,9 @@ class WorkItem(Uncopied):
             error.add_note(f"giving the item back to the queue failed, too: {problem}")
 
     def __del__(self) -> None:
-        if not self._is_over and self._queue._finish_beside(self._stored, self._queue._failed(self._stored)):
+        if self._is_over or self._process != os.getpid():
+            return
+        if self._queue._finish_beside(self._stored, self._queue._failed(self._stored)):
             warnings.warn(
                 f"{self!r} was neither done nor given back, so it goes back to the queue: use it in a with statement",
                 ResourceWarning,
