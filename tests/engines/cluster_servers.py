@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import socket
+import struct
 import subprocess
 import sys
 import tempfile
@@ -133,3 +134,15 @@ class RayServer(ClusterServer):
         # gRPC's fork handlers sometimes crash the process that Ray starts for a new client.
         self._run("-c", program, GRPC_ENABLE_FORK_SUPPORT="0", RAY_TMPDIR=str(self.directory))
         self._wait_for_port(client)
+
+
+def traffic() -> int:
+    """Return the bytes that the open TCP connections of this process have sent and received. It needs Linux."""
+    total = 0
+    for connection in psutil.Process().net_connections("tcp"):
+        with contextlib.suppress(OSError), socket.socket(fileno=os.dup(connection.fd)) as copy:
+            # These are `tcpi_bytes_acked` and `tcpi_bytes_received` of `struct tcp_info`.
+            total += sum(
+                struct.unpack_from("QQ", copy.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 136), 120)
+            )
+    return total

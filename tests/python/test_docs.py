@@ -17,7 +17,12 @@ import coterie.array
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
 # Modules that need packages which these tests do not install.
-OPTIONAL = ("coterie._pool.remote.dask", "coterie._pool.remote.dask_plugin", "coterie._pool.remote.ray", "coterie._cluster.backends.zookeeper.session")
+OPTIONAL = (
+    "coterie._pool.remote.dask",
+    "coterie._pool.remote.dask_plugin",
+    "coterie._pool.remote.ray",
+    "coterie._cluster.backends.zookeeper.session",
+)
 OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 # What the page of a package imports for all of its examples.
 IMPORTED = {"coterie.array": {"da": coterie.array}}

@@ -14,8 +14,8 @@ import time
 from typing import Any
 
 from coterie._cli._shared import add_settings, add_trust, log_to_stderr, peers_of, settings_of, trust
+from coterie._cluster.connect.environment import secret_in
 from coterie._cluster.member import measurements, reports
-from coterie._cluster.member.defaults import secret_in
 from coterie._cluster.member.member import Member
 from coterie.exceptions import ConfigError, CoterieError
 

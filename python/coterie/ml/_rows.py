@@ -180,7 +180,9 @@ class Rows:
     def each(self, function: Callable[[Array], Array]) -> Array:
         """Compute a value for each row of the first array now: into a temporary file if they are too many."""
         with running.inside(spills=True):
-            values = from_array(function(self.arrays[0]).compute(engine=self._engine, memory_limit=self._limit))
+            values = from_array(
+                function(self.arrays[0]).compute(engine=self._engine, memory_limit=self._limit)
+            )
         return values if self.order is None else values[np.argsort(self.order)]
 
     def total(self, function: Callable[..., Any], *state: Any, merge: _Merge = add, least: int = 1) -> Any:
@@ -299,11 +301,18 @@ def _in_steps(
 
 
 def _on_worker(
-    call: Callable[[list[Any]], Any], merge: _Merge, dtypes: list[Any], first: int, cuts: list[int], arrays: list[Any]
+    call: Callable[[list[Any]], Any],
+    merge: _Merge,
+    dtypes: list[Any],
+    first: int,
+    cuts: list[int],
+    arrays: list[Any],
 ) -> _Joined:
     """Go through the blocks of a piece; the first one has this number."""
     joined = _Joined(merge)
-    typed = [np.require(array, requirements="A").view(dtype) for array, dtype in zip(arrays, dtypes, strict=True)]
+    typed = [
+        np.require(array, requirements="A").view(dtype) for array, dtype in zip(arrays, dtypes, strict=True)
+    ]
     with one_thread:
         for number, (start, end) in enumerate(pairwise(cuts), first):
             joined.add(number, call([array[start:end] for array in typed]))

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import functools
 import inspect
+import os
 import re
 import tempfile
-import os
 import warnings
 from typing import ClassVar
 from unittest import mock
@@ -380,7 +380,9 @@ def pool():
 def cluster():
     """Return an engine for which even small arrays have many pieces, and shuffles several stages."""
     steps.PIECE, steps.LEAST, plan.FAN, plan.SMALL, cluster_running.FEW = 256, 24, 2, 64, 0
-    refuse = mock.patch.object(da.Array, "__reduce__", None)  # a function that holds an array would compute it
+    refuse = mock.patch.object(
+        da.Array, "__reduce__", None
+    )  # a function that holds an array would compute it
     plan.Plan.finish = refuse(plan.Plan.finish)
     return os.environ.get("CHAINS_ENGINE") or InProcess()
 

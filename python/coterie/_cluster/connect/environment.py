@@ -47,7 +47,7 @@ def completed(url: str, **options: Any) -> dict[str, Any]:
     readers: dict[str, Any] = {"timeout": _seconds, "grace": _seconds, "tls": _tls}
     # Other servers never get the cluster's secret.
     if url.startswith("coterie:"):
-        readers |= {"cluster": variable, "secret": _secret}
+        readers |= {"cluster": variable, "secret": lambda name: secret_in(f"COTERIE_{name}")}
     for name, value in options.items():
         is_default = isinstance(value, (DefaultSeconds, DefaultText)) or (value is None and name != "grace")
         if is_default and name in readers and (setting := readers[name](name.upper())) is not None:
@@ -69,12 +69,13 @@ def _seconds(name: str) -> float | None:
     raise ConfigError(f"COTERIE_{name} is {value!r}; it must be a positive number of seconds")
 
 
-def _secret(name: str) -> bytes | str | None:
-    secret, path = variable(name), variable(f"{name}_FILE")
+def secret_in(name: str) -> bytes | str | None:
+    """Return the secret in an environment variable, or the path in the variable of that name with ``_FILE``."""
+    secret, path = os.environ.get(name), os.environ.get(f"{name}_FILE")
     if secret and path:
-        raise ConfigError("COTERIE_SECRET and COTERIE_SECRET_FILE are both set; unset one of them")
+        raise ConfigError(f"{name} and {name}_FILE are both set; unset one of them")
     # Without white space at its ends, as in a file.
-    return os.fsencode(secret).strip() if secret else path
+    return os.fsencode(secret).strip() if secret else path or None
 
 
 def _tls(_name: str) -> tuple[str | None, ...] | None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import ipaddress
 import json
-import os
 import socket
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -60,12 +59,3 @@ def is_off_loopback(address: str) -> bool:
     except (OSError, UnicodeError):
         return False
     return not all(ipaddress.ip_address(target[4][0]).is_loopback for target in targets)
-
-
-def secret_in(variable: str) -> bytes | str | None:
-    """Return the secret in an environment variable, or the path in the variable of that name with ``_FILE``."""
-    secret, path = os.environ.get(variable), os.environ.get(f"{variable}_FILE")
-    if secret and path:
-        raise ConfigError(f"{variable} and {variable}_FILE are both set; unset one of them")
-    # Without white space at its ends, as in a file.
-    return os.fsencode(secret).strip() if secret else path or None

@@ -24,6 +24,7 @@ from coterie._cluster.client.arguments import (
     text,
     whole_number,
 )
+from coterie._cluster.connect.environment import secret_in
 from coterie._cluster.connect.synchronous import Client, Members, connect
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member import defaults
@@ -205,7 +206,7 @@ class Member(Client):
         listen = _listen(name, listen, advertise, peers, join, directory)
         # Only where the member could not start otherwise, so that the environment changes no program that works.
         if secret is None and tls is None and not insecure and defaults.is_off_loopback(listen):
-            secret = defaults.secret_in("COTERIE_SECRET")
+            secret = secret_in("COTERIE_SECRET")
         spans = {
             "heartbeat_interval": heartbeat_interval,
             "read_lease": read_lease,

@@ -62,7 +62,11 @@ def _reduced(thing: Any) -> Any:
         return _store, (type(thing), vars(thing), "path")
     if "ZipStore" in names and _is_from(thing, "zarr") and hasattr(thing, "read_only"):
         return _zip_store, (type(thing), os.path.abspath(thing.path))  # noqa: PTH100 - a str
-    if "FsspecStore" in names and _is_from(thing, "zarr") and "file" in getattr(thing.fs, "sync_fs", thing.fs).protocol:
+    if (
+        "FsspecStore" in names
+        and _is_from(thing, "zarr")
+        and "file" in getattr(thing.fs, "sync_fs", thing.fs).protocol
+    ):
         return _store, (type(thing), vars(thing), "path")
     if "Dataset" in names and _is_from(thing, "h5py") and thing.file.driver == "sec2":
         thing.file.flush()
@@ -72,7 +76,11 @@ def _reduced(thing: Any) -> Any:
             group = thing.group()
             group.sync()
             settings = thing.mask, thing.scale, thing.always_mask, thing.chartostring
-            return _netcdf, (_path_of_open_file(group.filepath()), f"{group.path.rstrip('/')}/{thing.name}", settings)
+            return _netcdf, (
+                _path_of_open_file(group.filepath()),
+                f"{group.path.rstrip('/')}/{thing.name}",
+                settings,
+            )
     return None
 
 
@@ -81,7 +89,9 @@ def _path_of_open_file(name: str, descriptor: int | None = None) -> str:
     if "://" in name:
         return name
     link = f"/proc/self/fd/{descriptor}"
-    return os.path.realpath(link) if not os.path.isabs(name) and os.path.exists(link) else os.path.abspath(name)  # noqa: PTH100, PTH110, PTH117
+    return (
+        os.path.realpath(link) if not os.path.isabs(name) and os.path.exists(link) else os.path.abspath(name)
+    )  # noqa: PTH100, PTH110, PTH117
 
 
 def _own_lock() -> Any:
@@ -125,6 +135,8 @@ def _netcdf(path: str, name: str, settings: tuple[bool, ...]) -> Any:
         _check(path)
     with library_lock:
         variable = import_module("netCDF4").Dataset(path)[name]
-        for setter, value in zip(("auto_mask", "auto_scale", "always_mask", "auto_chartostring"), settings, strict=True):
+        for setter, value in zip(
+            ("auto_mask", "auto_scale", "always_mask", "auto_chartostring"), settings, strict=True
+        ):
             getattr(variable, f"set_{setter}")(value)
     return variable

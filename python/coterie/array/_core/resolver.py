@@ -22,7 +22,12 @@ class Resolver:
     had to be in memory so far. Without that, each step would repeat the work of all steps before it.
     """
 
-    def __init__(self, compute: Callable[..., Sequence[Any]], memory_limit: float | str | None, keep_remotely: Callable[[Array], Array | None]) -> None:
+    def __init__(
+        self,
+        compute: Callable[..., Sequence[Any]],
+        memory_limit: float | str | None,
+        keep_remotely: Callable[[Array], Array | None],
+    ) -> None:
         self._compute = compute
         #: Persists an array on the cluster that computes; returns None without one.
         self.keep_remotely = keep_remotely

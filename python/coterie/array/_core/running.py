@@ -222,13 +222,19 @@ def _resolver(settings: dict[str, Any]) -> Resolver:
     """Return a resolver that computes with these settings of `compute`."""
 
     def compute_inputs(*arrays: Array) -> tuple[Any, ...]:
-        _warn_of_pull(arrays, "NumPy needs whole arrays for an operation on objects or on unknown lengths", settings)
+        _warn_of_pull(
+            arrays, "NumPy needs whole arrays for an operation on objects or on unknown lengths", settings
+        )
         with inside(spills=True):
             return compute(*arrays, **settings)
 
     def keep_remotely(array: Array) -> Array | None:
         engine = engine_for([array], settings.get("engine"), settings.get("scheduler"))
-        return None if engine is None or engine.is_local else _persist_remotely([array], engine, progress=False)[0]
+        return (
+            None
+            if engine is None or engine.is_local
+            else _persist_remotely([array], engine, progress=False)[0]
+        )
 
     return Resolver(compute_inputs, settings.get("memory_limit"), keep_remotely)
 
@@ -254,7 +260,9 @@ def _engines() -> Any:
     return import_module(_ENGINES)
 
 
-def _compute_remotely(args: tuple[Any, ...], engine: Engine, progress: bool | Callable[..., Any]) -> tuple[Any, ...]:
+def _compute_remotely(
+    args: tuple[Any, ...], engine: Engine, progress: bool | Callable[..., Any]
+) -> tuple[Any, ...]:
     from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - most compute here
 
     def run(arrays: list[Array]) -> list[Any]:
@@ -265,7 +273,9 @@ def _compute_remotely(args: tuple[Any, ...], engine: Engine, progress: bool | Ca
         return _results(args, run, {"engine": engine})
 
 
-def _persist_remotely(arrays: list[Array], engine: Engine, progress: bool | Callable[..., Any]) -> list[Array]:
+def _persist_remotely(
+    arrays: list[Array], engine: Engine, progress: bool | Callable[..., Any]
+) -> list[Array]:
     from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - most compute here
 
     with _engines().use_engine(engine):
@@ -276,7 +286,9 @@ def _persist_remotely(arrays: list[Array], engine: Engine, progress: bool | Call
         ]
         known = [one for one in plain if one._unresolved is None]
         nodes = iter(cluster.persist([node(one) for one in known], engine, progress))
-    kept = iter([from_node(next(nodes), one.chunks, one.dtype) if one._unresolved is None else one for one in plain])
+    kept = iter(
+        [from_node(next(nodes), one.chunks, one.dtype) if one._unresolved is None else one for one in plain]
+    )
     return [
         promise(Masked(data := next(kept), next(kept), one._unresolved.fill_value), data.chunks, one.dtype)
         if is_masked(one)
@@ -286,7 +298,11 @@ def _persist_remotely(arrays: list[Array], engine: Engine, progress: bool | Call
 
 
 def _with_chunks(kept: Array, array: Array) -> Array:
-    return kept if math.isnan(array.size) or kept._node is None else from_node(kept._node, array.chunks, kept.dtype)
+    return (
+        kept
+        if math.isnan(array.size) or kept._node is None
+        else from_node(kept._node, array.chunks, kept.dtype)
+    )
 
 
 def _elements_and_mask(array: Any) -> list[Array]:

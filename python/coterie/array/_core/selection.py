@@ -79,7 +79,9 @@ def _selected_remotely(values: Array, mask: Array, resolver: Resolver) -> Array:
     return _picked(values, mask, used, counts[counts > 0].tolist(), chunks)
 
 
-def _picked(values: Array, mask: Array, pieces: list[tuple[int, int]], counts: list[int], chunks: Any = None) -> Array:
+def _picked(
+    values: Array, mask: Array, pieces: list[tuple[int, int]], counts: list[int], chunks: Any = None
+) -> Array:
     """Return the rows that a mask selects from some pieces; `counts` says how many from each."""
     cuts = [chunking.cuts(tuple(counts)), *([0, length] for length in values.shape[1:])]
     inputs = [(array, [(0, pieces), *[None] * (array.ndim - 1)]) for array in (values, mask)]

@@ -104,7 +104,11 @@ def to_zarr(
 
     arr = creation.asarray(arr)
     shape = arr._known()
-    settings = {name: kwargs.pop(name) for name in ("engine", "scheduler", "progress", "memory_limit") if name in kwargs}
+    settings = {
+        name: kwargs.pop(name)
+        for name in ("engine", "scheduler", "progress", "memory_limit")
+        if name in kwargs
+    }
     if isinstance(url, zarr.Array):
         if kwargs or component is not None:
             raise ValueError(f"{min(kwargs, default='component')}= is for a new array, but this one exists")
@@ -130,7 +134,9 @@ def to_zarr(
             **{"dtype": arr.dtype, **given, **kwargs},
         )
     # No lock is needed, as store() gives each stored chunk a single writer.
-    return storing.store(arr, url, lock=False, regions=region, compute=compute, return_stored=return_stored, **settings)
+    return storing.store(
+        arr, url, lock=False, regions=region, compute=compute, return_stored=return_stored, **settings
+    )
 
 
 def to_hdf5(filename: Any, *args: Any, chunks: Any = True, **kwargs: Any) -> None:

@@ -86,7 +86,11 @@ def _sources(x: Any) -> Iterator[Any]:
         seen[id(array)] = array
         for name, parts in array_steps([node(one) for one in resolved_inputs(array)])[0]:
             function = parts[0] if name == "call" else None
-            source = cast("Any", function).reader.source if hasattr(function, "reader") else getattr(function, "dask_array", None)
+            source = (
+                cast("Any", function).reader.source
+                if hasattr(function, "reader")
+                else getattr(function, "dask_array", None)
+            )
             if source is not None and _library(source) == "dask":
                 stack += _within_dask(source)
                 # Its own sources are layers of a single value.

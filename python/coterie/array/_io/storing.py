@@ -132,7 +132,9 @@ def _overwrites_input(sources: list[Array], targets: list[Any], regions: list[An
                     is_own = at == number and array is source and regions[at] is None
                     if not _overlaps(read, target):
                         continue
-                    if not (is_own and _layout(read) == _layout(target) and _stays(steps, slot, source.shape)):
+                    if not (
+                        is_own and _layout(read) == _layout(target) and _stays(steps, slot, source.shape)
+                    ):
                         return True
                     answer = False
     return answer
@@ -270,16 +272,27 @@ def _by_stored_chunks(source: Array, target: Any, region: list[Any]) -> Array:
 class _Writer:
     """Writes the chunks of an array to a target. With `reads` it returns what the target has then."""
 
-    def __init__(self, target: Any, lock: Any, region: list[Any], cuts: list[list[int]], dtype: Any, reads: bool) -> None:
+    def __init__(
+        self, target: Any, lock: Any, region: list[Any], cuts: list[list[int]], dtype: Any, reads: bool
+    ) -> None:
         self._target, self._lock, self._region = target, lock, region
         self._cuts, self._dtype, self._reads = cuts, dtype, reads
 
     def __reduce__(self) -> Any:
-        return _Writer, (Portable(self._target), Portable(self._lock), self._region, self._cuts, self._dtype, self._reads)
+        return _Writer, (
+            Portable(self._target),
+            Portable(self._lock),
+            self._region,
+            self._cuts,
+            self._dtype,
+            self._reads,
+        )
 
     def __call__(self, block: tuple[int, ...], blocks: list[Any]) -> Any:
         target = self._target
-        spans = iter([slice(cut[index], cut[index + 1]) for cut, index in zip(self._cuts, block, strict=True)])
+        spans = iter(
+            [slice(cut[index], cut[index + 1]) for cut, index in zip(self._cuts, block, strict=True)]
+        )
         part = tuple(one if isinstance(one, int) else _slice(one[next(spans)]) for one in self._region)
         if blocks[0].dtype != self._dtype:
             # The target may have been made for a width that was not known yet.
@@ -290,12 +303,16 @@ class _Writer:
             return target[part] if self._reads else np.zeros((1,) * len(block), bool)
 
 
-def _written(source: Array, target: Any, region: list[Any], lock: Any, reads: bool, stays_here: bool) -> Array:
+def _written(
+    source: Array, target: Any, region: list[Any], lock: Any, reads: bool, stays_here: bool
+) -> Array:
     # Any other target would silently get the elements under the mask.
     if is_masked(source) and not isinstance(target, np.ma.MaskedArray) and not _knows_masks(target):
         raise refuse_mask(store)
     source = _by_stored_chunks(source, target, region)
-    write = _Writer(target, lock, region, [chunking.cuts(parts) for parts in source.chunks], source.dtype, reads)
+    write = _Writer(
+        target, lock, region, [chunking.cuts(parts) for parts in source.chunks], source.dtype, reads
+    )
     letters = tuple(range(source.ndim))
     chunks = source.chunks if reads else [(1,) * len(parts) for parts in source.chunks]
     dtype = getattr(target, "dtype", source.dtype) if reads else np.dtype(bool)
@@ -351,7 +368,9 @@ def to_npy_stack(dirname: Any, x: Array, axis: int = 0) -> None:
         return np.zeros((1,) * len(block), bool)
 
     ones = [(1,) * len(parts) for parts in x.chunks]
-    call_blocks(write, "to_npy_stack", [(x, letters)], letters, ones, np.dtype(bool), stays_here=True).compute()
+    call_blocks(
+        write, "to_npy_stack", [(x, letters)], letters, ones, np.dtype(bool), stays_here=True
+    ).compute()
 
 
 def from_npy_stack(dirname: Any, mmap_mode: Any = "r") -> Array:

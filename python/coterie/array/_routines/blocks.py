@@ -263,9 +263,12 @@ def call_blocks(
         return _Input(len(inputs) + len(whole) - 1)
 
     # `call` may be sent to workers, so it must not refer to arrays: pickling would compute them.
-    plain = map_arrays(position, [[None if letters is not None else arg for arg, letters in pairs], kwargs or {}])
+    plain = map_arrays(
+        position, [[None if letters is not None else arg for arg, letters in pairs], kwargs or {}]
+    )
     lists = [
-        None if letters is None else _list_cuts(arg, letters, out_ind) if as_lists else [] for arg, letters in pairs
+        None if letters is None else _list_cuts(arg, letters, out_ind) if as_lists else []
+        for arg, letters in pairs
     ]
     inputs += [(node(array), [None] * array.ndim) for array in whole]
     dtypes += [array.dtype for array in whole]
@@ -274,7 +277,8 @@ def call_blocks(
         remaining = iter(blocks)
         others, named = map_arrays(lambda one: blocks[one.position], plain, _Input)
         given = [
-            other if cuts is None else _listed(next(remaining), cuts) for cuts, other in zip(lists, others, strict=True)
+            other if cuts is None else _listed(next(remaining), cuts)
+            for cuts, other in zip(lists, others, strict=True)
         ]
         # The other CPUs have blocks of their own, so what the function computes itself gets no threads.
         with running.inside(deep=True):

@@ -51,9 +51,11 @@ def _related(
             matrix = matrix if kind.kind == "c" else matrix.clip(-1, 1)
         return matrix if count > 1 else matrix[0, 0]
 
+    given = len(rows)
+
     def relate(*blocks: Any) -> Any:
-        weighted = dict(zip(names, blocks[len(rows) :], strict=True))
-        return function(*blocks[: len(rows)], dtype=dtype, **settings, **weighted)
+        weighted = dict(zip(names, blocks[given:], strict=True))
+        return function(*blocks[:given], dtype=dtype, **settings, **weighted)
 
     chunks = () if count == 1 else ((count,), (count,))
     return calls.whole(relate, function.__name__, inputs, chunks, kind)

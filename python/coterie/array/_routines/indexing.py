@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import operator
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from numbers import Integral
 from typing import Any, cast
@@ -176,6 +176,17 @@ def _elements(x: np.ndarray[Any, Any], parts: list[Any]) -> np.ndarray[Any, Any]
     return np.asarray(x)[(*parts, ...)]
 
 
+def _with_indices(parts: list[Any]) -> Callable[[Sequence[Any]], tuple[Any, ...]]:
+    """Return a function that puts elements in the places of an index's lazy arrays. It does not hold these arrays."""
+    known = [(isinstance(part, Array), None if isinstance(part, Array) else part) for part in parts]
+
+    def filled(indices: Sequence[Any]) -> tuple[Any, ...]:
+        remaining = iter(indices)
+        return tuple(next(remaining) if is_lazy else part for is_lazy, part in known)
+
+    return filled
+
+
 def _get_lazy(x: Array, parts: list[Any]) -> Array:
     """Return the elements that an index selects if the array or the index is not known yet."""
     selection = selection_of(x)
@@ -199,11 +210,10 @@ def _get_lazy(x: Array, parts: list[Any]) -> Array:
                 operator.getitem, "x[places]", [x, places], [[None], letters], letters, places.chunks, x.dtype
             )
 
+        filled = _with_indices(parts)
+
         def pick(block: np.ndarray[Any, Any], *indices: np.ndarray[Any, Any]) -> Any:
-            known = list(parts)
-            for position, one in zip(pointers, indices, strict=True):
-                known[position] = one
-            return block[tuple(known)]
+            return block[filled(indices)]
 
         arrays = [x, *(parts[position] for position in pointers)]
         chunks = list(_alike(x, *parts).chunks)
@@ -475,11 +485,10 @@ def put(x: Array, key: Any, value: Any) -> Array:
         if not tables or (len(tables) == 1 and tables[0].ndim == 1):
             return _overlaid(x, plain, value)
 
+    filled = _with_indices(parts)
+
     def assign(block: Any, value: Any, *indices: Any) -> Any:
-        known = iter(indices)
-        return _assigned(
-            block, tuple(next(known) if isinstance(part, Array) else part for part in parts), value
-        )
+        return _assigned(block, filled(indices), value)
 
     # The engine has no expression for the remaining kinds of indices, so NumPy assigns to a copy of the whole
     # array.

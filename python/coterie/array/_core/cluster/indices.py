@@ -114,7 +114,9 @@ def covering(ranges: Sequence[tuple[int, int]]) -> Indices:
 
 def take(array: Elements, selection: Selection) -> Elements:
     """Return a part of an array: a view, if ranges select it."""
-    ranges = [slice(one.start, one.stop, one.step) if isinstance(one, range) else slice(None) for one in selection]
+    ranges = [
+        slice(one.start, one.stop, one.step) if isinstance(one, range) else slice(None) for one in selection
+    ]
     array = array[(*ranges, ...)]
     for axis, indices in enumerate(selection):
         if not isinstance(indices, range):

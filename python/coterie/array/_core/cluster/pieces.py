@@ -69,7 +69,9 @@ class Writer:
         if step.kind == "assemble":
             shape = len(step.inputs), len(step.shape)
             self._starts = np.array([origin for origin, _ in step.args[0]], np.int64).reshape(shape)
-            self._ends = self._starts + np.array([part.shape for part in step.inputs], np.int64).reshape(shape)
+            self._ends = self._starts + np.array([part.shape for part in step.inputs], np.int64).reshape(
+                shape
+            )
 
     def write(self, request: Request) -> None:
         """Write the instructions for a request."""
@@ -89,7 +91,9 @@ class Writer:
     _drawn = _count
 
     def _source(self, step: Step, job: Job, selection: Selection, slot: int) -> None:
-        job.select(step, job.write(step, "source", self._function(job), step.shape, step.dtype), selection, slot)
+        job.select(
+            step, job.write(step, "source", self._function(job), step.shape, step.dtype), selection, slot
+        )
 
     def _map(self, step: Step, job: Job, selection: Selection, slot: int) -> None:
         inputs = [self._ask(one, job, selection) for one in step.inputs]
@@ -97,7 +101,9 @@ class Writer:
 
     def _elementwise(self, step: Step, job: Job, selection: Selection, slot: int) -> None:
         inputs = [self._ask(one, job, selection) for one in step.inputs]
-        job.write(step, "elementwise", self._function(job), inputs, ix.lengths(selection), step.dtype, slot=slot)
+        job.write(
+            step, "elementwise", self._function(job), inputs, ix.lengths(selection), step.dtype, slot=slot
+        )
 
     def _view(self, step: Step, job: Job, selection: Selection, slot: int) -> None:
         read: list[Indices] = []
@@ -119,7 +125,11 @@ class Writer:
                 dim, start, stride = axis
                 wanted = selection[dim]
                 if isinstance(wanted, range):
-                    read.append(range(start + stride * wanted[-1], start + stride * wanted[0] + 1, -stride * wanted.step))
+                    read.append(
+                        range(
+                            start + stride * wanted[-1], start + stride * wanted[0] + 1, -stride * wanted.step
+                        )
+                    )
                 else:
                     read.append(start + stride * wanted[::-1])
                 axes.append((dim, len(wanted) - 1, -1))
@@ -134,7 +144,10 @@ class Writer:
         kept: list[Indices] = []
         for before, after in groups(old, step.shape):
             wanted = selection[after[0]]
-            old_row, new_row = (math.prod(old[one] for one in before[1:]), math.prod(step.shape[one] for one in after[1:]))
+            old_row, new_row = (
+                math.prod(old[one] for one in before[1:]),
+                math.prod(step.shape[one] for one in after[1:]),
+            )
             if old_row == new_row:
                 read[before[0]] = made[after[0]] = wanted
                 start = 0
@@ -168,7 +181,9 @@ class Writer:
         job.write(step, "assemble", parts, ix.lengths(selection), slot=slot)
 
     def _fold(self, step: Step, job: Job, selection: Selection, slot: int) -> None:
-        source = self._ask(step.inputs[0], job, with_reduced(step, selection, ix.everything(step.inputs[0].shape)))
+        source = self._ask(
+            step.inputs[0], job, with_reduced(step, selection, ix.everything(step.inputs[0].shape))
+        )
         job.write(step, "fold", source, *step.args[1:], slot=slot)
 
     def _scan(self, step: Step, job: Job, selection: Selection, slot: int) -> None:

@@ -58,7 +58,10 @@ class Plan:
         self._dump = Dumper(Main())
 
     def task(
-        self, name: str, parts: Sequence[tuple[Step, Selection]], finish: Callable[[list[Any]], Any] | None = None
+        self,
+        name: str,
+        parts: Sequence[tuple[Step, Selection]],
+        finish: Callable[[list[Any]], Any] | None = None,
     ) -> Task:
         """Return a task whose value is a list with the elements of each part, or what `finish` makes of that."""
         job = Job(name, finish)
@@ -104,7 +107,11 @@ class Plan:
             raise UnsentError(step.name) from error
         size = len(parcel[0]) + sum(map(len, parcel[1]))
         # Dask sends a few tasks to the worker that has their input, and so all to the same one.
-        return parcel if size * tasks <= SMALL or (size <= SMALL and tasks <= 2 * self._steps.workers) else Shared(parcel)
+        return (
+            parcel
+            if size * tasks <= SMALL or (size <= SMALL and tasks <= 2 * self._steps.workers)
+            else Shared(parcel)
+        )
 
     def _is_stage(self, step: Step, requests: list[Request]) -> bool:
         """Whether a step gets tasks of its own."""
@@ -112,7 +119,11 @@ class Plan:
             return True
         largest = math.prod(max(np.diff(cuts).tolist()) for cuts in step.grid)
         most = max(ix.volume(request.selection) for request in requests)
-        if step.kind != "memory" and most > 2 * largest and most / step.size * self._steps.pieces(step.stored) > 3:
+        if (
+            step.kind != "memory"
+            and most > 2 * largest
+            and most / step.size * self._steps.pieces(step.stored) > 3
+        ):
             return True
         if len(requests) == 1:
             return False
@@ -125,7 +136,9 @@ class Plan:
                     return True
                 seen[numbers] = True
             return False
-        if step.kind not in ("source", "fold", "scan", "memory") or (step.kind == "memory" and step.stored < SMALL / 64):
+        if step.kind not in ("source", "fold", "scan", "memory") or (
+            step.kind == "memory" and step.stored < SMALL / 64
+        ):
             return False
         done = [computed(step, request.selection) for request in requests]
         hull = math.prod(
@@ -178,11 +191,13 @@ class Plan:
 
         Each stage has a grid between the two, so the number of parts grows as n log n, and not with the square.
         """
+        widest = math.inf
         while True:
             counts = [ix.volume(tuple(map(ix.blocks, step.grid, one.selection))) for one in requests]
             wide = [one for one, count in zip(requests, counts, strict=True) if count > FAN]
-            if len(wide) <= FAN:
+            if len(wide) <= FAN or max(counts) >= widest:
                 return requests
+            widest = max(counts)
             share = 1 / math.ceil(math.log(max(counts), FAN))
             grid = []
             for axis, cuts in enumerate(step.grid):
@@ -195,12 +210,12 @@ class Plan:
                 return requests
             narrow = [one for one, count in zip(requests, counts, strict=True) if count <= FAN]
             requests = narrow + self._stage(step, wide, grid, "rechunk")
-            if len(requests) > 4 * (len(narrow) + len(wide) + steps.count(step.grid)):
-                return requests
 
     def _read_persisted(self, step: Step, requests: list[Request]) -> None:
         def piece(position: tuple[int, ...], _: Selection) -> _Piece:
-            box = tuple(range(cuts[one], cuts[one + 1]) for cuts, one in zip(step.grid, position, strict=True))
+            box = tuple(
+                range(cuts[one], cuts[one + 1]) for cuts, one in zip(step.grid, position, strict=True)
+            )
             return _Piece(step.function.handles[position], 0, box)
 
         self._serve(step, self._shuffled(step, requests), step.grid, piece)
@@ -226,12 +241,20 @@ class Plan:
             first = len(job.program.results)
             for slot, fold in self._folds(step, job, selection):
                 job.output(job.write(step, "fold", slot, fold, reduced))
-            states.append((job.task, (slice(first, len(job.program.results)), (selection, values.shape, reduced))))
+            states.append(
+                (job.task, (slice(first, len(job.program.results)), (selection, values.shape, reduced)))
+            )
         fan = min(max(steps.PIECE // (ix.volume(kept) * 8), 2), FAN)
         while len(states) > 1:
             some = [states[start : start + fan] for start in range(0, len(states), fan)]
             merged = [
-                Task(f"merge {step.name}", programs.merge, name, [task for task, _ in one], tuple(how for _, how in one))
+                Task(
+                    f"merge {step.name}",
+                    programs.merge,
+                    name,
+                    [task for task, _ in one],
+                    tuple(how for _, how in one),
+                )
                 for one in some
             ]
             states = [(task, (slice(None), None)) for task in merged]

@@ -46,13 +46,21 @@ def _bounds(samples: list[Any], stride: int, ranks: Ranks) -> tuple[int, list[tu
         # Each sampled element stands for `stride` elements up to it. A piece has fewer than that after its last one
         # below any value.
         low, high = rank // stride - len(samples), rank // stride
-        bounds.append((rank, sample[low] if low >= 0 else ends.min(), sample[high] if high < len(sample) else ends.max()))
+        bounds.append(
+            (
+                rank,
+                sample[low] if low >= 0 else ends.min(),
+                sample[high] if high < len(sample) else ends.max(),
+            )
+        )
     return count, bounds
 
 
 def _near(piece: Elements, bounds: tuple[int, list[Any]]) -> list[tuple[int, Elements]]:
     """Return for each rank how many elements are at most its lower bound, and those strictly between both bounds."""
-    ends = [(np.searchsorted(piece, low, "right"), np.searchsorted(piece, high)) for _, low, high in bounds[1]]
+    ends = [
+        (np.searchsorted(piece, low, "right"), np.searchsorted(piece, high)) for _, low, high in bounds[1]
+    ]
     return [(int(start), piece[start:end].copy()) for start, end in ends]
 
 
@@ -64,6 +72,8 @@ def _statistic(
         inner = np.concatenate([one for _, one in near])
         position = rank - sum(count for count, _ in near)
         is_inner = 0 <= position < len(inner)
-        elements.append(np.partition(inner, position)[position] if is_inner else low if position < 0 else high)
+        elements.append(
+            np.partition(inner, position)[position] if is_inner else low if position < 0 else high
+        )
     with np.errstate(all="ignore"):
         return [np.asarray(ranks.result(bounds[0], np.array(elements)), dtype).reshape(shape)]

@@ -39,8 +39,12 @@ class Persisted(Home):
         wanted = tuple(range(*ends) for ends in region)
         result = np.empty(ix.lengths(wanted), self._dtype)
         for position in product(*map(ix.blocks, self._grid, wanted)):
-            box = tuple(range(cuts[one], cuts[one + 1]) for cuts, one in zip(self._grid, position, strict=True))
-            both = tuple(range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(box, wanted, strict=True))
+            box = tuple(
+                range(cuts[one], cuts[one + 1]) for cuts, one in zip(self._grid, position, strict=True)
+            )
+            both = tuple(
+                range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(box, wanted, strict=True)
+            )
             part = Task("split", programs.part, self.handles[position], 0, ix.within(box, both))
             ix.take(result, ix.within(wanted, both))[...] = self.engine.run([part])[0][0]
         return result
@@ -71,11 +75,20 @@ def persist(nodes: Sequence[ArrayNode], engine: Engine, progress: bool | Watcher
     """Compute expressions together, and return expressions that read the results on the workers."""
     recorded, results = _recorded(nodes, engine)
     if any(name == "call" and hasattr(args[0], "stays_here") for name, args in recorded):
-        return [ArrayNode.memory(np.asarray(one)) for one in _partly_here(recorded, results, engine, progress)]
+        return [
+            ArrayNode.memory(np.asarray(one)) for one in _partly_here(recorded, results, engine, progress)
+        ]
     expressions = Steps(recorded, results, engine.size)
     return [
         ArrayNode.call(
-            Persisted(engine, step.grid, handles, step.dtype), "persisted", [], step.shape, step.dtype, step.grid, True, True
+            Persisted(engine, step.grid, handles, step.dtype),
+            "persisted",
+            [],
+            step.shape,
+            step.dtype,
+            step.grid,
+            True,
+            True,
         )
         if step.size
         else ArrayNode.memory(np.empty(step.shape, step.dtype))
@@ -92,7 +105,9 @@ def tasks(
     """Return a task for each part: a selection of each expression, and a function for the list of their elements."""
     expressions = Steps(*_recorded(nodes, engine), engine.size)
     plan = Plan(expressions)
-    made = [plan.task(name, list(zip(expressions.results, one, strict=True)), finish) for one, finish in parts]
+    made = [
+        plan.task(name, list(zip(expressions.results, one, strict=True)), finish) for one, finish in parts
+    ]
     _finish(plan)
     return made
 
@@ -112,7 +127,10 @@ def each_block(
     parts = [
         (
             [
-                tuple(range(*span[1][block[span[0]]]) if span else range(length) for span, length in zip(spans, shape, strict=True))
+                tuple(
+                    range(*span[1][block[span[0]]]) if span else range(length)
+                    for span, length in zip(spans, shape, strict=True)
+                )
                 for (_, spans), shape in zip(inputs, shapes, strict=True)
             ],
             functools.partial(_on_block, function, block, dtypes),
@@ -122,8 +140,12 @@ def each_block(
     return list(zip(blocks, engine.run(tasks(nodes, engine, name, parts)), strict=True))
 
 
-def _on_block(function: Any, block: tuple[int, ...], dtypes: Sequence[np.dtype[Any]], arrays: list[Elements]) -> Any:
-    return np.asarray(function(block, [array.view(dtype) for array, dtype in zip(arrays, dtypes, strict=True)]))
+def _on_block(
+    function: Any, block: tuple[int, ...], dtypes: Sequence[np.dtype[Any]], arrays: list[Elements]
+) -> Any:
+    return np.asarray(
+        function(block, [array.view(dtype) for array, dtype in zip(arrays, dtypes, strict=True)])
+    )
 
 
 def warn_of_pull(size: float, reason: str, engine: Engine) -> None:
@@ -141,7 +163,10 @@ def _recorded(nodes: Sequence[ArrayNode], engine: Engine) -> tuple[list[tuple[st
             shape = args[3]
             size = math.prod(shape) * np.dtype(args[4]).itemsize
             warn_of_pull(size, "an array is made from others of unknown length", engine)
-            recorded[slot] = "memory", (args[0]((0,) * len(shape), tuple((0, length) for length in shape), []),)
+            recorded[slot] = (
+                "memory",
+                (args[0]((0,) * len(shape), tuple((0, length) for length in shape), []),),
+            )
     return recorded, results
 
 
@@ -196,10 +221,15 @@ def _partly_here(
     inputs = [[one.number for one in step.inputs] for step in parsed]
     is_here: list[bool] = []
     for (name, args), slots in zip(recorded, inputs, strict=True):
-        is_here.append((name == "call" and hasattr(args[0], "stays_here")) or any(is_here[one] for one in slots))
+        is_here.append(
+            (name == "call" and hasattr(args[0], "stays_here")) or any(is_here[one] for one in slots)
+        )
     needed = {*results, *(one for slots, here in zip(inputs, is_here, strict=True) if here for one in slots)}
     border = [slot for slot in sorted(needed) if not is_here[slot] and not nodes[slot].is_memory]
-    if engine.is_local and sum(parsed[slot].size * parsed[slot].itemsize for slot in border) > 10 * steps.PIECE:
+    if (
+        engine.is_local
+        and sum(parsed[slot].size * parsed[slot].itemsize for slot in border) > 10 * steps.PIECE
+    ):
         # A pool would keep all of that in this process. Its own threads use the same CPUs, and need little memory.
         return array_compute([nodes[slot] for slot in results], engine.size)
     try:

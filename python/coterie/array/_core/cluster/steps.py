@@ -255,7 +255,9 @@ def _followed(step: Step, source: Step) -> Grid:
                 cuts[axis[0]].update(changes.tolist() if len(changes) < 2 * len(old) else ())
             elif isinstance(axis, tuple) and axis[2]:
                 dim, start, stride = axis
-                cuts[dim].update(-((start - cut + (stride < 0)) // stride) + (stride < 0) for cut in old[1:-1])
+                cuts[dim].update(
+                    -((start - cut + (stride < 0)) // stride) + (stride < 0) for cut in old[1:-1]
+                )
     elif step.kind == "reshape":
         for before, after in groups(source.shape, step.shape):
             cuts[after[0]].update(
@@ -270,7 +272,9 @@ def _followed(step: Step, source: Step) -> Grid:
                 cuts[span].update(_nearest(step.cuts[span], old))
     else:
         return list(source.grid)
-    return [sorted(cut for cut in one if 0 <= cut <= length) for one, length in zip(cuts, step.shape, strict=True)]
+    return [
+        sorted(cut for cut in one if 0 <= cut <= length) for one, length in zip(cuts, step.shape, strict=True)
+    ]
 
 
 def _assembled(step: Step) -> Grid:

@@ -1,0 +1,92 @@
+"""Plans for clusters, run in this process. `test_laws.py` has random expressions, and `tests/engines` real clusters."""
+
+from __future__ import annotations
+
+import threading
+
+import numpy as np
+import pytest
+
+import coterie
+import coterie.array as da
+from coterie._pool.remote.engines import InProcess
+from coterie._pool.remote.graph import calls
+from coterie.array._core import calls as block_calls
+from coterie.array._core.cluster import plan, running, steps
+
+zarr = pytest.importorskip("zarr")
+VALUES = np.random.default_rng(0).random((64, 64))
+
+
+class Counting(InProcess):
+    """Counts tasks, and runs each of them twice, as a cluster may."""
+
+    tasks = 0
+
+    def start(self, sources):
+        self.tasks += sum(1 for _ in calls(sources))
+        super().start(sources)
+        return super().start(sources)
+
+
+@pytest.fixture(autouse=True)
+def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    for module, name, value in (
+        (steps, "PIECE", 512),
+        (steps, "LEAST", 8),
+        (plan, "SMALL", 0),
+        (running, "FEW", 0),
+    ):
+        monkeypatch.setattr(module, name, value)
+    monkeypatch.setattr(block_calls, "PIECE", 64)
+
+
+def test_the_tasks_of_a_shuffle_do_not_grow_with_the_square(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plan, "FAN", 8)
+    rows = da.from_array(VALUES, (1, 64)).map_blocks(np.copy)
+    columns = rows.rechunk((64, 1)).map_blocks(np.copy)
+    np.testing.assert_array_equal(columns.compute(engine=(engine := Counting())), VALUES)
+    assert 128 < engine.tasks < 64 * 64 / 3
+
+
+@pytest.mark.parametrize("method", ["linear", "lower", "midpoint"])
+@pytest.mark.parametrize("distinct", [1, 3, 10**6])
+def test_quantiles_of_all_pieces_are_exact(method: str, distinct: int) -> None:
+    values = np.floor(VALUES * distinct)
+    values[:9], values[20, 3] = np.nan, -np.inf
+    q, x = np.linspace(0.01, 1, 23), da.from_array(values, 8)
+    actual = da.nanquantile(x, q, method=method).compute(engine=InProcess())
+    np.testing.assert_array_equal(actual, np.nanquantile(values, q, method=method))
+    assert np.isnan(da.median(x).compute(engine=InProcess()))
+
+
+def test_a_repeated_task_does_not_change_a_store_twice(tmp_path) -> None:
+    target = zarr.create_array(tmp_path, data=VALUES, chunks=(8, 64))
+    da.to_zarr(da.from_zarr(target) + 1, target, engine=Counting())
+    np.testing.assert_array_equal(target[:], VALUES + 1)
+
+
+@pytest.mark.parametrize("make", [np.zeros, zarr.zeros])
+def test_a_target_in_memory_is_written_by_the_caller(make) -> None:
+    da.store(da.from_array(VALUES, 8) * 2, target := make(VALUES.shape), engine=(engine := Counting()))
+    np.testing.assert_array_equal(target[:], VALUES * 2)
+    assert engine.tasks
+
+
+def test_what_cannot_stay_on_a_cluster_says_so_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(running, "PULLED", 1000)
+    monkeypatch.setattr(plan, "_HELD", 1000)
+    x, lock = da.from_array(VALUES, 8) + 1, threading.Lock()
+    with coterie.use_engine(InProcess()):
+        with pytest.warns(RuntimeWarning, match="come from the cluster to this process"):
+            x.astype(object).sum().compute()
+        with pytest.warns(RuntimeWarning, match="cannot be divided among the workers"):
+            da.linalg.inv(x).compute()
+        with pytest.raises(coterie.ConfigError, match="cannot be sent to the workers"):
+            x.map_blocks(lambda block: lock and block, dtype=float).compute()
+
+
+def test_a_persisted_array_is_refused_on_another_cluster() -> None:
+    kept = (da.from_array(VALUES, 8) + 1).persist(engine=InProcess())
+    with pytest.raises(coterie.ConfigError, match="another cluster"):
+        kept.sum().compute(engine=InProcess())
