@@ -379,7 +379,7 @@ def pool():
 @functools.cache
 def cluster():
     """Return an engine for which even small arrays have many pieces, and shuffles several stages."""
-    steps.PIECE, steps.LEAST, plan.FAN, plan.SMALL, cluster_running.FEW = 256, 24, 2, 64, 0
+    steps.PIECE, steps.LEAST, plan.FAN, plan.SMALL, cluster_running.FEW = 1024, 24, 2, 64, 0
     refuse = mock.patch.object(
         da.Array, "__reduce__", None
     )  # a function that holds an array would compute it

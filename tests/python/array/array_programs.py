@@ -499,8 +499,12 @@ def describe(actual: _Array, wanted: _Array) -> str:
 
 # ── Searching ────────────────────────────────────────────────────────────────────────────────────────────────────────
 
-# A pool is slow to start.
-WAYS = [*["", "threads=1", "threads=3", "scheduler='synchronous'", "engine=cluster()"] * 12, "engine=pool()"]
+# A pool is slow to start, and tasks are slow to pickle.
+WAYS = [
+    *["", "threads=1", "threads=3", "scheduler='synchronous'"] * 11,
+    *["engine=cluster()"] * 4,
+    "engine=pool()",
+]
 if "CHAINS_ENGINE" in os.environ:  # the address of a cluster, or empty for tasks in this process
     WAYS = ["engine=cluster()"]
 # The processor's seconds and the bytes that a program may take. A process that takes more is ended, or one that

@@ -9,6 +9,7 @@ import math
 import os
 import sys
 import threading
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
@@ -166,6 +167,9 @@ def compute(
     if (remote := engine_for(args, engine, scheduler)) is not None:
         if memory_limit is not None:
             raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
+        if threads or num_workers:
+            message = "threads= and num_workers= apply only to this machine; an engine uses all its workers"
+            warnings.warn(message, RuntimeWarning, stacklevel=2)
         return _compute_remotely(args, remote, progress)
     waiting = 0 if threads or num_workers else _REMOTE_THREADS
     limit = None if memory_limit is None else parse_bytes(memory_limit)

@@ -70,6 +70,9 @@ class _OneThread:
             if not self._inside:
                 self._restore()
 
+    def __reduce__(self) -> str:
+        return "one_thread"  # a worker has its own
+
     def _restore(self) -> None:
         for put, count in self._before:
             put(count)

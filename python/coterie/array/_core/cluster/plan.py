@@ -18,7 +18,6 @@ import numpy as np
 
 from coterie._pool.functions import Dumper, Main
 from coterie._pool.remote.graph import Shared, Source, Task
-from coterie._pool.remote.tasks import packed
 from coterie.array._core.cluster import indices as ix, programs, ranks, steps
 from coterie.array._core.cluster.indices import Selection
 from coterie.array._core.cluster.pieces import Job, Request, Writer, computed, with_reduced
@@ -102,7 +101,8 @@ class Plan:
             return None
         _warn_of_large_blocks(step)
         try:
-            parcel = packed(self._dump, (step.function, step.name, step.cuts))
+            # Unlike `packed`, this names what the function holds if it fails.
+            parcel = self._dump.function((step.function, step.name, step.cuts))[0], []
         except Exception as error:
             raise UnsentError(step.name) from error
         size = len(parcel[0]) + sum(map(len, parcel[1]))
