@@ -12,7 +12,7 @@ import coterie.array as da
 from coterie._pool.remote.engines import InProcess
 from coterie._pool.remote.graph import calls
 from coterie.array._core import calls as block_calls
-from coterie.array._core.cluster import plan, running, steps
+from coterie.array._core.cluster import plan, ranks, running, steps
 
 zarr = pytest.importorskip("zarr")
 VALUES = np.random.default_rng(0).random((64, 64))
@@ -51,7 +51,9 @@ def test_the_tasks_of_a_shuffle_do_not_grow_with_the_square(monkeypatch: pytest.
 
 @pytest.mark.parametrize("method", ["linear", "lower", "midpoint"])
 @pytest.mark.parametrize("distinct", [1, 3, 10**6])
-def test_quantiles_of_all_pieces_are_exact(method: str, distinct: int) -> None:
+@pytest.mark.parametrize("compared", [0, 99])
+def test_quantiles_of_all_pieces_are_exact(method: str, distinct: int, compared: int, monkeypatch) -> None:
+    monkeypatch.setattr(ranks, "_COMPARED", compared)
     values = np.floor(VALUES * distinct)
     values[:9], values[20, 3] = np.nan, -np.inf
     q, x = np.linspace(0.01, 1, 23), da.from_array(values, 8)

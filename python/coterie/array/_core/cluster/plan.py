@@ -222,7 +222,7 @@ class Plan:
 
     def _rank(self, step: Step, requests: list[Request]) -> None:
         (values,) = step.inputs
-        pieces = [self.task("sort", [(values, box)], ranks.ordered) for box in steps.boxes(values.grid)]
+        pieces = [self.task(values.name, [(values, box)], ranks.numbers) for box in steps.boxes(values.grid)]
         task = ranks.task(step.name, pieces, values.size, step.function.ranks, step.shape, step.dtype)
         self._serve(step, requests, step.grid, lambda *_: _Piece(task, 0, steps.whole(step)))
 
