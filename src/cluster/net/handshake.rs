@@ -245,15 +245,16 @@ pub async fn dial_in<S: Channel>(
             return Err(HandshakeError::Here(refusal));
         }
         let verdict: HandshakeVerdict = decode(receive(stream).await?)?;
-        if let Some(refusal) = verdict.refusal {
-            return Err(HandshakeError::ByPeer(refusal));
-        }
-        match secret {
-            // The accepting end must prove the secret, too: anybody may listen at a free port.
-            Some(secret) if !secret.verify(ACCEPTS, said, &verdict.proof) => {
+        // The accepting end must prove the secret, too: anybody may listen at a free port.
+        let is_proved = secret.is_none_or(|secret| secret.verify(ACCEPTS, said, &verdict.proof));
+        match verdict.refusal {
+            None if is_proved => Ok(opening.agree(version)),
+            None => Err(HandshakeError::Here(HandshakeRefusal::Secret)),
+            // This refusal stops a new member, so it needs a proof. Without a binding, it comes with none.
+            Some(HandshakeRefusal::NameTaken { .. }) if binding.is_some() && !is_proved => {
                 Err(HandshakeError::Here(HandshakeRefusal::Secret))
             }
-            _ => Ok(opening.agree(version)),
+            Some(refusal) => Err(HandshakeError::ByPeer(refusal)),
         }
     };
     in_time(HANDSHAKE_TIMEOUT, handshake).await
@@ -294,9 +295,10 @@ pub async fn accept<S: Channel>(
         let refusal = stranger
             .or_else(|| unproved.map(|_| HandshakeRefusal::Secret))
             .or_else(|| judge(&opening.hello, version.min(opening.version_max)));
-        // An end that is refused gets no proof, against which it could test guesses of the secret.
+        // An end without the secret gets no proof, against which it could test guesses. A refusal has one only
+        // with a binding: in plain text, a relay could remove the refusal and keep the proof.
         let proof = match proved {
-            Some(secret) if refusal.is_none() => secret.prove(ACCEPTS, said),
+            Some(secret) if refusal.is_none() || binding.is_some() => secret.prove(ACCEPTS, said),
             _ => Bytes::new(),
         };
         send(stream, &HandshakeVerdict { proof, refusal: refusal.clone() }.to_bytes()).await?;

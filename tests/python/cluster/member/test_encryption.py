@@ -96,8 +96,12 @@ def begins_tls(connection: socket.socket) -> bool:
     return connection.recv(1, socket.MSG_PEEK) == b"\x16"
 
 
-def decrypting(directory: Path, seen: list[bytes]) -> Relaying:
-    """A relay with a session of TLS to each end."""
+def decrypting(
+    directory: Path,
+    seen: list[bytes],
+    passing: Callable[[socket.socket, socket.socket, list[bytes]], None] = copy,
+) -> Relaying:
+    """A relay with a session of TLS to each end, which it gives to `passing`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*issue(directory / "relay", "relay")[:2])
     context.set_alpn_protocols(["coterie-secret"])
@@ -105,7 +109,7 @@ def decrypting(directory: Path, seen: list[bytes]) -> Relaying:
 
     def relaying(inward: socket.socket, onward: socket.socket) -> None:
         with context.wrap_socket(inward, server_side=True) as one, encrypted(onward) as other:
-            copy(one, other, seen)
+            passing(one, other, seen)
 
     return relaying
 
@@ -270,6 +274,59 @@ def test_the_proofs_cover_the_exporter_value_of_rfc_9266(tmp_path: Path) -> None
             client.kv[KEY] = VALUE
         assert member.kv[KEY] == VALUE
     assert set(versions) == {"TLSv1.3", True}
+
+
+def answering(directory: Path, seen: list[bytes], verdict: Callable[[bytes], bytes]) -> Relaying:
+    """A relay that answers the verdict of the dialling end by itself. `seen` gets what that end sends next."""
+
+    def passing(inward: socket.socket, onward: socket.socket, seen: list[bytes]) -> None:
+        write_part(onward, read_part(inward))
+        write_part(inward, read_part(onward))
+        write_part(inward, verdict(read_part(inward)))
+        sent = b""
+        with contextlib.suppress(OSError):
+            sent = inward.recv(1 << 16)
+        seen.append(sent)
+
+    return decrypting(directory, seen, passing)
+
+
+@pytest.mark.parametrize("reflects", [False, True])
+def test_a_client_sends_nothing_to_an_end_with_no_proof_or_the_clients_own(
+    tmp_path: Path, reflects: bool
+) -> None:
+    seen: list[bytes] = []
+    relaying = answering(tmp_path, seen, lambda own: own if reflects else struct.pack("<I?", 0, False))
+    with (
+        alone(tmp_path) as member,
+        relay(port_of(member), relaying) as port,
+        connect(port) as client,
+        pytest.raises(AuthError, match="this end refused the connection: the secret differs"),
+    ):
+        client.kv[KEY] = VALUE
+    assert set(seen) == {b""}
+
+
+def test_a_new_member_ignores_that_its_name_is_taken_unless_that_is_proved(tmp_path: Path) -> None:
+    seen: list[bytes] = []
+    name_taken = struct.pack("<I?BI1sQ", 0, True, 4, 1, b"b", 7)  # no proof, a refusal, its tag, name and id
+    with alone(tmp_path) as a, relay(port_of(a), answering(tmp_path, seen, lambda _: name_taken)) as port:
+        peers = {"a": f"127.0.0.1:{port}", "b": f"{ANYWHERE}:0"}
+        with Member("b", data_dir=tmp_path / "b", peers=peers, secret=SECRET) as b:
+            eventually(lambda: b._raise_if_failed() or len(seen) >= 4)
+            assert b.role == "waiting"
+
+
+def test_a_member_that_has_lost_its_data_learns_that_its_name_is_taken(tmp_path: Path) -> None:
+    with pair(tmp_path, lambda one, other: copy(one, other, [])) as (a, b):
+        a.kv[KEY] = VALUE
+        b.close()
+        peers = {"a": f"127.0.0.1:{port_of(a)}", "b": f"{ANYWHERE}:0"}
+        with (
+            pytest.raises(coterie.CoterieError, match="is a member of the cluster already"),
+            Member("b", data_dir=tmp_path / "empty", peers=peers, secret=SECRET) as again,
+        ):
+            eventually(again._raise_if_failed)
 
 
 def test_a_member_refuses_tls_before_1_3(tmp_path: Path) -> None:
