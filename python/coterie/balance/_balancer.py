@@ -409,11 +409,11 @@ class Balancer(_coterie.Balancer, Generic[Backend]):
         self._follow(backends)
         return self
 
-    def _follow(self, source: Any) -> None:
-        """Take each change of the backends from a service, and keep it alive."""
+    def _follow(self, source: Any, taken: Iterable[Backend] | None = None) -> None:
+        """Take each change of the backends from a service, and keep it alive. `taken` is as in `Service.feed`."""
         if hasattr(source, "feed"):
+            source.feed(self, taken)
             self._source = source
-            source.feed(self)
 
 
 def _backend_stats(

@@ -142,7 +142,7 @@ class Healthy(_Layer[Backend]):
         health = {**spans, **shares, **counts, "slow_start": slow_start}
         self = cls._build(below=below, health=health, seed=checked_seed(seed), clock=clock)
         self._below = below
-        self._follow(below._source)  # noqa: SLF001 - a balancer, too
+        self._follow(below._source, ())  # noqa: SLF001 - a balancer, too
         return self
 
 
@@ -204,7 +204,7 @@ class Trusted(_Layer[Backend]):
         self._below, self._require, self._labels = below, dict(require), find
         for backend, refusal in refusals:
             self._judge(backend, refusal)
-        self._follow(below._source)  # noqa: SLF001 - a balancer, too
+        self._follow(below._source, ())  # noqa: SLF001 - a balancer, too
         return self
 
     def add(self, backend: Backend, weight: SupportsFloat = 1, *, labels: Labels | None = None) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Self, SupportsFloat
 
 from coterie._base.types import Weights
 from coterie.balance._balancer import Backend, Balancer, Clock, Labels, check_positive, checked_seed
-from coterie.exceptions import ConfigError
+from coterie.exceptions import ConfigError, StoppedError
 
 if TYPE_CHECKING:
     from coterie.ring import Ring
@@ -262,7 +263,8 @@ class Hashed(Balancer[Backend]):
     ----------
     ring : coterie.ring.Ring
         Any ring; its nodes are the backends. The balancer copies the ring. Change the copy through
-        :meth:`~Balancer.add` and :meth:`~Balancer.remove`.
+        :meth:`~Balancer.add` and :meth:`~Balancer.remove`. If the ring was made from a
+        :class:`coterie.client.Service`, the balancer follows that service.
     clock : callable, optional
         The clock that times leases: returns seconds as a float. The machine's monotonic clock by default.
 
@@ -287,11 +289,20 @@ class Hashed(Balancer[Backend]):
 
     def __new__(cls, ring: Ring[Backend], *, clock: Clock | None = None) -> Self:
         ring = ring.copy()
+        source, ring._source = ring._source, None  # noqa: SLF001 - the copy is ours
+        if source is not None and ring.laws.removes != "any":
+            raise ConfigError(
+                f"{type(ring).__name__} can remove only its last node, so it cannot follow a service; "
+                "use another ring, or make this one from list(service)"
+            )
         self = cls._build(ring=ring, clock=clock)
         self._ring = ring
         for node, weight in ring.weights.items():
             self._insert(node, weight, True)
         self._place(ring)
+        if source is not None:
+            with contextlib.suppress(StoppedError):  # a ring may outlive its service
+                self._follow(*source)
         return self
 
     @property

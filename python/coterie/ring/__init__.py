@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from coterie._base.exports import publish_classes as _publish_classes
 from coterie.ring._algorithms import Anchor, BoundedLoad, ConsistentHash, Jump, Ketama, Maglev, Rendezvous
+from coterie.ring._memcache import MemcacheHasher
 from coterie.ring._ring import Laws, Ring, _restore
 
 __all__ = [
@@ -27,6 +28,7 @@ __all__ = [
     "Ketama",
     "Laws",
     "Maglev",
+    "MemcacheHasher",
     "Rendezvous",
     "Ring",
 ]

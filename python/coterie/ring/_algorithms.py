@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Literal, Self, TypeVar
 
 from coterie._base.types import Key, Weights
 from coterie.exceptions import ConfigError
-from coterie.ring._ring import Laws, Node, Ring
+from coterie.ring._ring import Laws, Names, Node, Ring
 
 Choice = TypeVar("Choice", bound=str)
 
@@ -70,7 +70,7 @@ class ConsistentHash(Ring[Node]):
         replicas: int = 128,
         hash: Literal["md5", "xxh3"] = "md5",
         weights: Weights[Node] | None = None,
-        name: Callable[[Node], str] = str,
+        name: Names[Node] = str,
     ) -> Self:
         replicas, hash = _whole("replicas", replicas), _choice("hash", hash, _HASHES)
         return cls._build(nodes, weights, name, replicas=replicas, hash=hash)
@@ -120,7 +120,7 @@ class Ketama(Ring[Node]):
         *,
         weights: Weights[Node] | None = None,
         variant: Literal["ketama", "ketama_weighted", "spy"] = "ketama",
-        name: Callable[[Node], str] = str,
+        name: Names[Node] = str,
     ) -> Self:
         variant = _choice("variant", variant, ("ketama", "ketama_weighted", "spy"))
         return cls._build(nodes, weights, name, variant=variant)
@@ -224,7 +224,7 @@ class Maglev(Ring[Node]):
         *,
         table_size: int = 65537,
         weights: Weights[Node] | None = None,
-        name: Callable[[Node], str] = str,
+        name: Names[Node] = str,
     ) -> Self:
         return cls._build(nodes, weights, name, table_size=_whole("table_size", table_size))
 
@@ -271,7 +271,7 @@ class Anchor(Ring[Node]):
         *,
         capacity: int | None = None,
         weights: Weights[Node] | None = None,
-        name: Callable[[Node], str] = str,
+        name: Names[Node] = str,
     ) -> Self:
         capacity = None if capacity is None else _whole("capacity", capacity)
         return cls._build(nodes, weights, name, capacity=capacity)
@@ -324,7 +324,7 @@ class BoundedLoad(Ring[Node]):
         replicas: int = 128,
         hash: Literal["md5", "xxh3"] = "md5",
         weights: Weights[Node] | None = None,
-        name: Callable[[Node], str] = str,
+        name: Names[Node] = str,
     ) -> Self:
         replicas, hash = _whole("replicas", replicas), _choice("hash", hash, _HASHES)
         return cls._build(nodes, weights, name, epsilon=float(epsilon), replicas=replicas, hash=hash)

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import re
+import warnings
+from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from functools import partial
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -30,6 +34,10 @@ Node = TypeVar("Node", bound=Hashable)
 Keys: TypeAlias = (
     "Iterable[Key] | npt.NDArray[np.integer[Any]] | npt.NDArray[np.str_] | npt.NDArray[np.bytes_]"
 )
+Names: TypeAlias = Callable[[Node], str] | Mapping[Node, str]
+
+# As in `<Retry object at 0x7fbd4efb8910>`. Shorter numbers are more likely part of a real name.
+_MEMORY_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{7,}(?=[>;,])")
 
 
 class Laws(NamedTuple):
@@ -80,9 +88,9 @@ class Ring(_coterie.Ring, Generic[Node]):
     weights : mapping from node to weight, or sequence, optional
         The nodes' shares of the keys relative to each other; 1 for nodes that a mapping lacks. A ring whose
         `laws` exclude weights accepts only 1.
-    name : callable, default str
-        Returns a node's name, which identifies the node and is hashed to place it. So it must be the same in
-        every process.
+    name : callable, or mapping from node to str, default str
+        Gives a node's name, which identifies the node and is hashed to place it. So it must be the same in
+        every process: a name with a memory address in it causes a `RuntimeWarning`.
 
     Attributes
     ----------
@@ -102,11 +110,13 @@ class Ring(_coterie.Ring, Generic[Node]):
     (True, 3, True, ['red', 'green', 'blue'])
     """
 
-    __slots__ = ("_name", "_settings")
+    __slots__ = ("_name", "_settings", "_source")
 
     laws: ClassVar[Laws]
     _name: Callable[[Node], str]
     _settings: dict[str, Any]
+    # The service that the ring was made from, with its addresses at that time. A `Hashed` balancer follows it.
+    _source: tuple[Any, list[Node]] | None
 
     if TYPE_CHECKING:
         # Inherited from the compiled class, so that a lookup passes through no Python code.
@@ -120,7 +130,7 @@ class Ring(_coterie.Ring, Generic[Node]):
         nodes: Iterable[Node] | Mapping[Node, float],
         *,
         weights: Weights[Node] | None = None,
-        name: Callable[[Node], str] = str,
+        name: Names[Node] = str,
     ) -> Self:
         return cls._build(nodes, weights, name)
 
@@ -129,22 +139,36 @@ class Ring(_coterie.Ring, Generic[Node]):
         cls,
         nodes: Iterable[Node] | Mapping[Node, float],
         weights: Weights[Node] | None,
-        name: Callable[[Node], str],
+        name: Names[Node],
         **settings: Any,
     ) -> Self:
         if cls._kind() == "Ring":
             raise TypeError(f"{cls.__name__} is a base class; build one of its subclasses")
+        if isinstance(name, Mapping):
+            name = partial(_look_up, name)
         if not callable(name):
-            raise TypeError(f"name must be a function from a node to its name, not {type(name).__name__}")
+            raise TypeError(
+                f"name must be a function from a node to its name, or a mapping, not {type(name).__name__}"
+            )
         pairs = [(node, checked_weight(node, weight)) for node, weight in weighed(nodes, weights, "node")]
-        names = [_name_of(node, name) for node, _ in pairs]
+        texts = [_name_of(node, name) for node, _ in pairs]
+        names = [_without_addresses(node, text) for (node, _), text in zip(pairs, texts, strict=True)]
+        if names != texts:
+            _warn_of_addresses(next(pairs[i][0] for i, text in enumerate(texts) if text != names[i]), 4)
+            counts = Counter(names)
+            # Nodes that differ only in their addresses keep them.
+            names = [short if counts[short] == 1 else text for short, text in zip(names, texts, strict=True)]
         if isinstance(nodes, (set, frozenset)):
             # The iteration order of a set differs between processes, so sort its nodes by name.
             order = sorted(range(len(names)), key=lambda position: names[position].encode())
             pairs, names = [pairs[i] for i in order], [names[i] for i in order]
         if "capacity" in settings and settings["capacity"] is None:
             settings["capacity"] = max(16, 2 * len(names))
-        return cls._place([node for node, _ in pairs], names, [weight for _, weight in pairs], settings, name)
+        placed = [node for node, _ in pairs]
+        self = cls._place(placed, names, [weight for _, weight in pairs], settings, name)
+        if hasattr(nodes, "feed"):
+            self._source = nodes, placed
+        return self
 
     @classmethod
     def _place(
@@ -161,6 +185,7 @@ class Ring(_coterie.Ring, Generic[Node]):
         self = _coterie.Ring.__new__(cls, nodes, names, weights, kind, memory, origin)
         self._settings = settings
         self._name = name
+        self._source = None if origin is None else origin._source  # noqa: SLF001 - a ring, too
         return self
 
     @classmethod
@@ -196,7 +221,14 @@ class Ring(_coterie.Ring, Generic[Node]):
         """
         # An unhashable node is refused before the ring changes: `nodes` and `weights` could not hold it.
         hash(node)
-        self._add(node, _name_of(node, self._name), checked_weight(node, weight))
+        name = _name_of(node, self._name)
+        if (short := _without_addresses(node, name)) != name:
+            _warn_of_addresses(node, 3)
+            if node in self:
+                name = self._name_of_present(node)  # which `_add` refuses
+            elif self._find(short) is None:
+                name = short
+        self._add(node, name, checked_weight(node, weight))
 
     def remove_node(self, node: Node) -> None:
         """Remove a node; the other nodes take over its keys.
@@ -280,15 +312,16 @@ class Ring(_coterie.Ring, Generic[Node]):
 
     def _name_of_present(self, node: Node) -> str:
         try:
-            name = _name_of(node, self._name)
+            text = _name_of(node, self._name)
+            names = [text, _without_addresses(node, text)]
         except ConfigError:
-            name = None
-        present = None if name is None else self._find(name)
-        # Different objects may have the same name, such as the number 1 and the string "1", so compare the
-        # nodes too.
-        if name is None or present is None or present[0] != node:
-            raise UnknownNodeError(f"{node!r} is not on the ring", node=node)
-        return name
+            names = []
+        for name in names:
+            # Different objects may have the same name, such as the number 1 and the string "1", so compare the
+            # nodes too.
+            if (present := self._find(name)) is not None and present[0] == node:
+                return name
+        raise UnknownNodeError(f"{node!r} is not on the ring", node=node)
 
 
 def _restore(
@@ -314,3 +347,25 @@ def _name_of(node: Node, name: Callable[[Node], str]) -> str:
             f"give {type(node).__name__} a __str__, or pass name="
         )
     return text
+
+
+def _look_up(names: Mapping[Node, str], node: Node) -> str:
+    # Pickles of rings refer to this function by name.
+    if node not in names:
+        raise ConfigError(f"the mapping name= has no name for {node!r}; add one to it")
+    return names[node]
+
+
+def _without_addresses(node: object, name: str) -> str:
+    # A node that is a text is the same in every process, whatever it looks like.
+    return name if isinstance(node, str) else _MEMORY_ADDRESS.sub("", name)
+
+
+def _warn_of_addresses(node: object, stacklevel: int) -> None:
+    # Without the name itself, which may contain a password.
+    warnings.warn(
+        f"the name of a {type(node).__name__} node contains a memory address, so other processes may place keys "
+        "differently; name the nodes with name=, a function or a mapping such as {node: 'cache-1'}",
+        RuntimeWarning,
+        stacklevel=stacklevel,
+    )

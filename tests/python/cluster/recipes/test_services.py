@@ -19,8 +19,9 @@ import pytest
 import coterie
 import coterie.aio
 from coterie import _coterie
-from coterie.balance import RoundRobin
+from coterie.balance import Hashed, Healthy, RoundRobin
 from coterie.client import Client
+from coterie.ring import Anchor, BoundedLoad, ConsistentHash, Jump, Ketama, Maglev, Rendezvous
 
 # How many seeds the comparison with the model tries.
 SEEDS = int(os.environ.get("COTERIE_MODEL_SEEDS", "2"))
@@ -159,6 +160,65 @@ def test_a_closed_service_leaves_no_threads_or_keys(client: Client) -> None:
     with pytest.raises(coterie.StoppedError, match="'web' is closed"):
         web.register("a:80")
     until(lambda: followers() <= before)
+
+
+def test_a_balancer_keeps_its_last_backend_while_the_list_is_briefly_empty(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("coterie._cluster.recipes.synchronous.services._REPRIEVE", 600)
+    web, worker = client.service("web", ttl=600), client.service("web", ttl=600)
+    # On a busy machine, a slow read would pass for an outage.
+    monkeypatch.setattr(web, "_look_at_cluster", lambda asks, look=web._look_at_cluster: look(asks=False))
+    web._unsettled_until = 0.0
+    balancer = RoundRobin(web)
+    worker.register("a:80")
+    until(lambda: balancer.backends)
+    worker.unregister("a:80")
+    until(lambda: not list(web))
+    assert Healthy(balancer).pick() == "a:80"
+    worker.register("b:80")
+    until(lambda: balancer.backends == ["b:80"])
+    monkeypatch.setattr("coterie._cluster.recipes.synchronous.services._REPRIEVE", 0.05)
+    worker.unregister("b:80")
+    until(lambda: not balancer.backends)
+
+
+@pytest.mark.parametrize("kind", [Anchor, BoundedLoad, ConsistentHash, Ketama, Maglev, Rendezvous])
+def test_a_hashed_balancer_follows_the_service_of_its_ring(client: Client, kind: Any) -> None:
+    web = client.service("web")
+    balancer = Healthy(Hashed(kind(web)))
+    web.register("a:80")
+    until(lambda: balancer.backends == ["a:80"])
+    web.unregister("a:80")
+    assert not balancer.backends
+    web.register("b:80")
+    until(lambda: balancer.backends == ["b:80"])
+    assert Hashed(kind(web)).pick("key") == "b:80"
+
+
+def test_a_balancer_catches_up_with_the_service_and_keeps_other_nodes_of_its_ring(client: Client) -> None:
+    with client.service("web") as web:
+        web.register("old:80")
+        until(lambda: list(web))
+        ring = ConsistentHash(web)
+        ring.add_node("static:80")
+        web.register("new:80")
+        web.unregister("old:80")
+        assert Healthy(Hashed(ring)).backends == ["static:80", "new:80"]
+    assert Hashed(ring).backends == ["old:80", "static:80"]
+
+
+def test_a_ring_that_cannot_follow_a_service_says_so(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    web = client.service("web")
+    with pytest.raises(coterie.ConfigError, match="cannot follow a service"):
+        Hashed(Jump(web))
+    balancer = Hashed(Anchor(web, capacity=1))
+    web.register("a:80")
+    web.register("b:80")
+    until(lambda: "'b:80' is missing" in caplog.text)
+    assert balancer.backends == ["a:80"]
 
 
 # ── Cached functions ──────────────────────────────
@@ -390,6 +450,7 @@ class Shop:
                 return False
         for each in everyone:  # the model has no clock: all are registered again, so the reprieves may end
             each.web._end_reprieves([*each.web._reprieved])
+            each.web._drop_last_backends()
         stored = self.observer.client.kv.count("coterie/service/")
         return stored == keys and all(
             {*each.web} == {*self.balancer.backends} == expected for each in everyone

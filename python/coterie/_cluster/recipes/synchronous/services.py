@@ -7,7 +7,7 @@ import logging
 import time
 import uuid
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
@@ -30,7 +30,8 @@ _log = logging.getLogger("coterie.client")
 # Seconds between two looks at the own registrations, at most. A look asks the cluster only if something is amiss.
 _CHECK_INTERVAL = 0.1
 # Seconds for which an address stays listed when its key vanishes just after an outage: the outage may have ended
-# the lease of a living process, which needs a moment to register again.
+# the lease of a living process, which needs a moment to register again. Balancers keep the last addresses of a
+# list that becomes empty for as long.
 _REPRIEVE = 2.0
 # Seconds between two reads that tell whether the cluster answers, at most. A pause must be noticed before it has
 # lasted two thirds of a server's `ttl`, which may be shorter than this object's.
@@ -70,6 +71,9 @@ class Service(Follower):
         # What users see: the addresses that have keys, and those with a reprieve, which ends at the given time.
         self._listed: list[str] = []
         self._reprieved: dict[str, float] = {}
+        # What balancers have: the listed addresses, or the last ones of a list that is empty, until the given time.
+        self._backends: list[str] = []
+        self._backends_until = inf
         # Until when the cluster counts as just back from an outage; None before `_observe` has begun.
         self._unsettled_until: float | None = None
         # While `_observe` waits for an answer: when that becomes an outage.
@@ -118,6 +122,7 @@ class Service(Follower):
             self._withdraw([*self._own])
             self._read()
             self._end_reprieves([*self._reprieved])
+            self._drop_last_backends()
 
     def close(self) -> None:
         """Remove the addresses that this object has registered, and stop following. Closing twice is allowed.
@@ -162,6 +167,7 @@ class Service(Follower):
         if addresses:
             self._read()
             self._end_reprieves(addresses)
+            self._drop_last_backends()
 
     def _delete_obsolete(self) -> None:
         while self._obsolete:
@@ -253,6 +259,14 @@ class Service(Follower):
             self._unsettled_until = now + self._ttl
         self._answer_due = inf
         self._end_reprieves([address for address, end in [*self._reprieved.items()] if end <= now])
+        self._drop_last_backends(now)
+
+    def _drop_last_backends(self, now: float = inf) -> None:
+        """Let the balancers follow an empty list: if that is due at `now`, and by default in any case."""
+        with self._changed:
+            if self._backends and not self._listed and now >= self._backends_until:
+                before, self._backends = {*self._backends}, []
+                self._update_all(before)
 
     def _end_reprieves(self, addresses: list[str]) -> None:
         with self._changed:
@@ -275,7 +289,7 @@ class Service(Follower):
         self._change(addresses)
 
     def _change(self, addresses: dict[bytes, str]) -> None:
-        before, now = {*self._listed}, time.monotonic()
+        before, now = {*self._backends}, time.monotonic()
         if now > self._answer_due or now < (self._unsettled_until or 0):
             vanished = {*self._addresses.values()} - {*addresses.values()}
             self._reprieved |= dict.fromkeys(vanished, now + min(self._ttl, _REPRIEVE))
@@ -283,6 +297,14 @@ class Service(Follower):
             self._reprieved.pop(address, None)
         # An address has two keys if its process has restarted before the old lease has expired.
         self._addresses, self._listed = addresses, [*dict.fromkeys([*addresses.values(), *self._reprieved])]
+        if self._listed:
+            self._backends, self._backends_until = self._listed, inf
+        else:
+            # An empty balancer fails every request, while the last addresses may still answer.
+            self._backends_until = min(self._backends_until, now + min(self._ttl, _REPRIEVE))
+        self._update_all(before)
+
+    def _update_all(self, before: set[str]) -> None:
         self._balancers = [each for each in self._balancers if each() is not None]
         for each in self._balancers:
             if (balancer := each()) is not None:
@@ -290,7 +312,7 @@ class Service(Follower):
 
     def _update(self, balancer: Balancer[Any], before: set[str]) -> None:
         """Add new addresses to a balancer, and remove those that are gone. Other backends of it stay."""
-        now, known = self._listed, balancer.backends
+        now, known = self._backends, balancer.backends
         # Additions come first, so that the balancer is not empty while one address replaces another.
         changes: list[tuple[Callable[[str], None], str]] = [
             *((balancer.add, address) for address in now if address not in known),
@@ -299,19 +321,23 @@ class Service(Follower):
         for change, address in changes:
             try:
                 change(address)
-            except (ConfigError, UnknownNodeError):
-                pass  # the program has made the same change
-            except BaseException:  # noqa: BLE001 - of the program, as in the labels of a `Trusted` layer
+            except BaseException as error:  # noqa: BLE001 - of the program, as in the labels of a `Trusted` layer
+                is_done = (address in balancer.backends) == (address in now)
+                if is_done and isinstance(error, (ConfigError, UnknownNodeError)):
+                    continue  # the program has made the same change
                 _log.exception(
                     "a balancer does not follow the service %r: %r is missing or stays", self._name, address
                 )
 
-    def feed(self, balancer: Balancer[Any]) -> None:
-        """Keep the backends of a balancer equal to the addresses. A balancer that is made from a service calls this."""
+    def feed(self, balancer: Balancer[Any], taken: Iterable[Any] | None = None) -> None:
+        """Keep the backends of a balancer equal to the addresses. A balancer that is made from a service calls this.
+
+        `taken` are the backends that it has from this service, by default all. Its other backends stay.
+        """
         with self._changed:
             self._check()
             self._balancers.insert(0, weakref.ref(balancer))
-            self._update(balancer, {*balancer.backends})
+            self._update(balancer, {*(balancer.backends if taken is None else taken)})
 
     def _present(self) -> list[str]:
         self._check()

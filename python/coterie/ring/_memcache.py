@@ -1,0 +1,59 @@
+"""A ring as the `hasher` of pymemcache."""
+
+from __future__ import annotations
+
+from coterie.exceptions import ConfigError, EmptyRingError
+from coterie.ring._algorithms import Ketama
+from coterie.ring._ring import Ring
+
+
+class MemcacheHasher:
+    """Lets pymemcache's ``HashClient`` place keys on a ring: ``HashClient(servers, hasher=MemcacheHasher)``.
+
+    Parameters
+    ----------
+    ring : Ring, optional
+        Gives the algorithm, its settings, and the weights of those servers that are on it, as ``host:port``. The
+        client says which servers exist. By default a `Ketama`. Pass it with `functools.partial`.
+
+    Raises
+    ------
+    ConfigError
+        The ring cannot remove every node, as the client does with a dead server.
+
+    Examples
+    --------
+    >>> from coterie.ring import MemcacheHasher
+    >>> hasher = MemcacheHasher()
+    >>> hasher.add_node("10.0.1.1:11211")
+    >>> hasher.get_node("user:42")
+    '10.0.1.1:11211'
+    """
+
+    def __init__(self, ring: Ring[str] | None = None) -> None:
+        self._ring: Ring[str] = Ketama([]) if ring is None else ring.copy()
+        if self._ring.laws.removes != "any":
+            raise ConfigError(f"{type(ring).__name__} cannot remove a dead server; use another ring")
+        self._weights = self._ring.weights
+        for node in reversed(self._weights):
+            self._ring.remove_node(node)
+
+    def add_node(self, node: str) -> None:
+        """Add a server, unless it is there already."""
+        try:
+            self._ring.add_node(node, self._weights.get(node, 1))
+        except ConfigError:
+            # Several threads of a client may bring a dead server back at once.
+            if node not in self._ring:
+                raise
+
+    def remove_node(self, node: str) -> None:
+        """Remove a server."""
+        self._ring.remove_node(node)
+
+    def get_node(self, key: str | bytes) -> str | None:
+        """Return the server of a key; None if there are no servers."""
+        try:
+            return self._ring.get(key)
+        except EmptyRingError:
+            return None
