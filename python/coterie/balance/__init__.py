@@ -24,6 +24,8 @@ policy                       chooses
 are any hashable objects. All balancers may be used by many threads at once. Policies that keep no state
 between picks except a counter (round robin, the random ones, a ring without loads) take no lock.
 
+:mod:`coterie.balance.httpx` and :mod:`coterie.balance.requests` put a balancer inside these HTTP clients.
+
 Examples
 --------
 >>> from coterie.balance import LeastConnections

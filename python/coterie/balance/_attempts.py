@@ -1,0 +1,92 @@
+"""What the adapters of HTTP clients share: which backend gets a request, and when it is tried again."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from typing import Any, Self
+
+from coterie._base.types import Key
+from coterie.balance._balancer import Balancer, checked_whole
+from coterie.balance._layers import Healthy
+from coterie.balance._policies import Hashed, LeastConnections
+from coterie.exceptions import ConfigError, NoBackendError
+
+_ADDRESS = re.compile(r"(?:(https?)://)?((?:\[[0-9a-fA-F:.]+\]|[^\s:/@?#\[\]]+)(?::\d{1,5})?)/?")
+# RFC 9110, section 9.2.2.
+_IDEMPOTENT = frozenset({"GET", "HEAD", "PUT", "DELETE", "OPTIONS", "TRACE"})
+# Another backend may do better after these. A 500 is more likely caused by the request.
+_RETRIED_STATUSES = frozenset({502, 503, 504})
+
+
+class Settings:
+    """The checked arguments of an adapter."""
+
+    def __init__(
+        self, backends: Balancer[str] | Iterable[str], attempts: int, key: Callable[[Any], Key] | None
+    ) -> None:
+        if checked_whole("attempts", attempts) < 1:
+            raise ConfigError(f"attempts is {attempts!r}; it must be 1 or more")
+        self.balancer = backends if isinstance(backends, Balancer) else Healthy(LeastConnections(backends))
+        self.attempts, self.key = attempts, key
+        for backend in self.balancer.backends:
+            _parse(backend)
+        policy = self.balancer
+        while hasattr(policy, "below"):
+            policy = policy.below
+        if not (callable(key) if isinstance(policy, Hashed) else key is None):
+            raise ConfigError(
+                f"key is {key!r}; a Hashed balancer needs a function from a request to its key, and others take none"
+            )
+
+
+class Attempts:
+    """The attempts of one request, each with another backend. Raises `NoBackendError` if there is none at all.
+
+    An attempt that is still open at the end of the ``with`` block counts neither for nor against its backend.
+    """
+
+    def __init__(self, settings: Settings, request: Any, *, has_whole_body: bool) -> None:
+        self._settings = settings
+        self._is_repeatable = has_whole_body and request.method in _IDEMPOTENT
+        self._key = None if settings.key is None else settings.key(request)
+        self._tried: list[str] = []
+        self._lease = settings.balancer.lease(self._key)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._lease.close(ok=None)
+
+    def origin(self, scheme: str) -> str:
+        """Return the URL of the current backend, without a path. `scheme` is for a backend that names none."""
+        own_scheme, authority = _parse(self._lease.backend)
+        return f"{own_scheme or scheme}://{authority}"
+
+    def retry_after_status(self, status: int) -> bool:
+        """Report the backend's answer, and return whether another attempt has begun."""
+        self._lease.close(ok=status < 500)
+        return status in _RETRIED_STATUSES and self._is_repeatable and self._begin_next()
+
+    def retry_after_error(self, *, is_unsent: bool) -> bool:
+        """Report the backend's failure, and return whether another attempt has begun."""
+        self._lease.close(ok=False)
+        return (is_unsent or self._is_repeatable) and self._begin_next()
+
+    def _begin_next(self) -> bool:
+        self._tried.append(self._lease.backend)
+        if len(self._tried) >= self._settings.attempts:
+            return False
+        try:
+            self._lease = self._settings.balancer.lease(self._key, exclude=self._tried)
+        except NoBackendError:
+            return False
+        return True
+
+
+def _parse(backend: object) -> tuple[str | None, str]:
+    parts = _ADDRESS.fullmatch(backend) if isinstance(backend, str) else None
+    if parts is None:
+        raise ConfigError(f"backend {backend!r} is no address: it must be host:port or https://host:port")
+    return parts[1], parts[2]

@@ -1,0 +1,117 @@
+"""An adapter that balances the requests of a session. It needs requests: ``pip install requests``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any
+from urllib.parse import urlsplit
+
+import requests
+from requests.adapters import HTTPAdapter
+from urllib3.exceptions import NewConnectionError, ProtocolError
+
+from coterie._base.types import Key
+from coterie.balance._attempts import Attempts, Settings
+from coterie.balance._balancer import Balancer
+from coterie.exceptions import NoBackendError
+
+__all__ = ["Adapter"]
+
+# Each backend has a pool. With the default of 10, a larger service would lose its connections at every turn.
+_POOLS_MAX = 1024
+
+
+class Adapter(HTTPAdapter):
+    """Sends each request of a ``requests.Session`` to the backend that a balancer chooses.
+
+    Errors of the connection and statuses from 500 on count against the backend. Another backend gets the request
+    if that is safe: nothing was sent, or the method is idempotent and the body is in memory.
+
+    Parameters
+    ----------
+    backends : Balancer, or iterable of str
+        A balancer of addresses, ``host:port`` or ``https://host:port``. A list of addresses or a
+        :class:`coterie.client.Service` gets ``Healthy(LeastConnections(backends))``.
+    attempts : int, default 3
+        Number of backends that a request may try.
+    key : callable, optional
+        Returns the key of a ``PreparedRequest``, for a :class:`~coterie.balance.Hashed` balancer.
+    pool_maxsize : int, default 10
+        Number of connections that are kept to each backend.
+
+    Attributes
+    ----------
+    balancer : Balancer
+        The balancer, for its statistics and for changes.
+
+    Examples
+    --------
+    >>> import requests
+    >>> from coterie.balance.requests import Adapter
+    >>> with requests.Session() as session:
+    ...     session.mount("http://web/", Adapter(["10.0.0.1:8000", "10.0.0.2:8000"]))
+    """
+
+    def __init__(
+        self,
+        backends: Balancer[str] | Iterable[str],
+        *,
+        attempts: int = 3,
+        key: Callable[[requests.PreparedRequest], Key] | None = None,
+        pool_maxsize: int = 10,
+    ) -> None:
+        self._settings = Settings(backends, attempts, key)
+        self.balancer = self._settings.balancer
+        super().__init__(pool_connections=_POOLS_MAX, pool_maxsize=pool_maxsize)
+
+    def __getstate__(self) -> Any:
+        # The base class would drop the balancer without a word.
+        raise TypeError("an Adapter cannot be copied or pickled; make one in each process")
+
+    def send(self, request: requests.PreparedRequest, *args: Any, **options: Any) -> requests.Response:
+        """Send a request, and return the response or raise the error of its last attempt."""
+        has_whole_body = request.body is None or isinstance(request.body, (str, bytes))
+        try:
+            attempts = Attempts(self._settings, request, has_whole_body=has_whole_body)
+        except NoBackendError as error:
+            raise requests.ConnectionError(str(error), request=request) from error
+        with attempts:
+            while True:
+                try:
+                    response = super().send(_addressed(request, attempts), *args, **options)
+                except requests.exceptions.ProxyError:
+                    raise  # which says nothing about the backend
+                except (requests.ConnectionError, requests.Timeout) as error:
+                    if not has_whole_body and _is_from_body(error):
+                        raise
+                    if not attempts.retry_after_error(is_unsent=_is_unsent(error)):
+                        raise
+                else:
+                    if not attempts.retry_after_status(response.status_code):
+                        # The session resolves redirects against these, which must pass the balancer again.
+                        response.url, response.request = str(request.url), request
+                        return response
+                    response.close()
+
+
+def _addressed(request: requests.PreparedRequest, attempts: Attempts) -> requests.PreparedRequest:
+    """Return a copy for the current backend."""
+    url, copy = urlsplit(str(request.url)), request.copy()
+    copy.url = attempts.origin(url.scheme) + request.path_url
+    copy.headers.setdefault("Host", url.netloc.rpartition("@")[2])
+    return copy
+
+
+def _is_from_body(error: requests.RequestException) -> bool:
+    """Return whether the file or iterator of the body has failed, which urllib3 reports as a broken connection."""
+    cause = error.args[0].args[-1] if error.args and isinstance(error.args[0], ProtocolError) else None
+    return isinstance(cause, OSError) and not isinstance(cause, (ConnectionError, TimeoutError))
+
+
+def _is_unsent(error: requests.RequestException) -> bool:
+    reason = getattr(error.args[0], "reason", None) if error.args else None
+    return isinstance(error, requests.ConnectTimeout) or isinstance(reason, NewConnectionError)
+
+
+def __dir__() -> list[str]:
+    return sorted(__all__)
