@@ -19,7 +19,7 @@ CARGO ?= cargo
 CARGO_DENY ?= $(BIN)/cargo-deny
 # Folders are here, too, because their modification time changes when a file is removed.
 RUST_SOURCES := $(shell find src macros -type d -o -name '*.rs') Cargo.toml Cargo.lock
-PYTHON_SOURCES := $(shell find python -type d -o -name '*.py' -o -name '*.pyi' -o -name py.typed) pyproject.toml README.md
+PYTHON_SOURCES := $(shell find python -type d -o -name '*.py' -o -name '*.pyi' -o -name py.typed -o -name 'page.*') pyproject.toml README.md
 
 # Builds, lints and docs run beside each other, because each of them uses one CPU for much of its time.
 TESTS := build-tests& set-up-tests wheel build-tests test-rust test-python test-chaos test-power
@@ -261,6 +261,12 @@ ARRAY_EXAMPLES ?= 100000
 .PHONY: search-arrays
 search-arrays: set-up wheel ## random expressions of arrays against NumPy, for longer than the tests do (ARRAY_EXAMPLES=100000)
 	COTERIE_ARRAY_EXAMPLES=$(ARRAY_EXAMPLES) $(BIN)/python -m pytest -s --timeout=0 tests/python/array/test_laws.py
+
+.PHONY: search-cluster
+search-cluster: set-up wheel ## the random programs of arrays and bags, on the Dask cluster at CHAINS_ENGINE=dask://host:port
+	@test -n "$(CHAINS_ENGINE)" || { echo "set CHAINS_ENGINE; the workers need tests/python/array and tests/python/bag on their PYTHONPATH"; exit 1; }
+	CHAINS_ENGINE=$(CHAINS_ENGINE) COTERIE_ARRAY_EXAMPLES=2000 $(BIN)/python -m pytest -s --timeout=0 \
+		tests/python/array/test_laws.py::test_random_programs_give_what_numpy_gives tests/python/bag/test_graphs.py
 
 SOAK_SECONDS ?= 60
 .PHONY: soak-pool

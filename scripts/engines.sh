@@ -47,6 +47,11 @@ if PATH="$PWD/.venv/engines/unpacked/usr/bin:$PATH" command -v prometheus; then
 elif ! scripts/unpack.sh .venv/engines bookworm prometheus; then
     echo "there is no prometheus: install Debian's package"
 fi
+if PATH="$unpacked/usr/bin:$PATH" command -v memcached; then
+    :
+elif ! scripts/unpack.sh .venv/engines bookworm memcached libevent-2.1-7 libsasl2-2; then
+    echo "there is no memcached: install Debian's package"
+fi
 # The browser for the dashboard's test, with those of its libraries that this machine lacks.
 if PATH="$unpacked/usr/lib/chromium:$PATH" command -v chromium; then
     :

@@ -10,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 from cluster_servers import DaskServer, traffic
+from distributed import Client
 
 import coterie
 import coterie.array as da
@@ -117,8 +118,6 @@ def test_arrays_name_a_store_that_a_worker_cannot_find(dask_address: str, stored
 
 
 def test_arrays_take_a_client_as_scheduler_and_report_progress(dask_address: str) -> None:
-    from distributed import Client
-
     reports = []
     x = da.zeros(8, chunks=1).map_blocks(lambda block: np.full(block.shape, os.getpid()), dtype=int)
     with Client(dask_address.replace("dask:", "tcp:"), set_as_default=False) as client:
@@ -133,14 +132,14 @@ def test_arrays_stay_on_the_workers_while_an_estimator_learns(
 ) -> None:
     ml = pytest.importorskip("coterie.ml")
     monkeypatch.setattr(steps, "PIECE", 5_000_000)
-    X = da.random.default_rng(0).normal(size=(400_000, 10), chunks=(50_000, 10))
-    y = (X[:, 0] + X[:, 1] * X[:, 2] > 0).astype(int)
-    here = ml.LogisticRegression().fit(X, y)
+    rows = da.random.default_rng(0).normal(size=(400_000, 10), chunks=(50_000, 10))
+    y = (rows[:, 0] + rows[:, 1] * rows[:, 2] > 0).astype(int)
+    here = ml.LogisticRegression().fit(rows, y)
     with coterie.use_engine(dask_address):
         before = traffic()
-        there = ml.LogisticRegression(engine=dask_address).fit(X, y)
-        score = there.score(X, y)
-    hits = (there.predict(X) == y).mean().compute()
-    assert 0 < traffic() - before < X.nbytes / 20
+        there = ml.LogisticRegression(engine=dask_address).fit(rows, y)
+        score = there.score(rows, y)
+    hits = (there.predict(rows) == y).mean().compute()
+    assert 0 < traffic() - before < rows.nbytes / 20
     np.testing.assert_array_equal(there.coef_, here.coef_)
-    assert score == hits == here.score(X, y)
+    assert score == hits == here.score(rows, y)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import warnings
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Self, SupportsFloat
 
@@ -291,10 +292,13 @@ class Hashed(Balancer[Backend]):
         ring = ring.copy()
         source, ring._source = ring._source, None  # noqa: SLF001 - the copy is ours
         if source is not None and ring.laws.removes != "any":
-            raise ConfigError(
+            warnings.warn(
                 f"{type(ring).__name__} can remove only its last node, so it cannot follow a service; "
-                "use another ring, or make this one from list(service)"
+                "use another ring, or make this one from list(service)",
+                RuntimeWarning,
+                stacklevel=2,
             )
+            source = None
         self = cls._build(ring=ring, clock=clock)
         self._ring = ring
         for node, weight in ring.weights.items():

@@ -134,7 +134,9 @@ def test_what_is_cancelled_leaves_room_for_others(tmp_path: Path) -> None:
     async def main() -> None:
         async with aio.Pool(1) as pool:
             first = asyncio.ensure_future(pool.apply(wait_for_file, (tmp_path / "go",)))
-            await asyncio.to_thread(eventually, lambda: pool.stats().user_code > 0)
+            await asyncio.to_thread(
+                eventually, lambda: pool.stats().waiting and pool.stats().user_code > 0.05
+            )
             others = [asyncio.ensure_future(pool.apply(time.sleep, (60,))) for _ in range(20)]
             await asyncio.to_thread(eventually, lambda: pool.stats().waiting == 21)
             for other in others:

@@ -422,7 +422,8 @@ import coterie, os, signal, threading, time
 threading.Thread(target=time.sleep, args=(3600,), daemon=True).start()
 pool = coterie.Pool(2)
 def interrupt():
-    while not pool.stats().user_code:
+    # The start of a worker also counts as time in user code, so that alone does not show that the map has begun.
+    while not pool.stats().waiting or pool.stats().user_code < 0.1:
         time.sleep(0.01)
     os.kill(os.getpid(), signal.SIGINT)
 threading.Thread(target=interrupt).start()
@@ -436,7 +437,7 @@ pool.close()
 pool.join()
 """
     done = run(program, "-")
-    assert done.stdout.splitlines() == ["interrupted True", "[0, 1, 4, 9]"]
+    assert done.stdout.splitlines() == ["interrupted True", "[0, 1, 4, 9]"], done.stderr
     assert done.stderr == ""
 
 

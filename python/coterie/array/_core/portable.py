@@ -7,6 +7,7 @@ import os
 import pickle
 import threading
 from importlib import import_module
+from pathlib import Path
 from typing import Any
 
 from coterie.array._core.stored import _is_from, library_lock
@@ -23,7 +24,7 @@ class Portable:
         self._thing = thing
 
     def __reduce__(self) -> Any:
-        import cloudpickle  # noqa: PLC0415 - it loads slowly
+        import cloudpickle  # type: ignore[import-untyped]  # noqa: PLC0415 - it loads slowly
 
         class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             def reducer_override(self, thing: Any) -> Any:
@@ -53,21 +54,9 @@ def _reduced(thing: Any) -> Any:
     """Return how to open an object elsewhere; None if its own pickle is right."""
     if isinstance(thing, _LOCKS):
         return _own_lock, ()
-    if isinstance(thing, type):
-        return None
     names = {kind.__name__ for kind in type(thing).__mro__}
-    if "LocalStore" in names and _is_from(thing, "zarr"):
-        return _store, (type(thing), vars(thing) | {"root": thing.root.absolute()}, "root")
-    if "DirectoryStore" in names and _is_from(thing, "zarr"):
-        return _store, (type(thing), vars(thing), "path")
-    if "ZipStore" in names and _is_from(thing, "zarr") and hasattr(thing, "read_only"):
-        return _zip_store, (type(thing), os.path.abspath(thing.path))  # noqa: PTH100 - a str
-    if (
-        "FsspecStore" in names
-        and _is_from(thing, "zarr")
-        and "file" in getattr(thing.fs, "sync_fs", thing.fs).protocol
-    ):
-        return _store, (type(thing), vars(thing), "path")
+    if _is_from(thing, "zarr"):
+        return _reduced_store(thing, names)
     if "Dataset" in names and _is_from(thing, "h5py") and thing.file.driver == "sec2":
         thing.file.flush()
         return _hdf5, (_path_of_open_file(thing.file.filename, thing.file.id.get_vfd_handle()), thing.name)
@@ -84,14 +73,21 @@ def _reduced(thing: Any) -> Any:
     return None
 
 
+def _reduced_store(store: Any, names: set[str]) -> Any:
+    if "LocalStore" in names:
+        return _store, (type(store), vars(store) | {"root": store.root.absolute()}, "root")
+    if "ZipStore" in names and hasattr(store, "read_only"):
+        return _zip_store, (type(store), Path(store.path).absolute())
+    is_local = "FsspecStore" in names and "file" in getattr(store.fs, "sync_fs", store.fs).protocol
+    return (_store, (type(store), vars(store), "path")) if is_local or "DirectoryStore" in names else None
+
+
 def _path_of_open_file(name: str, descriptor: int | None = None) -> str:
     """Return the absolute path of a file, which may have been opened in another working directory."""
-    if "://" in name:
+    if "://" in name or Path(name).is_absolute():
         return name
-    link = f"/proc/self/fd/{descriptor}"
-    return (
-        os.path.realpath(link) if not os.path.isabs(name) and os.path.exists(link) else os.path.abspath(name)
-    )  # noqa: PTH100, PTH110, PTH117
+    link = Path(f"/proc/self/fd/{descriptor}")
+    return str(link.resolve() if link.exists() else Path(name).absolute())
 
 
 def _own_lock() -> Any:
@@ -100,7 +96,7 @@ def _own_lock() -> Any:
 
 def _check(path: Any) -> None:
     # Zarr would take missing chunks for the fill value, and write to a directory that nobody reads.
-    if not os.path.exists(path):  # noqa: PTH110 - any kind of path
+    if not Path(path).exists():
         raise FileNotFoundError(
             f"a worker on {os.uname().nodename} cannot find {str(path)!r}. Workers open files themselves: "
             "use a file system that they share under the same path, or an object store"
@@ -114,7 +110,7 @@ def _store(kind: type, state: dict[str, Any], name: str) -> Any:
     return store
 
 
-def _zip_store(kind: type, path: str) -> Any:
+def _zip_store(kind: type, path: Path) -> Any:
     _check(path)
     store = kind(path, mode="r")
     store._sync_open()

@@ -12,7 +12,7 @@ import threading
 import warnings
 from collections.abc import Callable, Iterator, Sequence
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -294,7 +294,11 @@ def _persist_remotely(
         [from_node(next(nodes), one.chunks, one.dtype) if one._unresolved is None else one for one in plain]
     )
     return [
-        promise(Masked(data := next(kept), next(kept), one._unresolved.fill_value), data.chunks, one.dtype)
+        promise(
+            Masked(data := next(kept), next(kept), cast("Masked", one._unresolved).fill_value),
+            data.chunks,
+            one.dtype,
+        )
         if is_masked(one)
         else _with_chunks(next(kept), one)
         for one in arrays
@@ -327,7 +331,8 @@ def persist(*args: Any, **settings: Any) -> tuple[Any, ...]:
         engine = engine_for(arrays, settings.get("engine"), settings.get("scheduler"))
         # A pool on this machine has no memory of its own, and may be closed before the arrays are used.
         if engine is not None and not engine.is_local:
-            compute(**settings | {"engine": engine, "scheduler": None})  # checks the other settings
+            resolved: dict[str, Any] = settings | {"engine": engine, "scheduler": None}
+            compute(**resolved)  # checks the other settings
             return _persist_remotely(arrays, engine, settings.get("progress", False))
         return _in_memory(arrays, settings)
 

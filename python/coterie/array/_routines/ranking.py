@@ -123,7 +123,7 @@ def _wanted(q: Any, method: str, count: int) -> list[int]:
     """Return the ranks of the elements from which quantiles follow."""
     if method == "median":
         return sorted({(count - 1) // 2, count // 2})
-    return np.unique(_neighbours(q, method, count)[1]).tolist()  # type: ignore[no-any-return]
+    return np.unique(_neighbours(q, method, count)[1]).tolist()
 
 
 def _statistic(q: Any, method: str, least: int, count: int, elements: _Elements) -> Any:

@@ -212,7 +212,7 @@ def test_a_ring_that_cannot_follow_a_service_says_so(
     client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     web = client.service("web")
-    with pytest.raises(coterie.ConfigError, match="cannot follow a service"):
+    with pytest.warns(RuntimeWarning, match="cannot follow a service"):
         Hashed(Jump(web))
     balancer = Hashed(Anchor(web, capacity=1))
     web.register("a:80")

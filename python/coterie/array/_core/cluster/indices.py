@@ -53,7 +53,7 @@ def moved(indices: Indices, start: int, step: int = 1) -> Indices:
 
 def between(indices: Indices, start: int, end: int) -> tuple[int, int]:
     """Return the positions at which the indices from `start` to `end` begin and end."""
-    return bisect_left(indices, start), bisect_left(indices, end)  # type: ignore[arg-type]
+    return bisect_left(indices, start), bisect_left(indices, end)
 
 
 def union(one: Indices, other: Indices) -> Indices:

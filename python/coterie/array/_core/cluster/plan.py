@@ -8,6 +8,7 @@ fusing would repeat costly work or leave it to one worker.
 from __future__ import annotations
 
 import collections
+import functools
 import math
 import warnings
 from collections.abc import Callable, Sequence
@@ -18,6 +19,7 @@ import numpy as np
 
 from coterie._pool.functions import Dumper, Main
 from coterie._pool.remote.graph import Shared, Source, Task
+from coterie._pool.remote.tasks import Parcel
 from coterie.array._core.cluster import indices as ix, programs, ranks, steps
 from coterie.array._core.cluster.indices import Selection
 from coterie.array._core.cluster.pieces import Job, Request, Writer, computed, with_reduced
@@ -79,7 +81,7 @@ class Plan:
             elif hasattr(step.function, "ranks") and steps.count(step.inputs[0].grid) > 1:
                 self._rank(step, requests)
             elif step.merges:
-                self._serve(step, requests, step.grid, lambda _, kept, step=step: self._reduce(step, kept))
+                self._serve(step, requests, step.grid, functools.partial(self._reduce, step))
             else:
                 if self._is_stage(step, requests):
                     requests = self._stage(step, self._shuffled(step, requests), step.grid, step.name)
@@ -102,7 +104,7 @@ class Plan:
         _warn_of_large_blocks(step)
         try:
             # Unlike `packed`, this names what the function holds if it fails.
-            parcel = self._dump.function((step.function, step.name, step.cuts))[0], []
+            parcel: Parcel = self._dump.function((step.function, step.name, step.cuts))[0], []
         except Exception as error:
             raise UnsentError(step.name) from error
         size = len(parcel[0]) + sum(map(len, parcel[1]))
@@ -125,8 +127,10 @@ class Plan:
             and most / step.size * self._steps.pieces(step.stored) > 3
         ):
             return True
-        if len(requests) == 1:
-            return False
+        return len(requests) > 1 and self._repeats(step, requests)
+
+    def _repeats(self, step: Step, requests: list[Request]) -> bool:
+        """Whether tasks would repeat costly work if each computed what it requests."""
         if step.kind == "blocks":
             # A function may draw random numbers or write, so each block has one call.
             seen = np.zeros([len(cuts) - 1 for cuts in step.cuts], bool)
@@ -178,13 +182,13 @@ class Plan:
                 needed = ix.joined(needed, user[3])
             source, number, held = piece(position, needed)
             is_large = ix.volume(held) * step.itemsize > SMALL
-            for parts, job, origin, inner in users:
+            for parts, job, start, inner in users:
                 if is_large and 2 * ix.volume(inner) < ix.volume(held):
                     # This runs where the piece is, so that only the part travels.
                     part = Task("split", programs.part, source, number, ix.within(held, inner))
-                    parts.append((origin, job.input(part), 0, ix.everything(ix.lengths(inner))))
+                    parts.append((start, job.input(part), 0, ix.everything(ix.lengths(inner))))
                 else:
-                    parts.append((origin, job.input(source), number, ix.within(held, inner)))
+                    parts.append((start, job.input(source), number, ix.within(held, inner)))
 
     def _shuffled(self, step: Step, requests: list[Request]) -> list[Request]:
         """Put stages between requests and a step's pieces until no task reads many pieces that many others read, too.
@@ -226,7 +230,7 @@ class Plan:
         task = ranks.task(step.name, pieces, values.size, step.function.ranks, step.shape, step.dtype)
         self._serve(step, requests, step.grid, lambda *_: _Piece(task, 0, steps.whole(step)))
 
-    def _reduce(self, step: Step, kept: Selection) -> _Piece:
+    def _reduce(self, step: Step, _position: Any, kept: Selection) -> _Piece:
         """Return a piece of a reduction across pieces: each is reduced, and the results are merged in a tree."""
         (values,), (_, name, reduced) = step.inputs, step.args
         grid = [cuts if flag else [0, 1] for cuts, flag in zip(values.grid, reduced, strict=True)]

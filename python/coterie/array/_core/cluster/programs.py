@@ -177,7 +177,7 @@ def state(
     if name.startswith("where"):
         # An index counts the reduced axes of the piece in C order, and has to count those of the array.
         inner = np.unravel_index(arrays[0].ravel(), [len(selection[axis]) for axis in axes])
-        index = 0
+        index: Any = 0
         for axis, one in zip(axes, inner, strict=True):
             index = index * shape[axis] + selection[axis][0] + listed(one)
         return [np.reshape(index, arrays[0].shape), arrays[1]]

@@ -67,7 +67,7 @@ class Step:
     @property
     def cuts(self) -> Grid:
         """The bounds of a call's blocks, or of a source's chunks."""
-        return self.args[5]  # type: ignore[no-any-return]
+        return self.args[5]
 
     @property
     def spans(self) -> list[list[Any]]:
@@ -213,6 +213,7 @@ def parsed(recorded: Sequence[tuple[str, Any]]) -> tuple[list[Step], list[ArrayN
 def _step(kind: str, args: tuple[Any, ...], steps: list[Step], dtype: str) -> Step:
     """Return the step for an entry of `array_steps`."""
     name = kind
+    slots: list[int]
     if kind == "memory":
         slots, shape = [], list(np.asarray(args[0]).shape)
     elif kind in ("count", "drawn"):
@@ -250,14 +251,8 @@ def _followed(step: Step, source: Step) -> Grid:
         return [one for one, reduced in zip(source.grid, step.args[2], strict=True) if not reduced]
     if step.kind == "view":
         for axis, old in zip(step.args[2], source.grid, strict=True):
-            if isinstance(axis, tuple) and len(axis) == 2:
-                changes = np.flatnonzero(np.diff(np.searchsorted(old, axis[1], "right"))) + 1
-                cuts[axis[0]].update(changes.tolist() if len(changes) < 2 * len(old) else ())
-            elif isinstance(axis, tuple) and axis[2]:
-                dim, start, stride = axis
-                cuts[dim].update(
-                    -((start - cut + (stride < 0)) // stride) + (stride < 0) for cut in old[1:-1]
-                )
+            if isinstance(axis, tuple):
+                cuts[axis[0]].update(_viewed(axis, old))
     elif step.kind == "reshape":
         for before, after in groups(source.shape, step.shape):
             cuts[after[0]].update(
@@ -275,6 +270,17 @@ def _followed(step: Step, source: Step) -> Grid:
     return [
         sorted(cut for cut in one if 0 <= cut <= length) for one, length in zip(cuts, step.shape, strict=True)
     ]
+
+
+def _viewed(axis: tuple[Any, ...], cuts: list[int]) -> list[int]:
+    """Return where an axis of a view passes from one piece of its input to another; nowhere if it jumps about."""
+    if len(axis) == 2:
+        changes = np.flatnonzero(np.diff(np.searchsorted(cuts, axis[1], "right"))) + 1
+        return changes.tolist() if len(changes) < 2 * len(cuts) else []
+    _, start, stride = axis
+    if stride < 0:
+        return [(start - cut) // -stride + 1 for cut in cuts[1:-1]]
+    return [-((start - cut) // stride) for cut in cuts[1:-1]] if stride else []
 
 
 def _assembled(step: Step) -> Grid:
