@@ -247,8 +247,9 @@ def _step(kind: str, args: tuple[Any, ...], steps: list[Step], dtype: str) -> St
 def _followed(step: Step, source: Step) -> Grid:
     """Return the grid whose pieces each need about one piece of an input."""
     cuts: list[set[int]] = [{0, length} for length in step.shape]
-    if step.kind == "fold":
-        return [one for one, reduced in zip(source.grid, step.args[2], strict=True) if not reduced]
+    if step.kind not in ("view", "reshape", "blocks"):
+        reduced = step.args[2] if step.kind == "fold" else [False] * len(cuts)
+        return [one for one, flag in zip(source.grid, reduced, strict=True) if not flag]
     if step.kind == "view":
         for axis, old in zip(step.args[2], source.grid, strict=True):
             if isinstance(axis, tuple):
@@ -258,15 +259,13 @@ def _followed(step: Step, source: Step) -> Grid:
             cuts[after[0]].update(
                 cut * step.shape[after[0]] // source.shape[before[0]] for cut in source.grid[before[0]]
             )
-    elif step.kind == "blocks":
+    else:
         for span, old in zip(step.spans[step.inputs.index(source)], source.grid, strict=True):
             if isinstance(span, tuple):
                 middles = [(start + end) // 2 for start, end in span[1]]
                 cuts[span[0]].update(step.cuts[span[0]][bisect_left(middles, cut)] for cut in old[1:-1])
             elif span is not None:
                 cuts[span].update(_nearest(step.cuts[span], old))
-    else:
-        return list(source.grid)
     return [
         sorted(cut for cut in one if 0 <= cut <= length) for one, length in zip(cuts, step.shape, strict=True)
     ]
