@@ -10,7 +10,7 @@ from importlib import import_module
 
 from coterie import _coterie
 from coterie._cli import COMMANDS
-from coterie._cli._shared import with_options
+from coterie._cli._shared import prefer_url_option, with_options, with_variables
 from coterie.exceptions import CoterieError
 
 __all__ = ["main"]
@@ -51,13 +51,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if named in (name, "completion"):
             module = import_module(f"coterie._cli.{name.replace('-', '_')}")
             module.declare(command)
+            prefer_url_option(command, words)
             command.set_defaults(run=module.run, commands=commands.choices)
     args = parser.parse_args(arguments)
     try:
         status: int = args.run(args)
         sys.stdout.flush()  # so that a closed pipe raises here, and not while the interpreter shuts down
     except CoterieError as error:
-        message = with_options(str(error), commands.choices[args.command])
+        message = with_options(with_variables(str(error), args), commands.choices[args.command])
         print(f"coterie {args.command}: {message}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:

@@ -7,6 +7,7 @@ import inspect
 import logging
 import math
 import re
+from collections.abc import Sequence
 from typing import Any
 
 from coterie._cluster.connect.environment import completed, variable
@@ -22,6 +23,8 @@ _OPTION_FOR = {
 }
 # A parameter in an error message: the first word before a colon, a word in backticks, or one with an underscore.
 _PARAMETER = re.compile(r"^(?P<first>\w+): |`(?P<quoted>\w+)`|\b(?P<long>[a-z]+(?:_[a-z]+)+)\b")
+# The core's advice after a wrong secret, which is meant for Python programs.
+_PYTHON_ADVICE = "give `secret`, which a `coterie.Cluster` has as an attribute"
 
 
 def default_url() -> str:
@@ -37,16 +40,34 @@ def add_cluster_name(command: argparse.ArgumentParser) -> None:
 
 def add_cluster(command: argparse.ArgumentParser, *, timeout: float) -> None:
     """Add what `status`, `doctor` and `logs` have in common: the cluster to ask, how long to wait, and JSON."""
-    command.add_argument(
+    address = command.add_mutually_exclusive_group()
+    address.add_argument("--url", default=default_url(), help="the address, as an option")
+    address.add_argument(
         "url",
         nargs="?",
-        default=default_url(),
+        default=argparse.SUPPRESS,
         help=f"the address of any members: coterie://host:port,… (default $COTERIE_URL, or {DEFAULT_URL})",
     )
     add_cluster_name(command)
     text = "seconds that each member has to answer (default %(default)s)"
     command.add_argument("--timeout", type=positive, default=variable("TIMEOUT") or timeout, help=text)
     command.add_argument("--json", action="store_true", help="print JSON")
+
+
+def add_source(command: argparse.ArgumentParser, dest: str, *, metavar: str, text: str) -> None:
+    """Add a required first argument that may be an address, and `--url`, which takes its place."""
+    command.add_argument(
+        "--url", dest=dest, metavar="URL", help="the address, in place of the first argument"
+    )
+    command.set_defaults(source_argument=command.add_argument(dest, metavar=metavar, help=text))
+
+
+def prefer_url_option(command: argparse.ArgumentParser, words: Sequence[str]) -> None:
+    """Remove the argument of `add_source` if the command line has `--url`."""
+    # It cannot be optional: argparse would misread a command line with an option between the two arguments.
+    source = command.get_default("source_argument")
+    if source is not None and any(word.partition("=")[0] in ("--u", "--ur", "--url") for word in words):
+        command._actions.remove(source)
 
 
 def add_settings(command: argparse.ArgumentParser, cls: type, *, without: tuple[str, ...]) -> None:
@@ -143,6 +164,16 @@ def _pair(peer: str) -> tuple[str, str]:
     if not separator:
         raise ConfigError(f"--peers has {peer!r}, which is not name=host:port")
     return name, address
+
+
+def with_variables(message: str, args: argparse.Namespace) -> str:
+    """Return an error message about the secret with the variables from which a command takes it."""
+    path = variable("SECRET_FILE")
+    if path and getattr(args, "secret_file", None) in (None, path):
+        message = re.sub(r"^secret: ", "COTERIE_SECRET_FILE: ", message)
+    return message.replace(
+        _PYTHON_ADVICE, "give that one in COTERIE_SECRET, COTERIE_SECRET_FILE or --secret-file"
+    )
 
 
 def with_options(message: str, command: argparse.ArgumentParser) -> str:

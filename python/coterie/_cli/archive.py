@@ -6,7 +6,15 @@ import argparse
 import sys
 from pathlib import Path
 
-from coterie._cli._shared import add_cluster_name, add_trust, counted, log_to_stderr, positive, trust
+from coterie._cli._shared import (
+    add_cluster_name,
+    add_source,
+    add_trust,
+    counted,
+    log_to_stderr,
+    positive,
+    trust,
+)
 from coterie._cluster.operations import archive, archive_reader, backups
 from coterie.exceptions import ConfigError
 
@@ -18,7 +26,7 @@ def declare(command: argparse.ArgumentParser) -> None:
         "until SIGTERM or Ctrl-C. Started again, it goes on where it ended. `coterie restore PLACE --at TIME` brings back any state. "
         "`coterie archive verify PLACE` finds damaged and missing files, and also checks a full backup."
     )
-    command.add_argument("source", metavar="URL|verify", help="coterie://host:port,…; or the word verify")
+    add_source(command, "source", metavar="URL|verify", text="coterie://host:port,…; or the word verify")
     command.add_argument("place", help="a folder, or an address such as s3://bucket/folder")
     command.add_argument(
         "--every",

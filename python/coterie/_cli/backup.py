@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from coterie import _coterie
-from coterie._cli._shared import add_trust, counted, positive, trust, whole_number
+from coterie._cli._shared import add_source, add_trust, counted, positive, trust, whole_number
 from coterie._cluster.connect.environment import variable
 from coterie._cluster.operations import backups
 from coterie.exceptions import ConfigError
@@ -21,8 +21,11 @@ def declare(command: argparse.ArgumentParser) -> None:
         "The backup has no locks, no leases, and no keys that are bound to a lease."
     )
     # Errors call a directory `data_dir`, which is left out of the message for an argument of this name.
-    command.add_argument(
-        "data_dir", metavar="source", help="coterie://host:port,… or the data folder of a stopped member"
+    add_source(
+        command,
+        "data_dir",
+        metavar="source",
+        text="coterie://host:port,… or the data folder of a stopped member",
     )
     command.add_argument(
         "file", help="the file to write; an existing file is replaced once the backup is complete"

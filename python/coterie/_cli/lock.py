@@ -11,7 +11,7 @@ import sys
 import time
 
 from coterie._cli._keys import add_client, client_of
-from coterie._cli._shared import positive
+from coterie._cli._shared import positive, with_variables
 from coterie._cluster.connect.synchronous import Lock
 from coterie.exceptions import ConfigError, CoterieError, LockLostError
 
@@ -54,7 +54,7 @@ def run(args: argparse.Namespace) -> int:
         lock = client.lock(os.fsencode(args.name), ttl=args.ttl)
         if not lock.acquire(not args.no_wait, args.wait):
             if (trouble := client._core.trouble()) is not None:
-                return _complain(f"{args.name!r} could not be acquired: {trouble}", 1)
+                return _complain(f"{args.name!r} could not be acquired: {with_variables(trouble, args)}", 1)
             return _complain(f"{args.name!r} is held by another, so the command was not run", _BUSY)
         status = _supervise(words, lock, args.kill_after)
         try:
@@ -96,6 +96,7 @@ def _supervise(words: list[str], lock: Lock, kill_after: float) -> int | None:
             child = subprocess.Popen(  # noqa: S603 - the user's own command
                 words,
                 env=environment,
+                close_fds=False,  # as in `cat <(…)`; this process's own descriptors are not inheritable
                 process_group=0 if has_group else None,
                 preexec_fn=announce,  # noqa: PLW1509 - it takes no lock
             )

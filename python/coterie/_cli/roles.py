@@ -40,6 +40,7 @@ def declare(command: argparse.ArgumentParser) -> None:
         metavar="[URL] ACTION [NAME]",
         help=f"by default $COTERIE_URL or {DEFAULT_URL}, and list",
     )
+    command.add_argument("--url", help="the address, as an option")
     for right, what in _RIGHTS.items():
         text = f"{what}; '' stands for all; may be given several times"
         command.add_argument(f"--{right}", action="append", metavar="PREFIX", help=text)
@@ -53,7 +54,7 @@ def declare(command: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Change the roles if asked to, and print them."""
     # The URL is optional and comes before the action, which argparse cannot tell apart by position.
-    url = next((word for word in args.words if "://" in word), default_url())
+    url = args.url or next((word for word in args.words if "://" in word), default_url())
     action, *names = [word for word in args.words if word != url] or ["list"]
     if _ACTIONS.get(action) != len(names):
         forms = ", ".join(name + " NAME" * count for name, count in _ACTIONS.items())

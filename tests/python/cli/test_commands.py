@@ -188,3 +188,45 @@ def test_the_command_and_its_children_end_with_the_lock(
         finally:
             if is_running(pid):
                 os.killpg(os.getpgid(pid), signal.SIGKILL)
+
+
+@pytest.mark.usefixtures("member")
+def test_a_command_under_a_lock_inherits_the_descriptors_of_the_caller_and_no_others() -> None:
+    program = "import os; print([each for each in range(3, 1024) if os.path.exists(f'/dev/fd/{each}')])"
+    with Path(os.devnull).open("rb") as file:
+        command = [*COTERIE, "lock", "job", "--", sys.executable, "-c", program]
+        shown = subprocess.check_output(command, pass_fds=[file.fileno()], text=True, timeout=TIMEOUT)
+        assert shown == f"[{file.fileno()}]\n"
+
+
+def test_errors_about_the_secret_name_its_variable(
+    run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    for secret in ("short", "another secret of some length"):
+        monkeypatch.setenv("COTERIE_SECRET", secret)
+        for words in (["get", "key"], ["status"], ["lock", "job", "--", "true"]):
+            message = run(*words, status=1)
+            assert "COTERIE_SECRET" in message
+            assert "coterie.Cluster" not in message
+    (short := tmp_path / "short").write_text("short")
+    monkeypatch.delenv("COTERIE_SECRET")
+    assert run("get", "key", "--secret-file", str(short), status=1).startswith("coterie get: --secret-file: ")
+    monkeypatch.setenv("COTERIE_SECRET_FILE", str(short))
+    assert run("get", "key", status=1).startswith("coterie get: COTERIE_SECRET_FILE: ")
+
+
+def test_commands_whose_first_argument_is_an_address_take_it_as_an_option(
+    run: Run, member: coterie.Member, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setenv("COTERIE_URL", "nowhere:")
+    member.kv["color"] = "red"
+    assert member.address in run("status", "--url", member.url)
+    assert member.address in run("status", "--json", member.url)
+    assert run("roles", "--url", member.url, "whoami") == run("roles", member.url, "whoami")
+    assert "1 key" in run("backup", str(tmp_path / "first"), f"--url={member.url}")
+    assert "1 key" in run("backup", member.url, "--timeout", "60", str(tmp_path / "second"))
+    for words in (["doctor"], ["logs"], ["archive", str(tmp_path / "archive")]):
+        assert "elsewhere" in run(*words, "--url", "elsewhere:", status=1)
+    for words in (["status", member.url], ["backup", member.url, str(tmp_path / "third")]):
+        with pytest.raises(SystemExit, match="2"):
+            run(*words, "--url", member.url)

@@ -6,15 +6,15 @@ import os
 import threading
 import weakref
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NoReturn
 
 # How many unpickled clients a process keeps for later tasks, and how many shared objects each of them keeps.
 _KEPT_MAX = 16
 
 _connections: weakref.WeakSet[Connection] = weakref.WeakSet()
-#: The clients of this process, by the token of their origin.
-clients: weakref.WeakValueDictionary[bytes, Any] = weakref.WeakValueDictionary()
+# The unpickled clients of this process, by the token of their origin. Never the original, which a copy must not close.
+_clients: weakref.WeakValueDictionary[bytes, Any] = weakref.WeakValueDictionary()
 _unpickled: dict[bytes, Any] = {}
 # Guards the opening of clients and cores. A list, because a forked child needs another lock.
 _opening = [threading.RLock()]
@@ -32,17 +32,21 @@ class Origin:
     token: bytes = field(default_factory=lambda: os.urandom(16))
 
     def client(self) -> Any:
-        """Return the client of this process. A new one connects at its first use, where errors reach the task."""
+        """Return the unpickled client of this process. A new one connects at its first use, where errors reach the task."""
         with _opening[0]:
-            client = clients.get(self.token)
+            client = _clients.get(self.token)
             if client is None or not client._core.is_usable():
-                client = self.kind._of(self)
+                client = _clients[self.token] = self.kind._of(self)
+                client._serve_successive_loops()
                 keep(_unpickled, self.token, client)
             return client
 
     def kv(self) -> Any:
         """Return the keys of that client."""
         return self.client().kv
+
+    def __deepcopy__(self, _memo: object) -> Origin:
+        return replace(self, token=os.urandom(16))  # so that each deep copy can be closed by itself
 
 
 def keep(kept: dict[bytes, Any], token: bytes, value: object) -> None:
@@ -97,6 +101,11 @@ class Connection:
         self._was_closed = True
         return self.opened().close()
 
+    def reset(self) -> None:
+        """Forget the core, so that the next use opens another one."""
+        self._inner = None
+        vars(self).clear()
+
     def __getattr__(self, name: str) -> Any:
         attribute = getattr(self.opened(), name)
         if callable(attribute):
@@ -117,8 +126,7 @@ def _leave_parent() -> None:
     for connection in [*_connections]:
         if connection._inner is not None and not connection._was_closed:
             _inherited.append(connection._inner)
-            connection._inner = None
-            vars(connection).clear()
+            connection.reset()
 
 
 if hasattr(os, "register_at_fork"):

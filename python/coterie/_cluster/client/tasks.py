@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import os
+import weakref
 from asyncio import Lock as Mutex, current_task as owner, sleep
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any, Final, cast
 
 from coterie import _coterie
@@ -24,6 +26,7 @@ __all__ = [
     "Reply",
     "Scopes",
     "adapt_core",
+    "at_loop_end",
     "first_revision",
     "is_shutdown",
     "owner",
@@ -55,6 +58,27 @@ def adapt_core(core: object, timeout: float) -> ClientCore:
 
         return cast("ClientCore", LoopCore(core, timeout))
     return ClientCore(core, timeout)
+
+
+def at_loop_end(method: weakref.WeakMethod[Any]) -> object:
+    """Await a method when the running event loop shuts down, if the caller has kept the result. None if no loop runs."""
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+    process = os.getpid()
+
+    # Not a task: `asyncio.run` closes generators only after all tasks have ended, which may use the client until then.
+    async def hook() -> AsyncIterator[None]:
+        try:
+            yield
+        finally:
+            if process == os.getpid() and (call := method()) is not None:
+                await call()
+
+    with contextlib.suppress(StopIteration):
+        anext(generator := hook()).__await__().send(None)
+    return generator
 
 
 def first_revision(_core: ClientCore, start: int | None, _timeout: float) -> int | None:

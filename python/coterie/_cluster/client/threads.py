@@ -27,6 +27,7 @@ __all__ = [
     "Reply",
     "Scopes",
     "adapt_core",
+    "at_loop_end",
     "first_revision",
     "is_shutdown",
     "owner",
@@ -44,6 +45,11 @@ OPERATORS_WAIT: Final = True
 def adapt_core(core: ClientCore, _timeout: float) -> ClientCore:
     """Return a core whose methods block only their caller, also if that is a greenlet."""
     return beside_greenlets(core)
+
+
+def at_loop_end(_method: object) -> object:
+    """Do nothing: a client for threads belongs to no event loop."""
+    return None
 
 
 def first_revision(core: ClientCore, start: int | None, timeout: float) -> int:

@@ -8,6 +8,8 @@ from typing import Any
 from coterie.exceptions import ConfigError
 
 _TLS = ("TLS_CERTIFICATE", "TLS_KEY", "TLS_AUTHORITY")
+# The core checks this, too, but cannot name the variable.
+_SECRET_BYTES_MIN = 16
 
 
 class DefaultSeconds(float):
@@ -74,8 +76,14 @@ def secret_in(name: str) -> bytes | str | None:
     secret, path = os.environ.get(name), os.environ.get(f"{name}_FILE")
     if secret and path:
         raise ConfigError(f"{name} and {name}_FILE are both set; unset one of them")
-    # Without white space at its ends, as in a file.
-    return os.fsencode(secret).strip() if secret else path or None
+    if not secret:
+        return path or None
+    value = os.fsencode(secret).strip()  # as in a file
+    if len(value) < _SECRET_BYTES_MIN:
+        raise ConfigError(
+            f"{name} must have at least {_SECRET_BYTES_MIN} bytes; `coterie secret` makes a secret"
+        )
+    return value
 
 
 def _tls(_name: str) -> tuple[str | None, ...] | None:

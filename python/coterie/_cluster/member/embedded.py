@@ -14,7 +14,7 @@ from typing import Any
 
 from coterie._cluster.client.arguments import address, directory_path, peer_addresses, refused
 from coterie._cluster.client.connections import Origin
-from coterie._cluster.connect.environment import DEFAULTS, completed
+from coterie._cluster.connect.environment import DEFAULTS, completed, variable
 from coterie._cluster.connect.synchronous import Client
 from coterie._cluster.connect.urls import anchored, member_addresses
 from coterie._cluster.member.member import Member
@@ -43,7 +43,8 @@ def embed(name: str, *, data_dir: str | os.PathLike[str], **options: Any) -> Cli
     data_dir
         The member's directory.
     **options
-        The other arguments of `Member`. Those that `connect` has, too, come from the environment if they are left out.
+        The other arguments of `Member`. `join` and those that `connect` has, too, come from the environment if they
+        are left out.
 
     Raises
     ------
@@ -71,6 +72,8 @@ def open_embedded(
     """Do what `embed` does, with a client of the class `kind`, whose base class is `plain`."""
     # Now, and not only in the process that gets to run the member.
     inspect.signature(Member).bind(name, data_dir=data_dir, **options)
+    if options.get("join") is None:
+        options = options | {"join": variable("JOIN")}
     shared = {each: options.get(each, DEFAULTS.get(each)) for each in (*DEFAULTS, "secret", "tls")}
     shared = anchored(completed("coterie:", **shared))
     host = Host(name, Path(directory_path("data_dir", data_dir)).absolute(), options | shared)

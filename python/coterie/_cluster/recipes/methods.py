@@ -127,6 +127,11 @@ def takes_iterables(kind: type, name: str) -> bool:
     return (name.endswith("update") or depends_on_order(kind, name, None)) and _is_built_in(kind, name)
 
 
+def may_store(kind: type, name: str) -> bool:
+    """Return whether a change is a built-in one that may put its arguments into the object."""
+    return name != "remove" and class_attribute(kind, name) is not None and _is_built_in(kind, name)
+
+
 def compared_arguments(kind: type, method: str, args: tuple[Any, ...]) -> list[Any]:
     """Return the parts of its arguments that a method of a built-in class compares with the object's contents."""
     if issubclass(kind, Sequence):

@@ -86,7 +86,7 @@ def test_a_client_with_an_address_ignores_the_environment(export: Export, tmp_pa
         ({"TIMEOUT": "nan"}, "COTERIE_TIMEOUT is 'nan'"),
         ({"GRACE": "-1"}, "COTERIE_GRACE is '-1'"),
         ({"SECRET": "hidden", "SECRET_FILE": "file"}, "are both set"),
-        ({"SECRET": "hidden"}, "at least 16 bytes"),
+        ({"SECRET": "hidden"}, "COTERIE_SECRET must have at least 16 bytes"),
         ({"TLS_KEY": "file"}, "must be set together"),
     ],
 )

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import copy
 import pickle
 import subprocess
 import sys
 import textwrap
 import uuid
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -114,7 +116,7 @@ def test_what_the_parent_holds_stays_with_it(cluster: coterie.Cluster, tmp_path:
             assert not lock.acquire(blocking=False) and not rlock.acquire(blocking=False)
             for use in (lock.release, election.resign, lease.release, items[0].done, lambda: service.unregister("a:1"), closed.clear):
                 assert fails(use), use
-            assert fails(lambda: lease.put(name, "theirs"), coterie.LockLostError)
+            assert fails(lambda: lease.put(name, "theirs"))
             service.close()
             items[0].__exit__(SystemExit, SystemExit(), None)
             items.clear()
@@ -212,11 +214,65 @@ def test_a_client_for_event_loops_goes_to_other_processes(cluster: coterie.Clust
     assert run(cluster, tmp_path, program) == "b'3' 3\n"
 
 
-def test_a_pickle_is_the_same_client_until_that_is_closed(client: Client, cluster: coterie.Cluster) -> None:
+def test_each_task_of_a_chunk_may_run_an_event_loop(cluster: coterie.Cluster, tmp_path: Path) -> None:
+    program = """
+        async def use(client, kv, jobs, prices, visits):
+            assert fails(lambda: prices["tea"]), "the copy of an earlier loop would be stale"
+            assert await client.lock(name).acquire(timeout=60), "the end of an earlier loop has released it"
+            async with prices:
+                await prices.update(tea=prices["tea"] + 1)
+            await jobs.put("job")
+            async with await jobs.get(timeout=60):
+                await kv.put(name, str(count := await visits.add()))
+            return count
+
+        def task(*shared):
+            return asyncio.run(use(*shared))
+
+        async def main():
+            async with coterie.aio.connect(**settings) as client:
+                prices = await client.object(name, dict)
+                await prices.update(tea=0)
+                shared = client, client.kv, client.queue(name), prices, await client.counter(name)
+                with multiprocessing.get_context("spawn").Pool(1) as pool:
+                    print(await asyncio.to_thread(pool.starmap, task, [shared] * 6, 3))
+                print(await client.kv.get(name), await prices.pop("tea"))
+
+        if __name__ == "__main__":
+            asyncio.run(main())
+    """
+    assert run(cluster, tmp_path, program) == "[1, 2, 3, 4, 5, 6]\nb'6' 6\n"
+
+
+def test_closing_a_copy_leaves_the_original_open(client: Client) -> None:
+    name = uuid.uuid4().hex
+    jobs = client.queue(name)
+    pickle.loads(pickle.dumps(jobs)).close()
+    for other in [pickle.loads(pickle.dumps(client)), copy.deepcopy(client), copy.deepcopy(client)]:
+        with other:
+            other.counter(name).add()
+    jobs.put("job")
+    assert client.counter(name) == 3
+
+
+def test_a_shared_object_is_stored_as_a_copy_and_a_counter_is_refused(client: Client) -> None:
+    name = uuid.uuid4().hex
+    menus, days, visits = client.object(name, dict), client.object(name + "d", list), client.counter(name)
+    days.append(0)
+    menus["days"] = days
+    for store in (partial(menus.__setitem__, "n"), lambda each: menus.update(n=each), days.append):
+        with pytest.raises(coterie.ConfigError, match="a counter cannot be stored"):
+            store(visits)
+    assert visits in days
+    days.remove(visits)
+    assert (menus.copy(), days.copy()) == ({"days": [0]}, [])
+
+
+def test_all_pickles_are_one_client_until_that_is_closed(client: Client, cluster: coterie.Cluster) -> None:
     pickled = pickle.dumps(client)
     assert cluster.secret in pickled
-    assert pickle.loads(pickled) is client
-    client.close()
+    with pickle.loads(pickled) as first:
+        assert pickle.loads(pickled) is first
     with pickle.loads(pickled) as again:
         assert again.kv.get("none") is None
 

@@ -62,6 +62,28 @@ def test_three_machines_form_a_cluster_and_hand_their_members_over(tmp_path: Pat
             assert (type(plain), plain.kv["color"]) == (coterie.client.Client, b"red")
 
 
+def test_a_machine_with_a_lost_volume_joins_by_the_variable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peers = dict(zip("abc", free_addresses(3), strict=True))
+
+    def worker(name: str, volume: str) -> coterie.client.Client:
+        return coterie.embed(
+            name, listen=peers[name], peers=peers, data_dir=tmp_path / volume, secret=SECRET, timeout=TIMEOUT
+        )
+
+    with worker("a", "a") as client, worker("b", "b"):
+        with worker("c", "lost") as last:
+            last.kv["color"] = "red"
+            former = {member.id for member in last.members}
+        monkeypatch.setenv("COTERIE_JOIN", f"coterie://{peers['a']},{peers['b']}")
+        with worker("c", "empty") as last:
+            eventually(
+                lambda: any(each.id not in former and each.vote is not None for each in client.members)
+            )
+            assert (last.kv["color"], sorted(each.name for each in client.members)) == (b"red", [*peers])
+
+
 def test_wrong_settings_are_raised_and_a_takeover_that_fails_is_repeated(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

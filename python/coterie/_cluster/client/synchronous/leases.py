@@ -55,7 +55,10 @@ class KeyLease:
         ------
         LockLostError
             If the lease is lost. Open another one to set the keys again.
+        StoppedError
+            In a forked child: the lease stays with the parent.
         """
+        self._check_process()
         if self._hold.is_lost():
             raise lost_error(self._name, self._hold.token)
         wait = request_timeout(timeout, self._timeout)
@@ -76,10 +79,7 @@ class KeyLease:
 
     def release(self) -> None:
         """Delete the keys, except those that somebody else has set since."""
-        if self._process != os.getpid():
-            raise StoppedError(
-                "this lease belongs to the process that this one was forked from; open another one"
-            )
+        self._check_process()
         # Releasing the lock does not delete the keys: the cluster's lease lives on, and may serve other
         # locks.
         for key, revision in [*self._revisions.items()]:
@@ -90,6 +90,12 @@ class KeyLease:
             # Only now, so that a release that has failed can be repeated.
             self._revisions.pop(key, None)
         self._hold.release(self._timeout)
+
+    def _check_process(self) -> None:
+        if self._process != os.getpid():
+            raise StoppedError(
+                "this lease belongs to the process that this one was forked from; open another one"
+            )
 
     def __enter__(self) -> Self:
         return self

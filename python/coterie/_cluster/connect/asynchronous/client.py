@@ -21,16 +21,16 @@ from coterie._cluster.client.asynchronous.locks import Lock, Reentrance, RLock, 
 from coterie._cluster.client.asynchronous.members import Members
 from coterie._cluster.client.asynchronous.roles import Roles
 from coterie._cluster.client.asynchronous.watches import Watch
-from coterie._cluster.client.connections import Connection, Origin, clients, origin_of
+from coterie._cluster.client.connections import Connection, Origin, origin_of
 from coterie._cluster.client.keys import home_of, watched_keys
-from coterie._cluster.client.tasks import ClientCore, adapt_core, first_revision
+from coterie._cluster.client.tasks import ClientCore, adapt_core, at_loop_end, first_revision
 from coterie._cluster.client.values import Key, Status, status_of
 from coterie._cluster.connect.environment import DEFAULTS, cluster_url, completed
 from coterie._cluster.connect.urls import anchored, open_core
 from coterie._cluster.recipes.asynchronous.barriers import ClusterBarrier
 from coterie._cluster.recipes.asynchronous.caches import cached, origins
 from coterie._cluster.recipes.asynchronous.calls import ObjectFollower
-from coterie._cluster.recipes.asynchronous.mirrors import Mirror, Source, at_fork, flush
+from coterie._cluster.recipes.asynchronous.mirrors import Mirror, Source, at_fork, flush, renew_copies
 from coterie._cluster.recipes.asynchronous.objects import open_object, portable, shared_object
 from coterie._cluster.recipes.asynchronous.queues import WorkQueue
 from coterie._cluster.recipes.asynchronous.services import Service
@@ -179,17 +179,36 @@ class Client:
         self.roles = Roles(self._core, self.kv, str(url))
         # The copies of unpickled shared objects, for the next task.
         self._reopened: dict[bytes, ObjectFollower] = {}
+        self._loop_hook: builtins.object = None
 
     @classmethod
     def _of(cls, origin: Origin) -> Self:
         """Return a client that opens its core at the first use in each process."""
         core: Any = Connection(origin, functools.partial(_open, origin))
-        client = clients[origin.token] = cls(origin.url, core, origin.options["timeout"])
+        client = cls(origin.url, core, origin.options["timeout"])
         at_fork(client, Client._leave_parent)
         return client
 
+    def _serve_successive_loops(self) -> None:
+        """Begin anew after each event loop: the tasks of a chunk share one unpickled client, and each may run a loop."""
+        reference = weakref.ref(self)
+
+        def on_open() -> None:
+            if (client := reference()) is not None and client._loop_hook is None:
+                client._loop_hook = at_loop_end(weakref.WeakMethod(client._leave_loop))
+
+        cast("Connection", self._core).on_open = on_open
+
+    async def _leave_loop(self) -> None:
+        connection = cast("Connection", self._core)
+        if not connection.is_closed():
+            await connection.opened().close()
+            connection.reset()
+            renew_copies(self)
+
     def _leave_parent(self) -> None:
-        """Forget, in a forked child, what the parent process holds."""
+        """Forget, in a forked child, what the parent process holds; likewise after an event loop."""
+        self._loop_hook = None
         self._reentrances_lock = threading.Lock()
         for reentrance in self._reentered:
             reentrance.counts.clear()

@@ -14,7 +14,7 @@ from typing import Any, Literal, Self, SupportsIndex, cast
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import File, refused, request_timeout, text, whole_number
-from coterie._cluster.client.connections import Connection, Origin, clients, origin_of
+from coterie._cluster.client.connections import Connection, Origin, origin_of
 from coterie._cluster.client.keys import home_of, watched_keys
 from coterie._cluster.client.mapping import KeyValue
 from coterie._cluster.client.synchronous.elections import Election
@@ -23,7 +23,7 @@ from coterie._cluster.client.synchronous.locks import Lock, Reentrance, RLock, R
 from coterie._cluster.client.synchronous.members import Members
 from coterie._cluster.client.synchronous.roles import Roles
 from coterie._cluster.client.synchronous.watches import Watch
-from coterie._cluster.client.threads import ClientCore, adapt_core, first_revision
+from coterie._cluster.client.threads import ClientCore, adapt_core, at_loop_end, first_revision
 from coterie._cluster.client.values import Key, Status, status_of
 from coterie._cluster.connect.environment import DEFAULTS, cluster_url, completed
 from coterie._cluster.connect.urls import anchored, open_core
@@ -32,7 +32,7 @@ from coterie._cluster.recipes.replicas import Replica
 from coterie._cluster.recipes.synchronous.barriers import ClusterBarrier
 from coterie._cluster.recipes.synchronous.caches import cached, origins
 from coterie._cluster.recipes.synchronous.calls import ObjectFollower
-from coterie._cluster.recipes.synchronous.mirrors import Mirror, Source, at_fork, flush
+from coterie._cluster.recipes.synchronous.mirrors import Mirror, Source, at_fork, flush, renew_copies
 from coterie._cluster.recipes.synchronous.objects import open_object, portable, shared_object
 from coterie._cluster.recipes.synchronous.queues import WorkQueue
 from coterie._cluster.recipes.synchronous.services import Service
@@ -173,17 +173,36 @@ class Client:
         self.roles = Roles(self._core, self.kv, str(url))
         # The copies of unpickled shared objects, for the next thread.
         self._reopened: dict[bytes, ObjectFollower] = {}
+        self._loop_hook: builtins.object = None
 
     @classmethod
     def _of(cls, origin: Origin) -> Self:
         """Return a client that opens its core at the first use in each process."""
         core: Any = Connection(origin, functools.partial(_open, origin))
-        client = clients[origin.token] = cls(origin.url, core, origin.options["timeout"])
+        client = cls(origin.url, core, origin.options["timeout"])
         at_fork(client, Client._leave_parent)
         return client
 
+    def _serve_successive_loops(self) -> None:
+        """Begin anew after each event loop: the threads of a chunk share one unpickled client, and each may run a loop."""
+        reference = weakref.ref(self)
+
+        def on_open() -> None:
+            if (client := reference()) is not None and client._loop_hook is None:
+                client._loop_hook = at_loop_end(weakref.WeakMethod(client._leave_loop))
+
+        cast("Connection", self._core).on_open = on_open
+
+    def _leave_loop(self) -> None:
+        connection = cast("Connection", self._core)
+        if not connection.is_closed():
+            connection.opened().close()
+            connection.reset()
+            renew_copies(self)
+
     def _leave_parent(self) -> None:
-        """Forget, in a forked child, what the parent process holds."""
+        """Forget, in a forked child, what the parent process holds; likewise after an event loop."""
+        self._loop_hook = None
         self._reentrances_lock = threading.Lock()
         for reentrance in self._reentered:
             reentrance.counts.clear()

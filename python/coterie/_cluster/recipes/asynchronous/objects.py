@@ -14,10 +14,11 @@ from coterie._cluster.client.connections import keep
 from coterie._cluster.client.tasks import OPERATORS_WAIT, ClientCore
 from coterie._cluster.recipes.asynchronous.calls import ObjectFollower
 from coterie._cluster.recipes.asynchronous.mirrors import Source, at_fork
-from coterie._cluster.recipes.methods import OPERATORS, class_attribute, is_read
+from coterie._cluster.recipes.counters import Tally
+from coterie._cluster.recipes.methods import OPERATORS, class_attribute, is_read, may_store
 from coterie._cluster.recipes.pickles import IMMUTABLE
 from coterie._cluster.recipes.replicas import WHOLE, Replica
-from coterie.exceptions import AuthError, StoppedError
+from coterie.exceptions import AuthError, ConfigError, StoppedError
 
 
 @public("coterie.aio")
@@ -124,6 +125,10 @@ def _call(shared: SharedObject, name: str, /, *args: Any, **named: Any) -> Any:
             return follower.read_latest(shared, name, args, named)
         value = follower.read(name, args, named)
         return shared if value is WHOLE else value
+    if Tally in map(type, (*args, *named.values())) and may_store(follower._replica.kind, name):
+        raise ConfigError(
+            "a counter cannot be stored in the cluster, where it would stop counting; store its name or its `value`"
+        )
     return follower.change(shared, name, args, named)
 
 

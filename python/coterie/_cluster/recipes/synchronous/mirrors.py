@@ -301,6 +301,19 @@ def _all_followers() -> list[Follower]:
     return [follower for reference in _followers.valuerefs() if (follower := reference()) is not None]
 
 
+def renew_copies(client: Any) -> None:
+    """Let a client and what it has opened begin anew, as in a forked child, because their event loop ends."""
+    for follower in _all_followers():
+        if follower._core is client._core:
+            # Also if a thread has closed it: the next thread would get an open one from a pickle of its own.
+            follower._was_open = follower._is_forked = True
+            follower._fail(StoppedError("this object belongs to an event loop that has ended; open it again"))
+    for reference, renew in [*_renewals.values()]:
+        source = getattr(target := reference(), "_source", None)
+        if target is client or (source is not None and source.client is client):
+            renew(target)
+
+
 def _leave_parent() -> None:
     """Stop all copies in a forked child, where nothing keeps them current. Then renew what can go on there."""
     for follower in _all_followers():
