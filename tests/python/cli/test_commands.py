@@ -200,7 +200,7 @@ def test_a_command_under_a_lock_inherits_the_descriptors_of_the_caller_and_no_ot
 
 
 def test_errors_about_the_secret_name_its_variable(
-    run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsysbinary: pytest.CaptureFixture[bytes]
 ) -> None:
     for secret in ("short", "another secret of some length"):
         monkeypatch.setenv("COTERIE_SECRET", secret)
@@ -208,6 +208,8 @@ def test_errors_about_the_secret_name_its_variable(
             message = run(*words, status=1)
             assert "COTERIE_SECRET" in message
             assert "coterie.Cluster" not in message
+    assert main(["doctor"]) == 1
+    assert b"COTERIE_SECRET" in capsysbinary.readouterr().out
     (short := tmp_path / "short").write_text("short")
     monkeypatch.delenv("COTERIE_SECRET")
     assert run("get", "key", "--secret-file", str(short), status=1).startswith("coterie get: --secret-file: ")

@@ -39,7 +39,7 @@ REFUSALS = {
         "and else `secret`",
         "--secret-file FILE  # or the --tls options, if the members have certificates",
     ),
-    "wrong secret": ("secret", "--secret-file FILE"),
+    "wrong secret": ("secret", "--secret-file FILE  # or set COTERIE_SECRET or COTERIE_SECRET_FILE"),
     "wrong version": ("protocol versions", "# with the release of the members"),
     "certificate expired": ("has expired", ""),
     "wrong certificate": ("", "--tls-certificate FILE --tls-key FILE --tls-authority FILE"),
