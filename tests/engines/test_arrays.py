@@ -56,6 +56,8 @@ OPERATIONS = [
     lambda x: np.histogram(x, 20, (0, 1))[0],
     lambda x: np.quantile(x, [0, 0.1, 0.5, 1]),
     lambda x: np.median(x, axis=0),
+    lambda x: np.unique((x * 9).astype(int), return_counts=True)[1],
+    lambda x: np.argwhere(x > 0.9999),
     lambda x: x[x[:, 0] > 0.5].T.cumsum(axis=1)[:, -1],
 ]
 

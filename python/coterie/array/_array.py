@@ -498,6 +498,7 @@ class Array(base.BaseArray):
 
     def __reduce__(self) -> Any:
         # Pickle the elements and not the expression, which may refer to a file or a function of this process.
+        running.warn_of_pull([self], "a pickle of an array has its elements", {})
         return _rebuilt, (self.compute(), self.chunks if self._node is not None else -1)
 
     def view(self, dtype: Any = None, order: str = "C") -> Array:

@@ -42,6 +42,14 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
     n_samples_seen_: Any
     _supported = ("copy", "with_mean", "with_std")
 
+    def fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
+        """Find the means and variances; see :class:`sklearn.preprocessing.StandardScaler`."""
+        if self._does_not_support(X):
+            return super().fit(X, y, sample_weight)  # type: ignore[no-any-return]
+        # scikit-learn's own `fit` would load all rows: since 1.10 it does not call `partial_fit`.
+        self._reset()
+        return self.partial_fit(X, y, sample_weight)
+
     def partial_fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
         """Add rows to those that the means and variances are of."""
         if self._does_not_support(X):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import threading
 
 import numpy as np
@@ -82,6 +83,10 @@ def test_what_cannot_stay_on_a_cluster_says_so_first(monkeypatch: pytest.MonkeyP
     with coterie.use_engine(InProcess()):
         with pytest.warns(RuntimeWarning, match="come from the cluster to this process"):
             x.astype(object).sum().compute()
+        with pytest.warns(RuntimeWarning, match="a pickle of an array"):
+            pickle.dumps(x)
+        with pytest.warns(RuntimeWarning, match="Dask takes over"):
+            x.to_dask_array()
         with pytest.warns(RuntimeWarning, match="cannot be divided among the workers"):
             da.linalg.inv(x).compute()
         with pytest.raises(coterie.ConfigError, match="cannot be sent to the workers"):

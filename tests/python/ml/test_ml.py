@@ -420,3 +420,14 @@ def test_splits_and_scores_take_arrays_of_both_kinds():
     assert np.bincount(tested).tolist() == [10, 10, 10]
     assert ml.accuracy_score(y, y * 0) == pytest.approx(1 / 3)
     assert ml.accuracy_score(labels, y * 0, normalize=False, sample_weight=y + 2) == 100
+
+
+@pytest.mark.parametrize(
+    "name", ["StandardScaler", "PCA", "LinearRegression", "LogisticRegression", "KMeans"]
+)
+def test_a_fit_never_converts_all_rows_to_one_array(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    X, y = chunked(*datasets.load_iris(return_X_y=True))
+    monkeypatch.setattr(da.Array, "__array__", lambda *_, **__: pytest.fail("all rows were loaded"))
+    model = getattr(ml, name)(**({"max_iter": 1000} if name == "LogisticRegression" else {}))
+    (model.fit_transform if hasattr(model, "transform") else model.fit)(X, y)
+    assert model.n_features_in_ == 4

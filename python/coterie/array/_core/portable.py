@@ -130,7 +130,12 @@ def _netcdf(path: str, name: str, settings: tuple[bool, ...]) -> Any:
     if "://" not in path:
         _check(path)
     with library_lock:
-        variable = import_module("netCDF4").Dataset(path)[name]
+        try:
+            variable = import_module("netCDF4").Dataset(path)[name]
+        except OSError as error:
+            raise OSError(
+                f"a worker cannot open {path!r}; if it is open for writing, close it first: {error}"
+            ) from error
         for setter, value in zip(
             ("auto_mask", "auto_scale", "always_mask", "auto_chartostring"), settings, strict=True
         ):

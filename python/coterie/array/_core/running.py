@@ -226,8 +226,10 @@ def _resolver(settings: dict[str, Any]) -> Resolver:
     """Return a resolver that computes with these settings of `compute`."""
 
     def compute_inputs(*arrays: Array) -> tuple[Any, ...]:
-        _warn_of_pull(
-            arrays, "NumPy needs whole arrays for an operation on objects or on unknown lengths", settings
+        warn_of_pull(
+            arrays,
+            "NumPy needs whole arrays for an operation with objects or with a result of unknown length",
+            settings,
         )
         with inside(spills=True):
             return compute(*arrays, **settings)
@@ -341,7 +343,7 @@ def persist(*args: Any, **settings: Any) -> tuple[Any, ...]:
 
 def load(arrays: list[Array], reason: str, **settings: Any) -> list[Array]:
     """Compute arrays into the memory of this process, or its temporary files; `reason` is for a cluster's warning."""
-    _warn_of_pull(arrays, reason, settings)
+    warn_of_pull(arrays, reason, settings)
     with inside(spills=True):
         return _in_memory(arrays, settings)
 
@@ -353,7 +355,8 @@ def _in_memory(arrays: list[Array], settings: dict[str, Any]) -> list[Array]:
     ]
 
 
-def _warn_of_pull(arrays: Sequence[Array], reason: str, settings: dict[str, Any]) -> None:
+def warn_of_pull(arrays: Sequence[Array], reason: str, settings: dict[str, Any]) -> None:
+    """Warn if large arrays are about to come from a cluster to this process."""
     if (engine := engine_for(arrays, settings.get("engine"), settings.get("scheduler"))) is not None:
         from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - most compute here
 

@@ -173,6 +173,9 @@ def _shares_work(x: Array) -> bool:
     return False
 
 
+_TAKEN_OVER = "Dask takes over this operation, as for flox and xarray.map_blocks, and reads its input here"
+
+
 def _spilled(x: Array) -> Any:
     with running.inside(spills=True):
         return x.compute()
@@ -187,6 +190,7 @@ def to_dask_array(x: Array) -> Any:
     import dask.array  # noqa: PLC0415 - only this function needs it
     from dask.delayed import delayed  # noqa: PLC0415 - the same
 
+    running.warn_of_pull([x], _TAKEN_OVER, {})
     meta = np.ma.empty((0,) * x.ndim, x.dtype) if is_masked(x) else x._meta
     if math.isnan(x.size):
         return dask.array.from_delayed(delayed(x.copy().compute)(), x.shape, meta=meta)  # type: ignore[no-untyped-call]

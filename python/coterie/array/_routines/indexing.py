@@ -12,7 +12,7 @@ from typing import Any, cast
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import calls, chunking
+from coterie.array._core import calls, chunking, running
 from coterie.array._core.base import Array, from_node, is_same, is_unresolved, with_chunks
 from coterie.array._core.calls import node
 from coterie.array._core.dispatch import dispatch, like, push_down
@@ -682,11 +682,12 @@ def extract(condition: Any, arr: Any) -> Array:
 
 
 class _NonzeroIndices(AwaitsElements):
-    """A call of `nonzero` or `argwhere`. If the indices may not fit the memory limit, the engine finds them."""
+    """A call of `nonzero` or `argwhere`. On a cluster, or if they may not fit the memory limit, the engine finds the indices."""
 
     def step(self, resolver: Resolver) -> Any:
         ((a,), _) = resolver.known(self.inputs)
-        if a.size <= calls.PIECE or 32 * a.size * a.ndim <= resolver.limit or a.dtype.kind not in "biufc":
+        fits = 32 * a.size * a.ndim <= resolver.limit and running.engine_for([a]) is None
+        if a.size <= calls.PIECE or fits or a.dtype.kind not in "biufc":
             return super().step(resolver)
         # One flat index is stored for each element, in a file if need be, and those along the axes follow
         # from it.

@@ -1071,24 +1071,24 @@ def _by_objects(
 ) -> Array:
     """Reduce by functions whose results for chunks may be anything. `length` is that of axes that are kept."""
     x = arrays[0]
+    # The functions may be sent to workers, so they must not hold the array.
+    counts, library = x.numblocks, np.ma if is_masked(x) else np
 
     def boxed(_block: Any, given: list[Any]) -> Any:
         # Assigning to an element keeps the result as one object, where np.array() would unpack a list or an
         # array.
         box = np.empty(1, object)
         box[0] = first(*given)
-        return box.reshape((1,) * x.ndim)
+        return box.reshape((1,) * len(counts))
 
     def joined(things: Any, left: list[int]) -> Any:
         if not left:
             return things
         parts = [joined(one, left[1:]) for one in things]
-        return (np.ma if is_masked(x) else np).concatenate(parts, left[0]) if concatenate else parts
+        return library.concatenate(parts, left[0]) if concatenate else parts
 
     def aggregated(_block: Any, given: list[Any]) -> Any:
-        return last(
-            joined(given[0].reshape([x.numblocks[axis] for axis in sorted(axes)]).tolist(), sorted(axes))
-        )
+        return last(joined(given[0].reshape([counts[axis] for axis in sorted(axes)]).tolist(), sorted(axes)))
 
     letters: list[Any] = list(range(x.ndim))
     ones = [(1,) * count for count in x.numblocks]

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import numpy as np
 
-from coterie.array._core import calls
+from coterie.array._core import calls, running
 from coterie.array._core.base import Array
 from coterie.array._core.dispatch import like
 from coterie.array._core.resolver import Resolver
@@ -80,6 +80,21 @@ def _distinct_of_pieces(ar: Array, most: float = math.inf) -> Array:
     return flat.map_blocks(find, dtype=ar.dtype, chunks=((np.nan,) * flat.npartitions,))
 
 
+def _counted_by_pieces(ar: Array) -> list[Any]:
+    """Return the distinct elements and their counts, from those of each piece."""
+    record = np.dtype([("value", ar.dtype), ("count", np.int64)])
+
+    def find(piece: Any) -> Any:
+        return np.asarray(np.rec.fromarrays(np.unique(piece, return_counts=True), record)).view(record)
+
+    flat = ar.ravel().rechunk(calls.PIECE)
+    records = flat.map_blocks(find, dtype=record, chunks=((np.nan,) * flat.npartitions,)).compute()
+    values, positions = np.unique(records["value"], return_inverse=True)
+    counts = np.zeros(len(values), np.int64)
+    np.add.at(counts, positions, records["count"])
+    return [values, counts]
+
+
 class _Distinct(Unresolved):
     """The distinct elements of a large array of numbers, and perhaps their first indices and their counts."""
 
@@ -94,6 +109,8 @@ class _Distinct(Unresolved):
         try:
             if ranking.is_large(ar) and not (self._index or self._counts):
                 return [np.unique(_distinct_of_pieces(ar, most).compute())]
+            if ranking.is_large(ar) and not self._index and running.engine_for([ar]) is not None:
+                return _counted_by_pieces(ar)
             return ranking.distinct(resolver.compute(ar), self._index, self._counts, most)
         except ranking.TooManyError:
             pass
