@@ -122,12 +122,17 @@ def _fingerprint(value: Any) -> object:
     if issubclass(type(value), type | FunctionType):
         attributes = [each for name, each in vars(value).items() if not name.startswith("__")]
         return [(id(each), type(each) in (dict, list, set) and _fingerprint(each)) for each in attributes]
+    return plain_pickle(value) or object()
+
+
+def plain_pickle(value: Any) -> bytes | None:
+    """Pickle a small value that consists of numbers, text and built-in containers; return None for any other."""
     pickled = _BoundedBuffer()
     try:
         _PlainPickler(pickled).dump(value)
-    except (OverflowError, RecursionError, TypeError):
-        return object()
-    return pickled
+    except (OverflowError, RuntimeError, TypeError):  # also if it is too deep, or another thread changes it
+        return None
+    return bytes(pickled)
 
 
 class _PlainPickler(pickle.Pickler):

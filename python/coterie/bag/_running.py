@@ -154,8 +154,7 @@ def _opened(engine: Any, processes: int | None) -> Engine | Pool:
     if isinstance(engine, Pool):
         if engine._cluster is None:
             return engine
-        options = engine._cluster._options
-        if options.initializer or options.resources or options.seed is not None:
+        if engine._cluster.own_settings:
             warnings.warn(
                 "only a pool's own tasks get its initializer, seed and resources, so the data of shuffles and of persist "
                 "go through this process: give the cluster's address as engine= to keep them on the workers",

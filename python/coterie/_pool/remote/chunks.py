@@ -14,6 +14,7 @@ from typing import Any
 from coterie._pool import initialized
 from coterie._pool.functions import CallStyle, call_with
 from coterie._pool.reach import module_name, reached
+from coterie._pool.remote import live
 from coterie._pool.remote.tasks import Parcel, opened, packed
 from coterie._pool.worker import Codec
 
@@ -43,6 +44,7 @@ class _PoolState(initialized.Record):
             for module in before.keys() & self.namespaces.keys()
             for name in self.namespaces[module][1]
         ]
+        live.reserved.update((id(namespace), name) for namespace, name, _ in self.globals)
         self.swap()
         self.is_ready = True
 
@@ -50,6 +52,7 @@ class _PoolState(initialized.Record):
         """Put this pool's globals into the imported modules, or take them out again."""
         for entry in self.globals:
             namespace, name, value = entry
+            live.reserved.symmetric_difference_update({(id(namespace), name)})
             entry[2] = namespace.pop(name, _ABSENT)
             if value is not _ABSENT:
                 namespace[name] = value

@@ -20,6 +20,8 @@ from coterie.exceptions import CoterieError, UnavailableError
 
 # Seconds for which the size of a cluster is taken to stay the same.
 _SIZE_AGE = 1.0
+#: The end of each message that tells of lost data.
+PERSIST_AGAIN = "If the computation uses persisted data, they are lost: persist them again"
 
 #: The clusters that are in use, by each of their names.
 named: weakref.WeakValueDictionary[Any, Cluster] = weakref.WeakValueDictionary()
@@ -53,7 +55,7 @@ class Cluster(Polled):
         """Raise unless this process can use the connection."""
         if not self.is_open:
             raise UnavailableError(
-                "the connection to the cluster was lost or closed, or belongs to the parent process"
+                f"the connection to the cluster was lost or closed, or belongs to the parent process. {PERSIST_AGAIN}"
             )
 
     @property
@@ -69,6 +71,11 @@ class Cluster(Polled):
     def is_elastic(self) -> bool:
         """Whether the cluster was seen without a worker, or with another size."""
         return 0 in self._sizes or len(self._sizes) > 1
+
+    def own(self, handle: Handle) -> Any:
+        if handle.engine is not self and isinstance(handle.engine, Cluster):
+            handle.engine.require_open()
+        return super().own(handle)
 
     def wait(self, handles: Sequence[Handle], progress: bool | Watcher = False) -> None:
         with self._translating():

@@ -116,6 +116,17 @@ class RemoteCore:
         return engine
 
     @property
+    def own_settings(self) -> list[str]:
+        """The settings that were given and that apply only to the pool's calls, not to graphs on its cluster."""
+        options = self._options
+        given = {
+            "initializer=": options.initializer,
+            "seed=": options.seed is not None,
+            "resources=": options.resources,
+        }
+        return [name for name, value in given.items() if value]
+
+    @property
     def expected_size(self) -> int:
         """The number of workers for which to cut a map."""
         if self._options.processes is None:

@@ -25,7 +25,7 @@ from distributed.deploy.subprocess import SubprocessWorker
 from coterie._pool import cpus
 from coterie._pool.progress import INTERVAL
 from coterie._pool.remote import dask_plugin, modules
-from coterie._pool.remote.clusters import Cluster, kept, named
+from coterie._pool.remote.clusters import PERSIST_AGAIN, Cluster, kept, named
 from coterie._pool.remote.graph import Handle, Output, Source, Task, calls, constant
 from coterie._pool.remote.tasks import ENTRY, VERSIONS, failure_in, size_of, unfit
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
@@ -224,6 +224,10 @@ class DaskCluster(Cluster):
 
         def value(source: Source) -> Any:
             if isinstance(source, Handle):
+                if self.own(source).status == "cancelled":  # as after a restart of the workers
+                    raise UnavailableError(
+                        f"the Dask cluster no longer has the input of a task. {PERSIST_AGAIN}"
+                    )
                 return task_spec.TaskRef(self.own(source).key)
             if isinstance(source, Output) and source not in values:
                 name = f"{source.task.name}-part"
@@ -316,8 +320,10 @@ class DaskCluster(Cluster):
         is_lost = getattr(error, "reason", None) in ("scheduler-connection-lost", "scheduler-restart")
         if is_lost or not self.is_open or isinstance(error, distributed.comm.CommClosedError):
             return UnavailableError(
-                f"the connection to the Dask scheduler was lost, or the scheduler was restarted: {error}"
+                f"the connection to the Dask scheduler was lost, or the scheduler was restarted: {error}. {PERSIST_AGAIN}"
             )
+        if getattr(error, "reason", None) == "lost dependencies":
+            return UnavailableError(f"the Dask cluster no longer has the input of a task. {PERSIST_AGAIN}")
         if isinstance(error, (ImportError, AttributeError)):
             return self._unfit_workers() or error
         return error

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import warnings
 import weakref
 from collections.abc import Iterator, Sequence
 from importlib import import_module
@@ -76,6 +77,13 @@ def open_engine(engine: Any, processes: int | None = None) -> Engine:
         pool: Pool = engine
         runtime = pool._check_running()
         if runtime.cluster is not None:
+            if names := runtime.cluster.own_settings:
+                warnings.warn(
+                    f"only a pool's own calls get its {' and '.join(names)}; this work uses just its cluster. Set up "
+                    "workers in the functions themselves, and give the cluster's address as engine=",
+                    RuntimeWarning,
+                    stacklevel=3,
+                )
             return runtime.cluster.engine
         return _of_pools.setdefault(id(engine), PoolEngine(engine))
     kind = "dask"

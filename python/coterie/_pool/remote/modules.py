@@ -1,36 +1,65 @@
-"""Brings the modules beside the script to the workers of a cluster, as source text.
+"""Brings the modules beside the script to the workers of a cluster, as source text and plain globals.
 
 A worker uses such a text only if it cannot import the module otherwise.
 """
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import hashlib
 import linecache
 import pickle
 import sys
+import threading
 import weakref
-from importlib.machinery import ModuleSpec
+from collections.abc import Iterator
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
+
+from coterie._pool.remote import live
+from coterie.exceptions import ConfigError
 
 # On a worker: what clients have sent, by its digest.
 received: weakref.WeakValueDictionary[str, Modules] = weakref.WeakValueDictionary()
-# On a client: the length of `sys.modules` at the last search, and the specs and the modules that it gave.
-_search: tuple[int, dict[str, Any], Modules | None] = (-1, {}, None)
+# The latest of them stay, for the tasks that were submitted before a global has changed.
+_recent: collections.deque[Modules] = collections.deque(maxlen=32)
+# Its attribute `depth` counts the imports of the script's modules that a thread of a worker is in.
+_importing = threading.local()
+# On a client: the length of `sys.modules` at the last search, the modules that it gave, and what was last sent.
+_search: tuple[int, dict[str, _Imported], Modules | None] = (-1, {}, None)
+
+
+class _Imported(NamedTuple):
+    """A module of the client, as it was first seen after its import."""
+
+    module: ModuleType
+    spec: ModuleSpec
+    source: tuple[str, str]
+    groups: list[set[str]]
 
 
 class Modules:
-    """The file name and the text of modules, by their names. Unpickling lets the process import them."""
+    """The file name and text, and the pickled globals, of modules by their names. Unpickling lets the process import them."""
 
-    def __init__(self, sources: dict[str, tuple[str, str]]) -> None:
-        self.sources, self.digest = sources, hashlib.sha256(pickle.dumps(sources)).hexdigest()[:16]
+    def __init__(self, sources: dict[str, tuple[str, str]], values: dict[str, dict[str, bytes]]) -> None:
+        self.sources, self.values = sources, values
+        self.digest = hashlib.sha256(pickle.dumps((sources, values))).hexdigest()[:16]
 
     def __reduce__(self) -> Any:
-        return _receive, (self.sources,)
+        return _receive, (self.sources, self.values)
+
+    def assign(self) -> None:
+        """Give the client's globals to the modules that this worker has imported, now and after each further import."""
+        _own_files.sent = self
+        if _own_files not in sys.meta_path and PathFinder in sys.meta_path:
+            sys.meta_path.insert(sys.meta_path.index(PathFinder), _own_files)
+        for name, values in self.values.items():
+            if values and (spec := _spec(name)) is not None and not getattr(spec, "_initializing", False):
+                live.assign(sys.modules[name], values)
 
     def activate(self) -> None:
         """Import from these texts from now on, and forget the modules that came from other texts."""
@@ -57,12 +86,52 @@ class Modules:
         file, text = self.sources[module.__name__]
         module.__file__ = file
         linecache.cache[file] = (len(text), None, text.splitlines(keepends=True), file)  # for tracebacks
-        exec(compile(text, file, "exec", dont_inherit=True), vars(module))  # noqa: S102 - an import
+        with _then_assigning(module):
+            exec(compile(text, file, "exec", dont_inherit=True), vars(module))  # noqa: S102 - an import
 
 
-def _receive(sources: dict[str, tuple[str, str]]) -> Modules:
-    modules = Modules(sources)
+class _OwnFiles:
+    """Finds the script's modules on the worker's own path, with a loader that assigns their globals."""
+
+    sent: Modules | None = None
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        if self.sent is None or name not in self.sent.sources:
+            return None
+        spec = PathFinder.find_spec(name, path, target)
+        if spec is not None and type(spec.loader) is SourceFileLoader:
+            spec.loader = _OwnLoader(name, spec.loader.path)
+        return spec
+
+
+class _OwnLoader(SourceFileLoader):
+    def exec_module(self, module: ModuleType) -> None:
+        with _then_assigning(module):
+            super().exec_module(module)
+
+
+_own_files = _OwnFiles()
+
+
+@contextlib.contextmanager
+def _then_assigning(module: ModuleType) -> Iterator[None]:
+    """Assign globals after the outermost import: on the client, too, the modules ran before their globals changed."""
+    depth = getattr(_importing, "depth", 0)
+    _importing.depth = depth + 1
+    try:
+        yield
+    finally:
+        _importing.depth = depth
+    if not depth and (sent := _own_files.sent) is not None:
+        sent.assign()
+        live.assign(module, sent.values.get(module.__name__, {}))
+
+
+def _receive(sources: dict[str, tuple[str, str]], values: dict[str, dict[str, bytes]]) -> Modules:
+    modules = Modules(sources, values)
     modules = received.setdefault(modules.digest, modules)
+    if modules not in _recent:
+        _recent.append(modules)
     modules.activate()
     return modules
 
@@ -70,27 +139,48 @@ def _receive(sources: dict[str, tuple[str, str]]) -> Modules:
 def of_script() -> Modules | None:
     """Return the modules that were imported from the script's directory; without a script, from the working one."""
     global _search  # noqa: PLW0603 - a cache
-    count, specs, modules = _search
+    count, imported, modules = _search
     # A module that was reloaded has a new spec.
-    if count == len(sys.modules) and all(_spec(name) is spec for name, spec in specs.items()):
-        return modules
+    current = {name: each for name, each in imported.items() if _spec(name) is each.spec}
+    if count != len(sys.modules) or len(current) != len(imported):
+        count, imported = len(sys.modules), _beside_script(current)
+    sources = {name: each.source for name, each in imported.items()}
+    values = {name: live.values_of(each.module, each.groups) for name, each in imported.items()}
+    if modules is None or (modules.sources, modules.values) != (sources, values):
+        modules = Modules(sources, values) if sources else None
+    _search = (count, imported, modules)
+    return modules
+
+
+def _beside_script(known: dict[str, _Imported]) -> dict[str, _Imported]:
+    """Search the script's modules. The files of known ones are not read again, as they may have been edited."""
     script = None if _spec("__main__") else getattr(sys.modules["__main__"], "__file__", None)
     root = Path(script).resolve().parent if script else Path.cwd()
-    count, sources = len(sys.modules), {}
-    for name in list(sys.modules):
+    imported = {}
+    for name, module in list(sys.modules.items()):
         spec = _spec(name)
         if spec is None or spec.name != name or name.partition(".")[0] == "coterie":
             continue
         stem = "/".join([str(root), *name.split(".")])
         if spec.origin in (f"{stem}.py", f"{stem}/__init__.py"):
             with contextlib.suppress(OSError):  # it was deleted since
-                sources[name] = (spec.origin, decode_source(Path(spec.origin).read_bytes()))
+                imported[name] = known.get(name) or _read(module, spec)
         elif spec.origin is None and stem in (spec.submodule_search_locations or ()):
-            sources[name] = (f"{stem}/__init__.py", "")  # a namespace package
-    if modules is None or modules.sources != sources:
-        modules = Modules(sources) if sources else None
-    _search = (count, {name: _spec(name) for name in sources}, modules)
-    return modules
+            imported[name] = _Imported(module, spec, (f"{stem}/__init__.py", ""), [])  # a namespace package
+    return imported
+
+
+def _read(module: ModuleType, spec: Any) -> _Imported:
+    text = decode_source(Path(spec.origin).read_bytes())
+    if type(module) is not ModuleType:  # a lazy module, which looking at it would load
+        return _Imported(ModuleType(spec.name), spec, (spec.origin, text), [])
+    # Other loaders, such as pytest's, change the code.
+    if type(spec.loader) is SourceFileLoader and live.is_edited(module, spec.origin, text):
+        raise ConfigError(
+            f"the module {spec.name} was edited after this program imported it, so workers would run other code: "
+            f"call importlib.reload({spec.name}), or start the program again"
+        )
+    return _Imported(module, spec, (spec.origin, text), live.set_together(module))
 
 
 def _spec(name: str) -> Any:

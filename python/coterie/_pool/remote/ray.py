@@ -14,7 +14,7 @@ import ray
 from coterie._pool import cpus
 from coterie._pool.progress import INTERVAL
 from coterie._pool.remote import local_ray, modules
-from coterie._pool.remote.clusters import Cluster, kept, lock, named
+from coterie._pool.remote.clusters import PERSIST_AGAIN, Cluster, kept, lock, named
 from coterie._pool.remote.graph import Handle, Output, Source, Task, calls, constant
 from coterie._pool.remote.tasks import ENTRY, VERSIONS, failure_in, size_of, unfit
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
@@ -221,18 +221,14 @@ class RayCluster(Cluster):
             error = error.cause
         if isinstance(error, errors.TaskCancelledError):
             return CancelledError()
-        died = (
-            errors.WorkerCrashedError,
-            errors.NodeDiedError,
-            errors.OutOfMemoryError,
-            errors.ObjectLostError,
-        )
-        if isinstance(error, died):
+        died = (errors.WorkerCrashedError, errors.NodeDiedError, errors.OutOfMemoryError)
+        if isinstance(error, (*died, errors.ObjectLostError)):
+            advice = "" if isinstance(error, died) else f". {PERSIST_AGAIN}"
             return WorkerDiedError(
-                f"a worker of the cluster ended while it ran this or had its data: {error}"
+                f"a worker of the cluster ended while it ran this or had its data: {error}{advice}"
             )
         if isinstance(error, ConnectionError):
-            return UnavailableError(f"the connection to the Ray cluster was lost: {error}")
+            return UnavailableError(f"the connection to the Ray cluster was lost: {error}. {PERSIST_AGAIN}")
         return error
 
 

@@ -64,6 +64,8 @@ def guarded(
         _limit_threads()
         if (sent := modules.received.get(sent) if isinstance(sent, str) else sent) is not None:
             sent.activate()
+            if client_process != os.getpid():
+                sent.assign()
         return function(*args)
     except BaseException as error:  # noqa: BLE001 - Dask's worker would end with SystemExit
         # Ray would change the exception's class, and a scheduler may lack that class.

@@ -1,0 +1,99 @@
+"""What an imported module has that its file does not: the code as it was imported, and the present values of its globals."""
+
+from __future__ import annotations
+
+import contextlib
+import pickle
+import threading
+import weakref
+from collections.abc import Iterator
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+from coterie._pool.initialized import plain_pickle
+from coterie._pool.reach import globals_of
+
+#: On a worker: the globals in which a pool's initializer has its values now, each with the address of its namespace.
+reserved: set[tuple[int, str]] = set()
+# On a worker: the pickles that were last assigned to the globals of each module.
+_assigned: weakref.WeakKeyDictionary[ModuleType, dict[str, bytes]] = weakref.WeakKeyDictionary()
+_assigning = threading.Lock()
+
+
+def _functions(module: ModuleType) -> Iterator[FunctionType]:
+    """Yield the functions and methods that a module has defined."""
+    waiting, seen = list(vars(module).values()), set()
+    while waiting:
+        value = waiting.pop()
+        if id(value) in seen:
+            continue
+        seen.add(id(value))
+        if issubclass(type(value), type) and vars(value).get("__module__") == module.__name__:
+            waiting.extend(vars(value).values())
+        elif type(value) in (staticmethod, classmethod):
+            waiting.append(value.__func__)
+        elif type(value) is property:
+            waiting.append(value.fget)
+        elif callable(value):
+            with contextlib.suppress(AttributeError):
+                waiting.append(object.__getattribute__(value, "__dict__").get("__wrapped__"))
+            if type(value) is FunctionType and value.__globals__ is vars(module):
+                yield value
+
+
+def _meaning(value: Any) -> Any:
+    """Return what is equal for two pieces of code that differ only in their lines."""
+    if isinstance(value, CodeType):
+        return value.co_code, value.co_names, tuple(map(_meaning, value.co_consts))
+    return frozenset(map(repr, value)) if isinstance(value, frozenset) else repr(value)
+
+
+def is_edited(module: ModuleType, file: str, text: str) -> bool:
+    """Whether a text defines a function of a module otherwise than it was imported."""
+    try:
+        codes = [compile(text, file, "exec", dont_inherit=True)]
+    except SyntaxError:
+        return True
+    defined: dict[str, list[Any]] = {}
+    for code in codes:
+        codes.extend(each for each in code.co_consts if isinstance(each, CodeType))
+        defined.setdefault(code.co_qualname, []).append(_meaning(code))
+    # A function that the text lacks may be left from before a reload, and a worker says that it is missing.
+    return any(
+        code.co_filename == file
+        and code.co_qualname in defined
+        and _meaning(code) not in defined[code.co_qualname]
+        for code in (function.__code__ for function in _functions(module))
+    )
+
+
+def set_together(module: ModuleType) -> list[set[str]]:
+    """Return the globals that each function of a module assigns."""
+    return [names for each in _functions(module) if (names := globals_of([each], "STORE_GLOBAL"))]
+
+
+def values_of(module: ModuleType, groups: list[set[str]]) -> dict[str, bytes]:
+    """Pickle the globals of a module that are plain data. `groups` is the result of `set_together`."""
+    pickles = {
+        name: None if callable(value) else plain_pickle(value)
+        for name, value in list(vars(module).items())
+        if not name.startswith("__")
+    }
+    # A flag like `is_loaded` must not arrive without the object of which it tells.
+    withheld = {
+        name for names in groups if any(pickles.get(each, b"") is None for each in names) for name in names
+    }
+    return {name: data for name, data in pickles.items() if data is not None and name not in withheld}
+
+
+def assign(module: ModuleType, values: dict[str, bytes]) -> None:
+    """Set the globals that have changed on the client. The others keep what initializers and tasks have put there."""
+    namespace = vars(module)
+    with _assigning:
+        assigned = _assigned.setdefault(module, {})
+        for name, data in values.items():
+            if assigned.get(name) != data and (id(namespace), name) not in reserved:
+                # An equal object stays, because others may refer to it.
+                if name not in namespace or plain_pickle(namespace[name]) != data:
+                    namespace[name] = pickle.loads(data)
+                assigned[name] = data
