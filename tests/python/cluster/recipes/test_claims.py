@@ -221,7 +221,12 @@ def test_a_backlog_is_drained_after_the_store_has_become_full(tmp_path: Path, gi
 
 def test_consumers_choose_until_all_members_know_claims(tmp_path: Path) -> None:
     with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, format_version=4) as member:
-        jobs = with_backlog(member)
+        jobs = member.queue("jobs")
+        for value in ("first", *range(COUNT)):
+            jobs.put(str(value))
+        assert take(jobs) == (b"first", 1)
+        # The first `get` may have asked the members already, and then follows the queue after their refusal.
+        eventually(lambda: jobs._members_choose or jobs._follows_until)
         with pytest.raises(coterie.RequestError, match="malformed"):
             claim(member, jobs._consumer)
         assert drain(jobs) == numbers()
