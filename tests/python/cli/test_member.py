@@ -152,6 +152,18 @@ def test_a_member_that_waits_for_the_others_is_alive_and_ready_but_not_healthy(
         assert all("closed" in probe(f"{server.url}/{path}") for path in ("livez", "readyz"))
 
 
+def test_a_removed_member_that_still_runs_fails_only_the_probe_of_health(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(measurements, "_TIMEOUT", 0.1)
+    with coterie.Cluster(3, timeout=TIMEOUT) as cluster:
+        leader = cluster.wait_for_leader()
+        removed = cluster.member((leader + 1) % 3)
+        cluster.member(leader).remove(removed.name)
+        eventually(lambda: measurements.complaint(removed))
+        eventually(lambda: measurements.why_not_alive(removed) == measurements.why_not_ready(removed) == "")
+
+
 def test_a_member_is_not_ready_until_it_has_what_the_leader_has(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(measurements, "_TIMEOUT", 0.1)
     # A follower that is cut off knows its leader for as long as the election timeout.

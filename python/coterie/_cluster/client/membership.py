@@ -30,6 +30,12 @@ def id_among(known: Sequence[MemberInfo], name: MemberName) -> int:
     raise ConfigError(f"no member is named {name!r}; there are {names}")
 
 
+def leads_other_voters(known: Sequence[MemberInfo], member_id: MemberName) -> bool:
+    """Return whether the member with this id is the leader, and one of several voters."""
+    voters = [member for member in known if member.vote is not None]
+    return len(voters) > 1 and any(member.leads and member.id == member_id for member in voters)
+
+
 class Retries:
     """Decides how long a refused change is retried."""
 
@@ -37,6 +43,10 @@ class Retries:
         now = time.monotonic()
         self._until, self._settled = now + timeout, now + min(timeout, _SETTLING)
         self._settles = settles
+
+    def outlast_election(self) -> None:
+        """Retry for the whole timeout, because the next leader refuses changes at first."""
+        self._settles = False
 
     def are_over(self, refusal: RequestError | ConfigError) -> bool:
         """Return whether to give up: the refusal is permanent, or the time for such retries has passed."""

@@ -9,6 +9,7 @@ import json
 import operator
 import random
 import time
+import uuid
 import zlib
 from collections.abc import Container
 from math import inf
@@ -18,6 +19,11 @@ from coterie._cluster.client.values import Entry
 
 # Rivals divide the first items among them: about this many for each.
 _SHARE = 64
+
+
+def new_consumer_id(tries: int) -> str:
+    """Return an id for a consumer. It ends with the consumer's limit of tries, which producers need after its death."""
+    return f"{uuid.uuid4().hex}x{tries}"  # members accept only letters and digits
 
 
 class StoredItem(NamedTuple):
@@ -48,6 +54,11 @@ class StoredItem(NamedTuple):
         # Not by `_replace`, which takes three times as long.
         priority, created, key, _, due, tries, _, value, needs_ticket = self
         return StoredItem(priority, created, key, revision, due, tries + 1, consumer, value, needs_ticket)
+
+    def has_tries_left(self) -> bool:
+        """Return whether the item's consumer allows another try. The ids of earlier releases do not say so."""
+        limit = self.consumer.partition("x")[2]
+        return limit.isdecimal() and self.tries < int(limit)
 
     def record(self) -> bytes:
         """Return the value of the item's key."""

@@ -45,3 +45,20 @@ class Tally:
         return str(self.value)
 
     __repr__ = __str__
+
+
+class FrozenTally(Tally):
+    """A copy of a counter: its value at one moment."""
+
+    def __init__(self, value: int) -> None:
+        self.value = value
+
+    def add(self, number: int = 1) -> int:
+        """Refuse, because the sum would not reach the cluster."""
+        raise TypeError(
+            f"cannot add {number} to a copy of a counter, which only keeps its value; use the counter, or client.counter(name)"
+        )
+
+
+#: What stands for a counter among the arguments of a call.
+TALLIES = frozenset({Tally, FrozenTally})

@@ -244,6 +244,15 @@ def test_each_task_of_a_chunk_may_run_an_event_loop(cluster: coterie.Cluster, tm
     assert run(cluster, tmp_path, program) == "[1, 2, 3, 4, 5, 6]\nb'6' 6\n"
 
 
+def test_copies_of_a_client_that_lists_all_members_outlast_the_first_one() -> None:
+    with coterie.Cluster(3) as cluster, cluster.connect(timeout=TIMEOUT) as client:
+        client.kv["a"] = "1"
+        cluster.kill(0)
+        for other in [pickle.loads(pickle.dumps(client)), copy.deepcopy(client)]:
+            with other:
+                assert other.kv["a"] == b"1"
+
+
 def test_closing_a_copy_leaves_the_original_open(client: Client) -> None:
     name = uuid.uuid4().hex
     jobs = client.queue(name)

@@ -617,3 +617,17 @@ def test_a_report_counts_watches_connections_memory_and_the_latency_of_requests(
             assert len(counts) == len(before["bounds"]) + 1
             assert sum(counts) == sum(before[kind]["counts"]) + 3
             assert now["latency"][kind]["sum"] > before[kind]["sum"]
+
+
+@pytest.mark.parametrize("asked", ["a client", "the leader", "a follower"])
+def test_the_leader_can_be_removed(asked: str) -> None:
+    with Cluster(3) as cluster, cluster.connect(timeout=TIMEOUT) as client:
+        leader = leader_of(cluster)
+        follower = cluster.member((leader + 1) % 3)
+        follower.kv.put("a", "1", timeout=TIMEOUT)
+        members = {"a client": client, "the leader": cluster.member(leader), "a follower": follower}[
+            asked
+        ].members
+        members.remove(cluster.names[leader], timeout=TIMEOUT)
+        eventually(lambda: cluster.names[leader] not in {member.name for member in follower.members})
+        assert follower.kv.get("a", timeout=TIMEOUT) == b"1"

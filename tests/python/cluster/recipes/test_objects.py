@@ -211,6 +211,23 @@ def test_an_object_that_is_deleted_stops_everywhere_and_begins_anew(connect: Con
     assert client.counter("hits").value in (0, 1, 2)  # changes that were on their way belong to the new one
 
 
+@pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy])
+def test_changes_of_copies_stay_local_and_a_copy_of_a_counter_refuses_them(
+    connect: Connect, duplicate: Callable[[Any], Any]
+) -> None:
+    client = connect()
+    hits, prices = client.counter("hits"), client.object("prices", dict)
+    hits.add(2)
+    before = duplicate(hits)
+    with pytest.raises(TypeError, match="copy of a counter"):
+        before.add(5)
+    assert (hits.add(), before.value, duplicate(before)) == (3, 2, 2)
+    with pytest.raises(coterie.ConfigError, match="a counter cannot be stored"):
+        prices["hits"] = before
+    duplicate(prices)["tea"] = 3
+    assert not client.object("prices", dict, linearizable=True)
+
+
 def test_a_copy_of_a_shared_object_is_a_plain_one(connect: Connect) -> None:
     prices = connect().object("prices", dict)
     prices["cakes"] = ["plum"]

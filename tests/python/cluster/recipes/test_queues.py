@@ -220,6 +220,32 @@ def test_items_with_the_same_key_wait_only_once(connect: Connect) -> None:
     assert [take(jobs, 0)[0], take(jobs, 0)[0], jobs.qsize()] == [b"other", b"again", 0]
 
 
+@pytest.mark.parametrize(
+    ("tries", "is_earlier_release", "expected"),
+    [(2, False, [(b"first", 2)]), (1, False, [(b"second", 1)]), (2, True, [(b"first", 2), (b"second", 1)])],
+)
+def test_the_item_of_a_dead_consumer_keeps_its_key_if_it_gets_another_try(
+    connect: Connect,
+    monkeypatch: pytest.MonkeyPatch,
+    tries: int,
+    is_earlier_release: bool,
+    expected: list[tuple[bytes, int]],
+) -> None:
+    if is_earlier_release:
+        monkeypatch.setattr(queues, "new_consumer_id", lambda _: uuid.uuid4().hex)
+    producer, dying = connect().queue("jobs", tries=9), connect().queue("jobs", tries=tries)
+    producer.put("first", key="page/1")
+    job = dying.get(timeout=30)
+    # All that the cluster sees of a death.
+    job._is_over = True
+    assert dying._lease is not None
+    dying._lease.release()
+    producer.put("second", key="page/1")
+    heir = connect().queue("jobs", tries=tries)
+    assert [take(heir) for _ in expected] == expected
+    assert heir.qsize() == 0
+
+
 def test_a_closed_queue_finishes_its_items_and_leaves_nothing(connect: Connect) -> None:
     client, before = connect(), set(threading.enumerate())
     jobs = client.queue("jobs")

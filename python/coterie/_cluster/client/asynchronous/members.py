@@ -7,7 +7,13 @@ from typing import Any
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import address as checked_address, request_timeout, text
-from coterie._cluster.client.membership import RETRY_INTERVAL, MemberName, Retries, id_among
+from coterie._cluster.client.membership import (
+    RETRY_INTERVAL,
+    MemberName,
+    Retries,
+    id_among,
+    leads_other_voters,
+)
 from coterie._cluster.client.tasks import ClientCore, sleep
 from coterie._cluster.client.values import MemberInfo, members_of
 from coterie.exceptions import ConfigError, RequestError
@@ -80,7 +86,10 @@ class Members:
         await self._change("demote", name, timeout=timeout)
 
     async def remove(self, name: MemberName, *, timeout: float | None = None) -> None:
-        """Remove a member from the cluster, whether it runs or not. Its name can then be used again."""
+        """Remove a member from the cluster, whether it runs or not. Its name can then be used again.
+
+        The leader is demoted first, so after an error it may be an observer.
+        """
         await self._change("remove", name, timeout=timeout)
 
     async def transfer(self, name: MemberName, *, timeout: float | None = None) -> None:
@@ -95,12 +104,18 @@ class Members:
     ) -> None:
         """Make a change, and retry it while there is no leader or another change is in progress."""
         wait = self._wait(timeout)
-        retries = Retries(wait, settles=settles)
+        retries, is_demoted = Retries(wait, settles=settles), False
         while True:
             try:
                 # A new member has no id yet. For the others it is looked up anew, because the list may be out
                 # of date.
-                member = name if change == "add" else id_among(await self.list(), name)
+                known = [] if change == "add" else await self.list()
+                member = name if change == "add" else id_among(known, name)
+                if change == "remove" and not is_demoted and leads_other_voters(known, member):
+                    # The answer to a leader's own removal gets lost. At its demotion it picks a successor that is up to date.
+                    await self._ask_leader("demote", member, wait)
+                    is_demoted = True
+                    retries.outlast_election()
                 await self._ask_leader(change, member, *more, wait)
             except (RequestError, ConfigError) as refusal:
                 if retries.are_over(refusal):

@@ -12,7 +12,7 @@ from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.connections import keep
 from coterie._cluster.client.mapping import KeyValue
 from coterie._cluster.client.threads import OPERATORS_WAIT, ClientCore
-from coterie._cluster.recipes.counters import Tally
+from coterie._cluster.recipes.counters import TALLIES, FrozenTally, Tally
 from coterie._cluster.recipes.methods import OPERATORS, class_attribute, is_read, may_store
 from coterie._cluster.recipes.pickles import IMMUTABLE
 from coterie._cluster.recipes.replicas import WHOLE, Replica
@@ -95,10 +95,11 @@ class SharedObject:
         return _unpickled, (self._source, self._kind, self._reads_locally)
 
     def __copy__(self) -> Any:
-        return self._follower.whole()
+        whole = self._follower.whole()
+        return FrozenTally(whole.value) if self._kind is Tally else whole
 
     def __deepcopy__(self, _memo: object) -> Any:
-        return self._follower.whole()
+        return self.__copy__()
 
     def __repr__(self) -> str:
         if not self._is_attached:
@@ -122,7 +123,9 @@ def _call(shared: SharedObject, name: str, /, *args: Any, **named: Any) -> Any:
             return follower.read_latest(shared, name, args, named)
         value = follower.read(name, args, named)
         return shared if value is WHOLE else value
-    if Tally in map(type, (*args, *named.values())) and may_store(follower._replica.kind, name):
+    if not TALLIES.isdisjoint(map(type, (*args, *named.values()))) and may_store(
+        follower._replica.kind, name
+    ):
         raise ConfigError(
             "a counter cannot be stored in the cluster, where it would stop counting; store its name or its `value`"
         )

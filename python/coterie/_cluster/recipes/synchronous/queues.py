@@ -21,7 +21,6 @@ import os
 import queue
 import random
 import time
-import uuid
 import warnings
 import weakref
 from collections.abc import Iterable
@@ -44,7 +43,7 @@ from coterie._cluster.client.mapping import KeyValue
 from coterie._cluster.client.synchronous.leases import NO_LEASES, KeyLease, open_lease
 from coterie._cluster.client.threads import ClientCore, Mutex, is_shutdown, owner, run_beside, sleep
 from coterie._cluster.client.values import Entries, Entry, Event, Value
-from coterie._cluster.recipes.backlog import Backlog, StoredItem
+from coterie._cluster.recipes.backlog import Backlog, StoredItem, new_consumer_id
 from coterie._cluster.recipes.synchronous.mirrors import Follower, Uncopied, persist
 from coterie.exceptions import (
     CoterieError,
@@ -306,8 +305,9 @@ class WorkQueue(Follower):
         while True:
             if group:
                 others = self._kv.range(prefix := f"{self._home}live/item/{group}")
-                if any(not StoredItem.of(entry).consumer for entry in others):
-                    return
+                for entry in others:
+                    if self._is_waiting(StoredItem.of(entry)):
+                        return
                 conditions = [("mod_revision", "<", prefix, True, others.revision + 1)]
             succeeded, _, revision = self._core.transaction(conditions, steps, [], self._timeout)
             if succeeded:
@@ -316,6 +316,16 @@ class WorkQueue(Follower):
         for reference in self._siblings.valuerefs():  # a copy, because other threads may add to it
             if (consumer := reference()) is not None and consumer._is_consumer:
                 consumer._note(item._replace(created=revision, revision=revision))
+
+    def _is_waiting(self, item: StoredItem) -> bool:
+        """Return whether an item waits for its next try: nobody has it, or its consumer is gone."""
+        if not item.consumer:
+            return True
+        if not item.has_tries_left() or self._kv.entry(self._consumer_key(item.consumer)) is not None:
+            return False
+        # The consumer may have finished the item before it left.
+        entry = self._kv.entry(item.key)
+        return entry is not None and entry.mod_revision == item.revision
 
     def qsize(self) -> int:
         """Return the number of items, including those that consumers work on and those that are not due."""
@@ -421,7 +431,7 @@ class WorkQueue(Follower):
             if consumer := self._announced_id():
                 return consumer
             # A new id, so that the items which were taken under the old one are free for everybody.
-            consumer, lease, self._consumer = uuid.uuid4().hex, self._lease, ""
+            consumer, lease, self._consumer = new_consumer_id(self._tries), self._lease, ""
             if lease is not None:
                 self._lease = None
                 run_beside(persist, lease.release)
