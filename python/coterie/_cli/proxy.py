@@ -4,22 +4,28 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import logging
 import re
+import resource
 import signal
 import time
+from collections.abc import Callable, Iterable
 
-from coterie import balance, ring
+from coterie import balance
 from coterie._cli._shared import add_settings, add_trust, log_to_stderr, settings_of, trust
-from coterie._cluster.connect.synchronous import Service, connect
+from coterie._cluster.connect.synchronous import connect
+from coterie.balance._proxy import hashed
 from coterie.exceptions import ConfigError
 
-_POLICIES: dict[str, type[balance.Balancer[str]]] = {
+_POLICIES: dict[str, Callable[[Iterable[str]], balance.Balancer[str]]] = {
     "round-robin": balance.RoundRobin,
     "least-connections": balance.LeastConnections,
     "random": balance.Random,
     "power-of-two-choices": balance.PowerOfTwoChoices,
     "peak-ewma": balance.PeakEwma,
+    "client": hashed,
 }
+_SERVICE = re.compile(r"(coterie://[^/]+)/(.+)")
 
 
 def declare(command: argparse.ArgumentParser) -> None:
@@ -30,16 +36,32 @@ def declare(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--to",
         required=True,
+        action="append",
         metavar="HOST:PORT,…",
-        help="the backends; or coterie://HOST:PORT/NAME, which follows client.service(NAME) of a cluster",
+        help="the backends, also https://HOST:PORT and unix:/PATH; may be repeated. "
+        "Or coterie://HOST:PORT/NAME, which follows client.service(NAME) of a cluster",
+    )
+    command.add_argument(
+        "--route",
+        action="append",
+        dest="routes",
+        metavar="[HOST][/PREFIX]=BACKENDS",
+        help="other backends, as in --to, for the requests to a host or below a path; may be repeated",
     )
     command.add_argument(
         "--policy",
-        choices=[*_POLICIES, "client"],
-        default="least-connections",
-        help="how a backend is chosen; client: always the same one for an address (default %(default)s)",
+        choices=_POLICIES,
+        help="how a backend is chosen; client: always the same one for an address, or for the value of --sticky "
+        "(default least-connections, and client with --sticky)",
     )
-    add_settings(command, balance.Proxy, without=("balancer",))
+    add_settings(command, balance.Proxy, without=("balancer", "routes", "trusted_proxies"))
+    command.add_argument(
+        "--trusted-proxies",
+        action="extend",
+        type=lambda text: [] if text == "none" else _split([text]),
+        metavar="NETWORK,…",
+        help="addresses or networks whose X-Forwarded-* fields are passed on, or none; those of other clients are removed",
+    )
     command.add_argument("--metrics", metavar="HOST:PORT", help="serve /metrics for Prometheus")
     add_trust(command)
 
@@ -50,33 +72,84 @@ def run(args: argparse.Namespace) -> int:
     if args.listen is None:
         raise ConfigError("listen: it is missing; name the address for clients, such as 127.0.0.1:8000")
     settings = settings_of(args, balance.Proxy)
+    routes: dict[str, list[str]] = {}
+    for text in args.routes or ():
+        route, _, backends = text.partition("=")
+        routes.setdefault(route, []).append(backends)
+    _check(args, [*args.to, *(each for texts in routes.values() for each in texts)])
+    _raise_descriptor_limit(args.connections)
     with contextlib.ExitStack() as stack:
-        backends: Service | list[str] = [each.strip() for each in args.to.split(",") if each.strip()]
-        if url := re.fullmatch(r"(coterie://[^/]+)/(.+)", args.to):
-            backends = stack.enter_context(connect(url[1], **trust(args))).service(url[2])
-        elif not backends:
-            raise ConfigError("to: it names no backend")
-        elif any(trust(args).values()):
-            raise ConfigError(
-                "--secret-file and --tls-… are for a cluster, as in --to coterie://HOST:PORT/NAME; clients get --certificate"
-            )
-        elif args.authorities and not any(each.startswith("https://") for each in backends):
-            raise ConfigError("authorities: they are for backends with https:// addresses, and there is none")
-        if args.policy == "client":
-            balancer: balance.Balancer[str] = balance.Hashed(ring.Maglev(list(backends)))
-            balancer._follow(backends)
-        else:
-            balancer = _POLICIES[args.policy](backends)
-        proxy = stack.enter_context(balance.Proxy(settings.pop("listen"), balancer, **settings))
+
+        def balancer(option: str, texts: list[str]) -> balance.Balancer[str]:
+            policy = _POLICIES[args.policy or ("client" if args.sticky else "least-connections")]
+            if url := next(filter(None, map(_SERVICE.fullmatch, texts)), None):
+                if len(texts) > 1:
+                    raise ConfigError(
+                        f"{option}: the service {url[0]} cannot be combined with other backends"
+                    )
+                return policy(stack.enter_context(connect(url[1], **trust(args))).service(url[2]))
+            if not _split(texts):
+                raise ConfigError(f"{option}: it names no backend")
+            return policy(_split(texts))
+
+        settings["routes"] = {route: balancer("routes", texts) for route, texts in routes.items()} or None
+        proxy = stack.enter_context(
+            balance.Proxy(settings.pop("listen"), balancer("to", args.to), **settings)
+        )
         if args.metrics is not None:
             from coterie import metrics  # noqa: PLC0415 - slow to import, and few runs need it
 
             stack.enter_context(metrics.serve(args.metrics, proxy))
-        # A list, because a handler that sets an `Event` would wait for the lock that its own thread holds.
-        signals: list[int] = []
-        for number in (signal.SIGTERM, signal.SIGINT):
-            signal.signal(number, lambda number, _: signals.append(number))
-        print(f"listens on {proxy.address}", flush=True)
-        while not signals:
-            time.sleep(0.05)
+        _serve_until_signal(proxy)
     return 0
+
+
+def _serve_until_signal(proxy: balance.Proxy) -> None:
+    # A list, because a handler that sets an `Event` would wait for the lock that its own thread holds.
+    signals: list[int] = []
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda number, _: signals.append(number))
+    # Users of nginx send these for a new certificate or log file, which the proxy looks for each second anyway.
+    for number in (signal.SIGHUP, signal.SIGUSR1):
+        signal.signal(number, signal.SIG_IGN)
+    print(f"listens on {proxy.address}", flush=True)
+    while not signals:
+        time.sleep(0.05)
+
+
+def _split(texts: list[str]) -> list[str]:
+    return [each.strip() for text in texts for each in text.split(",") if each.strip()]
+
+
+def _check(args: argparse.Namespace, backends: list[str]) -> None:
+    """Refuse options that would have no effect."""
+    if args.sticky and args.policy not in (None, "client"):
+        raise ConfigError(f"sticky: it needs --policy client, not {args.policy}")
+    if any(map(_SERVICE.fullmatch, backends)):
+        return
+    if any(trust(args).values()):
+        raise ConfigError(
+            "--secret-file and --tls-… are for a cluster, as in --to coterie://HOST:PORT/NAME; clients get --certificate"
+        )
+    if args.authorities and not any(each.startswith("https://") for each in _split(backends)):
+        raise ConfigError("authorities: they are for backends with https:// addresses, and there is none")
+
+
+def _raise_descriptor_limit(connections: int) -> None:
+    # For each client its connection, one to a backend, and a file for its body.
+    wanted = 3 * connections + 256
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if soft == resource.RLIM_INFINITY or soft >= wanted:
+        return
+    # macOS has a further limit, which the hard one does not show.
+    for limit in (wanted if hard == resource.RLIM_INFINITY else min(wanted, hard), 10_240):
+        with contextlib.suppress(ValueError, OSError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, limit), hard))
+            soft = max(soft, limit)
+            break
+    if soft < 2 * connections:
+        logging.getLogger("coterie.proxy").warning(
+            "the limit of %d open files is too low for %d connections; raise it (ulimit -Hn), or lower --connections",
+            soft,
+            connections,
+        )

@@ -7,7 +7,7 @@ import asyncio
 import functools
 import inspect
 import time
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Mapping
 from typing import Any, Self, SupportsFloat
 
 from coterie import balance
@@ -72,6 +72,11 @@ class Proxy:
     def balancer(self) -> balance.Balancer[str]:
         """The balancer that chooses the backends."""
         return self._started().balancer
+
+    @property
+    def routes(self) -> Mapping[str, balance.Balancer[str]]:
+        """The balancer of each route."""
+        return self._started().routes
 
     def add(self, backend: str, weight: SupportsFloat = 1) -> None:
         """Add a backend, or return a draining one to service."""

@@ -16,6 +16,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
 
 use super::ring::PyRing;
+use crate::base::descriptors::forks;
 use crate::base::time::Instant;
 use crate::bindings::words::read_settings;
 use crate::bindings::{errors, guard};
@@ -25,7 +26,7 @@ use crate::routing::balance::{
 };
 use identities::Identities;
 pub(in crate::bindings) use lease::PyLease;
-use shared::new_lock;
+use shared::{new_lock, random_seed};
 
 /// The compiled base class of all balancers of `coterie.balance`: a policy, or a layer over another balancer.
 #[pyclass(frozen, subclass, name = "Balancer", module = "coterie._coterie")]
@@ -57,6 +58,8 @@ pub(super) struct SharedBalancer {
     changes: ArcSwap<(u32, Py<PyAny>)>,
     /// For a policy that places requests by key: whether its ring takes integer keys modulo 2^64. `None` for others.
     keyed: Option<bool>,
+    /// For a policy whose seed the user has left to chance: the value of [`forks`] in the process that drew it.
+    seeded_in: Option<AtomicU64>,
 }
 
 /// A snapshot of the table, with all that a pick without a lock needs.
@@ -98,7 +101,7 @@ type BackendState = (Py<PyAny>, f64, u64, u64, u64, Option<f64>, bool, Option<St
 impl PyBalancer {
     #[new]
     #[pyo3(signature = (
-        policy, *, below = None, health = None, ring = None, seed = 0, clock = None, decay = 0.0, penalty = 0.0
+        policy, *, below = None, health = None, ring = None, seed = Some(0), clock = None, decay = 0.0, penalty = 0.0
     ))]
     #[expect(
         clippy::too_many_arguments,
@@ -110,11 +113,13 @@ impl PyBalancer {
         below: Option<Bound<'_, Self>>,
         health: Option<&Bound<'_, PyDict>>,
         ring: Option<&Bound<'_, PyRing>>,
-        seed: u64,
+        seed: Option<u64>,
         clock: Option<Py<PyAny>>,
         decay: f64,
         penalty: f64,
     ) -> PyResult<Self> {
+        let seeded_in = seed.is_none().then(|| AtomicU64::new(forks()));
+        let seed = seed.map_or_else(|| random_seed(py), Ok)?;
         if let Some(below) = below {
             let healthy = health.map(|given| healthy(given, seed)).transpose()?;
             return Self::layer(py, below, healthy, clock);
@@ -124,13 +129,13 @@ impl PyBalancer {
             let wraps = ring.wraps();
             // No node has a slot yet: Python inserts the backends, and then calls `_place`.
             let policy = RingBackends { ring, slots: vec![NOWHERE; nodes.len()] }.policy();
-            return Self::lowest(py, policy, clock, Some(wraps));
+            return Self::lowest(py, policy, clock, Some(wraps), None);
         }
         let settings = PolicySettings { seed, decay: seconds(decay), penalty: seconds(penalty) };
         let Some(policy) = balance::policy(policy, settings) else {
             return Err(errors::internal(&format!("there is no policy {policy:?}")));
         };
-        Self::lowest(py, policy, clock, None)
+        Self::lowest(py, policy, clock, None, seeded_in)
     }
 
     /// Return a backend for a request. Call :meth:`done` when the request has ended, or use :meth:`lease` instead.
@@ -170,6 +175,7 @@ impl PyBalancer {
         key: Option<&Bound<'_, PyAny>>,
         exclude: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Py<PyAny>> {
+        self.shared.reseed_after_fork(py)?;
         let mut kept = None;
         let key = self.shared.key(key, &mut kept)?;
         if self.lock_free
@@ -411,6 +417,7 @@ impl PyBalancer {
         policy: Box<dyn Policy>,
         clock: Option<Py<PyAny>>,
         keyed: Option<bool>,
+        seeded_in: Option<AtomicU64>,
     ) -> PyResult<Self> {
         let timed = policy.timed();
         let lock_free = policy.stateless().is_some();
@@ -427,6 +434,7 @@ impl PyBalancer {
             clock: clock.map_or_else(OnceLock::new, OnceLock::from),
             changes: ArcSwap::from_pointee(new_lock(py)?),
             keyed,
+            seeded_in,
         };
         Ok(Self { shared: Arc::new(shared), view: LayerView::default(), below: None, timed, lock_free })
     }

@@ -1,7 +1,7 @@
 //! The compiled part of `coterie.balance.Proxy`, on top of `crate::routing::proxy`.
 #![forbid(unsafe_code)]
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,7 +17,10 @@ use crate::base::descriptors::forks;
 use crate::bindings::errors;
 use crate::pool::gate;
 use crate::routing::balance::{BackendIndex, LayerView, RequestOutcome};
-use crate::routing::proxy::{CertificateFiles, Chooser, Proxy, ProxyCounters, ProxySettings};
+use crate::routing::proxy::{
+    CertificateFiles, Chooser, HealthCheck, Proxy, ProxyCounters, ProxySettings, Route, Stickiness,
+    TrustedProxies,
+};
 
 /// The settings of `coterie.balance.Proxy`, which has checked them. Times are in seconds.
 #[derive(FromPyObject)]
@@ -29,8 +32,14 @@ struct ProxyArguments {
     requests: Option<u32>,
     queue_timeout: f64,
     check: Option<String>,
+    check_host: Option<String>,
+    check_status: Option<u16>,
+    buffer_max: Option<u64>,
+    trusted_proxies: Option<Vec<(IpAddr, u8)>>,
+    sticky: Option<String>,
     certificate: Option<(PathBuf, PathBuf)>,
-    authorities: Option<PathBuf>,
+    authorities: PathBuf,
+    needs_authorities: bool,
     proxy_protocol: bool,
     send_proxy_protocol: Option<u8>,
     access_log: Option<PathBuf>,
@@ -45,7 +54,23 @@ impl From<ProxyArguments> for ProxySettings {
             connections_max: arguments.connections,
             requests_max: arguments.requests,
             queue_timeout: Duration::from_secs_f64(arguments.queue_timeout),
-            check: arguments.check,
+            check: arguments.check.map(|path| HealthCheck {
+                path,
+                host: arguments.check_host,
+                status: arguments.check_status,
+            }),
+            buffer_max: arguments.buffer_max,
+            trusted_proxies: arguments.trusted_proxies.map(TrustedProxies),
+            stickiness: arguments.sticky.as_deref().and_then(|sticky| sticky.split_once(':')).map(
+                |(kind, name)| {
+                    if kind == "cookie" {
+                        Stickiness::Cookie(name.to_owned())
+                    } else {
+                        Stickiness::Header(name.to_owned())
+                    }
+                },
+            ),
+            needs_authorities: arguments.needs_authorities,
             certificate: arguments
                 .certificate
                 .map(|(certificate, key)| CertificateFiles { certificate, key }),
@@ -64,6 +89,28 @@ struct ProxyBalancer {
     /// Tells a thread of its own that the balancer has something to log. That needs the interpreter, for which no request
     /// may wait.
     news: Sender<()>,
+}
+
+impl ProxyBalancer {
+    fn start(balancer: &PyBalancer) -> PyResult<Arc<dyn Chooser>> {
+        if balancer.shared.has_clock() {
+            return Err(errors::ConfigError::new_err(
+                "the balancer has a clock of its own, which a proxy cannot read; build it without `clock`",
+            ));
+        }
+        let (news, received) = bounded(1);
+        // The thread ends when the proxy drops the sender, and does not keep the balancer alive.
+        let shared = Arc::downgrade(&balancer.shared);
+        std::thread::Builder::new().name("coterie-proxy-log".to_owned()).spawn(move || {
+            while received.recv().is_ok() {
+                let Some(shared) = shared.upgrade() else { return };
+                let _inside = gate::enter();
+                // A failure concerns a log record, and nobody could be told.
+                let _ = Python::try_attach(|py| shared.report(py));
+            }
+        })?;
+        Ok(Arc::new(Self { balancer: Arc::clone(&balancer.shared), view: balancer.view.clone(), news }))
+    }
 }
 
 impl Chooser for ProxyBalancer {
@@ -85,7 +132,7 @@ impl Chooser for ProxyBalancer {
 /// The compiled base class of `coterie.balance.Proxy`.
 #[pyclass(frozen, subclass, name = "Proxy", module = "coterie._coterie")]
 pub(in crate::bindings) struct PyProxy {
-    balancer: Py<PyBalancer>,
+    balancers: Vec<Py<PyBalancer>>,
     address: SocketAddr,
     /// `None` once it is closed.
     running: Mutex<Option<Proxy>>,
@@ -101,37 +148,26 @@ impl PyProxy {
         py: Python<'_>,
         listen: &str,
         balancer: Bound<'_, PyBalancer>,
+        routes: Vec<(String, String, Bound<'_, PyBalancer>)>,
         settings: ProxyArguments,
     ) -> PyResult<Self> {
-        let inner = balancer.get();
-        if inner.shared.has_clock() {
-            return Err(errors::ConfigError::new_err(
-                "the balancer has a clock of its own, which a proxy cannot read; build it without `clock`",
-            ));
-        }
         let Ok(address) = listen.parse() else {
             return Err(errors::ConfigError::new_err(format!("listen is {listen:?}; it must be host:port")));
         };
-        let (news, received) = bounded(1);
-        // The thread ends when the proxy drops the sender, and does not keep the balancer alive.
-        let shared = Arc::downgrade(&inner.shared);
-        std::thread::Builder::new().name("coterie-proxy-log".to_owned()).spawn(move || {
-            while received.recv().is_ok() {
-                let Some(shared) = shared.upgrade() else { return };
-                let _inside = gate::enter();
-                // A failure concerns a log record, and nobody could be told.
-                let _ = Python::try_attach(|py| shared.report(py));
-            }
-        })?;
-        let chooser = ProxyBalancer { balancer: Arc::clone(&inner.shared), view: inner.view.clone(), news };
-        let settings = settings.into();
-        let proxy = py.detach(|| Proxy::start(address, Arc::new(chooser), settings))?;
-        Ok(Self {
-            address: proxy.address(),
-            balancer: balancer.unbind(),
-            running: Mutex::new(Some(proxy)),
-            home: forks(),
-        })
+        let mut balancers = Vec::new();
+        let mut chooser = |balancer: Bound<'_, PyBalancer>| {
+            balancer.get().shared.reseed_after_fork(py)?;
+            let chooser = ProxyBalancer::start(balancer.get());
+            balancers.push(balancer.unbind());
+            chooser
+        };
+        let routes = routes
+            .into_iter()
+            .map(|(host, prefix, balancer)| Ok((Route { host, prefix }, chooser(balancer)?)));
+        let routes = routes.collect::<PyResult<_>>()?;
+        let (chooser, settings) = (chooser(balancer)?, settings.into());
+        let proxy = py.detach(|| Proxy::start(address, chooser, routes, settings))?;
+        Ok(Self { address: proxy.address(), balancers, running: Mutex::new(Some(proxy)), home: forks() })
     }
 
     /// The address at which the proxy listens.
@@ -165,7 +201,7 @@ impl PyProxy {
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
-        visit.call(&self.balancer)
+        self.balancers.iter().try_for_each(|balancer| visit.call(balancer))
     }
 }
 

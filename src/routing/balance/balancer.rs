@@ -302,6 +302,11 @@ impl Balancer {
         self.policy.set_ring(backends);
     }
 
+    /// Starts the policy's random choices anew from `seed`.
+    pub fn reseed(&mut self, seed: u64) {
+        self.policy.reseed(seed);
+    }
+
     /// Stops new requests for `slot`. Afterwards [`Balancer::remove_if_drained`] removes the backend once its last request has
     /// ended. A caller that picks [without a lock](Balancer::stateless) has to publish the change between the two
     /// calls.

@@ -81,6 +81,10 @@ impl PeakEwma {
 }
 
 impl Policy for PeakEwma {
+    fn reseed(&mut self, seed: u64) {
+        self.random = Random::new(seed);
+    }
+
     fn weigh(&mut self, slot: BackendIndex, weight: f64) {
         cell(&mut self.slots, slot).inverse_weight = 1.0 / weight;
     }

@@ -17,6 +17,9 @@ pub trait Stateless: Debug + Send + Sync {
     /// As [`Policy::place`].
     fn set_ring(&mut self, _backends: RingBackends) {}
 
+    /// As [`Policy::reseed`], for all clones.
+    fn reseed(&self, _seed: u64) {}
+
     /// Chooses one of `candidates`. Returns `None` if the request lacks the key that the policy needs.
     fn pick(&self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex>;
 }
@@ -33,6 +36,9 @@ impl<S: Stateless + Clone + 'static> Policy for S {
     }
     fn set_ring(&mut self, backends: RingBackends) {
         Stateless::set_ring(self, backends);
+    }
+    fn reseed(&mut self, seed: u64) {
+        Stateless::reseed(self, seed);
     }
     fn stateless(&self) -> Option<Arc<dyn Stateless>> {
         Some(Arc::new(self.clone()))
@@ -82,6 +88,10 @@ impl RandomChoice {
 }
 
 impl Stateless for RandomChoice {
+    fn reseed(&self, seed: u64) {
+        self.draws.0.store(seed, Ordering::Relaxed);
+    }
+
     #[inline]
     fn pick(&self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         Some(candidates[scale(self.draws.word(), candidates.len() as u64) as usize])
@@ -126,6 +136,10 @@ impl WeightedRandom {
 }
 
 impl Stateless for WeightedRandom {
+    fn reseed(&self, seed: u64) {
+        self.draws.0.store(seed, Ordering::Relaxed);
+    }
+
     fn weigh(&mut self, slot: BackendIndex, weight: f64) {
         *cell(&mut self.weights, slot) = weight;
         self.members =

@@ -39,6 +39,10 @@ pub(super) fn pair(random: &mut Random, candidates: &[BackendIndex]) -> (Backend
 }
 
 impl Policy for TwoChoices {
+    fn reseed(&mut self, seed: u64) {
+        self.random = Random::new(seed);
+    }
+
     fn weigh(&mut self, slot: BackendIndex, weight: f64) {
         self.load.weigh(slot, weight);
     }

@@ -1,29 +1,23 @@
-//! Connections to backends: which one a request gets, which are idle, and which backends do not answer.
+//! The backends of one balancer: which one a request gets, and which do not answer.
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::pin::pin;
+use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tokio_rustls::TlsConnector;
+use tokio::time::{Instant, sleep, timeout_at};
 
-use super::access::AccessLog;
-use super::flow::Stream;
-use super::tls::{self, Identity};
-use super::{Chooser, ProxyCounters, ProxySettings, head};
-use crate::routing::balance::{BackendIndex, RequestOutcome};
+use super::endpoints::{Backend, Dialer, Greeting, Target, is_blameless};
+use super::stream::Stream;
+use super::{Chooser, Failure, locked};
+use crate::routing::balance::{BackendIndex, RequestOutcome, cell};
 
-/// How long after its last use a connection still gets requests that must not be sent twice. A backend may close an idle
-/// connection at any moment, and then nobody knows whether it has seen the request.
-pub(super) const FRESH: Duration = Duration::from_millis(500);
-/// How long an idle connection is kept. Most servers close theirs earlier.
-pub(super) const IDLE_MAX: Duration = Duration::from_secs(60);
 /// How often a backend that did not answer is tried again.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a backend gets no requests that has accepted one and then said nothing. Its system accepts connections for it,
@@ -34,9 +28,6 @@ const INCOME: i64 = 1;
 const COST: i64 = 5;
 const BUDGET_MAX: i64 = 500;
 
-/// How long a backend may take to answer the request for its health.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-
 /// Why there is no backend now.
 struct NoChoice {
     reason: String,
@@ -44,169 +35,140 @@ struct NoChoice {
     is_busy: bool,
 }
 
-/// What the tasks of a proxy share.
-pub(super) struct ProxyState {
+pub(super) struct Backends {
     chooser: Arc<dyn Chooser>,
-    pub(super) settings: ProxySettings,
+    dialer: Arc<Dialer>,
+    /// The backends that have been used, by slot.
+    table: Mutex<Vec<Option<Arc<Backend>>>>,
     /// The backends that could not be connected to, until they can.
     silent: Mutex<BTreeMap<BackendIndex, Arc<str>>>,
     /// The number of these, so that most requests need not look.
     silent_count: AtomicUsize,
-    /// The idle connections, by slot.
-    idle: Mutex<Vec<IdleConnections>>,
     /// The number of open requests of each backend. Counted only if there is a limit.
     busy: Mutex<Vec<u32>>,
     /// Told when a request has ended, for those that wait for a backend.
     freed: Notify,
-    pub(super) is_closing: AtomicBool,
     budget: AtomicI64,
-    pub(super) identity: Option<Identity>,
-    connector: Option<TlsConnector>,
-    pub(super) log: Option<AccessLog>,
-    pub(super) counters: ProxyCounters,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // What is behind these locks is whole between two statements.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+/// What a request needs of a connection to a backend.
+pub(super) struct Demand<'a> {
+    /// The key for balancers that use one.
+    pub(super) key: &'a str,
+    pub(super) greeting: Greeting<'a>,
+    /// How long the connection may have been idle.
+    pub(super) age_max: Duration,
+    /// The backends that have failed this request.
+    pub(super) failed: Vec<BackendIndex>,
 }
 
-impl ProxyState {
-    pub(super) fn new(chooser: Arc<dyn Chooser>, settings: ProxySettings) -> io::Result<Self> {
-        Ok(Self {
+impl Backends {
+    pub(super) fn new(chooser: Arc<dyn Chooser>, dialer: &Arc<Dialer>) -> Arc<Self> {
+        Arc::new(Self {
             chooser,
+            dialer: Arc::clone(dialer),
+            table: Mutex::default(),
             silent: Mutex::default(),
             silent_count: AtomicUsize::new(0),
-            idle: Mutex::default(),
             busy: Mutex::default(),
             freed: Notify::new(),
-            is_closing: AtomicBool::new(false),
             budget: AtomicI64::new(BUDGET_MAX / 2),
-            identity: settings.certificate.clone().map(Identity::new).transpose()?,
-            connector: settings.authorities.as_deref().map(tls::connector).transpose()?,
-            log: settings.access_log.clone().map(AccessLog::new).transpose()?,
-            counters: ProxyCounters::default(),
-            settings,
         })
     }
 
-    /// Chooses a backend. Those that do not answer are chosen only if there is no other one.
-    fn choose(&self, key: &str, failed: &[BackendIndex]) -> Result<(BackendIndex, Arc<str>), NoChoice> {
-        let mut avoided = failed.to_vec();
-        if let Some(limit) = self.settings.requests_max {
-            let busy = locked(&self.busy);
-            let full = busy.iter().enumerate().filter(|(_, open)| **open >= limit);
-            avoided.extend(full.map(|(slot, _)| slot as BackendIndex));
+    /// Chooses a backend for a request, and connects to it or takes an idle connection. While the request waits for a
+    /// backend, `has_left` is asked whether its client is gone.
+    pub(super) async fn connect(
+        self: &Arc<Self>,
+        demand: &mut Demand<'_>,
+        mut has_left: impl FnMut(&mut Context<'_>) -> bool,
+    ) -> Result<(OpenRequest<'_>, Stream), Failure> {
+        // The cap keeps a long quiet time from saving up for a flood of repeated requests.
+        if self.budget.load(Ordering::Relaxed) < BUDGET_MAX {
+            self.budget.fetch_add(INCOME, Ordering::Relaxed);
         }
-        // Waiting can help only if some backend was left out for being full.
-        let is_busy = avoided.len() > failed.len();
-        let choice = if self.silent_count.load(Ordering::Relaxed) > 0 {
-            let others = avoided.len();
-            avoided.extend(locked(&self.silent).keys());
-            let choice = self.chooser.pick(key, &avoided);
-            avoided.truncate(others);
-            // A backend that did not answer may be back already, which is better than a certain failure.
-            choice.or_else(|_| self.chooser.pick(key, &avoided))
-        } else {
-            self.chooser.pick(key, &avoided)
-        };
-        if let Ok((slot, _)) = &choice
-            && self.settings.requests_max.is_some()
-        {
-            let mut busy = locked(&self.busy);
-            let slot = *slot as usize;
-            if busy.len() <= slot {
-                busy.resize(slot + 1, 0);
-            }
-            busy[slot] += 1;
-        }
-        choice.map_err(|reason| NoChoice { reason, is_busy })
-    }
-
-    /// Chooses a backend. If all have as many requests as they may, waits until one has ended.
-    async fn choose_in_time(
-        &self,
-        key: &str,
-        failed: &[BackendIndex],
-    ) -> Result<(BackendIndex, Arc<str>), String> {
-        // One deadline for all rounds: another request may take the place that this one was woken for.
-        let until = Instant::now() + self.settings.queue_timeout;
+        let mut errors = Vec::new();
         loop {
-            let freed = self.freed.notified();
-            match self.choose(key, failed) {
-                Ok(choice) => return Ok(choice),
-                Err(NoChoice { is_busy: false, reason }) => return Err(reason),
-                Err(_) => timeout_at(until, freed)
-                    .await
-                    .map_err(|_| "all backends have as many requests as they may")?,
-            }
-        }
-    }
-
-    fn free(&self, slot: BackendIndex) {
-        if self.settings.requests_max.is_some() {
-            if let Some(open) = locked(&self.busy).get_mut(slot as usize) {
-                *open = open.saturating_sub(1);
-            }
-            self.freed.notify_one();
-        }
-    }
-
-    /// Connects to a backend, encrypted if its address says so.
-    async fn dial(&self, address: &str) -> io::Result<Stream> {
-        let connecting = async {
-            let (secure, authority) = match address.split_once("://") {
-                Some((scheme, authority)) => (scheme == "https", authority.trim_end_matches('/')),
-                None => (false, address),
+            let choice = match self.choose(demand) {
+                Ok(choice) => Ok(choice),
+                // The rare paths are boxed, so that they do not add to the memory of each connection.
+                Err(NoChoice { is_busy: true, .. }) => Box::pin(self.queue(demand, &mut has_left)).await,
+                Err(NoChoice { reason, .. }) => Err(Failure::new(503, reason)),
             };
-            let stream = TcpStream::connect(authority).await?;
-            stream.set_nodelay(true)?;
-            match &self.connector {
-                Some(connector) if secure => {
-                    let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
-                    tls::connect(connector, host, stream).await
+            let (slot, address) = choice.map_err(|failure| {
+                if errors.is_empty() || failure.is_gone() {
+                    failure
+                } else {
+                    Failure::new(502, errors.join("; "))
                 }
-                _ if secure => Err(io::Error::other("the proxy has no file of authorities")),
-                _ => Ok(Stream::plain(stream)),
+            })?;
+            let mut open = OpenRequest {
+                backends: self,
+                slot,
+                backend: self.backend(slot, address),
+                target: None,
+                began: Instant::now(),
+                latency: None,
+                is_open: true,
+                is_reused: false,
+            };
+            let idle = open.backend.next_idle(open.began, demand.age_max);
+            open.is_reused = idle.is_some();
+            let connection = match idle {
+                Some(connection) => Ok(connection),
+                None => Box::pin(open.backend.connect(&self.dialer, demand.greeting)).await,
+            };
+            match connection {
+                Ok((target, stream)) => {
+                    open.target = target;
+                    return Ok((open, stream));
+                }
+                Err(error) if is_blameless(&error) => {
+                    open.excuse();
+                    return Err(Failure::new(503, format!("cannot connect to {}: {error}", open.address())));
+                }
+                // Nothing was sent, so any request may go to the next backend, without cost to the budget.
+                Err(error) => {
+                    open.end(RequestOutcome::Failed);
+                    self.avoid(slot, &open.backend, &error, Duration::ZERO);
+                    errors.push(format!("{}: {error}", open.address()));
+                    demand.failed.push(slot);
+                }
             }
-        };
-        let silent = || io::Error::new(io::ErrorKind::TimedOut, "no connection in time");
-        timeout(self.settings.connect_timeout, connecting).await.unwrap_or_else(|_| Err(silent()))
+        }
     }
 
-    /// Checks whether a backend is ready: it accepts a connection, and answers the request for health if there is one.
-    async fn check(&self, address: &str) -> io::Result<()> {
-        let mut stream = self.dial(address).await?;
-        let Some(path) = &self.settings.check else { return Ok(()) };
-        let host = address.split_once("://").map_or(address, |(_, authority)| authority);
-        let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-        let asking = async {
-            stream.write_all(request.as_bytes()).await?;
-            let mut reply = Vec::new();
-            while stream.read_buf(&mut reply).await? > 0 {
-                match head::response(&reply, false).map_err(io::Error::other)? {
-                    Some(response) if response.status < 400 => return Ok(()),
-                    Some(response) => {
-                        return Err(io::Error::other(format!("{path} answers {}", response.status)));
-                    }
-                    None => {}
-                }
-            }
-            Err(io::ErrorKind::UnexpectedEof.into())
-        };
-        let late = || io::Error::new(io::ErrorKind::TimedOut, format!("{path} does not answer"));
-        timeout(CHECK_TIMEOUT, asking).await.unwrap_or_else(|_| Err(late()))
+    /// Returns whether one more request may be sent twice. Without a limit, an overloaded service would get even more
+    /// requests.
+    pub(super) fn may_repeat(&self) -> bool {
+        let pay = |budget| (budget >= COST).then_some(budget - COST);
+        self.budget.fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay).is_ok()
     }
 
-    /// Checks all backends that get requests, if the user has asked for it.
+    /// Forgets the backends that were removed, and has the others tidy their connections.
+    pub(super) fn tidy(&self) {
+        let in_service: BTreeMap<_, _> = self.chooser.addresses().into_iter().collect();
+        for (slot, entry) in (0..).zip(locked(&self.table).iter_mut()) {
+            match entry {
+                Some(backend) if in_service.get(&slot) == Some(&backend.address) => backend.tidy(),
+                _ => *entry = None,
+            }
+        }
+        // A backend may have been added, or have come back, which ends no request.
+        self.freed.notify_waiters();
+    }
+
+    /// Checks all backends that get requests.
     pub(super) async fn check_all(self: &Arc<Self>) {
         let mut checks = JoinSet::new(); // at once, so that one that hangs holds up no other
         for (slot, address) in self.chooser.addresses() {
             if !locked(&self.silent).contains_key(&slot) {
-                let state = Arc::clone(self);
+                let (backends, backend) = (Arc::clone(self), self.backend(slot, address));
                 checks.spawn(async move {
-                    if let Err(error) = state.check(&address).await {
-                        state.avoid(slot, &address, &error, Duration::ZERO);
+                    if let Err(error) = backend.check(&backends.dialer).await
+                        && !is_blameless(&error)
+                    {
+                        backends.avoid(slot, &backend, &error, Duration::ZERO);
                     }
                 });
             }
@@ -214,193 +176,178 @@ impl ProxyState {
         checks.join_all().await;
     }
 
+    fn backend(&self, slot: BackendIndex, address: Arc<str>) -> Arc<Backend> {
+        match cell(&mut locked(&self.table), slot) {
+            // The slot of a removed backend may have gone to another one.
+            Some(backend) if backend.address == address => Arc::clone(backend),
+            entry => Arc::clone(entry.insert(Arc::new(Backend::new(address)))),
+        }
+    }
+
+    /// Chooses a backend. Those that do not answer are chosen only if there is no other one, not even a full one.
+    fn choose(&self, Demand { key, failed, .. }: &Demand<'_>) -> Result<(BackendIndex, Arc<str>), NoChoice> {
+        let limit = self.dialer.settings.requests_max;
+        let mut avoided = failed.clone();
+        if let Some(limit) = limit {
+            let busy = locked(&self.busy);
+            let full =
+                (0..).zip(busy.iter()).filter(|(slot, open)| **open >= limit && !failed.contains(slot));
+            avoided.extend(full.map(|(slot, _)| slot));
+        }
+        let others = avoided.len();
+        if self.silent_count.load(Ordering::Relaxed) > 0 {
+            avoided.extend(locked(&self.silent).keys());
+        }
+        let (full, silent) = (&avoided[failed.len()..others], &avoided[others..]);
+        let mut choice = self.chooser.pick(key, &avoided);
+        // A backend that did not answer may be back already, which is better than a certain failure.
+        if choice.is_err() && !silent.is_empty() && full.iter().all(|slot| silent.contains(slot)) {
+            choice = self.chooser.pick(key, &avoided[..others]);
+        }
+        if let (Ok((slot, _)), Some(_)) = (&choice, limit) {
+            *cell(&mut locked(&self.busy), *slot) += 1;
+        }
+        // Waiting can help only if some backend was left out for being full.
+        choice.map_err(|reason| NoChoice { reason, is_busy: !full.is_empty() })
+    }
+
+    /// Waits until a backend has room for a request.
+    async fn queue(
+        &self,
+        demand: &Demand<'_>,
+        has_left: &mut impl FnMut(&mut Context<'_>) -> bool,
+    ) -> Result<(BackendIndex, Arc<str>), Failure> {
+        // One deadline for all rounds: another request may take the place that this one was woken for.
+        let until = Instant::now() + self.dialer.settings.queue_timeout;
+        loop {
+            let mut freed = pin!(timeout_at(until, self.freed.notified()));
+            match self.choose(demand) {
+                Ok(choice) => return Ok(choice),
+                Err(NoChoice { is_busy: false, reason }) => return Err(Failure::new(503, reason)),
+                Err(_) => {}
+            }
+            poll_fn(|context| {
+                if has_left(context) {
+                    return Poll::Ready(Err(Failure::gone()));
+                }
+                freed
+                    .as_mut()
+                    .poll(context)
+                    .map_err(|_| Failure::new(503, "all backends have as many requests as they may"))
+            })
+            .await?;
+        }
+    }
+
+    fn free(&self, slot: BackendIndex) {
+        if self.dialer.settings.requests_max.is_some() {
+            if let Some(open) = locked(&self.busy).get_mut(slot as usize) {
+                *open = open.saturating_sub(1);
+            }
+            self.freed.notify_one();
+        }
+    }
+
     /// Keeps requests away from a backend for `pause`, and then until it can be connected to.
-    fn avoid(self: &Arc<Self>, slot: BackendIndex, address: &Arc<str>, error: &io::Error, pause: Duration) {
+    fn avoid(self: &Arc<Self>, slot: BackendIndex, backend: &Backend, error: &io::Error, pause: Duration) {
+        let (backends, address) = (Arc::clone(self), Arc::clone(&backend.address));
         let mut silent = locked(&self.silent);
         // A task checks this backend already. A slot may have got another backend, so the address counts,
         // too.
-        if silent.insert(slot, Arc::clone(address)).is_some_and(|other| other == *address) {
+        if silent.insert(slot, Arc::clone(&address)).is_some_and(|other| other == address) {
             return;
         }
         self.silent_count.store(silent.len(), Ordering::Relaxed);
         drop(silent);
         tracing::warn!(target: "coterie::proxy", "{address} does not answer ({error}); it gets no requests until it does");
-        let (state, address) = (Arc::clone(self), Arc::clone(address));
         tokio::spawn(async move {
             sleep(pause).await;
             loop {
                 sleep(CHECK_INTERVAL).await;
                 // The task also ends when the backend was removed, which may never answer again.
-                let is_ours = state.chooser.addresses().contains(&(slot, Arc::clone(&address)));
-                let answers = is_ours && state.check(&address).await.is_ok();
-                if !is_ours || answers {
-                    let mut silent = locked(&state.silent);
-                    // The entry may be that of a later backend in the same slot, which has its own task.
-                    if silent.get(&slot) == Some(&address) {
-                        silent.remove(&slot);
-                    }
-                    state.silent_count.store(silent.len(), Ordering::Relaxed);
-                    if answers {
-                        tracing::info!(target: "coterie::proxy", "{address} answers again");
-                    }
-                    return;
+                if !backends.chooser.addresses().contains(&(slot, Arc::clone(&address))) {
+                    break;
+                }
+                if backends.backend(slot, Arc::clone(&address)).check(&backends.dialer).await.is_ok() {
+                    tracing::info!(target: "coterie::proxy", "{address} answers again");
+                    break;
                 }
             }
+            let mut silent = locked(&backends.silent);
+            // The entry may be that of a later backend in the same slot, which has its own task.
+            if silent.get(&slot) == Some(&address) {
+                silent.remove(&slot);
+            }
+            backends.silent_count.store(silent.len(), Ordering::Relaxed);
         });
     }
 }
 
-/// The idle connections to the backend in a slot. The last one used is the first to be used again.
-#[derive(Default)]
-struct IdleConnections {
-    address: Option<Arc<str>>,
-    streams: Vec<(Stream, Instant)>,
-}
-
 /// A request that a backend has. If it is dropped, the balancer learns that nobody knows how it ended.
-pub(super) struct OpenRequest {
-    state: Arc<ProxyState>,
-    pub(super) slot: BackendIndex,
-    pub(super) address: Arc<str>,
+pub(super) struct OpenRequest<'a> {
+    backends: &'a Arc<Backends>,
+    slot: BackendIndex,
+    backend: Arc<Backend>,
+    target: Target,
     began: Instant,
+    /// How long the backend took to begin its answer.
+    latency: Option<Duration>,
     is_open: bool,
     /// Whether the connection has served other requests before.
     pub(super) is_reused: bool,
 }
 
-impl OpenRequest {
-    /// Keeps further requests away from the backend for a while, because it has accepted this one and then said nothing.
-    pub(super) fn avoid_hung(&self, error: &io::Error) {
-        self.state.avoid(self.slot, &self.address, error, HUNG_PAUSE);
+impl OpenRequest<'_> {
+    pub(super) fn address(&self) -> &Arc<str> {
+        &self.backend.address
+    }
+
+    /// Leaves the time so far out of the latency, because the client was still sending.
+    pub(super) fn restart_clock(&mut self) {
+        self.began = Instant::now();
+    }
+
+    /// Leaves the time from now on out of the latency: a long stream is not a slow answer.
+    pub(super) fn stop_clock(&mut self) {
+        self.latency = Some(self.began.elapsed());
+    }
+
+    /// Keeps the connection for the next request to the same backend.
+    pub(super) fn keep(&self, stream: Stream) {
+        self.backend.keep(self.target, stream);
+    }
+
+    /// Ends a request that the backend has accepted and not answered, and keeps it from going there again. After a
+    /// timeout, other requests stay away for a while, too.
+    pub(super) fn fail(&mut self, error: &io::Error, demand: &mut Demand<'_>) {
+        self.end(RequestOutcome::Failed);
+        if !self.backend.set_paused(self.target, true) {
+            demand.failed.push(self.slot);
+            if error.kind() == io::ErrorKind::TimedOut {
+                self.backends.avoid(self.slot, &self.backend, error, HUNG_PAUSE);
+            }
+        }
+    }
+
+    /// Ends a request whose failure is not the backend's: it counts neither as a failure nor as a slow answer.
+    pub(super) fn excuse(&mut self) {
+        self.latency.get_or_insert(Duration::ZERO);
+        self.end(RequestOutcome::Abandoned);
     }
 
     pub(super) fn end(&mut self, outcome: fn(Duration) -> RequestOutcome) {
         // `drop` calls this, too, and the balancer must learn of each request only once.
         if std::mem::replace(&mut self.is_open, false) {
-            self.state.counters.requests_open.fetch_sub(1, Ordering::Relaxed);
-            self.state.free(self.slot);
-            self.state.chooser.done(self.slot, outcome(self.began.elapsed()));
+            self.backends.free(self.slot);
+            self.backends
+                .chooser
+                .done(self.slot, outcome(self.latency.unwrap_or_else(|| self.began.elapsed())));
         }
     }
 }
 
-impl Drop for OpenRequest {
+impl Drop for OpenRequest<'_> {
     fn drop(&mut self) {
         self.end(RequestOutcome::Abandoned);
-    }
-}
-
-/// What the connections of clients ask for.
-impl ProxyState {
-    /// Returns whether one more request may be sent twice. Without a limit, an overloaded service would get even more
-    /// requests.
-    pub(super) fn may_repeat(&self) -> bool {
-        let may = self.budget.fetch_sub(COST, Ordering::Relaxed) >= COST;
-        if may {
-            self.counters.repeated.fetch_add(1, Ordering::Relaxed);
-        } else {
-            self.budget.fetch_add(COST, Ordering::Relaxed);
-        }
-        may
-    }
-
-    /// Chooses a backend for a request, and connects to it, or takes a connection that was used at most `age_max` ago.
-    /// Backends that cannot be connected to are added to `failed`.
-    /// Returns the status and the reason if there is none.
-    pub(super) async fn connect(
-        self: &Arc<Self>,
-        key: &str,
-        age_max: Duration,
-        failed: &mut Vec<BackendIndex>,
-    ) -> Result<(OpenRequest, Stream), (u16, String)> {
-        self.counters.requests.fetch_add(1, Ordering::Relaxed);
-        // The cap keeps a long quiet time from saving up for a flood of repeated requests.
-        if self.budget.load(Ordering::Relaxed) < BUDGET_MAX {
-            self.budget.fetch_add(INCOME, Ordering::Relaxed);
-        }
-        let mut errors = Vec::new();
-        loop {
-            let (slot, address) = self
-                .choose_in_time(key, failed)
-                .await
-                .map_err(|reason| if errors.is_empty() { (503, reason) } else { (502, errors.join("; ")) })?;
-            self.counters.requests_open.fetch_add(1, Ordering::Relaxed);
-            let mut open = OpenRequest {
-                state: Arc::clone(self),
-                slot,
-                address,
-                began: Instant::now(),
-                is_open: true,
-                is_reused: false,
-            };
-            if let Some(stream) = self.idle(&open, age_max) {
-                open.is_reused = true;
-                return Ok((open, stream));
-            }
-            match self.dial(&open.address).await {
-                Ok(stream) => return Ok((open, stream)),
-                // Nothing was sent, so any request may go to the next backend, without cost to the budget.
-                Err(error) => {
-                    open.end(RequestOutcome::Failed);
-                    self.avoid(slot, &open.address, &error, Duration::ZERO);
-                    errors.push(format!("{}: {error}", open.address));
-                    failed.push(slot);
-                }
-            }
-        }
-    }
-
-    /// Returns an idle connection to the backend of `open`, if there is one that it has not closed.
-    fn idle(&self, open: &OpenRequest, age_max: Duration) -> Option<Stream> {
-        let mut idle = locked(&self.idle);
-        let connections = idle.get_mut(open.slot as usize)?;
-        // The slot of a removed backend may have gone to another one.
-        if connections.address.as_ref() != Some(&open.address) {
-            *connections = IdleConnections::default();
-        }
-        let (_, used) = connections.streams.last()?;
-        if open.began.duration_since(*used) > age_max {
-            connections.streams.clear(); // the others are older
-        }
-        std::iter::from_fn(|| connections.streams.pop()).map(|(stream, _)| stream).find(Stream::is_quiet)
-    }
-
-    /// Keeps a connection for the next request to the same backend.
-    pub(super) fn keep(&self, open: &OpenRequest, stream: Stream) {
-        let mut idle = locked(&self.idle);
-        let slot = open.slot as usize;
-        if idle.len() <= slot {
-            idle.resize_with(slot + 1, IdleConnections::default);
-        }
-        let connections = &mut idle[slot];
-        if connections.address.as_ref() != Some(&open.address) {
-            *connections = IdleConnections { address: Some(Arc::clone(&open.address)), streams: Vec::new() };
-        }
-        connections.streams.push((stream, Instant::now()));
-    }
-
-    /// Does what is due each second: closes the connections that their backends have closed, or that were not used for
-    /// long, writes the access log, and reads a new certificate.
-    pub(super) fn tidy(&self) {
-        if let Some(log) = &self.log {
-            log.flush();
-        }
-        if let Some(identity) = &self.identity {
-            identity.refresh();
-        }
-        for connections in locked(&self.idle).iter_mut() {
-            connections.streams.retain(|(stream, used)| used.elapsed() < IDLE_MAX && stream.is_quiet());
-        }
-    }
-
-    /// Counts a request that got no response of a backend, and logs why.
-    pub(super) fn refused(&self, status: u16, client: &str, reason: &str) {
-        self.counters.refused.fetch_add(1, Ordering::Relaxed);
-        // Any client can cause these, and could fill the log with them.
-        if status < 500 {
-            tracing::debug!(target: "coterie::proxy", "answered {status} to {client}: {reason}");
-        } else {
-            tracing::warn!(target: "coterie::proxy", "answered {status} to {client}: {reason}");
-        }
     }
 }

@@ -1,4 +1,6 @@
-//! The end of a body, found without a copy.
+//! The end of a body, found without a copy, and changes of its framing.
+
+use std::ops::Range;
 
 /// What is left of a body.
 #[derive(Clone, Debug)]
@@ -25,7 +27,9 @@ pub struct Chunks {
 enum ChunkState {
     /// The length of a chunk. The flag says whether there was a digit.
     Length(bool),
-    /// Whatever follows a length. Nobody uses it, but it is allowed.
+    /// White space behind a length.
+    Padding,
+    /// What follows a semicolon. Nobody uses it, but it is allowed.
     Extension,
     LengthEnd,
     Data,
@@ -33,7 +37,8 @@ enum ChunkState {
     DataEnd,
     /// The start of a line behind the last chunk.
     Trailer,
-    TrailerLine,
+    TrailerName,
+    TrailerValue,
     TrailerEnd,
     LastEnd,
     Over,
@@ -69,36 +74,98 @@ impl Body {
                 *left -= taken as u64;
                 Ok(taken)
             }
-            Self::Chunked(chunks) => chunks.take(bytes),
+            Self::Chunked(chunks) => {
+                let mut at = 0;
+                while let Some(data) = chunks.next_data(bytes, &mut at)? {
+                    at = data.end;
+                }
+                Ok(at)
+            }
             Self::UntilClose => Ok(bytes.len()),
         }
     }
+
+    /// Like [`Body::take`], but also moves the data of chunks to the start of `bytes`, without their framing. Returns the
+    /// number of bytes that were taken, and that of the data.
+    pub fn decode(&mut self, bytes: &mut [u8]) -> Result<(usize, usize), MalformedBody> {
+        let Self::Chunked(chunks) = self else { return self.take(bytes).map(|taken| (taken, taken)) };
+        let (mut at, mut length) = (0, 0);
+        while let Some(data) = chunks.next_data(bytes, &mut at)? {
+            at = data.end;
+            bytes.copy_within(data.clone(), length);
+            length += data.len();
+        }
+        Ok((at, length))
+    }
+}
+
+/// How the framing of a body changes on its way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Recoding {
+    /// The bytes pass as they are.
+    Unchanged,
+    /// A body that ends with its connection is sent in chunks, so that the receiver can tell whether it is complete.
+    IntoChunks,
+    /// Chunks lose their framing, for a client of HTTP/1.0.
+    OutOfChunks,
+}
+
+impl Recoding {
+    /// Recodes the next bytes of `body`, which are those of `bytes` from `start` on. Bytes behind the body move to `surplus`.
+    pub fn apply(
+        self,
+        body: &mut Body,
+        bytes: &mut Vec<u8>,
+        start: usize,
+        surplus: &mut Vec<u8>,
+    ) -> Result<(), MalformedBody> {
+        let (taken, kept) = match self {
+            Self::OutOfChunks => body.decode(&mut bytes[start..])?,
+            _ => body.take(&bytes[start..]).map(|taken| (taken, taken))?,
+        };
+        surplus.extend_from_slice(&bytes[start + taken..]);
+        bytes.truncate(start + kept);
+        // An empty chunk would end the body.
+        if self == Self::IntoChunks && kept > 0 {
+            bytes.splice(start..start, format!("{kept:x}\r\n").into_bytes());
+            bytes.extend_from_slice(b"\r\n");
+        }
+        Ok(())
+    }
+
+    /// Returns what the receiver gets when a body without a length has ended.
+    pub fn end(self) -> &'static [u8] {
+        if self == Self::IntoChunks { b"0\r\n\r\n" } else { b"" }
+    }
+}
+
+/// Returns whether a byte may stand in the name of a field (RFC 9110, section 5.6.2).
+fn is_token(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
 }
 
 impl Chunks {
-    fn take(&mut self, bytes: &[u8]) -> Result<usize, MalformedBody> {
-        let mut at = 0;
-        while at < bytes.len() && self.state != ChunkState::Over {
+    /// Reads framing from `at` on, and returns where the data behind it is; `None` at the end of the bytes or of the body.
+    fn next_data(&mut self, bytes: &[u8], at: &mut usize) -> Result<Option<Range<usize>>, MalformedBody> {
+        while *at < bytes.len() && self.state != ChunkState::Over {
             // Data is skipped as a whole; only the bytes between chunks are examined.
             if self.state == ChunkState::Data {
-                let skipped =
-                    usize::try_from(self.left).map_or(bytes.len() - at, |left| left.min(bytes.len() - at));
-                self.left -= skipped as u64;
-                at += skipped;
+                let length = self.left.min((bytes.len() - *at) as u64);
+                self.left -= length;
                 if self.left == 0 {
                     (self.state, self.between) = (ChunkState::DataReturn, 0);
                 }
-                continue;
+                return Ok(Some(*at..*at + length as usize));
             }
-            self.state = self.step(bytes[at])?;
+            self.state = self.step(bytes[*at])?;
             self.between += 1;
             // Extensions and trailers have no length of their own, and could go on for ever.
             if self.between > BETWEEN_MAX {
                 return Err(MalformedBody);
             }
-            at += 1;
+            *at += 1;
         }
-        Ok(at)
+        Ok(None)
     }
 
     fn step(&mut self, byte: u8) -> Result<ChunkState, MalformedBody> {
@@ -113,20 +180,28 @@ impl Chunks {
                 self.left = self.left << 4 | u64::from(digit);
                 ChunkState::Length(true)
             }
-            (ChunkState::Length(true), b';' | b' ' | b'\t') => ChunkState::Extension,
-            (ChunkState::Length(true) | ChunkState::Extension, b'\r') => ChunkState::LengthEnd,
+            (ChunkState::Length(true) | ChunkState::Padding, b' ' | b'\t') => ChunkState::Padding,
+            (ChunkState::Length(true) | ChunkState::Padding, b';') => ChunkState::Extension,
+            (ChunkState::Length(true) | ChunkState::Padding | ChunkState::Extension, b'\r') => {
+                ChunkState::LengthEnd
+            }
             (ChunkState::LengthEnd, b'\n') if self.left == 0 => ChunkState::Trailer,
             (ChunkState::LengthEnd, b'\n') => ChunkState::Data,
             (ChunkState::DataReturn, b'\r') => ChunkState::DataEnd,
             (ChunkState::DataEnd, b'\n') => ChunkState::Length(false),
             (ChunkState::Trailer, b'\r') => ChunkState::LastEnd,
-            (ChunkState::TrailerLine, b'\r') => ChunkState::TrailerEnd,
+            (ChunkState::TrailerName, b':') => ChunkState::TrailerValue,
+            (ChunkState::TrailerValue, b'\r') => ChunkState::TrailerEnd,
             (ChunkState::TrailerEnd, b'\n') => ChunkState::Trailer,
             (ChunkState::LastEnd, b'\n') => ChunkState::Over,
-            // A bare line feed is refused everywhere: a backend might take it for the end of the line, and
+            // Control characters are refused everywhere: a backend might take a bare line feed for the end of the line, and
             // then find another end of the body.
-            (ChunkState::Extension, byte) if byte != b'\n' => ChunkState::Extension,
-            (ChunkState::Trailer | ChunkState::TrailerLine, byte) if byte != b'\n' => ChunkState::TrailerLine,
+            (state @ (ChunkState::Extension | ChunkState::TrailerValue), b'\t' | b' '..=b'~' | 128..) => {
+                state
+            }
+            (ChunkState::Trailer | ChunkState::TrailerName, byte) if is_token(byte) => {
+                ChunkState::TrailerName
+            }
             _ => return Err(MalformedBody),
         })
     }
@@ -164,6 +239,10 @@ mod tests {
             b"ffffffffffffffffff\r\n",
             b"0\r\nSum: 7\n\r\n",
             b" 4\r\n",
+            b"2 2\r\n",
+            b"2;\0\r\n",
+            b"0\r\nno name\r\n",
+            b"0\r\nSum: 7\r\n folded\r\n",
         ] {
             assert_eq!(Body::chunked().take(bytes), Err(MalformedBody), "{}", String::from_utf8_lossy(bytes));
         }

@@ -2,83 +2,17 @@
 
 use std::future::{Future, poll_fn};
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
+use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep};
 
-use super::body::Body;
-use crate::base::descriptors::{MarkedDescriptor, OwnedSocket};
-
-/// A connection to a client or a backend.
-#[derive(Debug)]
-pub(super) enum Stream {
-    Plain(OwnedSocket<TcpStream>),
-    Secure { _mark: MarkedDescriptor, stream: Box<tokio_rustls::TlsStream<TcpStream>> },
-}
-
-impl AsyncRead for Stream {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(&mut **stream).poll_read(context, buffer),
-            Self::Secure { stream, .. } => Pin::new(stream).poll_read(context, buffer),
-        }
-    }
-}
-
-impl AsyncWrite for Stream {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(&mut **stream).poll_write(context, bytes),
-            Self::Secure { stream, .. } => Pin::new(stream).poll_write(context, bytes),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(_) => Poll::Ready(Ok(())),
-            Self::Secure { stream, .. } => Pin::new(stream).poll_flush(context),
-        }
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(&mut **stream).poll_shutdown(context),
-            Self::Secure { stream, .. } => Pin::new(stream).poll_shutdown(context),
-        }
-    }
-}
-
-impl Stream {
-    pub(super) fn plain(stream: TcpStream) -> Self {
-        Self::Plain(OwnedSocket::new(stream))
-    }
-
-    pub(super) fn secure(stream: impl Into<tokio_rustls::TlsStream<TcpStream>>) -> Self {
-        let stream = stream.into();
-        Self::Secure { _mark: MarkedDescriptor::of(stream.get_ref().0), stream: Box::new(stream) }
-    }
-
-    pub(super) fn tcp(&self) -> &TcpStream {
-        match self {
-            Self::Plain(stream) => stream,
-            Self::Secure { stream, .. } => stream.get_ref().0,
-        }
-    }
-
-    /// Returns whether an idle connection is still open, and nothing has arrived on it. Otherwise it must not
-    /// be used again, because this may have taken a byte from it.
-    pub(super) fn is_quiet(&self) -> bool {
-        self.tcp().try_read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
-    }
-}
+use super::body::{Body, Recoding};
+use super::spool::Spool;
+use super::stream::{Buffer, LARGE, Stream};
 
 /// A time limit that is set again with each sign of life. That costs no timer: the timer looks at the limit only when it
 /// fires.
@@ -113,28 +47,14 @@ impl Alarm {
     }
 }
 
-/// How many bytes are read at once while a long body passes.
-const BLOCK: usize = 64 * 1024;
-
-/// Reads what there is into `buffer`, which has room for `room` more bytes.
-pub(super) fn poll_fill(
-    from: &mut Stream,
-    buffer: &mut Vec<u8>,
-    room: usize,
-    context: &mut Context<'_>,
-) -> Poll<io::Result<usize>> {
-    buffer.reserve(room);
-    pin!(from.read_buf(buffer)).poll(context)
-}
-
 /// Reads what there is, or waits for it until the alarm rings.
 pub(super) async fn fill(
     from: &mut Stream,
-    buffer: &mut Vec<u8>,
+    buffer: &mut Buffer,
     room: usize,
     alarm: &mut Alarm,
 ) -> io::Result<usize> {
-    poll_fn(|context| match poll_fill(from, buffer, room, context) {
+    poll_fn(|context| match from.poll_fill(buffer, room, context) {
         Poll::Pending => alarm.poll(context).map(Err),
         ready @ Poll::Ready(_) => ready,
     })
@@ -144,90 +64,223 @@ pub(super) async fn fill(
 /// Which end has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FlowError {
-    /// The end that sends. It has closed its connection too early, was silent for too long, or has sent nonsense.
+    /// The end that sends has closed its connection too early.
     From,
+    /// The end that sends has sent malformed chunks.
+    Malformed,
     /// The end that receives.
     To,
 }
 
+/// A receiver that takes nothing for so long may make the sender give up, whose own limit may be shorter than the proxy's.
+const STALL: Duration = Duration::from_secs(1);
+
 /// A body on its way, and the bytes of it that wait to be written.
 #[derive(Debug)]
 pub(super) struct Flow {
-    waiting: Vec<u8>,
+    waiting: Buffer,
     written: usize,
     body: Body,
-    /// Whether the whole body was written and flushed.
-    is_over: bool,
-    /// The number of bytes that were written before those that wait now.
+    recoding: Recoding,
+    /// Where the body is read, if not from the sender.
+    spool: Option<Arc<Spool>>,
+    outcome: Option<Result<(), FlowError>>,
     passed: u64,
+    /// Since when the receiver has taken nothing.
+    blocked: Option<Instant>,
+    has_stalled: bool,
 }
 
 impl Flow {
     /// Returns a flow that first writes `waiting`. `body` is what is still to be read.
-    pub(super) fn new(waiting: Vec<u8>, body: Body) -> Self {
-        Self { waiting, written: 0, body, is_over: false, passed: 0 }
+    pub(super) fn new(waiting: Buffer, body: Body) -> Self {
+        let (recoding, spool) = (Recoding::Unchanged, None);
+        Self {
+            waiting,
+            written: 0,
+            body,
+            recoding,
+            spool,
+            outcome: None,
+            passed: 0,
+            blocked: None,
+            has_stalled: false,
+        }
     }
 
-    /// Returns whether all has been written.
+    pub(super) fn recoded(self, recoding: Recoding) -> Self {
+        Self { recoding, ..self }
+    }
+
+    pub(super) fn spooled(self, spool: Arc<Spool>) -> Self {
+        Self { body: Body::Known(spool.length()), spool: Some(spool), ..self }
+    }
+
+    /// Returns whether all has been written and flushed.
     pub(super) fn is_over(&self) -> bool {
-        self.is_over
+        self.outcome == Some(Ok(()))
+    }
+
+    /// Returns whether the receiver's connection has failed.
+    pub(super) fn is_broken(&self) -> bool {
+        self.outcome == Some(Err(FlowError::To))
+    }
+
+    /// Returns whether the sender has sent the whole body.
+    pub(super) fn has_received_all(&self) -> bool {
+        self.spool.is_some() || self.body.is_over()
+    }
+
+    /// Returns whether the flow waits for the receiver.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.blocked.is_some()
+    }
+
+    /// Returns whether the flow waits for the sender, or has waited for it until the receiver failed.
+    pub(super) fn is_starved(&self) -> bool {
+        !self.has_received_all() && !self.is_blocked()
+    }
+
+    /// Returns whether the receiver has ever taken nothing for [`STALL`].
+    pub(super) fn has_stalled(&self) -> bool {
+        self.has_stalled
     }
 
     /// Returns how many bytes have been written.
     pub(super) fn passed(&self) -> u64 {
-        self.passed + self.written as u64
+        self.passed
     }
 
-    /// Returns the buffer, for the next use.
-    pub(super) fn into_buffer(self) -> Vec<u8> {
-        self.waiting
-    }
-
-    /// Moves bytes until both ends wait, or the body is over. Bytes behind the body go to `surplus`.
+    /// Moves bytes until an end waits, or the body is over. Bytes behind the body go to `surplus`. Once it is ready, it
+    /// returns the same again.
     pub(super) fn poll(
         &mut self,
         from: &mut Stream,
         to: &mut Stream,
-        surplus: &mut Vec<u8>,
+        surplus: &mut Buffer,
         alarm: &mut Alarm,
         context: &mut Context<'_>,
     ) -> Poll<Result<(), FlowError>> {
         loop {
-            while self.written < self.waiting.len() {
-                let bytes = &self.waiting[self.written..];
-                match ready!(Pin::new(&mut *to).poll_write(context, bytes)) {
-                    Ok(count @ 1..) => self.written += count,
-                    _ => return Poll::Ready(Err(FlowError::To)),
-                }
+            if let Some(outcome) = self.outcome {
+                return Poll::Ready(outcome);
             }
-            // TLS keeps what the socket has not taken, and only a further write or a flush sends it. The
-            // sender may have nothing more to say until the receiver has answered these bytes.
-            ready!(Pin::new(&mut *to).poll_flush(context)).map_err(|_| FlowError::To)?;
-            if self.body.is_over() {
-                self.is_over = true;
-                return Poll::Ready(Ok(()));
-            }
-            self.passed += self.written as u64;
-            self.waiting.clear();
-            self.written = 0;
-            let room = match self.body {
-                // Not more than belongs to the body, so that nothing has to be copied back.
-                Body::Known(left) => usize::try_from(left).map_or(BLOCK, |left| left.min(BLOCK)),
-                _ => BLOCK,
+            let Poll::Ready(written) = self.poll_write(to, alarm, context) else {
+                self.blocked.get_or_insert_with(Instant::now);
+                return Poll::Pending;
             };
-            match ready!(poll_fill(from, &mut self.waiting, room, context)) {
-                Ok(0) if matches!(self.body, Body::UntilClose) => self.body = Body::Known(0),
-                // A body with a length or chunks that ends early must not pass for a complete one.
-                Ok(0) | Err(_) => return Poll::Ready(Err(FlowError::From)),
-                Ok(_) => {
-                    alarm.restart();
-                    let Ok(taken) = self.body.take(&self.waiting) else {
-                        return Poll::Ready(Err(FlowError::From));
-                    };
-                    surplus.extend_from_slice(&self.waiting[taken..]);
-                    self.waiting.truncate(taken);
+            self.outcome = match written {
+                Ok(()) if !self.body.is_over() => {
+                    ready!(self.poll_read(from, surplus, alarm, context)).err().map(Err)
                 }
-            }
+                outcome => Some(outcome),
+            };
         }
     }
+
+    fn poll_write(
+        &mut self,
+        to: &mut Stream,
+        alarm: &mut Alarm,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<(), FlowError>> {
+        while self.written < self.waiting.len() {
+            let Ok(count @ 1..) =
+                ready!(Pin::new(&mut *to).poll_write(context, &self.waiting[self.written..]))
+            else {
+                return Poll::Ready(Err(FlowError::To));
+            };
+            self.written += count;
+            self.passed += count as u64;
+            self.unblock(alarm);
+        }
+        // TLS keeps what the socket has not taken, and only a further write or a flush sends it. The
+        // sender may have nothing more to say until the receiver has answered these bytes.
+        ready!(Pin::new(to).poll_flush(context)).map_err(|_| FlowError::To)?;
+        self.unblock(alarm);
+        self.waiting.clear();
+        self.written = 0;
+        Poll::Ready(Ok(()))
+    }
+
+    fn unblock(&mut self, alarm: &mut Alarm) {
+        if let Some(since) = self.blocked.take() {
+            self.has_stalled |= since.elapsed() >= STALL;
+            alarm.restart();
+        }
+    }
+
+    fn poll_read(
+        &mut self,
+        from: &mut Stream,
+        surplus: &mut Buffer,
+        alarm: &mut Alarm,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<(), FlowError>> {
+        let read = match (&self.spool, &self.body) {
+            (Some(spool), Body::Known(left)) => spool.read(*left, &mut self.waiting),
+            _ => ready!(from.poll_fill(&mut self.waiting, LARGE, context)),
+        };
+        Poll::Ready(match read {
+            Ok(0) if matches!(self.body, Body::UntilClose) => {
+                self.body = Body::Known(0);
+                self.waiting.extend_from_slice(self.recoding.end());
+                Ok(())
+            }
+            // A body with a length or chunks that ends early must not pass for a complete one.
+            Ok(0) | Err(_) => Err(FlowError::From),
+            Ok(_) => {
+                alarm.restart();
+                self.recoding
+                    .apply(&mut self.body, &mut self.waiting, 0, surplus)
+                    .map_err(|_| FlowError::Malformed)
+            }
+        })
+    }
+}
+
+/// Passes bytes in both directions until both ends have closed, beginning with `to_backend` and `to_client`. Returns how
+/// many the client got.
+pub(super) async fn tunnel(
+    client: &mut Stream,
+    backend: &mut Stream,
+    (to_backend, to_client): (Buffer, Buffer),
+    alarm: &mut Alarm,
+) -> u64 {
+    let (mut up, mut down) =
+        (Flow::new(to_backend, Body::UntilClose), Flow::new(to_client, Body::UntilClose));
+    // Each end gets a reset, unless the other one has closed its direction in the regular way.
+    (client.resets, backend.resets) = (true, true);
+    let mut none = Buffer::default();
+    alarm.restart();
+    poll_fn(|context| {
+        if backend.resets {
+            match up.poll(client, backend, &mut none, alarm, context) {
+                // Only this direction is closed: the backend may still answer. The last record of TLS may have to wait
+                // for room in the socket; then the finished flow leads here again.
+                Poll::Ready(Ok(())) => {
+                    backend.resets = Pin::new(&mut *backend).poll_shutdown(context).is_pending();
+                }
+                // What the backend has sent before it failed is still passed on.
+                Poll::Ready(Err(FlowError::To)) | Poll::Pending => {}
+                Poll::Ready(Err(_)) => return Poll::Ready(()),
+            }
+        }
+        if client.resets
+            && let Poll::Ready(outcome) = down.poll(backend, client, &mut none, alarm, context)
+        {
+            // The system reports a reset once: if a write has got it, reading finds a regular end.
+            if outcome.is_err() || up.is_broken() {
+                return Poll::Ready(());
+            }
+            client.resets = Pin::new(&mut *client).poll_shutdown(context).is_pending();
+        }
+        if client.resets || backend.resets && !up.is_broken() {
+            alarm.poll(context).map(drop)
+        } else {
+            Poll::Ready(())
+        }
+    })
+    .await;
+    down.passed()
 }

@@ -3,9 +3,14 @@
 //! Two servers that understand the same bytes differently let a client hide one request in another. So whatever is
 //! ambiguous is refused, and not repaired: two lengths, a length beside chunks, bare line feeds, folded lines.
 
+use std::io::Write;
+use std::mem::MaybeUninit;
+use std::net::Ipv6Addr;
+use std::sync::Arc;
+
 use httparse::Header;
 
-use super::body::Body;
+use super::body::{Body, Recoding};
 
 /// Maximum size of a head in bytes.
 pub const HEAD_MAX: usize = 64 * 1024;
@@ -25,6 +30,8 @@ const fn refuse(status: u16, reason: &'static str) -> Refusal {
     Refusal { status, reason }
 }
 
+const MALFORMED_HOST: Refusal = refuse(400, "the host of the request is malformed");
+
 /// What the head of a request says.
 #[derive(Clone, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "these are independent facts")]
@@ -43,6 +50,8 @@ pub struct RequestHead {
     pub upgrades: bool,
     /// Whether the client speaks HTTP/1.0, and so knows no chunks.
     pub is_old: bool,
+    /// Whether the client waits for the permission to send its body.
+    pub expects: bool,
     /// Where the path begins in a target such as `http://host/path`, and where the host. 0: the target is a path.
     path: usize,
     host: usize,
@@ -53,7 +62,9 @@ pub struct RequestHead {
 /// What the head of a response says.
 #[derive(Clone, Debug)]
 pub struct ResponseHead {
-    /// The length of the head in bytes.
+    /// The number of bytes of empty lines before the head.
+    pub start: usize,
+    /// The length of the head in bytes, with those lines.
     pub length: usize,
     /// The status.
     pub status: u16,
@@ -63,6 +74,8 @@ pub struct ResponseHead {
     pub keeps: bool,
     /// Whether the head may be passed on as it is to a client whose connection stays open.
     pub is_plain: bool,
+    /// Whether the head announces chunks, even if no body follows.
+    is_chunked: bool,
 }
 
 /// The fields that say how long a body is, and what happens to the connection.
@@ -74,6 +87,8 @@ struct Framing {
     close: bool,
     keep_alive: bool,
     upgrade: bool,
+    /// Whether there is a field `Upgrade`.
+    names_protocol: bool,
     /// The client asks for HTTP/2. Nobody would check the requests that follow, so nobody learns of it.
     http2: bool,
     plain: bool,
@@ -87,7 +102,7 @@ impl Framing {
         match name.len() {
             2 if is("te") => self.plain = false,
             7 if is("upgrade") => {
-                self.plain = false;
+                (self.plain, self.names_protocol) = (false, true);
                 self.http2 |= words(value).any(|word| word.eq_ignore_ascii_case(b"h2c"));
             }
             10 if is("connection") => {
@@ -126,13 +141,46 @@ impl Framing {
     }
 }
 
-fn words(value: &[u8]) -> impl Iterator<Item = &[u8]> {
+/// Returns the elements of a list in a field.
+pub(super) fn words(value: &[u8]) -> impl Iterator<Item = &[u8]> {
     value.split(|&byte| byte == b',').map(<[u8]>::trim_ascii)
 }
 
+/// Returns the values of the fields of one name in a head that was accepted.
+pub(super) fn values<'a>(head: &'a [u8], name: &'a str) -> impl Iterator<Item = &'a [u8]> {
+    head.split(|&byte| byte == b'\n').skip(1).filter_map(|line| {
+        let (start, rest) = line.split_at_checked(name.len())?;
+        rest.strip_prefix(b":")
+            .filter(|_| start.eq_ignore_ascii_case(name.as_bytes()))
+            .map(<[u8]>::trim_ascii)
+    })
+}
+
+/// Returns the host of `host` or `host:port`; `None` if it is malformed (RFC 3986, section 3.2.2).
+fn host_of(authority: &[u8]) -> Option<&[u8]> {
+    let end = if authority.starts_with(b"[") {
+        let end = authority.iter().position(|&byte| byte == b']')?;
+        std::str::from_utf8(&authority[1..end]).ok()?.parse::<Ipv6Addr>().ok().map(|_| end + 1)?
+    } else {
+        let is_allowed = |byte: &&u8| matches!(**byte, b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' | b'$'..=b'.' | b'_' | b'~' | b'!' | b';' | b'=');
+        authority.iter().take_while(is_allowed).count()
+    };
+    match authority.split_at(end) {
+        ([], _) => None,
+        (host, []) => Some(host),
+        (host, [b':', port @ ..]) if port.iter().all(u8::is_ascii_digit) => Some(host),
+        _ => None,
+    }
+}
+
 /// Returns whether each line of `head` ends in CR LF. Some servers take a bare line feed for an end, others do not.
+#[expect(
+    clippy::needless_bitwise_bool,
+    reason = "without branches, the compiler compares many bytes at once"
+)]
 fn has_whole_line_ends(head: &[u8]) -> bool {
-    head[0] != b'\n' && !head[1..].iter().zip(head).any(|(&byte, &before)| byte == b'\n' && before != b'\r')
+    let pairs = head[1..].iter().zip(head);
+    !pairs.fold(head[0] == b'\n', |is_bare, (&byte, &before)| is_bare | ((byte == b'\n') & (before != b'\r')))
 }
 
 /// Reads the head of a request at the start of `bytes`, at least one; `None` if it is not complete yet.
@@ -141,9 +189,9 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
     if bytes[0] == b'\n' || bytes.starts_with(b"\r\n") {
         return Err(refuse(400, "the request begins with an empty line"));
     }
-    let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
-    let mut head = httparse::Request::new(&mut fields);
-    let length = match head.parse(bytes) {
+    let mut fields = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+    let mut head = httparse::Request::new(&mut []);
+    let length = match head.parse_with_uninit_headers(&bytes[..bytes.len().min(HEAD_MAX)], &mut fields) {
         Ok(httparse::Status::Complete(length)) => length,
         Ok(httparse::Status::Partial) if bytes.len() >= HEAD_MAX => {
             return Err(refuse(431, "the head of the request is too long"));
@@ -158,12 +206,18 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
     }
     let is_old = head.version == Some(0);
     let mut framing = Framing { plain: !is_old, ..Framing::default() };
-    let mut hosts = 0;
+    let (mut hosts, mut expects) = (0, false);
     for field in head.headers.iter() {
         framing.read(field.name, field.value).map_err(|reason| refuse(400, reason))?;
         match field.name.len() {
-            4 if field.name.eq_ignore_ascii_case("host") => hosts += 1,
-            11.. if is_ours(field.name) => framing.plain = false,
+            4 if field.name.eq_ignore_ascii_case("host") => {
+                host_of(field.value).ok_or(MALFORMED_HOST)?;
+                hosts += 1;
+            }
+            6 if field.name.eq_ignore_ascii_case("expect") => {
+                expects |= field.value.eq_ignore_ascii_case(b"100-continue");
+            }
+            9.. if is_from_proxy(field.name) => framing.plain = false,
             _ => {}
         }
     }
@@ -183,13 +237,14 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
     let (mut host, mut path) = (0, 0);
     // A server must accept a whole address as the target (RFC 9112, section 3.2.2). The backend gets it as a
     // path and a host.
-    if !target.starts_with('/') && target != "*" {
+    if !target.starts_with('/') && (method, target) != ("OPTIONS", "*") {
         let scheme = target.find("://").map_or(0, |end| end + 3);
         if !matches!(target[..scheme].to_ascii_lowercase().as_str(), "http://" | "https://") {
             return Err(refuse(400, "the target of the request is neither a path nor an address"));
         }
         host = method.len() + 1 + scheme;
         path = host + target[scheme..].find(['/', '?', '#']).unwrap_or(target.len() - scheme);
+        host_of(&bytes[host..path]).ok_or(MALFORMED_HOST)?;
         framing.plain = false;
     }
     Ok(Some(RequestHead {
@@ -199,8 +254,9 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
         is_head: method == "HEAD",
         // The methods of RFC 9110, section 9.2.2.
         is_idempotent: matches!(method, "GET" | "HEAD" | "PUT" | "DELETE" | "OPTIONS" | "TRACE"),
-        upgrades: framing.upgrade && !framing.http2 && !is_old,
+        upgrades: framing.upgrade && framing.names_protocol && !framing.http2 && !is_old,
         is_old,
+        expects: expects && !is_old,
         path,
         host,
         plain: framing.plain,
@@ -210,9 +266,13 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
 /// Reads the head of a response at the start of `bytes`; `None` if it is not complete yet. `to_head` says whether it
 /// answers a request for the head alone.
 pub fn response(bytes: &[u8], to_head: bool) -> Result<Option<ResponseHead>, &'static str> {
-    let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
-    let mut head = httparse::Response::new(&mut fields);
-    let length = match head.parse(bytes) {
+    let mut fields = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+    let mut head = httparse::Response::new(&mut []);
+    let length = match httparse::ParserConfig::default().parse_response_with_uninit_headers(
+        &mut head,
+        bytes,
+        &mut fields,
+    ) {
         Ok(httparse::Status::Complete(length)) => length,
         Ok(httparse::Status::Partial) if bytes.len() < HEAD_MAX => return Ok(None),
         Ok(httparse::Status::Partial) | Err(httparse::Error::TooManyHeaders) => {
@@ -227,7 +287,8 @@ pub fn response(bytes: &[u8], to_head: bool) -> Result<Option<ResponseHead>, &'s
     if framing.chunked && framing.length.is_some() {
         return Err("the response has a length and chunks");
     }
-    let status = head.code.unwrap_or_default();
+    let status =
+        head.code.filter(|status| *status >= 100).ok_or("the status of the response is below 100")?;
     let is_old = head.version == Some(0);
     // These responses have no body, whatever their fields say (RFC 9112, section 6.3).
     let body = if to_head || status < 200 || matches!(status, 204 | 304) {
@@ -237,21 +298,29 @@ pub fn response(bytes: &[u8], to_head: bool) -> Result<Option<ResponseHead>, &'s
     } else {
         framing.length.map_or(Body::UntilClose, Body::Known)
     };
-    let keeps = if is_old { framing.keep_alive } else { !framing.close } && !matches!(body, Body::UntilClose);
-    Ok(Some(ResponseHead { length, status, body, keeps, is_plain: framing.plain && !is_old }))
+    let keeps = !framing.close
+        && (!is_old || framing.keep_alive && !framing.chunked)
+        && !matches!(body, Body::UntilClose);
+    // The parser has skipped them. Most often they are the late end of the previous body.
+    let start = bytes.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
+    let is_plain = framing.plain && !is_old && start == 0 && has_whole_line_ends(&bytes[..length]);
+    Ok(Some(ResponseHead { start, length, status, body, keeps, is_plain, is_chunked: framing.chunked }))
 }
 
-/// Returns whether the proxy sets this field itself. Servers of WSGI take `_` for `-`, so a client could forge the field
-/// under that name, too.
-fn is_ours(name: &str) -> bool {
-    let same = |ours: &str| {
-        name.len() == ours.len()
-            && name
-                .bytes()
-                .zip(ours.bytes())
-                .all(|(a, b)| a.to_ascii_lowercase() == b || a == b'_' && b == b'-')
-    };
-    matches!(name.as_bytes()[0], b'x' | b'X') && (same("x-forwarded-for") || same("x-forwarded-proto"))
+/// Returns whether `name` begins with `start`, which is in lower case. Servers of WSGI take `_` for `-`, so a client could
+/// forge a field under that name, too.
+fn begins_like(name: &str, start: &str) -> bool {
+    name.len() >= start.len()
+        && name.bytes().zip(start.bytes()).all(|(a, b)| a.to_ascii_lowercase() == b || a == b'_' && b == b'-')
+}
+
+fn is_like(name: &str, other: &str) -> bool {
+    name.len() == other.len() && begins_like(name, other)
+}
+
+/// Returns whether a field is one by which proxies describe their client.
+fn is_from_proxy(name: &str) -> bool {
+    begins_like(name, "x-forwarded-") || is_like(name, "forwarded") || is_like(name, "x-real-ip")
 }
 
 /// Returns whether a field is meant for the next server alone.
@@ -278,6 +347,7 @@ fn copy_fields(fields: &[Header<'_>], out: &mut Vec<u8>, mut keep: impl FnMut(&s
         .iter()
         .filter(|field| field.name.eq_ignore_ascii_case("connection"))
         .flat_map(|field| words(field.value))
+        .filter(|word| !word.eq_ignore_ascii_case(b"close") && !word.eq_ignore_ascii_case(b"keep-alive"))
         .filter(|word| !KEPT.iter().any(|field| word.eq_ignore_ascii_case(field.as_bytes())))
         .collect();
     for field in fields.iter().filter(|field| !is_for_one_hop(field.name, &named)) {
@@ -285,6 +355,16 @@ fn copy_fields(fields: &[Header<'_>], out: &mut Vec<u8>, mut keep: impl FnMut(&s
             append(out, &[field.name.as_bytes(), b": ", field.value, b"\r\n"]);
         }
     }
+}
+
+fn copy_upgrade(fields: &[Header<'_>], out: &mut Vec<u8>) {
+    for field in fields.iter().filter(|field| field.name.eq_ignore_ascii_case("upgrade")) {
+        append(out, &[b"Upgrade: ", field.value, b"\r\n"]);
+    }
+}
+
+fn is_any(name: &str, names: &[&str]) -> bool {
+    names.iter().any(|other| name.eq_ignore_ascii_case(other))
 }
 
 fn append(out: &mut Vec<u8>, parts: &[&[u8]]) {
@@ -296,34 +376,64 @@ fn append(out: &mut Vec<u8>, parts: &[&[u8]]) {
 /// Who the client is, for backends.
 #[derive(Clone, Debug)]
 pub struct Peer {
-    address: String,
-    /// The fields that end the head of most requests.
-    fields: Vec<u8>,
+    address: Arc<str>,
     protocol: &'static str,
+    is_trusted: Option<bool>,
 }
 
 impl Peer {
-    /// Describes a client by its IP address, and whether its connection is encrypted.
-    pub fn new(address: String, encrypted: bool) -> Self {
-        let protocol = if encrypted { "https" } else { "http" };
-        let fields =
-            format!("X-Forwarded-For: {address}\r\nX-Forwarded-Proto: {protocol}\r\n\r\n").into_bytes();
-        Self { address, fields, protocol }
+    /// Describes a client by its IP address, whether its connection is encrypted, and whether it is a trusted proxy; `None`
+    /// if the user has not said which are.
+    pub fn new(address: &str, encrypted: bool, is_trusted: Option<bool>) -> Self {
+        Self { address: address.into(), protocol: if encrypted { "https" } else { "http" }, is_trusted }
     }
 
     /// Returns the IP address.
-    pub fn address(&self) -> &str {
+    pub fn address(&self) -> &Arc<str> {
         &self.address
+    }
+
+    /// Returns whether the client is a trusted proxy.
+    pub fn is_trusted(&self) -> bool {
+        self.is_trusted == Some(true)
+    }
+
+    /// Returns whether backends get a field that [`is_from_proxy`] from this client.
+    fn may_send(&self, name: &str) -> bool {
+        match self.is_trusted {
+            Some(is_trusted) => is_trusted && !name.contains('_'),
+            None if is_like(name, "x-forwarded-for") => !name.contains('_'),
+            None => !is_like(name, "x-forwarded-proto"),
+        }
+    }
+
+    /// Ends a head. The client's own address comes after those that it has named, which are in `before`.
+    fn end_head(&self, before: &[u8], has_protocol: bool, out: &mut Vec<u8>) {
+        append(out, &[b"X-Forwarded-For: ", before, self.address.as_bytes()]);
+        if !has_protocol {
+            append(out, &[b"\r\nX-Forwarded-Proto: ", self.protocol.as_bytes()]);
+        }
+        out.extend_from_slice(b"\r\n\r\n");
     }
 }
 
 impl RequestHead {
-    /// Writes the head as the backend gets it.
-    pub fn pass_on(&self, head: &[u8], peer: &Peer, out: &mut Vec<u8>) {
-        if self.plain {
+    /// Returns the host without its port, and the path with its query.
+    pub fn destination<'a>(&self, head: &'a [u8]) -> (&'a [u8], &'a [u8]) {
+        let mut parts = head[self.path..].split(|&byte| byte == b' ');
+        let (authority, target) = match self.path {
+            0 => (values(&head[..self.length], "host").next(), parts.nth(1)),
+            _ => (Some(&head[self.host..self.path]), parts.next()),
+        };
+        (authority.and_then(host_of).unwrap_or_default(), target.unwrap_or_default())
+    }
+
+    /// Writes the head as the backend gets it. `collected` is the length of the body if the proxy has read all of it.
+    pub fn pass_on(&self, head: &[u8], peer: &Peer, collected: Option<u64>, out: &mut Vec<u8>) {
+        if self.plain && collected.is_none() {
             // The proxy's fields take the place of the empty line, and end with one.
-            append(out, &[&head[..self.length - 2], &peer.fields]);
-            return;
+            out.extend_from_slice(&head[..self.length - 2]);
+            return peer.end_head(b"", false, out);
         }
         let line = head.iter().position(|&byte| byte == b'\n').map_or(0, |end| end + 1);
         if self.path == 0 {
@@ -344,37 +454,68 @@ impl RequestHead {
         }
         let mut room = [httparse::EMPTY_HEADER; FIELDS_MAX];
         let fields = parse_fields(&head[line..self.length], &mut room);
-        let mut before = Vec::new();
+        let (mut before, mut has_protocol) = (Vec::new(), false);
         copy_fields(fields, out, |name, value| {
-            if !is_ours(name) {
-                return self.path == 0 || !name.eq_ignore_ascii_case("host");
+            if !is_from_proxy(name) {
+                let is_replaced = self.path != 0 && name.eq_ignore_ascii_case("host")
+                    || collected.is_some()
+                        && is_any(name, &["content-length", "transfer-encoding", "trailer", "expect"]);
+                return !is_replaced;
             }
-            if name.eq_ignore_ascii_case("x-forwarded-for") {
-                // The addresses that the client names are kept, and its own comes last. A backend can trust
-                // only that one.
+            if !peer.may_send(name) {
+                return false;
+            }
+            if is_like(name, "x-forwarded-for") {
                 append(&mut before, &[value, b", "]);
+                return false;
             }
-            false
+            has_protocol |= is_like(name, "x-forwarded-proto");
+            true
         });
-        if self.upgrades
-            && let Some(upgrade) = fields.iter().find(|field| field.name.eq_ignore_ascii_case("upgrade"))
-        {
-            append(out, &[b"Upgrade: ", upgrade.value, b"\r\n"]);
+        if self.upgrades {
+            copy_upgrade(fields, out);
         }
-        append(out, &[b"X-Forwarded-For: ", &before, peer.address.as_bytes(), b"\r\n"]);
-        append(out, &[b"X-Forwarded-Proto: ", peer.protocol.as_bytes(), b"\r\n\r\n"]);
+        if let Some(length) = collected {
+            let _ = write!(out, "Content-Length: {length}\r\n");
+        }
+        peer.end_head(&before, has_protocol, out);
     }
 }
 
 impl ResponseHead {
+    /// Returns how the body has to change for the client of `request` (RFC 9112, section 6.1).
+    pub fn recoding(&self, request: &RequestHead) -> Recoding {
+        match self.body {
+            _ if request.is_old && self.is_chunked => Recoding::OutOfChunks,
+            Body::UntilClose if !request.is_old => Recoding::IntoChunks,
+            _ => Recoding::Unchanged,
+        }
+    }
+
     /// Writes the head as the client gets it. `keeps` says whether the client's connection stays open.
-    pub fn pass_on(&self, head: &[u8], keeps: bool, out: &mut Vec<u8>) {
+    pub fn pass_on(&self, head: &[u8], keeps: bool, recoding: Recoding, out: &mut Vec<u8>) {
+        let head = &head[self.start..self.length];
         let line = head.iter().position(|&byte| byte == b'\n').map_or(0, |end| end + 1);
-        // The version is that of the proxy, not of the backend.
-        append(out, &[b"HTTP/1.1", &head[b"HTTP/1.1".len()..line]]);
+        // The version is that of the proxy, not of the backend. The space behind the status stays, even without a reason.
+        let (status, reason) = head[b"HTTP/1.1".len()..line].split_at(b" 200".len());
+        append(out, &[b"HTTP/1.1", status, b" ", reason.trim_ascii(), b"\r\n"]);
         let mut room = [httparse::EMPTY_HEADER; FIELDS_MAX];
-        copy_fields(parse_fields(&head[line..self.length], &mut room), out, |_, _| true);
-        if !keeps {
+        let fields = parse_fields(&head[line..], &mut room);
+        copy_fields(fields, out, |name, _| {
+            recoding != Recoding::OutOfChunks || !is_any(name, &["transfer-encoding", "trailer"])
+        });
+        if recoding == Recoding::IntoChunks {
+            out.extend_from_slice(b"Transfer-Encoding: chunked\r\n");
+        }
+        // This status must name the protocol that the client needs (RFC 9110, section 15.5.22).
+        if self.status == 426 {
+            copy_upgrade(fields, out);
+            out.extend_from_slice(if keeps {
+                b"Connection: Upgrade\r\n"
+            } else {
+                b"Connection: Upgrade, close\r\n"
+            });
+        } else if !keeps {
             out.extend_from_slice(b"Connection: close\r\n");
         }
         out.extend_from_slice(b"\r\n");
@@ -392,7 +533,7 @@ mod tests {
     fn passed_on(text: &str) -> String {
         let request = read(text).unwrap().unwrap();
         let mut out = Vec::new();
-        request.pass_on(text.as_bytes(), &Peer::new("10.0.0.9".to_owned(), false), &mut out);
+        request.pass_on(text.as_bytes(), &Peer::new("10.0.0.9", false, None), None, &mut out);
         String::from_utf8(out).unwrap()
     }
 
@@ -483,7 +624,7 @@ mod tests {
         );
         let text = b"HTTP/1.0 200 OK\r\nA: 1\r\nConnection: X\r\nX: 2\r\n\r\n";
         let mut out = Vec::new();
-        response(text, false).unwrap().unwrap().pass_on(text, false, &mut out);
+        response(text, false).unwrap().unwrap().pass_on(text, false, Recoding::Unchanged, &mut out);
         assert_eq!(out, b"HTTP/1.1 200 OK\r\nA: 1\r\nConnection: close\r\n\r\n");
     }
 }

@@ -1,9 +1,10 @@
 //! A proxy for HTTP/1.1 and TCP in front of the backends of a balancer.
 //!
 //! ```text
-//!   client ──► http: one request after the other ──► backends: the balancer chooses, a connection is made or reused
-//!                 │  head, body: what the bytes mean                │
-//!                 └── flow: passes them on ◄───────────────────────┘
+//!   client ──► http: one request after the other ──► routes ──► backends: the balancer chooses
+//!          │      │  head, body: what the bytes mean               │
+//!          └► tcp │  spool: a body that is collected first      endpoints: a connection is made or reused
+//!              └──┴─ flow: passes the bytes on ◄───────────────────┘
 //! ```
 //!
 //! Heads are read with `httparse`, as in hyper, but hyper itself drops a second length without a word, where a proxy has to
@@ -14,29 +15,39 @@
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{Semaphore, watch};
-use tokio::time::{interval, sleep, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
-use self::backends::ProxyState;
-use self::flow::{Alarm, Flow, Stream};
-use self::head::Peer;
+use self::access::AccessLog;
+use self::backends::Backends;
+use self::endpoints::Dialer;
+use self::head::{Peer, RequestHead};
+pub use self::routes::{Route, Stickiness, TrustedProxies, normalized};
+use self::stream::Stream;
 pub use self::tls::CertificateFiles;
+use self::tls::{Connector, Identity};
 use crate::base::descriptors::OwnedSocket;
 use crate::routing::balance::{BackendIndex, RequestOutcome};
 
 mod access;
 mod backends;
 pub mod body;
+mod endpoints;
 mod flow;
 pub mod head;
 mod http;
 pub mod preface;
+mod routes;
+mod spool;
+mod stream;
+mod tcp;
 mod tls;
 
 /// Chooses backends by their addresses.
@@ -67,18 +78,37 @@ pub struct ProxySettings {
     pub requests_max: Option<u32>,
     /// How long a request waits for a backend when all have that many.
     pub queue_timeout: Duration,
-    /// A path that healthy backends answer with a status below 400. It is asked each second.
-    pub check: Option<String>,
+    /// What each backend is asked each second.
+    pub check: Option<HealthCheck>,
+    /// The greatest length of a request's body, if bodies are collected before a backend gets them.
+    pub buffer_max: Option<u64>,
+    /// The proxies in front of this one, whose word about a client counts.
+    pub trusted_proxies: Option<TrustedProxies>,
+    /// The key of a request, if it is not the client's address.
+    pub stickiness: Option<Stickiness>,
     /// The certificate for clients. Without one, connections are not encrypted.
     pub certificate: Option<CertificateFiles>,
     /// The file of the authorities that sign the certificates of backends with `https://` addresses.
-    pub authorities: Option<PathBuf>,
+    pub authorities: PathBuf,
+    /// Whether that file is read at the start, and not only when a backend needs it.
+    pub needs_authorities: bool,
     /// Whether connections of clients begin with the PROXY protocol.
     pub reads_preface: bool,
     /// The version of the PROXY protocol that backends get. Only for TCP.
     pub writes_preface: Option<u8>,
     /// The file for the access log.
     pub access_log: Option<PathBuf>,
+}
+
+/// The request for the health of a backend.
+#[derive(Clone, Debug)]
+pub struct HealthCheck {
+    /// The path.
+    pub path: String,
+    /// The field `Host`; by default the backend's address.
+    pub host: Option<String>,
+    /// The status of a healthy backend; by default any below 400.
+    pub status: Option<u16>,
 }
 
 /// What a proxy has done so far.
@@ -118,13 +148,15 @@ pub struct Proxy {
 const BACKLOG: u32 = 4096;
 
 impl Proxy {
-    /// Starts a proxy that listens at `address`. With port 0 the system chooses one.
+    /// Starts a proxy that listens at `address`. With port 0 the system chooses one. `chooser` gets the requests
+    /// that belong to none of the `routes`.
     pub fn start(
         address: SocketAddr,
         chooser: Arc<dyn Chooser>,
+        routes: Vec<(Route, Arc<dyn Chooser>)>,
         settings: ProxySettings,
     ) -> io::Result<Self> {
-        let state = Arc::new(ProxyState::new(chooser, settings)?);
+        let state = Arc::new(ProxyState::new(chooser, routes, settings)?);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         // A listener must be created inside its runtime. It is done on this thread, so that the caller gets
         // the error.
@@ -171,10 +203,153 @@ impl Drop for Proxy {
     }
 }
 
+/// What the tasks of a proxy share.
+struct ProxyState {
+    dialer: Arc<Dialer>,
+    backends: Arc<Backends>,
+    /// In the order of their precedence.
+    routes: Vec<(Route, Arc<Backends>)>,
+    is_closing: AtomicBool,
+    has_warned_of_chunks: AtomicBool,
+    identity: Option<Identity>,
+    log: Option<AccessLog>,
+    counters: ProxyCounters,
+}
+
+impl ProxyState {
+    fn new(
+        chooser: Arc<dyn Chooser>,
+        mut routes: Vec<(Route, Arc<dyn Chooser>)>,
+        settings: ProxySettings,
+    ) -> io::Result<Self> {
+        let connector = Connector::new(settings.authorities.clone());
+        if settings.needs_authorities {
+            connector.config()?;
+        }
+        let dialer = Arc::new(Dialer { settings, connector });
+        routes.sort_by_key(|(route, _)| std::cmp::Reverse(route.precedence()));
+        Ok(Self {
+            backends: Backends::new(chooser, &dialer),
+            routes: routes
+                .into_iter()
+                .map(|(route, chooser)| (route, Backends::new(chooser, &dialer)))
+                .collect(),
+            is_closing: AtomicBool::new(false),
+            has_warned_of_chunks: AtomicBool::new(false),
+            identity: dialer.settings.certificate.clone().map(Identity::new).transpose()?,
+            log: dialer.settings.access_log.clone().map(AccessLog::new).transpose()?,
+            counters: ProxyCounters::default(),
+            dialer,
+        })
+    }
+
+    fn settings(&self) -> &ProxySettings {
+        &self.dialer.settings
+    }
+
+    fn all_backends(&self) -> impl Iterator<Item = &Arc<Backends>> {
+        self.routes.iter().map(|(_, backends)| backends).chain([&self.backends])
+    }
+
+    fn backends_for(&self, request: &RequestHead, head: &[u8]) -> &Arc<Backends> {
+        if self.routes.is_empty() {
+            return &self.backends;
+        }
+        let (host, target) = request.destination(head);
+        let path = normalized(target);
+        self.routes
+            .iter()
+            .find(|(route, _)| route.matches(host, &path))
+            .map_or(&self.backends, |(_, backends)| backends)
+    }
+
+    fn begin_request(&self) -> Counted<'_> {
+        Counted::new(&self.counters.requests, &self.counters.requests_open)
+    }
+
+    /// Counts a request that got no response of a backend, and logs why.
+    fn refused(&self, Failure { status, reason, .. }: &Failure, client: &str) {
+        self.counters.refused.fetch_add(1, Ordering::Relaxed);
+        // Any client can cause these, and could fill the log with them.
+        if matches!(status, ..500 | 505) {
+            tracing::debug!(target: "coterie::proxy", "answered {status} to {client}: {reason}");
+        } else {
+            tracing::warn!(target: "coterie::proxy", "answered {status} to {client}: {reason}");
+        }
+    }
+
+    /// Warns once if the response to a chunked request comes from a server of WSGI, which knows only bodies with a length.
+    fn warn_of_chunks(&self, response: &[u8], backend: &str) {
+        let is_wsgi = |server: &[u8]| server.starts_with(b"gunicorn") || server.starts_with(b"WSGIServer");
+        if self.settings().buffer_max.is_none()
+            && head::values(response, "server").any(is_wsgi)
+            && !self.has_warned_of_chunks.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(
+                target: "coterie::proxy",
+                "{backend} got a body in chunks, which Django under WSGI reads as empty; set buffer_requests (--buffer-requests)"
+            );
+        }
+    }
+}
+
+/// Counts a connection or a request as open until it is dropped.
+struct Counted<'a>(&'a AtomicU64);
+
+impl<'a> Counted<'a> {
+    fn new(all: &AtomicU64, open: &'a AtomicU64) -> Self {
+        all.fetch_add(1, Ordering::Relaxed);
+        open.fetch_add(1, Ordering::Relaxed);
+        Self(open)
+    }
+}
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Why a request gets no response of a backend.
+struct Failure {
+    status: u16,
+    reason: String,
+    /// The backend that had the request.
+    backend: Option<Arc<str>>,
+}
+
+impl Failure {
+    /// The status in the access log of a request whose client has left, as in nginx.
+    const GONE: u16 = 499;
+
+    fn new(status: u16, reason: impl Into<String>) -> Self {
+        Self { status, reason: reason.into(), backend: None }
+    }
+
+    fn gone() -> Self {
+        Self::new(Self::GONE, "")
+    }
+
+    fn is_gone(&self) -> bool {
+        self.status == Self::GONE
+    }
+
+    fn at(self, backend: &Arc<str>) -> Self {
+        Self { backend: Some(Arc::clone(backend)), ..self }
+    }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // What is behind these locks is whole between two statements.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     // A proxy that is started again need not wait until its old connections have left TIME_WAIT.
     socket.set_reuseaddr(true)?;
+    // Connections inherit this. Otherwise the system may hold the end of a response back until the client has confirmed its start.
+    socket.set_nodelay(true)?;
     let bound = socket.bind(address).and_then(|()| socket.listen(BACKLOG));
     bound.map_err(|error| io::Error::new(error.kind(), format!("cannot listen at {address}: {error}")))
 }
@@ -186,16 +361,33 @@ async fn maintain(state: Arc<ProxyState>) {
     let mut rounds = interval(ROUND);
     loop {
         rounds.tick().await;
-        state.tidy();
-        if state.settings.check.is_some() {
-            state.check_all().await;
+        if let Some(log) = &state.log {
+            log.flush();
         }
+        if let Some(identity) = &state.identity {
+            identity.refresh();
+        }
+        state.all_backends().for_each(|backends| backends.tidy());
+    }
+}
+
+async fn check(backends: Arc<Backends>) {
+    let mut rounds = interval(ROUND);
+    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        rounds.tick().await;
+        backends.check_all().await;
     }
 }
 
 async fn accept(listener: OwnedSocket<TcpListener>, state: Arc<ProxyState>) {
     tokio::spawn(maintain(Arc::clone(&state)));
-    let permits = Arc::new(Semaphore::new(state.settings.connections_max));
+    if state.settings().check.is_some() {
+        for backends in state.all_backends() {
+            tokio::spawn(check(Arc::clone(backends)));
+        }
+    }
+    let permits = Arc::new(Semaphore::new(state.settings().connections_max));
     loop {
         // The permit is taken before the connection is accepted, so further clients wait in the backlog.
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
@@ -203,13 +395,10 @@ async fn accept(listener: OwnedSocket<TcpListener>, state: Arc<ProxyState>) {
             Ok((stream, peer)) => {
                 let state = Arc::clone(&state);
                 tokio::spawn(async move {
-                    let counters = &state.counters;
-                    counters.connections.fetch_add(1, Ordering::Relaxed);
-                    counters.connections_open.fetch_add(1, Ordering::Relaxed);
-                    if let Err(error) = serve(stream, peer, Arc::clone(&state)).await {
+                    let _open = Counted::new(&state.counters.connections, &state.counters.connections_open);
+                    if let Err(error) = serve(stream, peer, &state).await {
                         tracing::debug!(target: "coterie::proxy", "{peer}: {error}");
                     }
-                    counters.connections_open.fetch_sub(1, Ordering::Relaxed);
                     drop(permit);
                 });
             }
@@ -223,61 +412,45 @@ async fn accept(listener: OwnedSocket<TcpListener>, state: Arc<ProxyState>) {
 }
 
 /// Serves a client from its first byte to its last.
-async fn serve(mut stream: TcpStream, mut peer: SocketAddr, state: Arc<ProxyState>) -> io::Result<()> {
-    let settings = &state.settings;
-    let server = stream.local_addr()?;
-    // The preface is not encrypted, so it comes before the handshake of TLS.
-    if settings.reads_preface
-        && let Some(client) = timeout(settings.timeout, read_preface(&mut stream)).await??
-    {
-        peer = client;
+async fn serve(mut stream: TcpStream, peer: SocketAddr, state: &ProxyState) -> io::Result<()> {
+    let settings = state.settings();
+    // The preface is not encrypted, so it comes before the handshake of TLS. What only some proxies do is boxed, so that it
+    // does not add to the memory of each connection.
+    let mut ends = None;
+    if settings.reads_preface {
+        ends = Box::pin(timeout(settings.timeout, read_preface(&mut stream))).await??;
     }
-    let mut stream = match &state.identity {
-        Some(identity) => timeout(settings.timeout, identity.accept(stream)).await??,
+    if settings.is_tcp {
+        let ends = ends.map_or_else(|| stream.local_addr().map(|server| (peer, server)), Ok)?;
+        return Box::pin(tcp::serve(stream, ends, state)).await;
+    }
+    let stream = match &state.identity {
+        Some(identity) => Box::pin(timeout(settings.timeout, identity.accept(stream))).await??,
         None => Stream::plain(stream),
     };
     // A listener for IPv6 sees clients of IPv4 as ::ffff:a.b.c.d.
-    let address = peer.ip().to_canonical().to_string();
-    if !settings.is_tcp {
-        let peer = Peer::new(address, state.identity.is_some());
-        http::serve(stream, peer, Arc::clone(&state)).await;
-        return Ok(());
-    }
-    // A stream of bytes always needs a new connection.
-    let connected = state.connect(&address, Duration::ZERO, &mut Vec::new()).await;
-    let (mut open, mut backend) = connected.map_err(|(_, reason)| {
-        state.refused(503, &address, &reason);
-        io::Error::other(reason)
-    })?;
-    let mut waiting = Vec::new();
-    if let Some(version) = settings.writes_preface {
-        preface::write(version, peer, server, &mut waiting);
-    }
-    stream.tcp().set_nodelay(true)?;
-    let mut alarm = Alarm::new(settings.timeout);
-    let (up, down) =
-        (Flow::new(waiting, body::Body::UntilClose), Flow::new(Vec::new(), body::Body::UntilClose));
-    http::tunnel(&mut stream, &mut backend, up, down, &mut alarm).await;
-    open.end(RequestOutcome::Answered);
+    let address = ends.map_or(peer, |(client, _)| client).ip().to_canonical();
+    let is_trusted = settings.trusted_proxies.as_ref().map(|proxies| proxies.contains(address));
+    let peer = Peer::new(&address.to_string(), state.identity.is_some(), is_trusted);
+    http::serve(stream, peer, state).await;
     Ok(())
 }
 
-/// Reads the client's address from the PROXY protocol, and nothing behind it.
-async fn read_preface(stream: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
-    let mut bytes = [0; 1024];
+/// Reads the PROXY protocol, and nothing behind it.
+async fn read_preface(stream: &mut TcpStream) -> io::Result<Option<preface::Ends>> {
+    let (mut bytes, mut block) = (Vec::new(), [0; 512]);
     loop {
-        stream.readable().await?;
-        // The bytes are only peeked at, because those behind the preface belong to TLS or HTTP.
-        let there = stream.peek(&mut bytes).await?;
-        let read = preface::read(&bytes[..there])
-            .map_err(|_| io::Error::other("the connection does not begin with the PROXY protocol"))?;
-        if let Some((length, client)) = read {
-            tokio::io::AsyncReadExt::read_exact(stream, &mut bytes[..length]).await?;
-            return Ok(client);
-        }
-        if there == 0 || there == bytes.len() {
+        // The bytes are only peeked at first, because those behind the preface belong to TLS or HTTP.
+        let (before, count) = (bytes.len(), stream.peek(&mut block).await?);
+        if count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        sleep(Duration::from_millis(1)).await; // what there is stays readable, so only time can tell
+        bytes.extend_from_slice(&block[..count]);
+        let read = preface::read(&bytes)
+            .map_err(|_| io::Error::other("the connection does not begin with the PROXY protocol"))?;
+        stream.read_exact(&mut block[..read.map_or(count, |(length, _)| length - before)]).await?;
+        if let Some((_, ends)) = read {
+            return Ok(ends);
+        }
     }
 }

@@ -11,8 +11,11 @@ const TEXT_MAX: usize = 107;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MalformedPreface;
 
-/// The client's address, if whoever has sent it knew one, and the number of bytes that told it.
-pub type Preface = (usize, Option<SocketAddr>);
+/// The addresses of a client, and of the server that it has dialled.
+pub type Ends = (SocketAddr, SocketAddr);
+
+/// The length of a preface, and the ends of the connection if whoever has sent it knew them.
+pub type Preface = (usize, Option<Ends>);
 
 /// Reads the preface at the start of `bytes`; `None` if it is not complete yet.
 pub fn read(bytes: &[u8]) -> Result<Option<Preface>, MalformedPreface> {
@@ -28,16 +31,26 @@ pub fn read(bytes: &[u8]) -> Result<Option<Preface>, MalformedPreface> {
         return if bytes.len() < TEXT_MAX { Ok(None) } else { Err(MalformedPreface) };
     };
     let line = std::str::from_utf8(&bytes[..end]).ok().and_then(|line| line.strip_suffix('\r'));
-    let mut words = line.ok_or(MalformedPreface)?.split(' ').skip(1);
-    match words.next() {
-        Some("UNKNOWN") => return Ok(Some((end + 1, None))),
-        Some("TCP4" | "TCP6") => {}
+    let words: Vec<&str> = line.ok_or(MalformedPreface)?.split(' ').collect();
+    let ends = match words[1..] {
+        ["UNKNOWN", ..] => None,
+        [family @ ("TCP4" | "TCP6"), client, server, client_port, server_port] => {
+            let end = |address: &str, port: &str| {
+                let address = address
+                    .parse()
+                    .ok()
+                    .filter(|address: &IpAddr| address.is_ipv4() == (family == "TCP4"))?;
+                // No sign, and no zeros in front.
+                Some(SocketAddr::new(
+                    address,
+                    port.parse().ok().filter(|number: &u16| number.to_string() == port)?,
+                ))
+            };
+            Some(end(client, client_port).zip(end(server, server_port)).ok_or(MalformedPreface)?)
+        }
         _ => return Err(MalformedPreface),
-    }
-    let address: IpAddr = words.next().and_then(|word| word.parse().ok()).ok_or(MalformedPreface)?;
-    // Skips the server's address, which comes between the client's address and its port.
-    let port = words.nth(1).and_then(|word| word.parse().ok()).ok_or(MalformedPreface)?;
-    Ok(Some((end + 1, Some(SocketAddr::new(address, port)))))
+    };
+    Ok(Some((end + 1, ends)))
 }
 
 fn read_binary(bytes: &[u8]) -> Result<Option<Preface>, MalformedPreface> {
@@ -50,23 +63,29 @@ fn read_binary(bytes: &[u8]) -> Result<Option<Preface>, MalformedPreface> {
     let Some(data) = bytes.get(16..length) else { return Ok(None) };
     let port = |at: usize| u16::from_be_bytes([data[at], data[at + 1]]);
     // 0x11 is TCP over IPv4, 0x21 TCP over IPv6. Both addresses come first, then both ports.
-    let client = match (command & 15, family) {
-        (1, 0x11) if data.len() >= 12 => {
-            let address: [u8; 4] = std::array::from_fn(|index| data[index]);
-            Some(SocketAddr::new(Ipv4Addr::from(address).into(), port(8)))
-        }
-        (1, 0x21) if data.len() >= 36 => {
-            let address: [u8; 16] = std::array::from_fn(|index| data[index]);
-            Some(SocketAddr::new(Ipv6Addr::from(address).into(), port(32)))
-        }
-        (1, 0x11 | 0x21) => return Err(MalformedPreface),
-        _ => None, // a health check of the other proxy, or another kind of address
+    let four =
+        |at: usize| IpAddr::from(Ipv4Addr::from(std::array::from_fn::<u8, 4, _>(|index| data[at + index])));
+    let six =
+        |at: usize| IpAddr::from(Ipv6Addr::from(std::array::from_fn::<u8, 16, _>(|index| data[at + index])));
+    let ends = match (command & 15, family) {
+        (1, 0x11) if data.len() >= 12 => Some(((four(0), port(8)).into(), (four(4), port(10)).into())),
+        (1, 0x21) if data.len() >= 36 => Some(((six(0), port(32)).into(), (six(16), port(34)).into())),
+        // A health check of the other proxy, or another kind of address that the specification knows.
+        (0, _) | (1, 0x00 | 0x12 | 0x22 | 0x31 | 0x32) => None,
+        _ => return Err(MalformedPreface),
     };
-    Ok(Some((length, client)))
+    Ok(Some((length, ends)))
 }
 
-/// Writes the preface of a connection from `client` to `server`, in version 1 or 2.
-pub fn write(version: u8, client: SocketAddr, server: SocketAddr, out: &mut Vec<u8>) {
+/// Returns a preface in version 1 or 2. Without `ends`, it is that of the proxy's own connection, such as a health check.
+pub fn write(version: u8, ends: Option<Ends>) -> Vec<u8> {
+    let Some((client, server)) = ends else {
+        return if version == 1 {
+            b"PROXY UNKNOWN\r\n".to_vec()
+        } else {
+            [&SIGNATURE[..], &[0x20, 0, 0, 0]].concat()
+        };
+    };
     // A preface has one family for both addresses.
     let (from, to) = match (client.ip().to_canonical(), server.ip().to_canonical()) {
         (IpAddr::V6(from), IpAddr::V4(to)) => (from.into(), to.to_ipv6_mapped().into()),
@@ -75,11 +94,9 @@ pub fn write(version: u8, client: SocketAddr, server: SocketAddr, out: &mut Vec<
     };
     if version == 1 {
         let family = if from.is_ipv4() { 4 } else { 6 };
-        let text = format!("PROXY TCP{family} {from} {to} {} {}\r\n", client.port(), server.port());
-        out.extend_from_slice(text.as_bytes());
-        return;
+        return format!("PROXY TCP{family} {from} {to} {} {}\r\n", client.port(), server.port()).into_bytes();
     }
-    out.extend_from_slice(SIGNATURE);
+    let mut out = SIGNATURE.to_vec();
     let (family, length) = if from.is_ipv4() { (0x11, 12) } else { (0x21, 36) };
     out.extend_from_slice(&[0x21, family, 0, length]);
     for address in [from, to] {
@@ -91,6 +108,7 @@ pub fn write(version: u8, client: SocketAddr, server: SocketAddr, out: &mut Vec<
     for port in [client.port(), server.port()] {
         out.extend_from_slice(&port.to_be_bytes());
     }
+    out
 }
 
 #[cfg(test)]
@@ -103,11 +121,15 @@ mod tests {
             [("10.1.2.3:4567", "10.0.0.1:80"), ("[2001:db8::1]:4567", "[::1]:443"), ("[::1]:1", "1.2.3.4:5")];
         for (client, server) in pairs.map(|(one, other)| (one.parse().unwrap(), other.parse().unwrap())) {
             for version in [1, 2] {
-                let mut bytes = Vec::new();
-                write(version, client, server, &mut bytes);
+                let mut bytes = write(version, Some((client, server)));
                 let length = bytes.len();
                 bytes.extend_from_slice(b"GET / HTTP/1.1\r\n");
-                assert_eq!(read(&bytes), Ok(Some((length, Some(client)))));
+                let (read_length, ends) = read(&bytes).unwrap().unwrap();
+                let (from, to) = ends.unwrap();
+                assert_eq!(
+                    (read_length, from, to.ip().to_canonical(), to.port()),
+                    (length, client, server.ip(), server.port())
+                );
                 for cut in 0..length {
                     assert_eq!(read(&bytes[..cut]), Ok(None), "the first {cut} bytes of version {version}");
                 }

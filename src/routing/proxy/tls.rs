@@ -1,17 +1,19 @@
 //! Encrypted connections: the proxy's certificate for clients, and the authorities that sign those of backends.
 
 use std::io;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::SystemTime;
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::server::Acceptor;
+use rustls::{AlertDescription, ClientConfig, RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
-use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tokio_rustls::{LazyConfigAcceptor, StartHandshake, TlsAcceptor, TlsConnector};
 
-use super::flow::Stream;
+use super::locked;
+use super::stream::Stream;
 
 /// The files of the proxy's own certificate.
 #[derive(Clone, Debug)]
@@ -25,11 +27,17 @@ pub struct CertificateFiles {
 /// The proxy's certificate. It is read again when its file changes.
 pub(super) struct Identity {
     files: CertificateFiles,
-    current: Mutex<(Option<SystemTime>, TlsAcceptor)>,
+    current: Mutex<(Option<SystemTime>, Arc<ServerConfig>)>,
 }
 
-fn wrong(file: &std::path::Path, error: impl std::fmt::Display) -> io::Error {
+fn wrong(file: &Path, error: impl std::fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, format!("{}: {error}", file.display()))
+}
+
+/// Reads a PEM file, without the byte-order mark that some editors put in front.
+fn read_pem(file: &Path) -> io::Result<Vec<u8>> {
+    let bytes = std::fs::read(file).map_err(|error| wrong(file, error))?;
+    Ok(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).to_vec())
 }
 
 impl CertificateFiles {
@@ -38,18 +46,41 @@ impl CertificateFiles {
         changed(&self.certificate).max(changed(&self.key))
     }
 
-    fn acceptor(&self) -> io::Result<TlsAcceptor> {
-        let chain = CertificateDer::pem_file_iter(&self.certificate)
-            .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+    fn config(&self) -> io::Result<Arc<ServerConfig>> {
+        let chain = CertificateDer::pem_slice_iter(&read_pem(&self.certificate)?)
+            .collect::<Result<Vec<_>, _>>()
             .map_err(|error| wrong(&self.certificate, error))?;
-        let key = PrivateKeyDer::from_pem_file(&self.key).map_err(|error| wrong(&self.key, error))?;
+        let key =
+            PrivateKeyDer::from_pem_slice(&read_pem(&self.key)?).map_err(|error| wrong(&self.key, error))?;
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
-            .map_err(|error| wrong(&self.certificate, error))?;
+            .map_err(|error| self.explain(&error))?;
         // Tells clients that offer HTTP/2 to do without it.
-        config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(Arc::new(config).into())
+        config.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
+        Ok(Arc::new(config))
+    }
+
+    fn explain(&self, error: &rustls::Error) -> io::Error {
+        let text = error.to_string();
+        if text.contains("UnsupportedCertVersion") {
+            wrong(
+                &self.certificate,
+                "it is a certificate of version 1; issue one of version 3, with a subjectAltName",
+            )
+        } else if text.contains("private key") {
+            wrong(
+                &self.key,
+                "the key must be RSA with 2048 to 4096 bits, ECDSA with P-256 or P-384 (not P-521), or Ed25519",
+            )
+        } else if text.contains("KeyMismatch") {
+            wrong(
+                &self.certificate,
+                format!("its first certificate does not belong to the key {}", self.key.display()),
+            )
+        } else {
+            wrong(&self.certificate, text)
+        }
     }
 }
 
@@ -59,22 +90,22 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
 
 impl Identity {
     pub(super) fn new(files: CertificateFiles) -> io::Result<Self> {
-        let current = Mutex::new((files.changed(), files.acceptor()?));
+        let current = Mutex::new((files.changed(), files.config()?));
         Ok(Self { files, current })
     }
 
     /// Reads the files again if they have changed. If they make no sense, the last certificate stays.
     pub(super) fn refresh(&self) {
         let changed = self.files.changed();
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = locked(&self.current);
         if changed == current.0 {
             return;
         }
         // Noted also if the files are unusable, so that the warning comes once for each change.
         current.0 = changed;
-        match self.files.acceptor() {
-            Ok(acceptor) => {
-                current.1 = acceptor;
+        match self.files.config() {
+            Ok(config) => {
+                current.1 = config;
                 tracing::info!(target: "coterie::proxy", "read the new certificate {}", self.files.certificate.display());
             }
             Err(error) => {
@@ -84,17 +115,89 @@ impl Identity {
     }
 
     pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
-        let acceptor = self.current.lock().unwrap_or_else(PoisonError::into_inner).1.clone();
+        let acceptor = TlsAcceptor::from(Arc::clone(&locked(&self.current).1));
         acceptor.accept(stream).await.map(Stream::secure)
+    }
+
+    /// Reads the first message of a client.
+    pub(super) async fn hello(&self, stream: TcpStream) -> io::Result<Hello> {
+        let handshake = Box::new(Box::pin(LazyConfigAcceptor::new(Acceptor::default(), stream)).await?);
+        Ok(Hello { handshake, config: Arc::clone(&locked(&self.current).1) })
     }
 }
 
-/// Returns what checks the certificates of backends by the authorities in a PEM file.
-pub(super) fn connector(authorities: &std::path::Path) -> io::Result<TlsConnector> {
+/// A handshake in which only the client has spoken.
+pub(super) struct Hello {
+    handshake: Box<StartHandshake<TcpStream>>,
+    config: Arc<ServerConfig>,
+}
+
+impl Hello {
+    /// Returns the protocols that the client offers (ALPN).
+    pub(super) fn protocols(&self) -> Vec<Vec<u8>> {
+        self.handshake.client_hello().alpn().into_iter().flatten().map(<[u8]>::to_vec).collect()
+    }
+
+    pub(super) async fn accept(self, protocol: Option<&[u8]>) -> io::Result<Stream> {
+        let mut config = Arc::unwrap_or_clone(self.config);
+        config.alpn_protocols = protocol.map(<[u8]>::to_vec).into_iter().collect();
+        self.handshake.into_stream(Arc::new(config)).await.map(Stream::secure)
+    }
+}
+
+/// Makes encrypted connections to backends, and checks their certificates.
+pub(super) struct Connector {
+    authorities: PathBuf,
+    /// Made when it is first needed: most proxies never have such a backend, and some systems have no authorities.
+    config: OnceLock<Arc<ClientConfig>>,
+}
+
+impl Connector {
+    pub(super) fn new(authorities: PathBuf) -> Self {
+        Self { authorities, config: OnceLock::new() }
+    }
+
+    pub(super) fn config(&self) -> io::Result<Arc<ClientConfig>> {
+        if let Some(config) = self.config.get() {
+            return Ok(Arc::clone(config));
+        }
+        let config = client_config(&self.authorities)?;
+        Ok(Arc::clone(self.config.get_or_init(|| config)))
+    }
+
+    /// Shakes hands with `host`, and offers it `protocols` instead of HTTP/1.1 if there are any.
+    pub(super) async fn connect(
+        &self,
+        host: &str,
+        protocols: Option<&[Vec<u8>]>,
+        stream: TcpStream,
+    ) -> io::Result<Stream> {
+        let mut config = self.config()?;
+        if let Some(protocols) = protocols {
+            Arc::make_mut(&mut config).alpn_protocols = protocols.to_vec();
+        }
+        let name =
+            ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
+        TlsConnector::from(config).connect(name, stream).await.map(Stream::secure).map_err(|error| {
+            if error.to_string().contains("CaUsedAsEndEntity") {
+                let remedy = "its certificate is that of an authority, which may only sign others; create one with \
+                              `coterie certs`, or with openssl's option `-addext basicConstraints=critical,CA:FALSE`";
+                return io::Error::other(remedy);
+            }
+            error
+        })
+    }
+}
+
+/// Returns whether a handshake has failed because the server speaks none of the protocols that were offered.
+pub(super) fn refuses_protocol(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)))
+}
+
+fn client_config(authorities: &Path) -> io::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
-    let certificates =
-        CertificateDer::pem_file_iter(authorities).map_err(|error| wrong(authorities, error))?;
-    for root in certificates {
+    for root in CertificateDer::pem_slice_iter(&read_pem(authorities)?) {
         // Collections of authorities may contain some that are too old for us.
         let _ = roots.add(root.map_err(|error| wrong(authorities, error))?);
     }
@@ -107,17 +210,5 @@ pub(super) fn connector(authorities: &std::path::Path) -> io::Result<TlsConnecto
         .with_root_certificates(roots)
         .with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Arc::new(config).into())
-}
-
-pub(super) async fn connect(connector: &TlsConnector, host: &str, stream: TcpStream) -> io::Result<Stream> {
-    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
-    connector.connect(name, stream).await.map(Stream::secure).map_err(|error| {
-        if error.to_string().contains("CaUsedAsEndEntity") {
-            let remedy = "its certificate is that of an authority, which may only sign others; create one with \
-                          `coterie certs`, or with openssl's option `-addext basicConstraints=critical,CA:FALSE`";
-            return io::Error::other(remedy);
-        }
-        error
-    })
+    Ok(Arc::new(config))
 }

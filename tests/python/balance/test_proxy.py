@@ -452,7 +452,7 @@ def test_an_access_log_has_a_line_for_each_request(
         rf'127\.0\.0\.1 - - \[\d\d/\w{{3}}/\d{{4}}:\d\d:\d\d:\d\d \+0000\] "GET /a\\x22b HTTP/1\.1" 200 3 {one.address} \d\.\d{{6}}',
         first,
     )
-    assert " 400 0 - " in second
+    assert re.search(r'"nonsense" 400 [1-9]\d+ - ', second)
 
 
 def test_a_proxy_that_closes_lets_requests_end(backends: Callable[[str], Backend]) -> None:

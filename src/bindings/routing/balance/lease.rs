@@ -29,6 +29,7 @@ impl PyLease {
     ) -> PyResult<Self> {
         let py = balancer.py();
         let this = balancer.get();
+        this.shared.reseed_after_fork(py)?;
         let now = this.shared.now(py)?;
         // No thread watches the timeouts. Expired leases end here, before their load could affect the
         // choice.

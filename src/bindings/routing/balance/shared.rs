@@ -9,6 +9,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyString};
 
 use super::{BalancerTable, FastBalancer, Identities, SharedBalancer};
+use crate::base::descriptors::forks;
 use crate::base::time::Instant;
 use crate::bindings::routing::keys::read_key;
 use crate::bindings::{errors, guard};
@@ -30,6 +31,10 @@ impl Drop for Changing<'_> {
 
 pub(super) fn new_lock(py: Python<'_>) -> PyResult<(u32, Py<PyAny>)> {
     Ok((std::process::id(), py.import("threading")?.call_method0("RLock")?.unbind()))
+}
+
+pub(super) fn random_seed(py: Python<'_>) -> PyResult<u64> {
+    py.import("os")?.call_method1("urandom", (8,))?.extract().map(u64::from_le_bytes)
 }
 
 impl BalancerTable {
@@ -64,6 +69,19 @@ impl SharedBalancer {
             self.changes.store(Arc::new(new_lock(py)?));
         }
         Ok(self.changes.load().1.clone_ref(py))
+    }
+
+    /// Draws a new seed in a forked child, unless the user has chosen one. Otherwise all children would pick alike.
+    #[inline]
+    pub(in super::super) fn reseed_after_fork(&self, py: Python<'_>) -> PyResult<()> {
+        if let Some(seeded_in) = &self.seeded_in
+            && seeded_in.load(Ordering::Relaxed) != forks()
+        {
+            let seed = random_seed(py)?;
+            guard::attached(py, &self.inner, |inner| inner.balancer.reseed(seed))?;
+            seeded_in.store(forks(), Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Runs `body` under the lock, and then [reports](Self::report) what it has caused, if anything.

@@ -1,0 +1,118 @@
+//! What a request says about where it should go: its route, its key, and the client behind trusted proxies.
+
+use std::net::IpAddr;
+
+use super::head::{values, words};
+
+/// The requests that go to backends of their own.
+#[derive(Clone, Debug)]
+pub struct Route {
+    /// The host, without a port; `*.example.com` for all below that domain; empty for any host.
+    pub host: String,
+    /// Whole segments at the start of the path; empty for any path.
+    pub prefix: String,
+}
+
+impl Route {
+    /// Returns what orders routes. Of those that match, the greatest one gets the request.
+    pub(super) fn precedence(&self) -> (bool, usize, usize) {
+        (!self.host.is_empty() && !self.host.starts_with('*'), self.host.len(), self.prefix.len())
+    }
+
+    /// Returns whether a request belongs to this route. `path` is [`normalized`].
+    pub(super) fn matches(&self, host: &[u8], path: &[u8]) -> bool {
+        let host = host.strip_suffix(b".").unwrap_or(host);
+        let has_host = match self.host.as_bytes() {
+            [] => true,
+            [b'*', domain @ ..] => {
+                host.len() > domain.len() && host[host.len() - domain.len()..].eq_ignore_ascii_case(domain)
+            }
+            name => host.eq_ignore_ascii_case(name),
+        };
+        let rest = path.strip_prefix(self.prefix.as_bytes());
+        has_host && rest.is_some_and(|rest| matches!(rest, [] | [b'/', ..]) || self.prefix.ends_with('/'))
+    }
+}
+
+/// Returns the path of a target as a backend may understand it: decoded, without `.`, `..` and empty segments.
+pub fn normalized(target: &[u8]) -> Vec<u8> {
+    let mut rest = target.split(|byte| matches!(byte, b'?' | b'#')).next().unwrap_or_default();
+    let mut decoded = Vec::with_capacity(rest.len());
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    while let [byte, tail @ ..] = rest {
+        rest = tail;
+        decoded.push(match tail {
+            [high, low, tail @ ..] if *byte == b'%' => {
+                digit(high).zip(digit(low)).map_or(b'%', |(high, low)| {
+                    rest = tail;
+                    (high * 16 + low) as u8
+                })
+            }
+            _ => *byte,
+        });
+    }
+    let (mut path, mut is_directory) = (Vec::with_capacity(decoded.len()), true);
+    for segment in decoded.split(|&byte| byte == b'/') {
+        is_directory = matches!(segment, b"" | b"." | b"..");
+        if segment == b".." {
+            path.truncate(path.iter().rposition(|&byte| byte == b'/').unwrap_or(0));
+        } else if !is_directory {
+            path.push(b'/');
+            path.extend_from_slice(segment);
+        }
+    }
+    path.extend(is_directory.then_some(b'/'));
+    path
+}
+
+/// The part of a request by which a balancer that uses keys chooses the backend.
+#[derive(Clone, Debug)]
+pub enum Stickiness {
+    /// The cookie of this name.
+    Cookie(String),
+    /// The field of this name.
+    Header(String),
+}
+
+impl Stickiness {
+    pub(super) fn key(&self, head: &[u8]) -> Option<String> {
+        let value = match self {
+            Self::Header(name) => values(head, name).next(),
+            Self::Cookie(name) => values(head, "cookie")
+                .flat_map(|cookies| cookies.split(|&byte| byte == b';'))
+                .find_map(|cookie| cookie.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"=")),
+        };
+        value.filter(|value| !value.is_empty()).map(|value| String::from_utf8_lossy(value).into_owned())
+    }
+}
+
+/// The networks of the proxies in front of this one: each an address, and the length of its prefix in bits.
+#[derive(Clone, Debug)]
+pub struct TrustedProxies(pub Vec<(IpAddr, u8)>);
+
+impl TrustedProxies {
+    pub(super) fn contains(&self, address: IpAddr) -> bool {
+        self.0.iter().any(|&(network, length)| {
+            let common = match (network, address.to_canonical()) {
+                (IpAddr::V4(one), IpAddr::V4(other)) => (one.to_bits() ^ other.to_bits()).leading_zeros(),
+                (IpAddr::V6(one), IpAddr::V6(other)) => (one.to_bits() ^ other.to_bits()).leading_zeros(),
+                _ => return false,
+            };
+            common >= u32::from(length)
+        })
+    }
+
+    /// Returns the client of a request that a trusted proxy has passed on: the last address in `X-Forwarded-For` that is
+    /// no trusted proxy itself. The client may have made up those before it.
+    pub(super) fn client(&self, head: &[u8]) -> Option<String> {
+        let hops: Vec<&[u8]> = values(head, "x-forwarded-for").flat_map(words).collect();
+        let mut client = None;
+        for hop in hops.iter().rev().map_while(|hop| std::str::from_utf8(hop).ok()?.parse::<IpAddr>().ok()) {
+            client = Some(hop);
+            if !self.contains(hop) {
+                break;
+            }
+        }
+        client.map(|client| client.to_canonical().to_string())
+    }
+}

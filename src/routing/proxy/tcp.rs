@@ -1,0 +1,86 @@
+//! A client's connection whose bytes are passed on whatever they mean.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout};
+
+use super::access::AccessRecord;
+use super::backends::Demand;
+use super::endpoints::Greeting;
+use super::flow::{Alarm, tunnel};
+use super::stream::{Buffer, Stream};
+use super::tls::Hello;
+use super::{ProxyState, preface};
+use crate::routing::balance::RequestOutcome;
+
+/// Connects a client with a backend. `ends` are the addresses of the client and of the server that it has dialled.
+pub(super) async fn serve(
+    stream: TcpStream,
+    ends: (SocketAddr, SocketAddr),
+    state: &ProxyState,
+) -> io::Result<()> {
+    let (settings, began) = (state.settings(), Instant::now());
+    let client = ends.0.ip().to_canonical().to_string();
+    let log = |status, bytes, backend: &str| {
+        if let Some(log) = &state.log {
+            log.write(&AccessRecord {
+                client: &client,
+                line: b"TCP",
+                status,
+                bytes,
+                backend,
+                duration: began.elapsed(),
+            });
+        }
+    };
+    // The handshake pauses after the client's offer of protocols, so that the backend can choose among them.
+    let opening = match &state.identity {
+        Some(identity) => Opening::Secure(timeout(settings.timeout, identity.hello(stream)).await??),
+        None => Opening::Plain(Stream::plain(stream)),
+    };
+    let offered = match &opening {
+        Opening::Secure(hello) => hello.protocols(),
+        Opening::Plain(_) => Vec::new(),
+    };
+    let _open = state.begin_request();
+    let preface =
+        settings.writes_preface.map(|version| preface::write(version, Some(ends))).unwrap_or_default();
+    let greeting = Greeting { preface: &preface, protocols: Some(&offered) };
+    let mut demand = Demand { key: &client, greeting, age_max: Duration::ZERO, failed: Vec::new() };
+    let (mut open, mut backend) = match state.backends.connect(&mut demand, |_| false).await {
+        Ok(connected) => connected,
+        Err(failure) => {
+            state.refused(&failure, &client);
+            log(failure.status, 0, "");
+            return Ok(());
+        }
+    };
+    open.stop_clock();
+    let mut stream = match opening {
+        Opening::Plain(stream) => stream,
+        Opening::Secure(hello) => {
+            let protocol = if backend.is_secure() { backend.protocol() } else { likeliest(&offered) };
+            timeout(settings.timeout, Box::pin(hello.accept(protocol))).await??
+        }
+    };
+    let nothing = (Buffer::default(), Buffer::default());
+    let bytes = tunnel(&mut stream, &mut backend, nothing, &mut Alarm::new(settings.timeout)).await;
+    open.end(RequestOutcome::Answered);
+    log(200, bytes, open.address());
+    Ok(())
+}
+
+enum Opening {
+    Plain(Stream),
+    Secure(Hello),
+}
+
+/// Returns the protocol that a backend without TLS most likely speaks. A browser offers HTTP/2 to every server, while a
+/// client of gRPC offers no HTTP/1.1.
+fn likeliest(offered: &[Vec<u8>]) -> Option<&[u8]> {
+    let named = |name: &[u8]| offered.iter().find(|protocol| *protocol == name);
+    named(b"http/1.1").or_else(|| named(b"h2")).or(offered.first()).map(Vec::as_slice)
+}

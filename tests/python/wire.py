@@ -1,0 +1,79 @@
+"""Both ends of a proxy as plain sockets, so that a test decides each byte and their order."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import struct
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from waiting import TIMEOUT, eventually
+
+from coterie.balance import Proxy
+
+GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
+OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
+
+
+def until(connection: socket.socket, end: bytes = b"\r\n\r\n") -> bytes:
+    """Read up to `end`, and nothing behind it."""
+    received = b""
+    while not received.endswith(end):
+        byte = connection.recv(1)
+        assert byte, f"the connection has ended after {received!r}"
+        received += byte
+    return received
+
+
+def rest(connection: socket.socket) -> bytes:
+    return b"".join(iter(lambda: connection.recv(1 << 16), b""))
+
+
+def reset(connection: socket.socket) -> None:
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    connection.close()
+
+
+class Wire:
+    """A listener in the place of a backend, and a proxy in front of it."""
+
+    def __init__(self, stack: contextlib.ExitStack) -> None:
+        self.stack = stack
+        self.listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        self.listener.settimeout(TIMEOUT)
+        self.address = f"127.0.0.1:{self.listener.getsockname()[1]}"
+
+    def start(self, balancer: Callable[[list[str]], Any] = list, **settings: Any) -> Proxy:
+        self.proxy = Proxy("127.0.0.1:0", balancer([self.address]), **{"connect_timeout": TIMEOUT} | settings)
+        self.stack.callback(self.proxy.close, 0)
+        return self.proxy
+
+    def client(self, request: bytes = b"") -> socket.socket:
+        port = int(self.proxy.address.rpartition(":")[2])
+        client = self.stack.enter_context(socket.create_connection(("127.0.0.1", port), TIMEOUT))
+        client.sendall(request)
+        return client
+
+    def accept(self) -> socket.socket:
+        backend = self.stack.enter_context(self.listener.accept()[0])
+        backend.settimeout(TIMEOUT)
+        return backend
+
+    def ask(self, request: bytes = GET) -> tuple[socket.socket, socket.socket]:
+        """Send a request, and return the client and the backend, which has read the head into `self.head`."""
+        client, backend = self.client(request), self.accept()
+        self.head = until(backend)
+        return client, backend
+
+    def failures(self) -> int:
+        """Wait until all requests have ended, and return how many count against the backend."""
+        eventually(lambda: not self.proxy.stats().requests_open)
+        return self.proxy.stats().backends[self.address].failures
+
+
+@pytest.fixture(name="wire")
+def wire_fixture() -> Iterator[Wire]:
+    with contextlib.ExitStack() as stack:
+        yield Wire(stack)
