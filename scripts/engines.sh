@@ -47,6 +47,17 @@ if PATH="$PWD/.venv/engines/unpacked/usr/bin:$PATH" command -v prometheus; then
 elif ! scripts/unpack.sh .venv/engines bookworm prometheus; then
     echo "there is no prometheus: install Debian's package"
 fi
+if PATH="$unpacked/usr/sbin:$PATH:/usr/sbin" command -v nginx; then
+    :
+elif ! scripts/unpack.sh .venv/engines bookworm nginx; then
+    echo "there is no nginx: install Debian's or Homebrew's package"
+fi
+# It gives the proxy's test a hosts file of its own.
+if compgen -G "$unpacked/usr/lib/*/libnss_wrapper.so"; then
+    :
+elif ! scripts/unpack.sh .venv/engines bookworm libnss-wrapper; then
+    echo "there is no nss_wrapper, so names with several addresses are not tested"
+fi
 # The browser for the dashboard's test, with those of its libraries that this machine lacks.
 if PATH="$unpacked/usr/lib/chromium:$PATH" command -v chromium; then
     :
