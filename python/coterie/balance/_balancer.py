@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import operator
-import os
 import warnings
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -436,9 +435,9 @@ def _backend_stats(
     return BackendStats(weight, picks, failures, in_flight, latency, state, refusal or "")
 
 
-def checked_seed(seed: int | None) -> int:
+def checked_seed(seed: int | None) -> int | None:
     if seed is None:
-        return int.from_bytes(os.urandom(8), "big")
+        return None  # the compiled class draws one, and another one in each forked child
     # Any integer is a seed, as for `random.seed`; the generator takes its low 64 bits.
     return checked_whole("seed", seed) & (2**64 - 1)
 
