@@ -145,3 +145,11 @@ def test_arrays_stay_on_the_workers_while_an_estimator_learns(
     assert 0 < traffic() - before < rows.nbytes / 20
     np.testing.assert_array_equal(there.coef_, here.coef_)
     assert score == hits == here.score(rows, y)
+
+
+def test_arrays_are_computed_inside_of_tasks_that_take_all_workers(dask_address: str) -> None:
+    def total(count):
+        return int(da.ones(count, chunks=1).map_blocks(np.copy).sum().compute(engine=dask_address))
+
+    with coterie.Executor(engine=dask_address) as executor:
+        assert list(executor.map(total, [2, 3, 4, 5], timeout=60)) == [2, 3, 4, 5]

@@ -97,3 +97,37 @@ def test_a_persisted_array_is_refused_on_another_cluster() -> None:
     kept = (da.from_array(VALUES, 8) + 1).persist(engine=InProcess())
     with pytest.raises(coterie.ConfigError, match="another cluster"):
         kept.sum().compute(engine=InProcess())
+
+
+def test_a_loop_of_assignments_is_planned_in_few_tasks() -> None:
+    x, expected = da.from_array(VALUES, 32).map_blocks(np.copy), VALUES.copy()
+    for _ in range(20):
+        for one in x, expected:
+            one[1:-1, 1:-1] = (one[2:, 1:-1] + one[:-2, 1:-1] + one[1:-1, 2:] + one[1:-1, :-2]) / 4
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(steps, "PIECE", VALUES.nbytes)
+        np.testing.assert_allclose(x.compute(engine=(engine := Counting())), expected)
+    assert engine.tasks < 2000
+
+
+@pytest.mark.parametrize("engine", [None, InProcess()])
+def test_lazy_writes_that_share_a_stored_chunk_lose_nothing(tmp_path, engine) -> None:
+    target = zarr.create_array(tmp_path, shape=(64, 64), chunks=(40, 40), dtype=float)
+    parts = [slice(start, start + 4) for start in range(0, 64, 4)]
+    writes = [
+        da.to_zarr(da.from_array(VALUES[part]) + 1, target, region=(part,), compute=False) for part in parts
+    ]
+    da.compute(writes, engine=engine)
+    np.testing.assert_array_equal(target[:], VALUES + 1)
+
+
+def test_a_lazy_write_runs_on_the_engine_that_it_was_given(tmp_path) -> None:
+    da.to_zarr(da.from_array(VALUES, 8), tmp_path, compute=False, engine=(engine := Counting())).compute()
+    assert engine.tasks
+    np.testing.assert_array_equal(zarr.open_array(tmp_path)[:], VALUES)
+
+
+@pytest.mark.parametrize("dtype", ["M8[D]", "c16", "f2"])
+def test_an_empty_chunk_has_no_part_in_extremes(dtype: str) -> None:
+    values = np.arange(12).astype(dtype)
+    assert da.from_array(values, ((5, 0, 7),)).min().compute() == values.min()

@@ -23,7 +23,7 @@ from dask import config, task_spec
 from distributed.deploy.subprocess import SubprocessWorker
 
 from coterie._pool import cpus
-from coterie._pool.progress import INTERVAL
+from coterie._pool.progress import INTERVAL, Watcher
 from coterie._pool.remote import dask_plugin, modules
 from coterie._pool.remote.clusters import PERSIST_AGAIN, Cluster, kept, named
 from coterie._pool.remote.graph import Handle, Output, Source, Task, calls, constant
@@ -248,6 +248,14 @@ class DaskCluster(Cluster):
         keys = [value(source).key for source in sources if not isinstance(source, Handle)]
         futures = iter(self._client.get(graph, keys, sync=False) if keys else ())
         return [one if isinstance(one, Handle) else Handle(self, next(futures), groups) for one in sources]
+
+    def wait(self, handles: Sequence[Handle], progress: bool | Watcher = False) -> None:
+        with contextlib.ExitStack() as afterwards:
+            # A task that waits for others leaves its thread to them, or all threads could wait for ever.
+            with contextlib.suppress(ValueError, AttributeError, KeyError):  # this is no task's thread
+                distributed.secede()
+                afterwards.callback(distributed.rejoin)
+            super().wait(handles, progress)
 
     def _poll(self, handles: Sequence[Handle]) -> bool:
         futures = [self.own(handle) for handle in handles]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import pickle
 import threading
 from collections.abc import Sequence
@@ -16,6 +17,7 @@ from coterie._coterie import array_steps
 from coterie.array._core import chunking, running
 from coterie.array._core.base import Array
 from coterie.array._core.calls import node
+from coterie.array._core.homes import Home
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.portable import Portable, is_shared_store
 from coterie.array._core.sources import holding
@@ -26,6 +28,8 @@ from coterie.array._routines import creation, shapes
 from coterie.array._routines.blocks import call_blocks
 
 __all__ = ["from_npy_stack", "store", "to_npy_stack"]
+
+_shared_chunks = threading.RLock()
 
 
 def store(
@@ -86,12 +90,16 @@ def store(
     # Chunks are written in any order, so one could be read after another one has overwritten it.
     is_unsafe = _overwrites_input(sources, targets, each_region)
     # A cluster repeats the tasks of a dead worker, which would then read what they have written.
-    is_in_place = is_unsafe is not None
+    marks = {"stays_here": is_unsafe is not None, "home": None if compute else _home(settings)}
 
     def writing(arrays: Sequence[Array]) -> tuple[Array, ...]:
         reads = return_stored and not compute
-        each = zip(arrays, targets, parts, strict=True)
-        return tuple(_written(*one, held, reads, stays_here=is_in_place) for one in each)
+        # Another write of the same computation may have the rest of a stored chunk, and only a lock keeps both.
+        is_alone = compute and len(arrays) == 1
+        return tuple(
+            _written(array, target, part, held, reads, not is_alone and _cuts_a_chunk(target, part), marks)
+            for array, target, part in zip(arrays, targets, parts, strict=True)
+        )
 
     def in_two_steps() -> tuple[Any, ...]:
         kept = running.load(copies, "the array is written over its own source", **settings)
@@ -110,6 +118,13 @@ def store(
             for source, target, region in zip(sources, targets, each_region, strict=True)
         )
     return written[0] if len(written) == 1 else written
+
+
+def _home(settings: dict[str, Any]) -> Home | None:
+    """Return the cluster that settings name, on which a lazy write is then computed."""
+    named = settings.get("engine"), settings.get("scheduler")
+    engine = None if all(one is None for one in named) else running.engine_for([], *named)
+    return None if engine is None or engine.is_local else Home(engine)
 
 
 def _overwrites_input(sources: list[Array], targets: list[Any], regions: list[Any]) -> bool | None:
@@ -304,7 +319,7 @@ class _Writer:
 
 
 def _written(
-    source: Array, target: Any, region: list[Any], lock: Any, reads: bool, stays_here: bool
+    source: Array, target: Any, region: list[Any], lock: Any, reads: bool, shares: bool, marks: dict[str, Any]
 ) -> Array:
     # Any other target would silently get the elements under the mask.
     if is_masked(source) and not isinstance(target, np.ma.MaskedArray) and not _knows_masks(target):
@@ -316,9 +331,31 @@ def _written(
     letters = tuple(range(source.ndim))
     chunks = source.chunks if reads else [(1,) * len(parts) for parts in source.chunks]
     dtype = getattr(target, "dtype", source.dtype) if reads else np.dtype(bool)
-    # A worker would write to its own copy of any other target.
-    stays_here = stays_here or not is_shared_store(target)
-    return call_blocks(write, "store", [(source, letters)], letters, chunks, dtype, stays_here=stays_here)
+    function = functools.partial(_alone, write) if shares else write
+    if shares or not is_shared_store(target):  # a worker would write to its own copy of any other target
+        marks = marks | {"stays_here": True}
+    return call_blocks(function, "store", [(source, letters)], letters, chunks, dtype, **marks)
+
+
+def _alone(write: _Writer, block: tuple[int, ...], blocks: list[Any]) -> Any:
+    with _shared_chunks:
+        return write(block, blocks)
+
+
+def _cuts_a_chunk(target: Any, region: list[Any]) -> bool:
+    """Whether a region of a Zarr array may have only a part of a stored chunk."""
+    stored = getattr(target, "shards", None) or getattr(target, "chunks", None)
+    if not type(target).__module__.startswith("zarr") or not isinstance(stored, tuple):
+        return False
+    ranges = [range(one, one + 1) if isinstance(one, int) else one for one in region]
+    return any(
+        not isinstance(one, range)
+        or one.step != 1
+        or one.start % size
+        or (one.stop % size and one.stop != length)
+        for one, size, length in zip(ranges, stored, target.shape, strict=True)
+        if isinstance(size, Integral) and int(size) > 1
+    )
 
 
 def _check_fit(text: Any, dtype: Any) -> None:

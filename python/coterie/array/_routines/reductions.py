@@ -255,6 +255,8 @@ def _fold(
         # types away from here.
         name, first = numpy_function.__name__, functools.partial(numpy_function, axis=axes, keepdims=True)
         last = functools.partial(numpy_function, axis=axes, keepdims=keepdims)
+        # An empty chunk has no extremes.
+        x = x.rechunk({one: tuple(filter(None, x.chunks[one])) or (0,) for one in axes})
         return calls.whole(last, name, [_each_reduced(first, name, [x], axes)], chunks, dtype)
     if keepdims:
         expression = expression.reshape([builtins.sum(parts) for parts in chunks])

@@ -68,6 +68,7 @@ class Writer:
         self._step, self._ask, self._pickled = step, ask, pickled
         if step.kind == "assemble":
             shape = len(step.inputs), len(step.shape)
+            self._overlaps = sum(part.size for part in step.inputs) > step.size
             self._starts = np.array([origin for origin, _ in step.args[0]], np.int64).reshape(shape)
             self._ends = self._starts + np.array([part.shape for part in step.inputs], np.int64).reshape(
                 shape
@@ -166,7 +167,18 @@ class Writer:
     def _assemble(self, step: Step, job: Job, selection: Selection, slot: int) -> None:
         firsts, lasts = ([one[end] for one in selection] for end in (0, -1))
         parts = []
-        for number in np.flatnonzero(((self._starts <= lasts) & (self._ends > firsts)).all(axis=1)).tolist():
+        touched = np.flatnonzero(((self._starts <= lasts) & (self._ends > firsts)).all(axis=1))
+        starts, stops = (
+            np.maximum(self._starts[touched], firsts),
+            np.minimum(self._ends[touched], np.add(lasts, 1)),
+        )
+        for position, number in enumerate(touched.tolist()):
+            later = slice(position + 1, None)
+            if (
+                self._overlaps
+                and ((starts[later] <= starts[position]) & (stops[later] >= stops[position])).all(1).any()
+            ):
+                continue  # an assignment has replaced it
             origin, part = step.args[0][number][0], step.inputs[number]
             ends = [
                 ix.between(one, start, start + length)

@@ -179,8 +179,10 @@ class Steps:
             step.grid, step.stored = _followed(step, step.inputs[0]), step.work
             return
         elif step.kind == "assemble":
-            step.work = max(step.work, sum(one.work for one in inputs))
-            step.stored = sum(one.stored for one in inputs)
+            # Where parts overlap, only the last one is computed.
+            share = min(step.size / sum(one.size for one in inputs), 1)
+            step.work = max(step.work, share * sum(one.work for one in inputs))
+            step.stored = share * sum(one.stored for one in inputs)
             step.grid = _assembled(step)
         elif main is not None:
             share = min(step.size / main.size, 1) if step.kind == "view" else 1
