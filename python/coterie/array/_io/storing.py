@@ -344,7 +344,7 @@ def _alone(write: _Writer, block: tuple[int, ...], blocks: list[Any]) -> Any:
 
 def _cuts_a_chunk(target: Any, region: list[Any]) -> bool:
     """Whether a region of a Zarr array may have only a part of a stored chunk."""
-    stored = getattr(target, "shards", None) or getattr(target, "chunks", None)
+    stored: Any = getattr(target, "shards", None) or getattr(target, "chunks", None)
     if not type(target).__module__.startswith("zarr") or not isinstance(stored, tuple):
         return False
     ranges = [range(one, one + 1) if isinstance(one, int) else one for one in region]
@@ -354,7 +354,7 @@ def _cuts_a_chunk(target: Any, region: list[Any]) -> bool:
         or one.start % size
         or (one.stop % size and one.stop != length)
         for one, size, length in zip(ranges, stored, target.shape, strict=True)
-        if isinstance(size, Integral) and int(size) > 1
+        if isinstance(size, int) and size > 1
     )
 
 
