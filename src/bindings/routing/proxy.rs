@@ -18,7 +18,7 @@ use crate::bindings::errors;
 use crate::pool::gate;
 use crate::routing::balance::{BackendIndex, LayerView, RequestOutcome};
 use crate::routing::proxy::{
-    CertificateFiles, Chooser, HealthCheck, Proxy, ProxyCounters, ProxySettings, Route, Stickiness,
+    CertificateFiles, Chooser, HealthCheck, Proxy, ProxyCounters, ProxyRoute, ProxySettings, Stickiness,
     TrustedProxies,
 };
 
@@ -163,7 +163,7 @@ impl PyProxy {
         };
         let routes = routes
             .into_iter()
-            .map(|(host, prefix, balancer)| Ok((Route { host, prefix }, chooser(balancer)?)));
+            .map(|(host, prefix, balancer)| Ok((ProxyRoute { host, prefix }, chooser(balancer)?)));
         let routes = routes.collect::<PyResult<_>>()?;
         let (chooser, settings) = (chooser(balancer)?, settings.into());
         let proxy = py.detach(|| Proxy::start(address, chooser, routes, settings))?;

@@ -52,7 +52,7 @@ pub(super) struct Backends {
 }
 
 /// What a request needs of a connection to a backend.
-pub(super) struct Demand<'a> {
+pub(super) struct BackendDemand<'a> {
     /// The key for balancers that use one.
     pub(super) key: &'a str,
     pub(super) greeting: Greeting<'a>,
@@ -80,7 +80,7 @@ impl Backends {
     /// backend, `has_left` is asked whether its client is gone.
     pub(super) async fn connect(
         self: &Arc<Self>,
-        demand: &mut Demand<'_>,
+        demand: &mut BackendDemand<'_>,
         mut has_left: impl FnMut(&mut Context<'_>) -> bool,
     ) -> Result<(OpenRequest<'_>, Stream), Failure> {
         // The cap keeps a long quiet time from saving up for a flood of repeated requests.
@@ -185,7 +185,10 @@ impl Backends {
     }
 
     /// Chooses a backend. Those that do not answer are chosen only if there is no other one, not even a full one.
-    fn choose(&self, Demand { key, failed, .. }: &Demand<'_>) -> Result<(BackendIndex, Arc<str>), NoChoice> {
+    fn choose(
+        &self,
+        BackendDemand { key, failed, .. }: &BackendDemand<'_>,
+    ) -> Result<(BackendIndex, Arc<str>), NoChoice> {
         let limit = self.dialer.settings.requests_max;
         let mut avoided = failed.clone();
         if let Some(limit) = limit {
@@ -214,7 +217,7 @@ impl Backends {
     /// Waits until a backend has room for a request.
     async fn queue(
         &self,
-        demand: &Demand<'_>,
+        demand: &BackendDemand<'_>,
         has_left: &mut impl FnMut(&mut Context<'_>) -> bool,
     ) -> Result<(BackendIndex, Arc<str>), Failure> {
         // One deadline for all rounds: another request may take the place that this one was woken for.
@@ -319,7 +322,7 @@ impl OpenRequest<'_> {
 
     /// Ends a request that the backend has accepted and not answered, and keeps it from going there again. After a
     /// timeout, other requests stay away for a while, too.
-    pub(super) fn fail(&mut self, error: &io::Error, demand: &mut Demand<'_>) {
+    pub(super) fn fail(&mut self, error: &io::Error, demand: &mut BackendDemand<'_>) {
         self.end(RequestOutcome::Failed);
         if !self.backend.set_paused(self.target, true) {
             demand.failed.push(self.slot);

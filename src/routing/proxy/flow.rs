@@ -12,7 +12,7 @@ use tokio::time::{Instant, Sleep};
 
 use super::body::{Body, Recoding};
 use super::spool::Spool;
-use super::stream::{Buffer, LARGE, Stream};
+use super::stream::{LARGE, Stream, StreamBuffer};
 
 /// A time limit that is set again with each sign of life. That costs no timer: the timer looks at the limit only when it
 /// fires.
@@ -50,7 +50,7 @@ impl Alarm {
 /// Reads what there is, or waits for it until the alarm rings.
 pub(super) async fn fill(
     from: &mut Stream,
-    buffer: &mut Buffer,
+    buffer: &mut StreamBuffer,
     room: usize,
     alarm: &mut Alarm,
 ) -> io::Result<usize> {
@@ -78,7 +78,7 @@ const STALL: Duration = Duration::from_secs(1);
 /// A body on its way, and the bytes of it that wait to be written.
 #[derive(Debug)]
 pub(super) struct Flow {
-    waiting: Buffer,
+    waiting: StreamBuffer,
     written: usize,
     body: Body,
     recoding: Recoding,
@@ -93,7 +93,7 @@ pub(super) struct Flow {
 
 impl Flow {
     /// Returns a flow that first writes `waiting`. `body` is what is still to be read.
-    pub(super) fn new(waiting: Buffer, body: Body) -> Self {
+    pub(super) fn new(waiting: StreamBuffer, body: Body) -> Self {
         let (recoding, spool) = (Recoding::Unchanged, None);
         Self {
             waiting,
@@ -157,7 +157,7 @@ impl Flow {
         &mut self,
         from: &mut Stream,
         to: &mut Stream,
-        surplus: &mut Buffer,
+        surplus: &mut StreamBuffer,
         alarm: &mut Alarm,
         context: &mut Context<'_>,
     ) -> Poll<Result<(), FlowError>> {
@@ -213,7 +213,7 @@ impl Flow {
     fn poll_read(
         &mut self,
         from: &mut Stream,
-        surplus: &mut Buffer,
+        surplus: &mut StreamBuffer,
         alarm: &mut Alarm,
         context: &mut Context<'_>,
     ) -> Poll<Result<(), FlowError>> {
@@ -244,14 +244,14 @@ impl Flow {
 pub(super) async fn tunnel(
     client: &mut Stream,
     backend: &mut Stream,
-    (to_backend, to_client): (Buffer, Buffer),
+    (to_backend, to_client): (StreamBuffer, StreamBuffer),
     alarm: &mut Alarm,
 ) -> u64 {
     let (mut up, mut down) =
         (Flow::new(to_backend, Body::UntilClose), Flow::new(to_client, Body::UntilClose));
     // Each end gets a reset, unless the other one has closed its direction in the regular way.
     (client.resets, backend.resets) = (true, true);
-    let mut none = Buffer::default();
+    let mut none = StreamBuffer::default();
     alarm.restart();
     poll_fn(|context| {
         if backend.resets {

@@ -14,13 +14,13 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout};
 
 use super::access::AccessRecord;
-use super::backends::{Backends, Demand, OpenRequest};
+use super::backends::{BackendDemand, Backends, OpenRequest};
 use super::body::{Body, Recoding};
 use super::endpoints::{FRESH, Greeting, IDLE_MAX};
 use super::flow::{Alarm, Flow, FlowError, fill, tunnel};
 use super::head::{self, HEAD_MAX, Peer, RequestHead, ResponseHead};
 use super::spool::Spool;
-use super::stream::{Buffer, LARGE, SMALL, Stream};
+use super::stream::{LARGE, SMALL, Stream, StreamBuffer};
 use super::{Failure, ProxyState};
 use crate::routing::balance::RequestOutcome;
 
@@ -35,7 +35,7 @@ struct Conversation<'a> {
     peer: Peer,
     state: &'a ProxyState,
     /// What the client has sent and no backend has got yet.
-    input: Buffer,
+    input: StreamBuffer,
     alarm: Alarm,
     /// The client of the current request, if the peer is a trusted proxy.
     origin: Option<String>,
@@ -59,7 +59,7 @@ enum Next {
 /// A request as a backend gets it.
 struct Upload {
     /// The head, and the part of the body that is in memory.
-    message: Buffer,
+    message: StreamBuffer,
     /// What the client has still to send.
     body: Body,
     spool: Option<Arc<Spool>>,
@@ -71,7 +71,7 @@ struct Attempt<'a> {
     backend: Stream,
     up: Flow,
     /// What has arrived of the response.
-    reply: Buffer,
+    reply: StreamBuffer,
 }
 
 /// Why there is no response.
@@ -91,7 +91,7 @@ enum Cut {
 /// Serves a client until it closes its connection, or must not send more.
 pub(super) async fn serve(client: Stream, peer: Peer, state: &ProxyState) {
     let (alarm, began) = (Alarm::new(state.settings().timeout), Instant::now());
-    let (input, line) = (Buffer::default(), Vec::new());
+    let (input, line) = (StreamBuffer::default(), Vec::new());
     let mut conversation =
         Conversation { client, peer, state, input, alarm, origin: None, is_head: false, line, began };
     let mut next = Next::Request;
@@ -186,7 +186,7 @@ impl<'a> Conversation<'a> {
 
     /// Takes a request from the input, with as much of its body as has arrived.
     fn stream(&mut self, request: &RequestHead) -> Result<Upload, Failure> {
-        let (mut message, mut body) = (Buffer::new(SMALL), request.body.clone());
+        let (mut message, mut body) = (StreamBuffer::new(SMALL), request.body.clone());
         let end = request.length + body.take(&self.input[request.length..]).map_err(|_| malformed_body())?;
         request.pass_on(&self.input, &self.peer, None, &mut message);
         message.extend_from_slice(&self.input[request.length..end]);
@@ -201,7 +201,7 @@ impl<'a> Conversation<'a> {
         if matches!(request.body, Body::Known(length) if length > limit) {
             return Err(too_large());
         }
-        let head = Buffer::copy_of(&self.input[..request.length]);
+        let head = StreamBuffer::copy_of(&self.input[..request.length]);
         self.input.drain(..request.length);
         if request.expects && self.input.is_empty() {
             self.send(b"HTTP/1.1 100 Continue\r\n\r\n").await?;
@@ -226,7 +226,7 @@ impl<'a> Conversation<'a> {
                 _ => return Err(Failure::gone()),
             }
         }
-        let mut message = Buffer::new(SMALL);
+        let mut message = StreamBuffer::new(SMALL);
         request.pass_on(&head, &self.peer, Some(spool.length()), &mut message);
         let is_in_memory = spool.in_memory().map(|bytes| message.extend_from_slice(bytes)).is_some();
         Ok(Upload { message, body, spool: (!is_in_memory).then(|| Arc::new(spool)) })
@@ -244,18 +244,18 @@ impl<'a> Conversation<'a> {
         let is_whole = upload.body.is_over();
         let repeats = is_whole && request.is_idempotent;
         let age_max = if repeats { IDLE_MAX } else { FRESH };
-        let mut demand = Demand { key, greeting: Greeting::HTTP, age_max, failed: Vec::new() };
+        let mut demand = BackendDemand { key, greeting: Greeting::HTTP, age_max, failed: Vec::new() };
         let mut last = None;
         loop {
             let connected = backends.connect(&mut demand, |context| is_whole && self.has_left(context)).await;
             // The failure of the backend that had the request says more than that no other one is left.
             let (open, backend) =
                 connected.map_err(|failure| last.take().filter(|_| !failure.is_gone()).unwrap_or(failure))?;
-            let mut up = Flow::new(Buffer::copy_of(&upload.message), upload.body.clone());
+            let mut up = Flow::new(StreamBuffer::copy_of(&upload.message), upload.body.clone());
             if let Some(spool) = &upload.spool {
                 up = up.spooled(Arc::clone(spool));
             }
-            let mut attempt = Attempt { open, backend, up, reply: Buffer::default() };
+            let mut attempt = Attempt { open, backend, up, reply: StreamBuffer::default() };
             // The time in the queue is not the backend's.
             self.alarm.restart();
             let silence = match self.response(request, &mut attempt).await {
@@ -379,7 +379,7 @@ impl<'a> Conversation<'a> {
             _ if up.has_received_all() => self.has_left(context),
             Poll::Pending => false,
             // The rest of the body is discarded, because many clients read nothing until they have sent it.
-            Poll::Ready(_) => match self.client.poll_fill(&mut Buffer::default(), LARGE, context) {
+            Poll::Ready(_) => match self.client.poll_fill(&mut StreamBuffer::default(), LARGE, context) {
                 Poll::Ready(Ok(1..)) => {
                     context.waker().wake_by_ref();
                     false
@@ -428,7 +428,7 @@ impl<'a> Conversation<'a> {
         let (mut body, recoding) = (response.body.clone(), response.recoding(request));
         // Bytes behind the response would be taken for the response to the next request, maybe of another
         // client. Such a connection is not used again.
-        let mut surplus = Buffer::default();
+        let mut surplus = StreamBuffer::default();
         if recoding.apply(&mut body, &mut reply, response.length, &mut surplus).is_err() {
             open.end(RequestOutcome::Failed);
             let reason = format!("{}: the body of the response is malformed", open.address());
@@ -438,7 +438,7 @@ impl<'a> Conversation<'a> {
         let keeps = request.keeps && up.is_over() && !self.state.is_closing.load(Ordering::Relaxed);
         let mut head_length = response.length;
         if !(keeps && response.is_plain && recoding == Recoding::Unchanged) {
-            let mut passed = Buffer::new(if reply.len() > SMALL / 2 { LARGE } else { SMALL });
+            let mut passed = StreamBuffer::new(if reply.len() > SMALL / 2 { LARGE } else { SMALL });
             response.pass_on(&reply, keeps, recoding, &mut passed);
             head_length = passed.len();
             passed.extend_from_slice(&reply[response.length..]);
@@ -485,7 +485,7 @@ impl<'a> Conversation<'a> {
         &mut self,
         (up, down): (&mut Flow, &mut Flow),
         backend: &mut Stream,
-        surplus: &mut Buffer,
+        surplus: &mut StreamBuffer,
         context: &mut Context<'_>,
     ) -> Poll<Result<(), Cut>> {
         if let Poll::Ready(outcome) = down.poll(backend, &mut self.client, surplus, &mut self.alarm, context)

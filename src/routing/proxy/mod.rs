@@ -29,7 +29,7 @@ use self::access::AccessLog;
 use self::backends::Backends;
 use self::endpoints::Dialer;
 use self::head::{Peer, RequestHead};
-pub use self::routes::{Route, Stickiness, TrustedProxies, normalized};
+pub use self::routes::{ProxyRoute, Stickiness, TrustedProxies, normalized};
 use self::stream::Stream;
 pub use self::tls::CertificateFiles;
 use self::tls::{Connector, Identity};
@@ -153,7 +153,7 @@ impl Proxy {
     pub fn start(
         address: SocketAddr,
         chooser: Arc<dyn Chooser>,
-        routes: Vec<(Route, Arc<dyn Chooser>)>,
+        routes: Vec<(ProxyRoute, Arc<dyn Chooser>)>,
         settings: ProxySettings,
     ) -> io::Result<Self> {
         let state = Arc::new(ProxyState::new(chooser, routes, settings)?);
@@ -208,7 +208,7 @@ struct ProxyState {
     dialer: Arc<Dialer>,
     backends: Arc<Backends>,
     /// In the order of their precedence.
-    routes: Vec<(Route, Arc<Backends>)>,
+    routes: Vec<(ProxyRoute, Arc<Backends>)>,
     is_closing: AtomicBool,
     has_warned_of_chunks: AtomicBool,
     identity: Option<Identity>,
@@ -219,7 +219,7 @@ struct ProxyState {
 impl ProxyState {
     fn new(
         chooser: Arc<dyn Chooser>,
-        mut routes: Vec<(Route, Arc<dyn Chooser>)>,
+        mut routes: Vec<(ProxyRoute, Arc<dyn Chooser>)>,
         settings: ProxySettings,
     ) -> io::Result<Self> {
         let connector = Connector::new(settings.authorities.clone());

@@ -6,14 +6,14 @@ use super::head::{values, words};
 
 /// The requests that go to backends of their own.
 #[derive(Clone, Debug)]
-pub struct Route {
+pub struct ProxyRoute {
     /// The host, without a port; `*.example.com` for all below that domain; empty for any host.
     pub host: String,
     /// Whole segments at the start of the path; empty for any path.
     pub prefix: String,
 }
 
-impl Route {
+impl ProxyRoute {
     /// Returns what orders routes. Of those that match, the greatest one gets the request.
     pub(super) fn precedence(&self) -> (bool, usize, usize) {
         (!self.host.is_empty() && !self.host.starts_with('*'), self.host.len(), self.prefix.len())

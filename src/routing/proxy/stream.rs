@@ -116,18 +116,18 @@ impl Stream {
     /// Appends what has arrived to `buffer`. An empty buffer gets the size `room`, and has no memory while it waits.
     pub(super) fn poll_fill(
         &mut self,
-        buffer: &mut Buffer,
+        buffer: &mut StreamBuffer,
         room: usize,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
         if !buffer.is_empty() {
             buffer.reserve(SMALL / 4);
         } else if buffer.capacity() < room {
-            *buffer = Buffer::new(room);
+            *buffer = StreamBuffer::new(room);
         }
         let read = pin!(self.read_buf(&mut buffer.0)).poll(context);
         match read {
-            Poll::Pending if buffer.is_empty() => *buffer = Buffer::default(),
+            Poll::Pending if buffer.is_empty() => *buffer = StreamBuffer::default(),
             // Many programs, and Python's `ssl` by default, end TLS without `close_notify`.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 return Poll::Ready(Ok(0));
@@ -167,9 +167,9 @@ thread_local! {
 
 /// Bytes in memory that goes to another connection afterwards.
 #[derive(Debug, Default)]
-pub(super) struct Buffer(Vec<u8>);
+pub(super) struct StreamBuffer(Vec<u8>);
 
-impl Buffer {
+impl StreamBuffer {
     /// Returns an empty buffer of the size [`SMALL`] or [`LARGE`].
     pub(super) fn new(room: usize) -> Self {
         let spare = SPARE.with_borrow_mut(|spare| spare[usize::from(room >= LARGE)].pop());
@@ -183,7 +183,7 @@ impl Buffer {
     }
 }
 
-impl Drop for Buffer {
+impl Drop for StreamBuffer {
     fn drop(&mut self) {
         let room = self.0.capacity();
         // A large buffer doubles if it is full and gets the framing of a chunk.
@@ -200,7 +200,7 @@ impl Drop for Buffer {
     }
 }
 
-impl Deref for Buffer {
+impl Deref for StreamBuffer {
     type Target = Vec<u8>;
 
     fn deref(&self) -> &Vec<u8> {
@@ -208,7 +208,7 @@ impl Deref for Buffer {
     }
 }
 
-impl DerefMut for Buffer {
+impl DerefMut for StreamBuffer {
     fn deref_mut(&mut self) -> &mut Vec<u8> {
         &mut self.0
     }

@@ -8,11 +8,11 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use super::access::AccessRecord;
-use super::backends::Demand;
+use super::backends::BackendDemand;
 use super::endpoints::Greeting;
 use super::flow::{Alarm, tunnel};
-use super::stream::{Buffer, Stream};
-use super::tls::Hello;
+use super::stream::{Stream, StreamBuffer};
+use super::tls::StartedTls;
 use super::{ProxyState, preface};
 use crate::routing::balance::RequestOutcome;
 
@@ -49,7 +49,7 @@ pub(super) async fn serve(
     let preface =
         settings.writes_preface.map(|version| preface::write(version, Some(ends))).unwrap_or_default();
     let greeting = Greeting { preface: &preface, protocols: Some(&offered) };
-    let mut demand = Demand { key: &client, greeting, age_max: Duration::ZERO, failed: Vec::new() };
+    let mut demand = BackendDemand { key: &client, greeting, age_max: Duration::ZERO, failed: Vec::new() };
     let (mut open, mut backend) = match state.backends.connect(&mut demand, |_| false).await {
         Ok(connected) => connected,
         Err(failure) => {
@@ -66,7 +66,7 @@ pub(super) async fn serve(
             timeout(settings.timeout, Box::pin(hello.accept(protocol))).await??
         }
     };
-    let nothing = (Buffer::default(), Buffer::default());
+    let nothing = (StreamBuffer::default(), StreamBuffer::default());
     let bytes = tunnel(&mut stream, &mut backend, nothing, &mut Alarm::new(settings.timeout)).await;
     open.end(RequestOutcome::Answered);
     log(200, bytes, open.address());
@@ -75,7 +75,7 @@ pub(super) async fn serve(
 
 enum Opening {
     Plain(Stream),
-    Secure(Hello),
+    Secure(StartedTls),
 }
 
 /// Returns the protocol that a backend without TLS most likely speaks. A browser offers HTTP/2 to every server, while a

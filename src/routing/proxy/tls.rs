@@ -120,19 +120,19 @@ impl Identity {
     }
 
     /// Reads the first message of a client.
-    pub(super) async fn hello(&self, stream: TcpStream) -> io::Result<Hello> {
+    pub(super) async fn hello(&self, stream: TcpStream) -> io::Result<StartedTls> {
         let handshake = Box::new(Box::pin(LazyConfigAcceptor::new(Acceptor::default(), stream)).await?);
-        Ok(Hello { handshake, config: Arc::clone(&locked(&self.current).1) })
+        Ok(StartedTls { handshake, config: Arc::clone(&locked(&self.current).1) })
     }
 }
 
 /// A handshake in which only the client has spoken.
-pub(super) struct Hello {
+pub(super) struct StartedTls {
     handshake: Box<StartHandshake<TcpStream>>,
     config: Arc<ServerConfig>,
 }
 
-impl Hello {
+impl StartedTls {
     /// Returns the protocols that the client offers (ALPN).
     pub(super) fn protocols(&self) -> Vec<Vec<u8>> {
         self.handshake.client_hello().alpn().into_iter().flatten().map(<[u8]>::to_vec).collect()
