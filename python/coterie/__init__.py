@@ -29,7 +29,8 @@
 #   __main__
 #   _cli  ml                                                      the commands; estimators on arrays
 #   aio  array  bag  client  joblib  metrics  testing  textbook
-#   _cluster  _pool  balance  check  ring  sim
+#   _cluster  _pool  balance  check  sim
+#   ring
 #   _base  raft                                                   `_base`: sizes, types, addresses, durable writes
 #   _coterie  exceptions  protocol                                `_coterie`: the compiled module, see `src/lib.rs`
 #

@@ -380,9 +380,8 @@ def pool():
 def cluster():
     """Return an engine for which even small arrays have many pieces, and shuffles several stages."""
     steps.PIECE, steps.LEAST, plan.FAN, plan.SMALL, cluster_running.FEW = 1024, 24, 2, 64, 0
-    refuse = mock.patch.object(
-        da.Array, "__reduce__", None
-    )  # a function that holds an array would compute it
+    # A function that holds an array would compute it.
+    refuse = mock.patch.object(type(da.ones(1)), "__reduce__", None)
     plan.Plan.finish = refuse(plan.Plan.finish)
     return os.environ.get("CHAINS_ENGINE") or InProcess()
 
