@@ -10,13 +10,16 @@ import sys
 
 import coterie
 
-# Modules that need pytest, joblib, NumPy, scikit-learn, Dask or kazoo.
+# Modules that need pytest, joblib, NumPy, scikit-learn, httpx, requests, Dask, Ray or kazoo.
 OPTIONAL = (
     "coterie.testing._plugin",
     "coterie.joblib",
     "coterie.array",
     "coterie.ml",
-    "coterie._pool.remote.dask_plugin",
+    "coterie.balance.httpx",
+    "coterie.balance.requests",
+    "coterie._pool.remote.dask",
+    "coterie._pool.remote.ray",
     "coterie._cluster.backends.zookeeper.session",
 )
 
