@@ -33,18 +33,21 @@ def write_reference(_app: Any) -> None:
     pages.mkdir(exist_ok=True)
     names = [module.name for module in pkgutil.walk_packages(coterie.__path__, "coterie.")]
     public = ["coterie", *sorted(name for name in names if "._" not in name)]
-    for stale in {*pages.glob("*.rst")} - {pages / f"{name}.rst" for name in public}:
+    for stale in pages.glob("*.rst"):
         stale.unlink()
+    contents = "".join(f"   {name}\n" for name in public)
+    index = f"Python API\n==========\n\n.. toctree::\n   :maxdepth: 1\n\n{contents}"
+    (pages / "index.rst").write_text(index, encoding="utf-8")
     described: list[object] = []  # Sphinx refuses a class that has two pages
     for name in public:
         module = importlib.import_module(name)
-        # What a package only hands on is documented where it lives.
+        # A name that a package only re-exports is documented in its own module.
         own = [member for member in module.__all__ if is_own(getattr(module, member), name, described)]
         described += [getattr(module, member) for member in own]
-        handed_on = sorted(set(module.__all__) - set(own))
+        re_exported = sorted(set(module.__all__) - set(own))
         text = f"{name}\n{'=' * len(name)}\n\n.. automodule:: {name}\n\n"
-        if handed_on:
-            text += "Also here: " + ", ".join(f":py:obj:`{member}`" for member in handed_on) + ".\n\n"
+        if re_exported:
+            text += "Also here: " + ", ".join(f":py:obj:`{member}`" for member in re_exported) + ".\n\n"
         for member in own:
             thing = getattr(module, member)
             kind = "exception" if is_error(thing) else "class" if inspect.isclass(thing) else "function"
@@ -69,7 +72,7 @@ def class_options(thing: type) -> str:
 def is_own(thing: object, name: str, described: list[object]) -> bool:
     if inspect.isclass(thing) and any(thing is other for other in described):
         return False
-    # What a private module defines has no other page.
+    # A name from a private module has no other page.
     where = home(thing, name)
     return where == name or "._" in where
 

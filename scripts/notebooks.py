@@ -13,30 +13,28 @@ from typing import Any
 import nbformat
 from nbclient import NotebookClient
 
-FOLDER = Path("notebooks")
+DIRECTORY = Path("notebooks")
 
 
 def main() -> str | None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--write", action="store_true")
     write = parser.parse_args().write
-    paths = sorted(FOLDER.glob("*.ipynb"))
+    paths = sorted(DIRECTORY.glob("*.ipynb"))
     if not paths:
-        return f"no notebooks in {FOLDER}/: this looks in the wrong place"
+        return f"no notebooks in {DIRECTORY}/: this looks in the wrong place"
     changed = []
     for path in paths:
         committed = nbformat.read(path, as_version=4)
         executed = execute(path)
         if write:
             nbformat.write(executed, path)
-        elif told(committed) != told(executed):
-            changed += [f"{path}: {line}" for line in differences(told(committed), told(executed))]
+        elif outputs(committed) != outputs(executed):
+            changed += [f"{path}: {line}" for line in differences(outputs(committed), outputs(executed))]
         print(f"{path}: {len(executed.cells)} cells")
     print(f"notebooks: {len(paths)} run")
     if changed:
-        return "\n".join(
-            [*changed, "another story than the committed one: look, then `make write-notebooks`"]
-        )
+        return "\n".join([*changed, "the output has changed: check it, then run `make write-notebooks`"])
     return None
 
 
@@ -48,7 +46,7 @@ def execute(path: Path) -> Any:
         timeout=300,
         kernel_name="python3",
         coalesce_streams=True,
-        resources={"metadata": {"path": str(FOLDER)}},
+        resources={"metadata": {"path": str(DIRECTORY)}},
     ).execute()
     for cell in notebook.cells:
         cell.metadata.pop("execution", None)  # time stamps
@@ -59,11 +57,11 @@ def execute(path: Path) -> Any:
     return notebook
 
 
-def told(notebook: Any) -> list[list[Any]]:
-    return [[spoken(output) for output in cell.get("outputs", [])] for cell in notebook.cells]
+def outputs(notebook: Any) -> list[list[Any]]:
+    return [[comparable(output) for output in cell.get("outputs", [])] for cell in notebook.cells]
 
 
-def spoken(output: Any) -> Any:
+def comparable(output: Any) -> Any:
     if output.output_type == "stream":
         return output.name, output.text
     if output.output_type == "error":

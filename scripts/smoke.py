@@ -45,6 +45,8 @@ def main() -> None:
     examples = re.findall(r"^```python\n(.*?)^```$", readme, flags=re.MULTILINE | re.DOTALL)
     assert examples
     for example in examples:
+        if "coterie.array" in example:  # NumPy is optional
+            continue
         subprocess.run([sys.executable, "-c", example], check=True, timeout=100)
     print(f"smoke: coterie {coterie.__version__}, {len(modules)} modules, {len(coterie.__all__)} names")
 

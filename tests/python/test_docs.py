@@ -23,6 +23,7 @@ OPTIONAL = (
     "coterie._pool.remote.ray",
     "coterie._cluster.backends.zookeeper.session",
 )
+BLOCK = re.compile(r"^```python\n(.*?)^```$(?:\n\n```text\n(.*?)^```$)?", flags=re.MULTILINE | re.DOTALL)
 OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
 # What the page of a package imports for all of its examples.
 IMPORTED = {"coterie.array": {"da": coterie.array}}
@@ -56,15 +57,16 @@ def doctests() -> list[doctest.DocTest]:
     return [test for test in tests if test.examples]
 
 
-def blocks() -> list[tuple[str, CodeType]]:
+def blocks() -> list[tuple[str, CodeType, str | None]]:
+    """Each Python block, with the output that a text block right below it shows."""
     compiled = []
     for page in PAGES:
         text = page.read_text(encoding="utf-8")
-        for match in re.finditer(r"^```python\n(.*?)^```$", text, flags=re.MULTILINE | re.DOTALL):
+        for match in BLOCK.finditer(text):
             line = text.count("\n", 0, match.start()) + 1
             # The blank lines make a traceback name the right line of the page.
             code = compile("\n" * line + match[1], str(page), "exec", dont_inherit=True)
-            compiled.append((f"{page.relative_to(ROOT)}:{line}", code))
+            compiled.append((f"{page.relative_to(ROOT)}:{line}", code, match[2]))
     return compiled
 
 
@@ -83,15 +85,17 @@ def test_docstring(example: doctest.DocTest) -> None:
 
 
 @pytest.mark.parametrize(
-    ("location", "code"), blocks(), ids=lambda value: value if isinstance(value, str) else ""
+    ("location", "code", "output"), [pytest.param(*block, id=block[0]) for block in blocks()]
 )
-def test_page(location: str, code: CodeType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page(location, code, output, tmp_path, monkeypatch, capsys) -> None:
     # Each block stands alone, as a reader would copy it, and leaves nothing behind.
     monkeypatch.chdir(tmp_path)
     exec(code, {"__name__": location})
+    if location.startswith("README.md"):
+        assert capsys.readouterr().out == output
 
 
 def test_the_guard_sees_examples_and_blocks() -> None:
     assert any(test.name.endswith(".Balancer.remove") for test in doctests())
-    assert sum(location.startswith("README.md") for location, _ in blocks()) >= 1
-    assert sum(location.startswith("docs/") for location, _ in blocks()) >= 40
+    assert sum(location.startswith("README.md") for location, *_ in blocks()) >= 1
+    assert sum(location.startswith("docs/") for location, *_ in blocks()) >= 40
