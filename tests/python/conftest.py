@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib
 import importlib.util
 import inspect
@@ -65,6 +66,20 @@ def openmp_starts_no_threads() -> None:
     """Keep scikit-learn's loops on one thread, or no pool of a later test in this process could fork its workers."""
     if "sklearn" in sys.modules:
         threadpoolctl.threadpool_limits(1, user_api="openmp")
+
+
+@pytest.fixture
+def tmp_path(tmp_path: Path) -> Iterator[Path]:
+    """Delete a test's large files at once: each member preallocates 80 MB, which adds up to many gigabytes.
+
+    The directory stays, because it may be the working directory of a process that outlives the test.
+    """
+    yield tmp_path
+    for directory, _, names in os.walk(tmp_path):
+        for name in names:
+            with contextlib.suppress(OSError):
+                if Path(directory, name).lstat().st_size >= 1 << 20:
+                    Path(directory, name).unlink()
 
 
 @pytest.fixture
