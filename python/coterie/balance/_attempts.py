@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Iterable
 from typing import Any, Self
@@ -29,6 +30,7 @@ class Settings:
             raise ConfigError(f"attempts is {attempts!r}; it must be 1 or more")
         self.balancer = backends if isinstance(backends, Balancer) else Healthy(LeastConnections(backends))
         self.attempts, self.key = attempts, key
+        self._pid = os.getpid()
         for backend in self.balancer.backends:
             _parse(backend)
         policy = self.balancer
@@ -38,6 +40,12 @@ class Settings:
             raise ConfigError(
                 f"key is {key!r}; a Hashed balancer needs a function from a request to its key, and others take none"
             )
+
+    def after_fork(self, reset: Callable[[], None]) -> None:
+        """Call `reset` if this is the first request of a forked child, which must not use inherited connections."""
+        if self._pid != os.getpid():
+            reset()
+            self._pid = os.getpid()
 
 
 class Attempts:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import operator
+import os
 import warnings
+import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, SupportsFloat, TypeAlias, TypeVar
@@ -413,6 +416,34 @@ class Balancer(_coterie.Balancer, Generic[Backend]):
         if hasattr(source, "feed"):
             source.feed(self, taken)
             self._source = source
+            _following.add(self)
+
+    def _resume(self) -> None:
+        """Follow the service again in a forked child, and undo `_leave_parent`."""
+        for name in _FIRST_USES:
+            if getattr(vars(self).get(name), "func", None) is _first_use:
+                vars(self).pop(name, None)
+        if self._source is not None:
+            self._source._resume()  # noqa: SLF001 - the other half of `Service.feed`
+
+
+_following: weakref.WeakSet[Balancer[Any]] = weakref.WeakSet()
+_FIRST_USES = ("pick", "lease", "stats")
+
+
+def _leave_parent() -> None:
+    """Let balancers follow their services again at their first use, since most forked children never use them."""
+    for balancer in _following:
+        for name in _FIRST_USES:
+            vars(balancer).setdefault(name, functools.partial(_first_use, balancer, name))
+
+
+def _first_use(balancer: Balancer[Any], name: str, /, *args: Any, **options: Any) -> Any:
+    balancer._resume()  # noqa: SLF001 - the same module
+    return getattr(balancer, name)(*args, **options)
+
+
+os.register_at_fork(after_in_child=_leave_parent)
 
 
 def _backend_stats(

@@ -349,6 +349,7 @@ def _balancer(backends: Balancer[str] | Iterable[str], sticky: str | None) -> Ba
     else:
         balancer = LeastConnections(backends) if sticky is None else hashed(backends)
     for layer in _layers(balancer):
+        layer._resume()  # noqa: SLF001 - the same package
         owner = next(base for base in type(layer).__mro__ if "pick" in vars(base))
         if "pick" in vars(layer) or not owner.__module__.startswith("coterie."):
             raise ConfigError(

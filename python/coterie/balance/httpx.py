@@ -17,13 +17,19 @@ __all__ = ["AsyncTransport", "Transport"]
 _UNSENT = (httpx.ConnectError, httpx.ConnectTimeout)
 # Other errors, such as a full pool or a malformed header, are the client's own.
 _FAILURES = (*_UNSENT, httpx.NetworkError, httpx.ReadTimeout, httpx.WriteTimeout, httpx.RemoteProtocolError)
+# httpx keeps only 20 connections by default, so with more backends each request would open a new one.
+_LIMITS = httpx.Limits(max_connections=100, max_keepalive_connections=100)
 
 
 class Transport(httpx.BaseTransport):
     """Sends each request of an ``httpx.Client`` to the backend that a balancer chooses.
 
-    Errors of the connection and statuses from 500 on count against the backend. Another backend gets the request
-    if that is safe: nothing was sent, or the method is idempotent and the body is in memory.
+    Connection errors and 5xx statuses count as failures of the backend. The request is retried on another backend
+    if nothing was sent, or if the method is idempotent and the body is in memory. httpx sends ``files=`` as an
+    iterator, so such requests are not retried. If there is no backend, ``httpx.ConnectError`` is raised.
+
+    Backends see the mounted name in ``Host``. Cookies and redirects use that name, too. An address without a scheme
+    gets the scheme of the request. With HTTPS, a backend's certificate must match the host in its address.
 
     Parameters
     ----------
@@ -36,7 +42,9 @@ class Transport(httpx.BaseTransport):
         Returns the key of a request, for a :class:`~coterie.balance.Hashed` balancer.
     transport : httpx.BaseTransport, optional
         The transport that connects to the backends, with the settings of TLS and of the pool. It is closed with
-        this one. By default ``httpx.HTTPTransport()``.
+        this one. httpx does not pass a client's ``verify`` and ``limits`` to mounted transports, so set them here.
+        By default, up to 100 connections are kept. A forked child drops the inherited connections of an
+        ``httpx.HTTPTransport``. Do not use any other transport of your own both before and after a fork.
 
     Attributes
     ----------
@@ -62,11 +70,13 @@ class Transport(httpx.BaseTransport):
         transport: httpx.BaseTransport | None = None,
     ) -> None:
         self._settings = Settings(backends, attempts, key)
-        self._transport = httpx.HTTPTransport() if transport is None else transport
+        self._given = transport
+        self._transport = transport or httpx.HTTPTransport(limits=_LIMITS)
         self.balancer = self._settings.balancer
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """Send a request, and return the response or raise the error of its last attempt."""
+        self._settings.after_fork(self._drop_connections)
         with _attempts(self._settings, request) as attempts:
             while True:
                 copy = _addressed(request, attempts)
@@ -84,6 +94,12 @@ class Transport(httpx.BaseTransport):
         """Close the connections to the backends."""
         self._transport.close()
 
+    def _drop_connections(self) -> None:
+        if self._given is None:
+            self._transport = httpx.HTTPTransport(limits=_LIMITS)
+        elif isinstance(self._given, httpx.HTTPTransport):
+            self._given.close()  # this sends nothing, and leaves the pool usable
+
 
 class AsyncTransport(httpx.AsyncBaseTransport):
     """Sends each request of an ``httpx.AsyncClient`` to the backend that a balancer chooses.
@@ -93,7 +109,7 @@ class AsyncTransport(httpx.AsyncBaseTransport):
     backends, attempts, key
         As in :class:`Transport`.
     transport : httpx.AsyncBaseTransport, optional
-        As in :class:`Transport`; by default ``httpx.AsyncHTTPTransport()``.
+        As in :class:`Transport`.
 
     Attributes
     ----------
@@ -116,11 +132,13 @@ class AsyncTransport(httpx.AsyncBaseTransport):
         transport: httpx.AsyncBaseTransport | None = None,
     ) -> None:
         self._settings = Settings(backends, attempts, key)
-        self._transport = httpx.AsyncHTTPTransport() if transport is None else transport
+        self._given = transport
+        self._transport = transport or httpx.AsyncHTTPTransport(limits=_LIMITS)
         self.balancer = self._settings.balancer
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Send a request, and return the response or raise the error of its last attempt."""
+        self._settings.after_fork(self._drop_connections)
         with _attempts(self._settings, request) as attempts:
             while True:
                 copy = _addressed(request, attempts)
@@ -137,6 +155,10 @@ class AsyncTransport(httpx.AsyncBaseTransport):
     async def aclose(self) -> None:
         """Close the connections to the backends."""
         await self._transport.aclose()
+
+    def _drop_connections(self) -> None:
+        if self._given is None:
+            self._transport = httpx.AsyncHTTPTransport(limits=_LIMITS)
 
 
 def _attempts(settings: Settings, request: httpx.Request) -> Attempts:

@@ -24,8 +24,8 @@ _POOLS_MAX = 1024
 class Adapter(HTTPAdapter):
     """Sends each request of a ``requests.Session`` to the backend that a balancer chooses.
 
-    Errors of the connection and statuses from 500 on count against the backend. Another backend gets the request
-    if that is safe: nothing was sent, or the method is idempotent and the body is in memory.
+    It retries and addresses requests as :class:`coterie.balance.httpx.Transport` does. If there is no backend,
+    ``requests.ConnectionError`` is raised. A forked child opens its own connections.
 
     Parameters
     ----------
@@ -70,6 +70,7 @@ class Adapter(HTTPAdapter):
 
     def send(self, request: requests.PreparedRequest, *args: Any, **options: Any) -> requests.Response:
         """Send a request, and return the response or raise the error of its last attempt."""
+        self._settings.after_fork(self.close)  # this sends nothing, and leaves the adapter usable
         has_whole_body = request.body is None or isinstance(request.body, (str, bytes))
         try:
             attempts = Attempts(self._settings, request, has_whole_body=has_whole_body)
@@ -77,8 +78,9 @@ class Adapter(HTTPAdapter):
             raise requests.ConnectionError(str(error), request=request) from error
         with attempts:
             while True:
+                copy = _addressed(request, attempts)
                 try:
-                    response = super().send(_addressed(request, attempts), *args, **options)
+                    response = super().send(copy, *args, **_with_no_proxy(copy, options))
                 except requests.exceptions.ProxyError:
                     raise  # which says nothing about the backend
                 except (requests.ConnectionError, requests.Timeout) as error:
@@ -100,6 +102,14 @@ def _addressed(request: requests.PreparedRequest, attempts: Attempts) -> request
     copy.url = attempts.origin(url.scheme) + request.path_url
     copy.headers.setdefault("Host", url.netloc.rpartition("@")[2])
     return copy
+
+
+def _with_no_proxy(request: requests.PreparedRequest, options: dict[str, Any]) -> dict[str, Any]:
+    """Apply ``no_proxy`` to the backend's address. The session has checked only the mounted name."""
+    proxies = options.get("proxies")
+    if proxies and requests.utils.should_bypass_proxies(str(request.url), proxies.get("no_proxy")):
+        return options | {"proxies": {}}
+    return options
 
 
 def _is_from_body(error: requests.RequestException) -> bool:

@@ -13,13 +13,18 @@ class MemcacheHasher:
     Parameters
     ----------
     ring : Ring, optional
-        Gives the algorithm, its settings, and the weights of those servers that are on it, as ``host:port``. The
-        client says which servers exist. By default a `Ketama`. Pass it with `functools.partial`.
+        Gives the algorithm, its settings, and the weights of those servers that are on it. The client says which
+        servers exist. By default a `Ketama`. Pass it as ``hasher=functools.partial(MemcacheHasher, ring)``.
 
     Raises
     ------
     ConfigError
         The ring cannot remove every node, as the client does with a dead server.
+
+    Notes
+    -----
+    The client removes a dead server from the ring, and adds it again later. It hashes a key without its
+    ``key_prefix``.
 
     Examples
     --------
@@ -34,8 +39,8 @@ class MemcacheHasher:
         self._ring: Ring[str] = Ketama([]) if ring is None else ring.copy()
         if self._ring.laws.removes != "any":
             raise ConfigError(f"{type(ring).__name__} cannot remove a dead server; use another ring")
-        self._weights = self._ring.weights
-        for node in reversed(self._weights):
+        self._weights = {_client_name(node): weight for node, weight in self._ring.weights.items()}
+        for node in reversed(self._ring.weights):
             self._ring.remove_node(node)
 
     def add_node(self, node: str) -> None:
@@ -57,3 +62,14 @@ class MemcacheHasher:
             return self._ring.get(key)
         except EmptyRingError:
             return None
+
+
+def _client_name(server: str | tuple[str, int]) -> str:
+    """Return the name by which pymemcache adds a server to its hasher."""
+    if isinstance(server, tuple):
+        return f"{server[0]}:{server[1]}"
+    if server.startswith(("unix:", "/")):
+        return server.removeprefix("unix:")
+    if ":" not in server or server.endswith("]"):
+        server += ":11211"
+    return server.replace("[", "").replace("]", "")

@@ -10,19 +10,23 @@ import ssl
 import subprocess
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
 import pytest
 import requests
+from pymemcache import HashClient
 from waiting import TIMEOUT, eventually, refusing_address
 
 import coterie
 from coterie.balance import Hashed, Healthy, RoundRobin
 from coterie.balance.httpx import AsyncTransport, Transport
 from coterie.balance.requests import Adapter
+from coterie.ring import ConsistentHash, MemcacheHasher
 
 ERRORS = (httpx.TransportError, requests.ConnectionError, requests.Timeout)
 
@@ -35,6 +39,7 @@ class Handler(BaseHTTPRequestHandler):
     def answer(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.seen.append((self.path, self.headers["Host"], self.headers["Cookie"], body))
+        self.server.clients.add(self.client_address)
         if self.server.status == "hangs":
             self.rfile.read()  # until the client leaves
         if isinstance(self.server.status, str):
@@ -60,7 +65,7 @@ class Server(ThreadingHTTPServer):
     def __init__(self, status: int | str) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.status, self.seen = status, list[tuple[str, str, str | None, bytes]]()
-        self.address = f"127.0.0.1:{self.server_port}"
+        self.address, self.clients = f"127.0.0.1:{self.server_port}", set()
 
     def handle_error(self, *_: Any) -> None:
         """Clients reset the connections of responses that they do not read."""
@@ -282,3 +287,56 @@ def test_senseless_arguments_are_refused(connect: Any) -> None:
 def test_an_adapter_is_not_pickled_without_its_balancer() -> None:
     with pytest.raises(TypeError, match="one in each process"):
         pickle.dumps(Adapter([]))
+
+
+@pytest.mark.parametrize(
+    "kind", [Adapter, Transport, lambda backends: Transport(backends, transport=httpx.HTTPTransport())]
+)
+def test_a_forked_child_opens_its_own_connection(serve, monkeypatch, kind) -> None:
+    server = serve()
+    adapter = kind([server.address])
+    with contextlib.closing(adapter), requests.Session() as session:
+        session.trust_env = False
+        session.mount("http://", adapter)
+        client = session if kind is Adapter else httpx.Client(transport=adapter)
+        client.get("http://web.test/"), client.get("http://web.test/")
+        assert len(server.clients) == 1
+        inherited = getattr(adapter, "_transport", adapter)
+        monkeypatch.setattr("coterie.balance._attempts.os", SimpleNamespace(getpid=lambda: 0))
+        client.get("http://web.test/"), client.get("http://web.test/")
+        inherited.close()
+    assert len(server.clients) == 2
+
+
+def test_httpx_keeps_a_connection_to_each_of_many_backends(serve) -> None:
+    servers = [serve() for _ in range(25)]
+    with httpx.Client(transport=Transport(RoundRobin([server.address for server in servers]))) as client:
+        for _ in range(50):
+            client.get("http://web.test/")
+    assert [len(server.clients) for server in servers] == [1] * 25
+
+
+def test_requests_applies_no_proxy_to_the_backend(serve, monkeypatch) -> None:
+    backend, outer = serve(), serve()
+    monkeypatch.setenv("http_proxy", f"http://{outer.address}")
+    with requests.Session() as session:
+        session.mount("http://web.test/", Adapter([backend.address]))
+        for excluded, server in (("127.0.0.1", backend), ("other.test", outer)):
+            monkeypatch.setenv("no_proxy", excluded)
+            assert session.get("http://web.test/").text == server.address
+
+
+@pytest.mark.parametrize(
+    "servers",
+    [
+        ("localhost", "127.0.0.1"),
+        ("[::1]:1", "[::1]"),
+        ("unix:/a", "/b"),
+        (("localhost", 1), ("localhost", 2)),
+    ],
+)
+def test_pymemcache_keeps_the_weights_of_servers_in_any_spelling(servers) -> None:
+    ring = ConsistentHash(dict(zip(servers, (1, 3), strict=True)))
+    client = HashClient(servers, hasher=partial(MemcacheHasher, ring))
+    owners = [client.hasher.get_node(f"key {number}") for number in range(3000)]
+    assert 0.65 < owners.count(list(client.clients)[1]) / 3000 < 0.85

@@ -324,3 +324,32 @@ def test_no_pickle_of_a_client_is_stored_in_the_cluster(client: Client, cluster:
             with pytest.raises((TypeError, coterie.ConfigError), match=r"cannot be (stored|pickled)"):
                 client.cached(name, ttl=60)(function)(*arguments)
     assert not any(cluster.secret in value for value in client.kv.values())
+
+
+def test_balancers_follow_their_service_in_a_forked_child(cluster: coterie.Cluster, tmp_path: Path) -> None:
+    program = """
+        import time, warnings
+        from coterie.balance import Hashed, Healthy, Proxy, RoundRobin
+        from coterie.ring import Maglev
+
+        client = coterie.connect(**settings)
+        service = client.service(name)
+        service.register("127.0.0.1:1")
+        layered, hashed, proxied = Healthy(RoundRobin(service)), Hashed(Maglev(service)), RoundRobin(service)
+        local = coterie.connect("memory:").service(name)
+        local.register("127.0.0.1:3")
+        stranded = RoundRobin(local)
+
+        def child():
+            with client.service(name) as own, Proxy("127.0.0.1:0", proxied):
+                own.delete()
+                own.register("127.0.0.1:2")
+                while {layered.pick(), layered.pick(), hashed.pick(1), *proxied.backends} != {"127.0.0.1:2"}:
+                    time.sleep(0.01)
+            with warnings.catch_warnings(record=True, action="always") as caught:
+                assert stranded.pick() == stranded.pick() == "127.0.0.1:3"
+            print(*(warning.message for warning in caught), flush=True)
+
+        in_child(lambda: in_child(child))
+    """
+    assert run(cluster, tmp_path, program).count("no longer follows the service") == 1

@@ -15,10 +15,12 @@ from decimal import Decimal
 from typing import Any
 
 import pytest
+from waiting import eventually
 
 import coterie
 import coterie.aio
 from coterie import _coterie
+from coterie._base.ports import free_ports
 from coterie.balance import Hashed, Healthy, RoundRobin
 from coterie.client import Client
 from coterie.ring import Anchor, BoundedLoad, ConsistentHash, Jump, Ketama, Maglev, Rendezvous
@@ -555,3 +557,22 @@ def test_a_result_of_other_parameters_or_of_a_class_that_is_gone_is_computed_aga
         assert cached(lambda: fractions.Fraction(1))() == 1
         monkeypatch.delattr(fractions, "Fraction")
         assert cached(lambda: 2)() == 2
+
+
+def test_a_service_logs_that_its_cluster_was_replaced(tmp_path, caplog) -> None:
+    def errors() -> list[str]:
+        return [record.getMessage() for record in caplog.records if "no longer followed" in record.msg]
+
+    listen = f"127.0.0.1:{free_ports(1)[0]}"
+    with coterie.Member("a", listen=listen, data_dir=tmp_path / "lost") as member:
+        with coterie.connect(member.url) as closed:
+            balancers = [RoundRobin(closed.service("other"))]
+        client = coterie.connect(member.url)
+        for number in range(50):
+            client.kv["key"] = str(number)
+        balancers.append(RoundRobin(client.service("web")))
+    with client, coterie.Member("a", listen=listen, data_dir=tmp_path / "new"):
+        eventually(errors)
+    [error] = errors()
+    assert "'web'" in error
+    assert "put back to another state" in error

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import os
+import threading
 import time
 import uuid
+import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
@@ -13,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import refused, text
+from coterie._cluster.client.connections import Connection
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.mapping import KeyValue
@@ -20,7 +24,14 @@ from coterie._cluster.client.synchronous.leases import KeyLease, open_lease
 from coterie._cluster.client.threads import OPERATORS_WAIT, ClientCore, Mutex, run_beside, sleep
 from coterie._cluster.client.values import Entries, Event
 from coterie._cluster.recipes.synchronous.mirrors import Follower
-from coterie.exceptions import AuthError, ConfigError, CoterieError, RequestError, UnknownNodeError
+from coterie.exceptions import (
+    AuthError,
+    ConfigError,
+    CoterieError,
+    RequestError,
+    StoppedError,
+    UnknownNodeError,
+)
 
 if TYPE_CHECKING:
     from coterie.balance import Balancer
@@ -36,6 +47,8 @@ _REPRIEVE = 2.0
 # Seconds between two reads that tell whether the cluster answers, at most. A pause must be noticed before it has
 # lasted two thirds of a server's `ttl`, which may be shorter than this object's.
 _ASK_INTERVAL = 1.0
+# Seconds that the first pick in a forked child waits for the current list, before it uses the inherited one.
+_RESUME_TIMEOUT = 1.0
 
 
 class _Registration(NamedTuple):
@@ -90,6 +103,7 @@ class Service(Follower):
         self._registered = registered
         # A layer comes before the balancer that it wraps, because a layer also has to check new backends.
         self._balancers: list[weakref.ref[Balancer[Any]]] = []
+        self._pid = os.getpid()
 
     def register(self, address: str) -> None:
         """Add the address of this process. It vanishes with the process, and when the client is closed.
@@ -136,6 +150,7 @@ class Service(Follower):
                 with contextlib.suppress(CoterieError):  # `_maintain` goes on trying
                     self._withdraw([*self._own])
             finally:
+                self._balancers = []
                 self._close(f"the service {self._name!r}")
 
     def __enter__(self) -> Self:
@@ -338,6 +353,49 @@ class Service(Follower):
             self._check()
             self._balancers.insert(0, weakref.ref(balancer))
             self._update(balancer, {*(balancer.backends if taken is None else taken)})
+
+    def _resume(self) -> None:
+        """In a forked child, hand the balancers over to a new object, which follows the service there."""
+        if self._pid == os.getpid():
+            return
+        balancers, self._balancers = self._balancers, []
+        if not balancers or self._core.is_closed():
+            return
+        if not (OPERATORS_WAIT and isinstance(self._core, Connection)):
+            warnings.warn(
+                f"after a fork, this balancer no longer follows the service {self._name!r}; "
+                "create it in the child, or from a client of coterie.connect",
+                RuntimeWarning,
+                stacklevel=4,
+            )
+            return
+        successor = Service(self._core, self._kv, self._name, self._ttl, self._timeout, self._registered)
+        successor._balancers, successor._backends = balancers, self._backends
+        for each in balancers:
+            if (balancer := each()) is not None:
+                balancer._source = successor
+        is_current = threading.Event()
+
+        def follow() -> None:
+            successor._follow_again()
+            is_current.set()
+
+        def end() -> None:
+            successor._balancers = []
+            successor._fail(StoppedError("the program is exiting"))
+
+        run_beside(follow, end=end)
+        is_current.wait(_RESUME_TIMEOUT)
+
+    def _fail(self, failure: CoterieError) -> None:
+        # Balancers and registrations have no caller who would get this error.
+        # The program knows of the other reasons for a `StoppedError`: it has closed the client, or forked.
+        is_news = self._failure is None and (
+            not isinstance(failure, StoppedError) or "put back" in str(failure)
+        )
+        if is_news and (self._own or any(each() is not None for each in self._balancers)):
+            _log.error("the service %r is no longer followed or registered: %s", self._name, failure)
+        super()._fail(failure)
 
     def _present(self) -> list[str]:
         self._check()
