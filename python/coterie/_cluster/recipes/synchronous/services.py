@@ -150,7 +150,6 @@ class Service(Follower):
                 with contextlib.suppress(CoterieError):  # `_maintain` goes on trying
                     self._withdraw([*self._own])
             finally:
-                self._balancers = []
                 self._close(f"the service {self._name!r}")
 
     def __enter__(self) -> Self:
@@ -359,7 +358,7 @@ class Service(Follower):
         if self._pid == os.getpid():
             return
         balancers, self._balancers = self._balancers, []
-        if not balancers or self._core.is_closed():
+        if not balancers:
             return
         if not (OPERATORS_WAIT and isinstance(self._core, Connection)):
             warnings.warn(
@@ -380,11 +379,7 @@ class Service(Follower):
             successor._follow_again()
             is_current.set()
 
-        def end() -> None:
-            successor._balancers = []
-            successor._fail(StoppedError("the program is exiting"))
-
-        run_beside(follow, end=end)
+        run_beside(follow, end=lambda: successor._fail(StoppedError("the program is exiting")))
         is_current.wait(_RESUME_TIMEOUT)
 
     def _fail(self, failure: CoterieError) -> None:
@@ -395,6 +390,8 @@ class Service(Follower):
         )
         if is_news and (self._own or any(each() is not None for each in self._balancers)):
             _log.error("the service %r is no longer followed or registered: %s", self._name, failure)
+        if not self._is_forked:  # else they wait for `_resume`
+            self._balancers = []
         super()._fail(failure)
 
     def _present(self) -> list[str]:
