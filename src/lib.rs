@@ -1,11 +1,11 @@
 //! Coterie: the building blocks of distributed systems.
 //!
 //! ```text
-//!  python/coterie/   the interface, and what is composed from the cores: `python/coterie/__init__.py` draws it
+//!  python/coterie/   the interface, and the algorithms that build on this crate: see `python/coterie/__init__.py`
 //!  ─────────────────────────────────────────────────────────────────────────────────────────
 //!  bindings/         the one place that names PyO3 (feature `python`)
 //!  ─────────────────────────────────────────────────────────────────────────────────────────
-//!  verification/     simulated worlds in virtual time, and judges of what happened in them
+//!  verification/     simulations in virtual time, and checkers of their histories
 //!  cluster/          members and their clients: Raft, the store, sockets and disks
 //!  textbook/         small protocols, for teaching and first experiments
 //!  pool/             worker processes on shared memory (feature `pool`; its scheduler is always there)
@@ -13,7 +13,7 @@
 //!  bag/              words and JSON lines in text, as Python reads them
 //!  routing/          keys → nodes, requests → backends
 //!  ─────────────────────────────────────────────────────────────────────────────────────────
-//!  base/             what all protocols share: ids, instants, randomness, messages as bytes, the journal
+//!  base/             what all protocols share: ids, instants, randomness, messages as bytes, the write-ahead log
 //! ```
 //!
 //! Protocols are pure: they read no clock, open no file, start no thread or process, and draw random numbers only

@@ -41,7 +41,7 @@ LinkName: TypeAlias = Literal["Up", "Down", "Refused"]
 
 
 class _Effect:
-    """What a machine wants to happen.
+    """An action that a state machine asks its caller to perform.
 
     Examples
     --------
@@ -78,7 +78,7 @@ class Send(_Effect):
 
 @dataclass(frozen=True, slots=True)
 class Persist(_Effect):
-    """A record to append to the write-ahead log. No other effect but `Promise` waits until it is durable.
+    """A record to append to the write-ahead log. Only a `Promise` waits until the record is durable.
 
     Attributes
     ----------
@@ -91,7 +91,7 @@ class Persist(_Effect):
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint(_Effect):
-    """A record that replaces all earlier records in the write-ahead log, so that the write-ahead log stays short.
+    """A record that replaces all earlier records in the write-ahead log, to keep the log short.
 
     Attributes
     ----------

@@ -1,4 +1,7 @@
 //! Reading a JSON value as Python's `json.loads` does.
+//!
+//! The library jiter could do this, but it takes 15 to 25 % more CPU time for the records of
+//! `benches/bench_bag.py`.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,4 @@
-//! Simulated worlds, in which protocols meet faults in virtual time, and judges of the histories that come of them.
+//! Simulations, in which protocols meet faults in virtual time, and checkers of the histories that they produce.
 
 #![forbid(unsafe_code)]
 

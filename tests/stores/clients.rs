@@ -1,4 +1,7 @@
 //! The clients in the standard world of a store.
+//!
+//! The clients retry, abandon requests and close sessions. Without that, the tests found planted bugs late or
+//! never.
 
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};

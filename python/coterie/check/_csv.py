@@ -77,7 +77,7 @@ def _table(text: str) -> tuple[Iterator[tuple[int, list[str]]], dict[str, int]]:
 
 def _outcome(cell: str) -> str:
     if cell.casefold() not in OUTCOMES:
-        raise ValueError(f"{cell!r} is no outcome; there are {', '.join(OUTCOMES)}")
+        raise ValueError(f"{cell!r} is not an outcome; the outcomes are {', '.join(OUTCOMES)}")
     return cell.casefold()
 
 
@@ -99,7 +99,7 @@ def _check_seconds(cell: str, record: Mapping[str, Any]) -> None:
     """Raise an error for an operation that took no time because its times have been cut to minutes."""
     if record["start"] == record["end"]:
         raise ValueError(
-            f"{cell!r} is the start, too, because the seconds are missing; save the times with all their digits"
+            f"{cell!r} equals the start time, because the seconds are missing; save the times with all their digits"
         )
 
 
@@ -124,7 +124,7 @@ class _Times:
         for form in forms:
             self.seen.setdefault(form, cell)
         if {",", "."} <= set(self.seen):
-            raise ValueError(f"{cell!r} has another decimal mark than the times before it")
+            raise ValueError(f"{cell!r} has a different decimal mark from the times before it")
         return value
 
     def check(self) -> None:

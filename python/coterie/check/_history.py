@@ -87,7 +87,11 @@ class History(Sequence[Operation]):
     -----
     Values are compared with Python's ``==``, but a list equals a tuple of the same items, and a set a
     frozenset. Times are compared without conversion, so use one clock and one unit; integer nanoseconds are
-    compared exactly. Two operations overlap if one starts at the same time at which the other ends.
+    compared exactly. Two operations overlap if one starts at the same time at which the other ends. Rounded times
+    can therefore hide a violation. The text of a verdict says so if all operations overlap.
+
+    Times that are strings are parsed as numbers or dates. In such a table, an empty cell means that there is no value.
+    Because values are compared with ``==``, the values ``1``, ``1.0`` and ``True`` are the same.
 
     Examples
     --------
@@ -143,7 +147,7 @@ class History(Sequence[Operation]):
 
     @classmethod
     def from_json(cls, source: str | os.PathLike[str]) -> Self:
-        """Read a history with one JSON object per line, with the fields of :class:`Operation`.
+        """Read a history from JSON lines or a JSON array. Each object has the fields of :class:`Operation`.
 
         Parameters
         ----------
@@ -164,7 +168,7 @@ class History(Sequence[Operation]):
 
     @classmethod
     def from_csv(cls, source: str | os.PathLike[str]) -> Self:
-        """Read a table from a CSV file, also as spreadsheets save it.
+        """Read a table from a CSV file, such as the export of a spreadsheet.
 
         The titles of the columns are the fields of :class:`Operation`. Other columns are ignored, and so are
         lines above the titles. The separator may be a comma, a semicolon, a tab or a bar.
@@ -184,7 +188,8 @@ class History(Sequence[Operation]):
         Raises
         ------
         ConfigError
-            A column is missing, or a cell is not understood; the message names the line and the column.
+            A column is missing, or a cell is not understood; the message names the line and the column. Rounded
+            times such as ``1.7E+12`` are rejected, too.
 
         Examples
         --------
@@ -213,7 +218,7 @@ class History(Sequence[Operation]):
 
     @classmethod
     def from_jepsen(cls, source: str | os.PathLike[str], *, independent: bool | None = None) -> Self:
-        """Read a log of Jepsen: ``jepsen.log``, ``history.txt`` or ``history.edn``.
+        """Read a Jepsen log: ``jepsen.log``, ``history.txt`` or ``history.edn``.
 
         Line numbers serve as times. An operation that ends with ``:fail`` did not take effect. An exception
         is a swap (``:cas``) that fails without an ``:error``: it counts as answered, with the result False.

@@ -39,9 +39,9 @@ class _Word:
 
 
 REFUSED: Final = _Word("REFUSED")
-"""What :meth:`Model.step` returns when an operation cannot be answered so in that state."""
+"""The value that :meth:`Model.step` returns if an operation cannot have its result in the given state."""
 UNHEARD: Final = _Word("UNHEARD")
-"""The result that :meth:`Model.step` gets for an operation whose outcome nobody knows: any result will do."""
+"""The result that :meth:`Model.step` gets for an operation whose outcome is unknown. Any result is possible."""
 
 
 class BuiltInModel:
@@ -261,9 +261,11 @@ class Model(Protocol):
     """The interface of a model of your own: an initial state, and the effect of each operation on the state.
 
     Any object with these two methods is a model. States must be hashable, and states that behave alike must
-    be equal. Two optional attributes make the check faster: `reads`, the names of the operations that never
-    change the state; and ``partition(operation)``, which returns the key of the object that an operation
-    uses, if the operations on different objects are independent.
+    be equal. The checker computes each step only once, so `step` may be slow.
+
+    Two optional attributes make the check faster. `reads` contains the names of the operations that never change the
+    state. ``partition(operation)`` returns the key of the object that an operation uses. Define it only if operations
+    on different objects are independent.
 
     Examples
     --------
@@ -388,15 +390,15 @@ def choose(model: Any) -> Chosen:
     """Return a model, or the one with a name, in the form that the Rust core takes."""
     if isinstance(model, str):
         if model not in _BY_NAME:
-            raise ConfigError(f"there is no model {model!r}; there are {', '.join(_BY_NAME)}")
+            raise ConfigError(f"there is no model {model!r}; the models are {', '.join(_BY_NAME)}")
         model = _BY_NAME[model]()
     if isinstance(model, BuiltInModel):
         if isinstance(model, Counter) and not isinstance(model.initial, int):
-            raise ConfigError(f"initial is {model.initial!r}; a counter begins with an int")
+            raise ConfigError(f"initial is {model.initial!r}; the initial value of a counter must be an int")
         return Chosen(model._kind, model._settings, model._kind)
     # A class has the two methods, too, and would pass for a model.
     if isinstance(model, type) or not isinstance(model, Model):
-        hint = "; make an object of it" if isinstance(model, type) else ""
+        hint = "; pass an instance instead of the class" if isinstance(model, type) else ""
         raise ConfigError(f"{model!r} is not a model: a model needs initial() and step(){hint}")
     reads = tuple(getattr(model, "reads", ()))
     if not all(isinstance(name, str) for name in reads):

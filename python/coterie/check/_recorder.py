@@ -22,7 +22,7 @@ def _copied(value: Any) -> Any:
 
 @final
 class Recording:
-    """An operation in progress, which is told how it ended. :meth:`Recorder.operation` returns it.
+    """An operation in progress, with methods that record its outcome. :meth:`Recorder.operation` returns it.
 
     Examples
     --------
@@ -59,7 +59,7 @@ class Recording:
     def _end(self, outcome: Outcome, result: Any = None) -> None:
         if self._state != "open":
             raise StoppedError(
-                f"this operation {'has ended already' if self._state == 'ended' else 'has not begun'}"
+                f"this operation {'has already ended' if self._state == 'ended' else 'has not begun'}"
             )
         self._state = "ended"
         self._recorder._end(self._row, outcome, result)
@@ -70,7 +70,7 @@ class Recording:
 
     def __enter__(self) -> Self:
         if self._state != "new":
-            raise StoppedError("this operation has begun already; ask the recorder for another")
+            raise StoppedError("this operation has already begun; call recorder.operation() again")
         self._state = "open"
         self._recorder._begin(self._row)
         return self

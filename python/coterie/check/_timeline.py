@@ -20,7 +20,7 @@ class Bar:
     lane: int
     first: int
     last: int | None
-    """None when the end is unknown, or of no account."""
+    """None if the end is unknown or does not matter."""
 
 
 READS = {"read", "get", "dequeue", "contains", "pop"}
@@ -74,10 +74,10 @@ def bars(
     ]
 
 
-# Okabe and Ito's colours, which colour-blind readers can tell apart, for light and for dark pages.
+# Okabe and Ito's colors, which color-blind readers can tell apart, for light and for dark pages.
 LIGHT = "--answered:#0072b2;--last:#d55e00;--perhaps:#009e73"
 DARK = "--answered:#56b4e9;--last:#e69f00;--perhaps:#2fc39a"
-# In a page, text has the page's colour, and a notebook says which theme it has. It may differ from the system's.
+# In a page, text has the page's color, and a notebook says which theme it has. It may differ from the system's.
 # Only a picture that is a file of its own follows the system.
 STYLE = f"""\
 .coterie-timeline{{{LIGHT};max-width:100%;height:auto;font:12px system-ui,sans-serif}}

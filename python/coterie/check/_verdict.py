@@ -22,7 +22,7 @@ SHOWN = 20
 
 @final
 class Verdict:
-    """The result of a check: the history is linearizable, violates linearizability, or it is unknown.
+    """The result of a check: linearizable, a violation, or unknown.
 
     Because of the three values, a verdict cannot be used as a bool: use ``is_linearizable`` and the like.
     :func:`linearizable` returns verdicts.
@@ -102,6 +102,9 @@ class Verdict:
         minimal: without any of its results, an order would exist. If a limit was reached first, it may not be
         minimal, and the text of the verdict says so. Operations whose result does not matter are included
         only if they are needed to explain the other results.
+
+        To find the conflict, the checker takes all operations up to the first impossible result. It then ignores each
+        result that the contradiction does not need. So the conflict holds whatever the other operations did.
         """
         return tuple(self._history[record] for record in self._conflict()[0])
 
@@ -286,10 +289,10 @@ def linearizable(
 
     Parameters
     ----------
-    history : History, or what one is made from
-        The history to check.
+    history : History, iterable, mapping or data frame
+        The history to check, or any argument that :class:`History` accepts.
     model : str or model, default "register"
-        The behaviour of the object: ``"register"``, ``"cas-register"``, ``"key-value"``, ``"queue"``,
+        The behavior of the object: ``"register"``, ``"cas-register"``, ``"key-value"``, ``"queue"``,
         ``"lock"``, ``"counter"``, ``"set"``, ``"list"``, ``"multi-register"``, an object such as
         ``check.Register(initial=0)``, or a :class:`Model` of your own.
     timeout : float, default 60
@@ -316,9 +319,9 @@ def linearizable(
     -----
     The problem is NP-complete. If every value is written only once, the check takes ``n log n`` time for
     registers, keys without ``cas`` and ``append``, queues, sets and lists that only grow, and counters that
-    increase by 1 or return their new value. Otherwise the check is a search, whose cost grows with the number
-    of operations that overlap; see the reductions in ``src/verification/check/linearizability/search.rs``. The GIL is
-    released during the check, and Ctrl-C interrupts it.
+    increase by 1 or return their new value. Locks with fencing tokens usually need no search either, even if some
+    outcomes are unknown. Otherwise the check is a search, whose cost grows with the number of operations that overlap.
+    The GIL is released during the check, and Ctrl-C interrupts it.
 
     References
     ----------

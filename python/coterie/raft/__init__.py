@@ -8,7 +8,7 @@
 
 From Ongaro's thesis ("Consensus: Bridging Theory and Practice", Stanford 2014): elections with pre-vote and priorities,
 replication, check-quorum, reads by rounds or leases, leadership transfer, learners, joint membership changes and
-snapshots. :mod:`coterie.sim` runs nodes in worlds where networks, disks and clocks fail.
+snapshots. :mod:`coterie.sim` runs nodes in simulations where networks, disks and clocks fail.
 
 Messages, records, events, requests, answers and errors each have a module of their own, because some names occur in
 several: a leader sends ``messages.Read`` to a follower, and a client sends ``requests.Read``.
@@ -143,9 +143,9 @@ class Node(_coterie.RaftNode):
     Parameters
     ----------
     id : int
-        The member's id; 1 or more in simulated worlds.
+        The member's id; 1 or more in simulations.
     cluster : int, default 0
-        The id of the cluster. The journal of another cluster is refused.
+        The id of the cluster. A write-ahead log of another cluster is rejected.
     election_timeout : float, default 0.3
         Seconds without a leader after which a follower asks for votes; the actual time is random, up to twice as long. A
         leader that receives no answers from a majority for this time steps down. At least twice `heartbeat_interval`.
@@ -237,7 +237,7 @@ class Node(_coterie.RaftNode):
             is_int = isinstance(value, int) and not isinstance(value, bool)
             if type(defaults[name]) is int and not (is_int and 0 <= value < 1 << 64):
                 raise _ConfigError(f"{name} is {value!r}; it must be an int, 0 or more")
-        # Testing for a protocol takes longer than all the rest, and a world starts many nodes.
+        # Testing for a protocol takes longer than all the rest, and a simulation starts many nodes.
         is_number = lease is not None and isinstance(lease, SupportsFloat)
         settings["lease"] = Lease(float(settings["lease"])) if is_number else lease
         return super().__new__(cls, id, settings)

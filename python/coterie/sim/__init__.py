@@ -6,9 +6,9 @@
     faults  ─┼──►  World(seed=…) ───┤
     clients ─┘                      └─ InvariantViolated: the seed, the step, and the last events
 
-A world runs its members in one thread, with one event queue and without a real clock. So the same seed gives
+A simulation runs its members in one thread, with one event queue and without a real clock. So the same seed gives
 the same run on every platform, with every Python version and every hash seed. Members are
-:class:`coterie.raft.Node` objects, or processes of your own (:class:`Process`), or both. Every world in which
+:class:`coterie.raft.Node` objects, or processes of your own (:class:`Process`), or both. Every simulation in which
 members use Raft checks Raft's invariants.
 
 Examples

@@ -18,7 +18,7 @@ class Clients:
     """Clients of a replicated store, whose answers are checked.
 
     The members run the store of a real :class:`coterie.Cluster`. Client sessions make most commands exactly-once,
-    even if a client retries them. The world checks that no acknowledged write is lost or applied twice, that reads
+    even if a client retries them. The simulation checks that no acknowledged write is lost or applied twice, that reads
     are linearizable, that refused operations have no effect, and all invariants of Raft.
 
     Attributes
@@ -30,7 +30,8 @@ class Clients:
     operations : collection of str, default ("put", "get")
         The kinds of operations, which are equally frequent: "put", "get", "lease_get", "stale_get",
         "compare_and_swap", "append" (reads the value, and then sets a longer one if it has not changed), "delete",
-        "session" (clients open and close sessions, and send most commands within them). Two more kinds are the work of an operator, during the first 50 seconds:
+        "session" (clients open and close sessions, and send most commands within them). Two more kinds simulate an
+        operator during the first 50 seconds:
         "transfer" moves the leadership, and "change" demotes, removes and promotes members.
     keys : int, default 10
         The number of keys.

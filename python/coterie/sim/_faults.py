@@ -1,4 +1,4 @@
-"""The faults of a simulated world, and plans of faults."""
+"""The faults of a simulation, and plans of faults."""
 
 from __future__ import annotations
 
@@ -70,12 +70,12 @@ class Fault:
     Attributes
     ----------
     start : float, default 0.0
-        When the fault begins: in seconds from the beginning of the world, or, in a plan for
+        When the fault begins: in seconds from the beginning of the simulation, or, in a plan for
         :meth:`World.run`, from the time of that call.
     length : float, default inf
         How long the fault lasts, in seconds.
     key : int, default 0
-        The seed of the fault's own random generator. So the removal of one fault leaves the draws of all
+        The seed of the fault's own random generator. Removing one fault therefore leaves the draws of all
         others unchanged. 0: the fault's position in the plan, counted from 1.
 
     Examples
@@ -359,7 +359,7 @@ class StalledDisk(Fault):
 
 @dataclass(frozen=True, slots=True)
 class Rot(Fault):
-    """A bit flips in a write-ahead log on the disk. Has an effect only in worlds with ``fidelity="bytes"``.
+    """A bit flips in a write-ahead log on the disk. Has an effect only in simulations with ``fidelity="bytes"``.
 
     Attributes
     ----------
@@ -372,10 +372,10 @@ class Rot(Fault):
 
 @dataclass(frozen=True, slots=True)
 class Heal(Fault):
-    """All faults at these processes and on the links among them end for good. The others keep their faults.
+    """All faults at these processes and on the links among them end permanently. The others keep their faults.
 
-    Faults before this one in the plan do not begin there later, either. Faults after it in the plan do, and so do
-    those that are added to the world afterwards.
+    At these processes, `Heal` also cancels the faults that come before it in the plan and have not started yet. It does
+    not affect faults that come after it in the plan, or that you add to the simulation later.
 
     Attributes
     ----------
@@ -392,7 +392,7 @@ class Faults(Sequence[Fault]):
     Parameters
     ----------
     faults : iterable of Fault
-        The faults, in any order. Each can be removed without a change of the others' random draws.
+        The faults, in any order. Removing one fault does not change the random draws of the others.
 
     Examples
     --------
@@ -411,7 +411,7 @@ class Faults(Sequence[Fault]):
         for fault in planned:
             if not isinstance(fault, Fault):
                 raise ConfigError(
-                    f"{fault!r} is no fault; it must be an object of a subclass of coterie.sim.Fault"
+                    f"{fault!r} is not a fault; it must be an instance of a subclass of coterie.sim.Fault"
                 )
         # Set the keys now, so that the other faults draw the same numbers after one fault was removed.
         self._faults = tuple(
@@ -420,7 +420,7 @@ class Faults(Sequence[Fault]):
 
     @staticmethod
     def swarm(**settings: Any) -> Swarm:
-        """Return a :class:`Swarm`, which draws a plan from the world's seed, with these settings."""
+        """Return a :class:`Swarm`, which draws a plan from the simulation's seed, with these settings."""
         return Swarm(**settings)
 
     def without(self, place: int) -> Faults:
@@ -466,7 +466,7 @@ class Swarm:
         Seconds after which no new fault begins. None: five sixths of the time of a run; 50 seconds for a plan
         that is given to :class:`World`.
     heals : bool, default True
-        Whether all faults at a random quorum end for good at the horizon. The other processes may stay
+        Whether all faults at a random quorum end permanently at the horizon. The other processes may stay
         broken.
     share : float, default 0.4
         The probability that a kind of fault is on.
@@ -479,7 +479,7 @@ class Swarm:
     jump_max : float, default 0.0
         The greatest jump of a clock, in seconds. 0: no jumps.
     early : float or None, default None
-        The share of the plans in which some messages are lost, repeated or delayed from the first moment on, and
+        The share of the plans in which some messages are lost, duplicated or delayed from the start, and
         a process may crash at once. Such plans test protocols that have finished before the other faults begin.
         None: half of the plans in tests of :func:`coterie.testing.worlds`, and none elsewhere.
 
@@ -518,9 +518,9 @@ class Swarm:
         members : int
             The number of processes.
         seconds : float, default 60.0
-            How long the world will run, in seconds. Used if `horizon` is None.
+            How long the simulation will run, in seconds. Used if `horizon` is None.
         start : float, default 0.0
-            When the first fault may begin, in seconds since the beginning of the world.
+            When the first fault may begin, in seconds since the beginning of the simulation.
         everybody : bool, default False
             Whether all processes heal at the horizon, instead of a random quorum. Needed if the voters of the
             cluster change.
@@ -542,7 +542,7 @@ class Swarm:
         # Multiples of the golden ratio spread evenly, so that the share is right for a few seeds in a row, too.
         if seed_of(seed * 0x9E37_79B9_7F4A_7C15) >= (self.early or 0.0) * 2**64:
             return
-        # Other draws than those of the world and of its other faults.
+        # Other draws than those of the simulation and of its other faults.
         random = _coterie.SimRandom(seed_of(~seed))
 
         def process() -> int | None:
@@ -593,7 +593,7 @@ def aimed(trace: Trace, seed: int) -> Fault | None:
     if not inputs:
         return None
     # Six choices for each input: three crash its process, and the others delay, lose or repeat its message.
-    # An input that is no message can only be met by a crash.
+    # Only a crash can affect an input that is not a message.
     # Multiples of the square root of 2 spread evenly, and independently of the choice in `Swarm._early`.
     number = seed_of(seed * 0x6A09_E667_F3BC_C908) * 6 * len(inputs) >> 64
     row, kind = inputs[number // 6], number % 6
@@ -601,7 +601,7 @@ def aimed(trace: Trace, seed: int) -> Fault | None:
     if kind < 3 or row.sent is None:
         length = 1.5 * random.unit()
         return Crash(node=cast("int", row.node), start=row.at, length=length, key=random.word() | 1)
-    # A nanosecond, the world's smallest time.
+    # A nanosecond, the simulation's smallest time.
     on, start, length = Links(row.peer, row.node), row.sent, 1e-9
     if kind == 3:
         return Reorder(rate=1.0, by=5 * random.unit(), on=on, start=start, length=length)
@@ -649,7 +649,7 @@ def plan_of(
 
 
 def healed_at(plan: Faults, members: int) -> float:
-    """Return from when on a quorum has no more faults; inf if the plan does not end with its healing."""
+    """Return the time after which a quorum has no faults; inf if the plan does not end with its healing."""
     # Only the last one counts, because faults after a `Heal` in the plan still begin.
     last = plan[-1] if plan else None
     if isinstance(last, Heal) and (not last.core or 2 * len(last.core) > members):

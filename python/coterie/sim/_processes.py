@@ -50,25 +50,29 @@ else:
 class Process:
     """The base class of your own protocols: six methods take inputs, and ``out`` takes the effects.
 
-    Write a subclass with the methods that you need. By default a request is refused, and the other methods do
-    nothing. After each crash, the world creates a new object and passes it the records from the write-ahead log. It
-    calls one method at a time.
+    Write a subclass with the methods that you need. By default, `request` answers with an error, and the
+    other methods do nothing. After each crash, the simulation creates a new object and passes it the records from the
+    write-ahead log. The simulation calls one method at a time.
 
     A process must be deterministic: it must not use a real clock, the ``random`` module or the order of a set
     of strings. Instead it is given the time, in seconds on its own clock, and a :class:`Random`. Messages,
     records and answers are encoded at once, so that processes share no state. They may consist of None, bool,
     int, float, str, bytes, list, tuple, dict, and frozen dataclasses of these; any other type raises a
-    ``TypeError``. An exception in a process stops the world with :class:`coterie.InvariantViolated`, whose
+    ``TypeError``. An exception in a process stops the simulation with :class:`coterie.InvariantViolated`, whose
     ``__cause__`` is that exception.
 
     Notes
     -----
-    Times are floats in seconds; the world counts whole nanoseconds. Up to 2^51 nanoseconds (26 days) a float
+    Times are floats in seconds; the simulation counts whole nanoseconds. Up to 2^51 nanoseconds (26 days) a float
     converts back to the same nanosecond. Float arithmetic is the same on every platform, so timers are
     deterministic, too.
 
-    In a world with :class:`coterie.raft.Node` members, messages of Raft arrive as the frozen dataclasses of
-    :mod:`coterie.raft.messages`, and a process may send them, too.
+    In a simulation with :class:`coterie.raft.Node` members, messages of Raft arrive as the frozen dataclasses of
+    :mod:`coterie.raft.messages`, and a process may send them, too. So you can write a Raft member in Python,
+    and the simulation still checks Raft's invariants.
+
+    To color its line in a :class:`Diagram`, a process reports its role:
+    ``out.notify(coterie.raft.events.Role("Leader", term, leader))``.
 
     Examples
     --------
@@ -81,6 +85,23 @@ class Process:
     >>> Echo().receive(0.0, 2, "ping", out)
     >>> out.effects
     [Send(to=2, message='pong')]
+
+    This member breaks Raft's rule of one vote per term, so two leaders are elected:
+
+    >>> from coterie import raft
+    >>> from coterie.raft import messages
+    >>> class VotesTwice(sim.Process):
+    ...     def receive(self, now, sender, message, out):
+    ...         match message:
+    ...             case messages.RequestPreVote(term=term):
+    ...                 out.send(sender, messages.PreVote(term, granted=True))
+    ...             case messages.RequestVote(term=term):
+    ...                 out.promise(sender, messages.Vote(term, granted=True))
+    >>> world = sim.World(lambda id: VotesTwice() if id == 3 else raft.Node(id), members=3, seed=1)
+    >>> world.partition([1], [2])  # both can still reach member 3
+    >>> world.run(seconds=30)
+    Traceback (most recent call last):
+    coterie.exceptions.InvariantViolated: ...election safety: ...
     """
 
     def start(self, now: float, random: Random, records: list[Any], out: Outbox) -> None:
@@ -126,7 +147,7 @@ class Process:
             Takes the effects.
         """
 
-    def request(self, now: float, id: int, request: Any, out: Outbox) -> None:  # noqa: ARG002 - for who overrides it
+    def request(self, now: float, id: int, request: Any, out: Outbox) -> None:  # noqa: ARG002 - for subclasses
         """Handle a request, which must be answered exactly once, now or later. By default it is refused.
 
         Parameters

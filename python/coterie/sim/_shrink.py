@@ -20,15 +20,15 @@ from coterie.sim._faults import Fault, Faults, Links
 if TYPE_CHECKING:
     from coterie.sim._world import World
 
-# Why a world is not the same when it runs again.
+# Why a simulation is not the same when it runs again.
 OUTSIDE = "the program uses a clock, random numbers or other state from outside of the simulation"
 
 Attempt: TypeAlias = Callable[["Faults", float], tuple["World", BaseException | None]]
-"""Runs a plan for at most so many seconds; gives the world, and what was raised."""
+"""Runs a plan for at most so many seconds; gives the simulation, and what was raised."""
 
 
 class TimeIsUp(BaseException):
-    """Stops a test that waits after the end of its world's time. Such a run neither passes nor fails."""
+    """Stops a test that waits after the end of its simulation's time. Such a run neither passes nor fails."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,11 +40,11 @@ class Shrunk:
     faults : Faults
         The remaining faults.
     seconds : float
-        How long the world runs until it fails, in seconds.
+        How long the simulation runs until it fails, in seconds.
     failure : BaseException
         The exception that the smallest run raised.
     world : World
-        The world of the smallest run, at its failure. It is recorded, so it has a full trace and can be
+        The simulation of the smallest run, at its failure. It is recorded, so it has a full trace and can be
         plotted.
     trials : int
         The number of runs that were tried.
@@ -94,7 +94,7 @@ def kind_of(error: BaseException) -> tuple[str, ...]:
         return (type(error).__qualname__, *_location(error))
     cause = error.__cause__
     if cause is None:
-        # Only messages of the world itself (which begin with the seed) are compared. The text of a history
+        # Only messages of the simulation itself (which begin with the seed) are compared. The text of a history
         # check differs in each run.
         detail = str(error).partition(f"{error.invariant}: ")[2]
         return (error.invariant, _pattern(detail) if str(error).startswith("seed ") else "")

@@ -1,4 +1,4 @@
-"""The trace of a world: the events that happened in it."""
+"""The trace of a simulation: the events that happened in it."""
 
 from __future__ import annotations
 
@@ -40,22 +40,22 @@ class Row:
     Attributes
     ----------
     at : float
-        The world's time, in seconds.
+        The simulation's time, in seconds.
     step : int
         The number of inputs that were handled before.
     node : int or None
-        The process of the event; None for an event of the whole world.
+        The process of the event; None for an event of the whole simulation.
     verb : str
-        The kind of event: an input ("receive"), an effect ("send"), or the begin or end of a fault.
+        The kind of event: an input ("receive"), an effect ("send"), or the start or end of a fault.
     peer : int or None
         The other process: the sender or the receiver of a message.
     fingerprint : str
         A hash of the event's content.
     text : str
-        A description of the event. Only faults have one unless the world was created with ``record=True``.
+        A description of the event. Only faults have one unless the simulation was created with ``record=True``.
     sent : float or None
-        When a message was sent that has arrived ("receive") or was lost at the receiver ("lost"). For a
-        message that was lost at the sender it is None.
+        The time at which the message was sent, if it has arrived ("receive") or was lost at the receiver ("lost").
+        None if the message was lost at the sender.
     role : str or None
         The new role of a member ("become"), such as "Leader".
     term : int or None
@@ -95,7 +95,7 @@ _LASTING = frozenset({"start", "crash", "begin", "end", "become"})
 
 
 class Trace(Sequence[Row]):
-    """The events of a world, in order: the last inputs, or all events if the world records them.
+    """The events of a simulation, in order: the last inputs, or all events if the simulation records them.
 
     Parameters
     ----------
@@ -185,7 +185,7 @@ class Trace(Sequence[Row]):
         Parameters
         ----------
         start, end : float, optional
-            The time span to draw, in seconds of the world's time. By default the whole trace.
+            The time span to draw, in seconds of the simulation's time. By default the whole trace.
         nodes : iterable of int, optional
             The processes to draw, in this order. By default all. Messages to and from other processes are
             left out.

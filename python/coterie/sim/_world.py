@@ -1,4 +1,4 @@
-"""The simulated world."""
+"""The simulation."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from coterie.sim._processes import Process
 from coterie.sim._shrink import OUTSIDE, Shrunk, TimeIsUp, kind_of, seconds_above, smallest, source
 from coterie.sim._trace import Trace
 
-# The number of events in the diagram that a notebook shows for a world.
+# The number of events in the diagram that a notebook shows for a simulation.
 _COMPACT = 60
 
-# How many times a test may let time pass after the end of its world, while a failure is shrunk. A loop with a
+# How many times a test may let time pass after the end of its simulation, while a failure is shrunk. A loop with a
 # fixed number of rounds stays below this limit; a loop that waits for a condition may never end.
 _WAITS_MAX = 10_000
 
@@ -44,12 +44,12 @@ class _Invariant:
 
     @property
     def due(self) -> float:
-        # Rounded to nanoseconds, like the world's own times, so that a repeated run checks at equal times.
+        # Rounded to nanoseconds, like the simulation's own times, so that a repeated run checks at equal times.
         return round(self.begins + (self.looks + 1) * self.every, 9)
 
 
 class World(_coterie.SimWorld):
-    """A simulated world: processes with their network, disks and clocks, whose invariants are checked.
+    """A simulation: processes with their network, disks and clocks, whose invariants are checked.
 
     Parameters
     ----------
@@ -62,16 +62,16 @@ class World(_coterie.SimWorld):
     seed : int, default 0
         The seed of all random draws.
     faults : Faults, Swarm or iterable of Fault, optional
-        The faults, whose times count from the beginning of the world.
+        The faults, whose times count from the beginning of the simulation.
     clients : Clients, optional
         Clients that send requests. All members must then be :class:`coterie.raft.Node` objects with equal
         settings.
     record : bool, default False
-        Whether :attr:`trace` keeps all events, with descriptions. Slow.
+        Whether :attr:`trace` keeps all events, with descriptions. Recording is slow.
     fidelity : {"values", "bytes"}, default "values"
         How messages are sent and records are stored. ``"values"`` passes objects, which is fast. ``"bytes"``
         uses the real network frames and the real write-ahead log format, so that links can damage bytes, a crash can
-        tear the last write, and bits can flip on the disk (:class:`Rot`). Worlds with processes in Python
+        tear the last write, and bits can flip on the disk (:class:`Rot`). Simulations with processes in Python
         support only ``"values"``.
     membership : coterie.raft.Membership, optional
         The initial members of the Raft cluster. By default all members are voters.
@@ -82,7 +82,7 @@ class World(_coterie.SimWorld):
     sync : (float, float), default (100e-6, 100e-6)
         The same for the duration of a disk sync.
     skew : float, default 3600.0
-        The latest time that a clock may show when the world begins, in seconds. Each clock draws its own
+        The latest time that a clock may show when the simulation begins, in seconds. Each clock draws its own
         time.
 
     Raises
@@ -92,9 +92,13 @@ class World(_coterie.SimWorld):
 
     Notes
     -----
-    Worlds with only Raft nodes run without the GIL: at some million steps per second, while other Python
-    threads can run. Ctrl-C interrupts a world within about ten milliseconds, and the world can continue
-    afterwards. The restart of a native node calls no Python code.
+    A *native* node is a :class:`coterie.raft.Node`. Simulations with only native nodes call no Python code, even when a
+    node restarts. They are therefore much faster than simulations with Python processes, and they release the GIL.
+    Ctrl-C interrupts a simulation within about ten milliseconds, and the simulation can continue afterwards.
+
+    While one thread runs a simulation, calls from other threads raise :class:`coterie.StoppedError` instead of waiting.
+
+    ``statistics["disturbed"]`` counts the messages that a fault has affected.
 
     Examples
     --------
@@ -129,7 +133,7 @@ class World(_coterie.SimWorld):
         sync: tuple[float, float] | None = None,
         skew: float | None = None,
     ) -> Self:
-        settings = dict(locals())  # to create the world again
+        settings = dict(locals())  # to create the simulation again
         for name in ("cls", "__class__", "factory", "faults", "record"):
             del settings[name]
         if not callable(factory):
@@ -176,7 +180,7 @@ class World(_coterie.SimWorld):
         return world
 
     _factory: Callable[[int], Node | Process] | type[Process]
-    # The plan of faults that the world was created with.
+    # The plan of faults that the simulation was created with.
     _planned: Faults
     _settings: dict[str, Any]
     # The user's calls that are not recorded as faults: time, method and arguments.
@@ -204,7 +208,8 @@ class World(_coterie.SimWorld):
         Raises
         ------
         InvariantViolated
-            An invariant was violated, or a process raised an exception. The world stays at this point.
+            An invariant was violated, or a process raised an exception. The simulation stays at this point. The
+            exception's ``trace.plot()`` draws the events that led to the violation.
         """
         __tracebackhide__ = True
         seconds = _span(seconds)
@@ -226,7 +231,7 @@ class World(_coterie.SimWorld):
         Parameters
         ----------
         predicate : callable
-            Is called with the world, and returns whether the condition holds.
+            A function that takes the simulation and returns whether the condition holds.
         seconds : float
             The longest simulated time to run, in seconds.
         every : float, default 0.01
@@ -256,7 +261,7 @@ class World(_coterie.SimWorld):
     def _advance(self, end: float) -> None:
         __tracebackhide__ = True  # pytest shows the line of the test
         if end > self.now >= self._until:
-            # The world's time has ended. Most tests finish anyway, but a test that waits for a later time
+            # The simulation's time has ended. Most tests finish anyway, but a test that waits for a later time
             # would loop forever.
             self._waits += 1
             if self._waits > _WAITS_MAX:
@@ -264,7 +269,7 @@ class World(_coterie.SimWorld):
         end = min(end, self._until)
         if self._violated is not None:
             raise self._violated
-        # The compiled world knows nothing of the user's invariants, so it runs from one check to the next.
+        # The compiled simulation knows nothing of the user's invariants, so it runs from one check to the next.
         while self._invariants:
             following = min(self._invariants, key=lambda invariant: invariant.due)
             if following.due > end:
@@ -287,7 +292,7 @@ class World(_coterie.SimWorld):
             cause, detail = error, f"{type(error).__name__}: {error}"
         trace = self.trace
         trace._violation = (self.steps, self.now, 0, f"{invariant.name}: {detail}")
-        # Kept, so that the world stays at its failure even if the caller catches the exception.
+        # Kept, so that the simulation stays at its failure even if the caller catches the exception.
         self._violated = InvariantViolated(
             f"seed {self.seed}, step {self.steps}, {self.now:.6f} s: {invariant.name}: {detail}",
             seed=self.seed,
@@ -305,14 +310,14 @@ class World(_coterie.SimWorld):
         name : str
             The name of the invariant in reports.
         holds : callable
-            Is called with the world. A false result or an exception is a violation.
+            A function that takes the simulation. A false result or an exception is a violation.
         every : float, default 0.1
             The simulated time between two checks, in seconds.
 
         Raises
         ------
         ConfigError
-            ``every`` is no positive number of seconds.
+            ``every`` is not a positive number of seconds.
 
         Examples
         --------
@@ -330,7 +335,7 @@ class World(_coterie.SimWorld):
     def check(self) -> None:
         """Raise an exception if an invariant was violated so far.
 
-        In a world with clients, it is also a violation if no write succeeds for too long after the faults
+        In a simulation with clients, it is also a violation if no write succeeds for too long after the faults
         at a quorum have ended. Faults that you cause yourself, such as by :meth:`partition`, end this check.
 
         Raises
@@ -343,9 +348,9 @@ class World(_coterie.SimWorld):
         self._check()
 
     def shrink(self, *, timeout: float = 30.0) -> Shrunk:
-        """Shrink the failure of this world: find a shorter run with fewer faults that fails in the same way.
+        """Shrink the failure of this simulation: find a shorter run with fewer faults that fails in the same way.
 
-        The world is created and run many times, with smaller and smaller plans of faults. Your own calls
+        The simulation is created and run many times, with smaller and smaller plans of faults. Your own calls
         (crashes, requests, invariants) are repeated at the same times. Each fault has its own random
         generator, so the removal of one fault does not change the others.
 
@@ -362,8 +367,8 @@ class World(_coterie.SimWorld):
         Raises
         ------
         ConfigError
-            The world has not failed, or the failure cannot be reproduced. In the latter case a process uses
-            randomness or time from outside of the world, and :func:`replay` finds out where.
+            The simulation has not failed, or the failure cannot be reproduced. In the latter case a process uses
+            randomness or time from outside of the simulation, and :func:`replay` finds out where.
 
         References
         ----------
@@ -386,7 +391,7 @@ class World(_coterie.SimWorld):
         """
         failure = self._failure()
         if failure is None:
-            raise ConfigError("nothing has failed in this world, so there is nothing to shrink")
+            raise ConfigError("this simulation has not failed, so there is nothing to shrink")
 
         def attempt(faults: Faults, seconds: float) -> tuple[World, BaseException | None]:
             world = self._again(faults, record=False)
@@ -395,7 +400,7 @@ class World(_coterie.SimWorld):
         minimal = smallest(attempt, self.faults, self.now, kind_of(failure), timeout)
         if minimal is None:
             raise ConfigError(
-                f"the failure could not be repeated: {OUTSIDE}; coterie.sim.replay finds the place"
+                f"the failure could not be repeated: {OUTSIDE}; coterie.sim.replay shows where the runs differ"
             )
         # Recording is slow, so only the smallest run is recorded.
         world = self._again(minimal.faults, record=True)
@@ -434,7 +439,7 @@ class World(_coterie.SimWorld):
         return None
 
     def _line(self, faults: Faults, seconds: float) -> str:
-        """Return one line of Python that repeats this world, to follow ``from coterie import raft, sim``."""
+        """Return one line of Python that repeats this simulation, to follow ``from coterie import raft, sim``."""
         defaults = {"fidelity": "values", "trace_rows": 256, "seed": 0}
         settings = {
             name: value
@@ -459,7 +464,7 @@ class World(_coterie.SimWorld):
         return "; ".join([f"world = {build}", *steps])
 
     def crash(self, node: int) -> None:
-        """Crash a process now. Records that are not durable may be lost, with promises that wait for them."""
+        """Crash a process now. Records that are not durable may be lost, and so may promises that wait for them."""
         self._does("crash", node)
 
     def restart(self, node: int) -> None:
@@ -481,7 +486,7 @@ class World(_coterie.SimWorld):
             self._inject((Crash(node=node, key=node),))
             return
         self._calls.append((self.now, verb, (node,)))
-        # The world cannot know when the user will undo this, so it no longer demands progress.
+        # The simulation cannot know when the user will undo this, so it no longer demands progress.
         self._expect_progress(inf)
         self._act(verb, node)
 
@@ -555,7 +560,7 @@ class World(_coterie.SimWorld):
 
     @property
     def end(self) -> float:
-        """When a test of :func:`coterie.testing.worlds` should stop, in simulated seconds; inf elsewhere.
+        """The simulated time at which a test of :func:`coterie.testing.worlds` should stop; inf outside a test.
 
         A test that lets time pass in a loop should check this value, so that its failures can be shrunk to a
         shorter time.
@@ -569,7 +574,7 @@ class World(_coterie.SimWorld):
 
     @property
     def trace(self) -> Trace:
-        """The last events; all events if the world was created with ``record=True``."""
+        """The last events; all events if the simulation was created with ``record=True``."""
         trace: Trace = self._trace
         if self._violated is not None and trace._violation is None:
             trace._violation = self._violated.trace._violation
@@ -587,13 +592,13 @@ class World(_coterie.SimWorld):
     ) -> Diagram:
         """Draw the events as a space-time diagram: processes are lines, messages are arrows.
 
-        The diagram covers the whole run, with descriptions, if the world was created with ``record=True``;
+        The diagram covers the whole run, with descriptions, if the simulation was created with ``record=True``;
         otherwise only the last events.
 
         Parameters
         ----------
         start, end : float, optional
-            The time span to draw, in seconds of the world's time. By default from the first event that is
+            The time span to draw, in seconds of the simulation's time. By default from the first event that is
             kept until now.
         nodes : iterable of int, optional
             The processes to draw, in this order. By default all. Messages to and from other processes are
@@ -628,12 +633,12 @@ class World(_coterie.SimWorld):
     def _repr_html_(self) -> str:
         try:
             return f"<div><code>{escape(repr(self))}</code>{self._last_part()._repr_html_()}</div>"
-        except StoppedError:  # the world is running
+        except StoppedError:  # the simulation is running
             return f"<code>{escape(repr(self))}</code>"
 
     def _last_part(self) -> Diagram:
         trace = self.trace
-        # Enough rows for a compact picture: a world that records keeps about eight rows for each event.
+        # Enough rows for a compact picture: a simulation that records keeps about eight rows for each event.
         count = _COMPACT * (8 if "send" in trace._columns["verb"] else 1)
         last: Trace = trace[-count:]
         return last.plot(end=self.now, events=_COMPACT)
@@ -649,27 +654,27 @@ class World(_coterie.SimWorld):
     def __repr__(self) -> str:
         try:
             return f"<World seed={self.seed} members={self.members} now={self.now:.6f} leader={self.leader}>"
-        except StoppedError:  # the world is running
+        except StoppedError:  # the simulation is running
             return f"<World seed={self.seed} members={self.members}>"
 
 
 def replay(build: Callable[[], World], seconds: float) -> str:
-    """Run a world twice, and check that both runs are the same.
+    """Run a simulation twice, and check that both runs are the same.
 
-    A run cannot be reproduced if a process uses anything from outside of the world: a real clock, ``random``,
-    or the order of a set of strings. A world that fails is run until its failure both times.
+    A run cannot be reproduced if a process uses anything from outside of the simulation: a real clock, ``random``,
+    or the order of a set of strings. A simulation that fails is run until its failure both times.
 
     Parameters
     ----------
     build : callable
-        Returns a new world. Create it with ``record=True``, so that a difference can be described.
+        Returns a new simulation. Create it with ``record=True``, so that a difference can be described.
     seconds : float
         The simulated time of each run, in seconds.
 
     Returns
     -------
     str
-        The digest of both worlds.
+        The digest of both simulations.
 
     Raises
     ------
@@ -690,7 +695,7 @@ def replay(build: Callable[[], World], seconds: float) -> str:
         # The same object twice would always agree with itself.
         if not isinstance(world, World) or world in runs:
             raise ConfigError(
-                "build must be a function that creates a new world, such as `lambda: sim.World(…)`"
+                "build must be a function that creates a new World, such as `lambda: sim.World(…)`"
             )
         # A failure is part of the run, and the digest covers the run up to there.
         with suppress(InvariantViolated):
@@ -713,7 +718,7 @@ def replay(build: Callable[[], World], seconds: float) -> str:
 
 def _taking_id(factory: Callable[..., Any]) -> Callable[[int], Any]:
     """Return a factory that takes an id, for a factory that may take no argument."""
-    if factory is Node:  # reading a signature takes as long as making a world
+    if factory is Node:  # reading a signature takes as long as making a simulation
         return factory
     try:
         signature = inspect.signature(factory)

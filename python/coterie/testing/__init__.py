@@ -1,15 +1,15 @@
-"""Simulated worlds as pytest tests: a test runs in many worlds, and a failure is reported with its causes.
+"""Run a pytest test in many simulations, and report the cause of a failure.
 
 The package contains a pytest plugin, which pytest finds by itself. It loads the compiled module only when a
 test needs it.
 
-- :func:`worlds` runs a test once for each of many seeds. The first world that fails is shrunk to a shorter
+- :func:`worlds` runs a test once for each of many seeds. The first simulation that fails is shrunk to a shorter
   run with fewer faults that still fails in the same way. The report contains the seed, the step, the last
   events, and a line of code that replays this run with its faults. The trace and a picture are saved.
-- ``--coterie-seed N`` runs only the world of this seed, ``--coterie-seeds N`` sets the number of worlds,
-  ``--coterie-shrink SECONDS`` limits the time for shrinking, and ``--coterie-artefacts FOLDER`` is where
+- ``--coterie-seed N`` runs only the simulation of this seed, ``--coterie-seeds N`` sets the number of simulations,
+  ``--coterie-shrink SECONDS`` limits the time for shrinking, and ``--coterie-artefacts DIRECTORY`` is where
   failures are saved.
-- The fixture ``coterie_world`` creates worlds in a test without :func:`worlds`, and ``coterie_seed`` is the
+- The fixture ``coterie_world`` creates simulations in a test without :func:`worlds`, and ``coterie_seed`` is the
   value of ``--coterie-seed``.
 
 Examples

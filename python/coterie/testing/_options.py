@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class Replay:
-    """The world that `coterie.testing.replay` runs, whether a test has run in it, and its first failure."""
+    """The simulation that `coterie.testing.replay` runs, whether a test has run in it, and its first failure."""
 
     seed: int
     faults: Faults | None

@@ -1,4 +1,4 @@
-"""The pytest plugin: options, fixtures, and reports about simulated worlds that failed.
+"""The pytest plugin: options, fixtures, and reports about simulations that failed.
 
 The compiled module is imported only when a test needs it. Pytest loads the plugin in every project of an
 environment, so it must also work with old versions of pytest; `pytest.StashKey` needs pytest 7.
@@ -19,7 +19,7 @@ from coterie.testing import _options
 if TYPE_CHECKING:
     from coterie.sim import World
 
-# The worlds of each running test.
+# The simulations of each running test.
 _worlds: WeakKeyDictionary[Any, list[World]] = WeakKeyDictionary()
 # The options of the sessions that are around this one.
 _before: list[_options.Options] = []
@@ -27,17 +27,20 @@ _before: list[_options.Options] = []
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """Declare the options."""
-    group = parser.getgroup("coterie", "simulated worlds of coterie.testing")
-    group.addoption("--coterie-seed", type=int, metavar="N", help="run the world of this seed alone")
-    group.addoption("--coterie-seeds", type=int, metavar="N", help="run so many worlds in each test")
+    group = parser.getgroup("coterie", "simulations of coterie.testing")
+    group.addoption("--coterie-seed", type=int, metavar="N", help="run only this seed")
+    group.addoption("--coterie-seeds", type=int, metavar="N", help="run each test with this many seeds")
     group.addoption(
-        "--coterie-shrink", type=float, metavar="SECONDS", help="how long a failure is shrunk; 0: not at all"
+        "--coterie-shrink",
+        type=float,
+        metavar="SECONDS",
+        help="time limit for shrinking a failure; 0 turns shrinking off",
     )
     group.addoption(
         "--coterie-artefacts",
         default=".coterie",
-        metavar="FOLDER",
-        help="where failures leave their traces and pictures; relative to the root (default: .coterie)",
+        metavar="DIRECTORY",
+        help="where to save the traces and diagrams of failures, relative to pytest's rootdir (default: .coterie)",
     )
 
 
@@ -47,12 +50,12 @@ def pytest_configure(config: pytest.Config) -> None:
     given = config.getoption
     seeds = given("--coterie-seeds")
     if seeds is not None and seeds < 1:
-        raise pytest.UsageError(f"--coterie-seeds {seeds}: a test needs at least one world")
+        raise pytest.UsageError(f"--coterie-seeds {seeds}: a test needs at least one seed")
     shrink = given("--coterie-shrink")
     # Written this way round, it also refuses NaN.
     if shrink is not None and not shrink >= 0:
         raise pytest.UsageError(f"--coterie-shrink is {shrink}; it must be a number of seconds, 0 or more")
-    # The other fields stay: `coterie.testing.replay` sets its world before it starts this session.
+    # The other fields stay: `coterie.testing.replay` sets its simulation before it starts this session.
     _options.current = replace(
         _options.current,
         seed=given("--coterie-seed"),
@@ -88,7 +91,7 @@ def coterie_seed() -> int:
 def coterie_world(request: pytest.FixtureRequest, coterie_seed: int) -> Iterator[Callable[..., World]]:
     """Return a function that creates a :class:`coterie.sim.World`; its default seed is ``coterie_seed``.
 
-    If the test fails and one of its worlds has failed, the report contains the smallest run that still fails.
+    If the test fails and one of its simulations has failed, the report contains the smallest run that still fails.
     """
     from coterie.sim import World  # noqa: PLC0415 - the extension is loaded only when a test wants it
 
@@ -108,7 +111,7 @@ def coterie_world(request: pytest.FixtureRequest, coterie_seed: int) -> Iterator
 # The old form of a hook wrapper, because pluggy before 1.2, as in Debian 12, does not support the new one.
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
-    """Add the stories of the failed worlds to the report of a failed test."""
+    """Add the reports of the failed simulations to the report of a failed test."""
     outcome = yield
     report: pytest.TestReport = outcome.get_result()
     if call.when == "call" and call.excinfo is not None and (made := _worlds.get(item)):
@@ -134,12 +137,12 @@ def pytest_testnodedown(node: Any) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """List the directories in which failed worlds were saved, and the tests whose worlds had too few faults."""
+    """List the directories of the saved failures, and the tests that had too few faults."""
     if _options.current.saved:
-        terminalreporter.section("worlds that failed")
+        terminalreporter.section("failed simulations")
         for directory in _options.current.saved:
             terminalreporter.write_line(_options.shown(directory))
     if _options.current.remarks:
-        terminalreporter.section("worlds without faults")
+        terminalreporter.section("simulations without faults")
         for remark in _options.current.remarks:
             terminalreporter.write_line(remark)

@@ -1,4 +1,4 @@
-"""Runs a test in many worlds, shrinks the first failure, and reports it."""
+"""Runs a test in many simulations, shrinks the first failure, and reports it."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ EVENTS = 16
 MINOR = frozenset({"set", "cancel", "synced", "link"})
 
 
-# The share of the worlds in which messages are lost, repeated and delayed from the first moment on. The others have
-# faults only later, so that they also test protocols that are in the middle of their work.
+# The share of the simulations in which messages are lost, repeated and delayed from the first moment on. The others
+# have faults only later, so that they also test protocols that are in the middle of their work.
 EARLY = 0.5
-# The greatest number of steps of a world that runs a second time, with a fault that is aimed at one of them. Longer runs
-# meet enough faults by chance, and would take too much time.
+# The greatest number of steps of a simulation that runs a second time, with a fault that is aimed at one of them.
+# Longer runs meet enough faults by chance, and would take too much time.
 SHORT = 1000
 
 
@@ -51,10 +51,10 @@ def worlds(
     shrink: float = SHRINK,
     **settings: Any,
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Run a test in many simulated worlds, and shrink the first world that fails.
+    """Run a test in many simulations, and shrink the first simulation that fails.
 
     The test has a parameter ``world``, a new :class:`coterie.sim.World`, in which it lets simulated time
-    pass, sends requests and checks the results. If the test lets no time pass, the world runs for ``seconds``
+    pass, sends requests and checks the results. If the test lets no time pass, the simulation runs for ``seconds``
     afterwards. In the end :meth:`World.check` is called. All other parameters are pytest's fixtures and
     parameters, as in any test.
 
@@ -64,19 +64,16 @@ def worlds(
         Returns the member with a given id, as for :class:`coterie.sim.World`. A class whose constructor takes
         no id is allowed, too.
     seeds : int or iterable of int, default 200
-        The number of worlds, which get the seeds 0, 1, …; or the seeds themselves.
+        The number of simulations, which get the seeds 0, 1, …; or the seeds themselves.
     members : int, default 3
-        The number of members in each world.
+        The number of members in each simulation.
     seconds : float, default 60.0
         The simulated time that the test is expected to take, in seconds. A swarm of faults spreads over the
         first five sixths of this time.
     faults : Faults, Swarm or iterable of Fault, optional
-        The faults in each world. By default they are drawn at random for each seed, half of the worlds have
-        faults from the first moment on (``early`` of :class:`coterie.sim.Swarm`), and a world of at most 1,000
-        steps runs a second time with one more fault, which is aimed at one of these steps: a message is lost,
-        late or repeated, or a process crashes.
+        The faults in each simulation. By default they are drawn at random for each seed; see the notes.
     shrink : float, default 30.0
-        The greatest time for shrinking a failure, in seconds; 0: do not shrink.
+        The time limit for shrinking a failure, in seconds. 0 turns shrinking off.
     **settings
         Further settings of :class:`coterie.sim.World`: ``clients``, ``fidelity``, ``latency``, …
 
@@ -93,9 +90,22 @@ def worlds(
     Notes
     -----
     The test may run twice for a seed, and many times while a failure is shrunk, so its result must not depend
-    on changes that it makes outside of the world. Its fixtures are set up once for all worlds. A test that lets
-    time pass in a loop should stop at :attr:`coterie.sim.World.end`, so that its failures can be shrunk to
-    shorter runs.
+    on changes that it makes outside of the simulation. Its fixtures are set up once for all simulations. A test that
+    lets time pass in a loop should stop at :attr:`coterie.sim.World.end`, so that its failures can be shrunk to shorter
+    runs.
+
+    Many protocols finish before the first random fault starts. By default, half of the simulations therefore have
+    faults from the start (``early`` of :class:`coterie.sim.Swarm`). Also, a simulation of at most 1,000 steps runs a
+    second time with one more fault, aimed at one of those steps. That fault loses, delays or duplicates a message, or
+    crashes a process. If a test passes although no message was sent or no fault affected a message, pytest's summary
+    says so.
+
+    The report of a failure lists the events up to the one that decided the failure. It also names a message that was
+    sent before its records were on disk, if the sender then crashed. After a failed assertion, the printed call of
+    :func:`replay` runs the test for its full time, so it passes only when the protocol is fixed.
+
+    Each failure is saved in a directory with the report (``story.txt``), the trace (``trace.jsonl``), a diagram
+    (``picture.svg``) and a script that reproduces the failure (``replay.py``).
 
     Examples
     --------
@@ -121,7 +131,7 @@ def worlds(
     ...     test_no_number_is_given_twice()
     ... except AssertionError as failure:
     ...     print(failure.__notes__[0].splitlines()[0])
-    seed ..., world ... of 50, step ...
+    seed ..., simulation ... of 50, step ...
     """
     if inspect.isfunction(factory) and (
         factory.__name__.startswith("test") or "world" in inspect.signature(factory).parameters
@@ -130,23 +140,21 @@ def worlds(
         return worlds()(factory)  # type: ignore[return-value]
     chosen = range(seeds) if isinstance(seeds, int) else tuple(seeds)
     if not chosen:
-        raise ConfigError(f"seeds is {seeds!r}; a test needs at least one world")
+        raise ConfigError(f"seeds is {seeds!r}; a test needs at least one seed")
     plan = Swarm() if faults is None else faults
     if isinstance(plan, Swarm):
         early = EARLY if plan.early is None else plan.early
-        # Fixed here, because a world would assume a run of 60 seconds.
+        # Fixed here, because a simulation would assume a run of 60 seconds.
         plan = replace(plan, horizon=plan._horizon(seconds), early=early)
     elif isinstance(plan, Iterator):
-        plan = list(plan)  # the first world would use it up
-    # The trace keeps all steps of a short world, because `aimed` chooses among them.
+        plan = list(plan)  # the first simulation would use it up
+    # The trace keeps all steps of a short simulation, because `aimed` chooses among them.
     made = {"members": members, "faults": plan, "trace_rows": 2 * SHORT, **settings}
 
     def decorate(test: Callable[..., None]) -> Callable[..., None]:
         signature = inspect.signature(test)
         if "world" not in signature.parameters:
-            raise ConfigError(
-                f"{test.__qualname__} needs a parameter `world`, which receives the simulated world"
-            )
+            raise ConfigError(f"{test.__qualname__} needs a parameter `world`, which receives the simulation")
 
         others = [it for name, it in signature.parameters.items() if name != "world"]
         shown = signature.replace(parameters=others)
@@ -180,7 +188,7 @@ def replay(
     faults: Faults | Iterable[Fault] | None = None,
     seconds: float = inf,
 ) -> None:
-    """Run one world of a test again. The report of a failure contains the call.
+    """Run one simulation of a test again. The report of a failure contains the call.
 
     Parameters
     ----------
@@ -189,19 +197,19 @@ def replay(
         fixtures and with the project's settings; or the decorated function itself. The path is relative to the
         current directory.
     seed : int
-        The seed of the world.
+        The seed of the simulation.
     faults : Faults or iterable of Fault, optional
         The faults, instead of those that the seed would draw.
     seconds : float, default inf
-        The simulated time at which the world ends.
+        The simulated time at which the simulation ends.
 
     Raises
     ------
     BaseException
-        Any exception that the test raises in this world.
+        Any exception that the test raises in this simulation.
     ConfigError
-        No world was run, because the test does not exist or was skipped; or pytest failed for another reason
-        than the world.
+        No simulation was run, because the test does not exist or was skipped; or pytest failed for another reason
+        than the simulation.
 
     Examples
     --------
@@ -231,13 +239,13 @@ def replay(
     if wanted.failure is not None:
         raise wanted.failure
     if status != 0:
-        whether = "the world held" if wanted.ran else "no world was run"
+        whether = "the simulation passed" if wanted.ran else "no simulation was run"
         raise ConfigError(
-            f"{whether}, and pytest has ended {test!r} with exit status {status}: see what it says"
+            f"{whether}, and pytest finished {test!r} with exit status {status}; see pytest's output"
         )
     if not wanted.ran:
         raise ConfigError(
-            f"no world was run: {test!r} was skipped, or is not decorated with coterie.testing.worlds"
+            f"no simulation was run: {test!r} was skipped, or is not decorated with coterie.testing.worlds"
         )
 
 
@@ -308,15 +316,15 @@ class _Test:
             sent += world.statistics["sent"]
             disturbed += world.statistics["disturbed"]
             if raised is not None and _is_timeout(raised):
-                # The timer of pytest-timeout fires only once, so running this world again might never end.
+                # The timer of pytest-timeout fires only once, so running this simulation again might never end.
                 raised.add_note(f"seed {seed}, step {world.steps}; not run again, because it took too long")
                 raise raised
             if raised is not None:
-                self.explain(seed, world, raised, f"world {number} of {len(seeds)}")
+                self.explain(seed, world, raised, f"simulation {number} of {len(seeds)}")
         if sent and not disturbed and self.settings["faults"]:
-            self.remark(f"no fault met any of the {sent:,} messages in {len(seeds)} worlds")
+            self.remark(f"no fault affected any of the {sent:,} messages in {len(seeds)} simulations")
         elif not sent and self.settings["members"] > 1:
-            self.remark(f"no member sent another one a message in {len(seeds)} worlds")
+            self.remark(f"no member sent a message to another in {len(seeds)} simulations")
 
     def remark(self, text: str) -> None:
         """Say what a test that has passed does not prove: in pytest's summary, and in the log."""
@@ -371,7 +379,7 @@ class _Test:
                     returned.close()  # suppresses Python's less helpful warning that it was never awaited
                 raise _NotRunError(
                     f"{self.name} returned {what}, so nothing of it has run: a test of coterie.testing.worlds is a"
-                    " plain `def` without `yield`. Time in a world is simulated: world.run() lets it pass, and there is"
+                    " plain `def` without `yield`. Time is simulated: world.run() lets it pass, and there is"
                     " nothing to await"
                 )
 
@@ -384,8 +392,8 @@ class _Test:
             minimal = smallest(functools.partial(self.attempt, seed), plan, length, kind, timeout)
             if minimal is None:
                 raised.add_note(
-                    f"seed {seed}: this failure did not occur again in the same world, because {OUTSIDE};"
-                    " coterie.sim.replay finds the place"
+                    f"seed {seed}: this failure did not occur again with the same seed, because {OUTSIDE};"
+                    " coterie.sim.replay shows where the runs differ"
                 )
                 raise raised
         least = minimal.faults if minimal else plan
@@ -404,17 +412,17 @@ class _Test:
                 f" in {minimal.trials} runs{'' if minimal.exhausted else ', until it was stopped'}"
             )
         if counts["sent"]:
-            lines.append(f"{counts['disturbed']} of {counts['sent']} messages met a fault")
+            lines.append(f"{counts['disturbed']} of {counts['sent']} messages were affected by a fault")
         lines += story.events()
         rest = f"seed={seed}, faults={source(least)}"
-        # Only a failure of the world itself has a time. For one of the test, an early end could be the cause.
+        # Only a failure of the simulation itself has a time. For one of the test, an early end could be the cause.
         if small._failure() is not None:
             rest += f", seconds={seconds_above(until)!r}"
         here = _options.shown(_options.current.test)
         line = f"coterie.testing.replay({repr(here) if here else self.name}, {rest})"
         lines += ["replay, after `import coterie.testing; from coterie import sim`:", f"  {line}"]
         if here:
-            lines.append(f"the whole world: pytest {shlex.quote(here)} --coterie-seed {seed}")
+            lines.append(f"without shrinking: pytest {shlex.quote(here)} --coterie-seed {seed}")
         # The saved script starts in pytest's root directory, and the printed line in the current one.
         lines += story.save("\n".join(lines), f"coterie.testing.replay({_from_root()!r}, {rest})")
         failure.add_note("\n".join(lines))
@@ -435,7 +443,7 @@ def _is_timeout(raised: BaseException) -> bool:
 
 @dataclass
 class _Report:
-    """The report of a failed world."""
+    """The report of a failed simulation."""
 
     world: World
 
@@ -462,15 +470,13 @@ class _Report:
             elif row.verb in {"answer", "send"} and row.node in unsaved:
                 early[row.node] = row
             elif row.verb == "crash" and row.node in early:
-                lines = [
-                    "this left before the records of its process were on the disk, and then the process crashed:"
-                ]
+                lines = ["the process sent this before its records were on disk, and then crashed:"]
                 lines += [f"  {early.pop(row.node)}", "  `out.promise` waits for the records"]
         # Raft's own members send only what a crash cannot make untrue.
         return lines if any(isinstance(node, Process) for node in self.world.nodes.values()) else []
 
     def save(self, story: str, line: str) -> list[str]:
-        """Save the report, the trace and a picture in the directory for artefacts; return a line about that."""
+        """Save the report, the trace and a picture in the directory for artifacts; return a line about that."""
         root = _options.current.artefacts
         if root is None or not _options.current.test:
             return []
@@ -482,7 +488,7 @@ class _Report:
             (directory / "replay.py").write_text(_script(line, directory), encoding="utf-8")
             (directory / "trace.jsonl").write_text(self.world.trace.to_json(), encoding="utf-8")
             self.world.plot().save(directory / "picture.svg")
-        except Exception as error:  # noqa: BLE001 - whatever it is, the failure itself must be told
+        except Exception as error:  # noqa: BLE001 - whatever it is, the failure itself must be reported
             return [f"not all files could be saved: {type(error).__name__}: {error}"]
         _options.current.saved.append(directory)
         return [f"saved: {_options.shown(directory)}"]
@@ -512,14 +518,14 @@ os.chdir(Path(__file__).parent / {root!r})
 
 
 def _ignore(root: Path) -> None:
-    """Keep the directory for artefacts out of version control."""
+    """Keep the directory for artifacts out of version control."""
     marker = root / ".gitignore"
     if not marker.exists():
         marker.write_text("*\n", encoding="utf-8")
 
 
 def story_of(world: World) -> str | None:
-    """Return the report of a world from the fixture `coterie_world`; None if the world has not failed."""
+    """Return the report of a simulation from the fixture `coterie_world`; None if the simulation has not failed."""
     failure = world._failure()
     if failure is None:
         return None

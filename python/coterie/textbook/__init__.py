@@ -7,14 +7,16 @@ class or function                    what it shows
 :class:`DistributedSystem`           a group of nodes: majority decisions, load balancing, backups
 :class:`Paxos`, :func:`paxos`        consensus on a single value, which never changes
 :class:`Raft`, :func:`raft`          one leader in each term, and a replicated log
-:class:`Ledger`                       a chain of blocks on which nodes agree although some of them lie
+:class:`Ledger`                      a chain of blocks on which nodes agree although some of them lie
 :func:`picture`                      the messages of two-phase commit, Paxos and the ledger, as a diagram
 :class:`PaxosProposer` and others    the same protocols by hand, one message after the other
 :class:`Coordinator`                 messages of :func:`coterie.two_phase_commit` and similar functions
 ===================================  ==========================================================================
 
-Each class is a thin interface to a protocol core in Rust. The page "Protocols" of the documentation describes
-their guarantees, and when calls block. For data that must survive this process, see :func:`coterie.connect`.
+Each class is a thin interface to a protocol core in Rust. The manual's page "Protocols for teaching" lists their
+guarantees. Each core is tested in simulations with the faults that it tolerates. Paxos, Raft and the election tolerate
+crashes of a minority, and lost, duplicated and late messages. The ledger also tolerates lies. Gossip and two-phase
+commit stay correct in a network partition. For data that must survive this process, see :func:`coterie.connect`.
 
 Examples
 --------

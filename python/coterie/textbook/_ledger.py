@@ -101,8 +101,8 @@ class Ledger(Group):
     nodes : iterable
         The members: your own objects, or just names. ``str`` gives them their names, which must differ.
     seed : int, default 0
-        The seed of the network's delays and of the nodes' keys. The keys are for lessons: whoever knows the seed knows
-        them.
+        The seed of the network's delays and of the nodes' keys. The keys are only for teaching: anyone who knows the
+        seed can compute them.
 
     Attributes
     ----------
@@ -113,6 +113,11 @@ class Ledger(Group):
     ------
     ConfigError
         `nodes` is empty, or two nodes have the same name.
+
+    Notes
+    -----
+    The nodes agree on which entries were written, not on whether the entries are true. A liar can write entries of its
+    own, as any node can.
 
     Examples
     --------
@@ -260,22 +265,22 @@ class Ledger(Group):
         Parameters
         ----------
         proof : LedgerProof
-            A proof of :meth:`proof`.
+            A result of :meth:`proof`.
 
         Raises
         ------
         ConfigError
-            `proof` is no proof.
+            `proof` is not a :class:`LedgerProof`.
         """
         if not isinstance(proof, LedgerProof):
-            raise ConfigError(f"proof is {proof!r}; it must be what Ledger.proof returns")
+            raise ConfigError(f"proof is {proof!r}; it must be a result of Ledger.proof")
         return self._members.proven(proof.data) == (proof.height, proof.entry)
 
     def lie(self, node: Any) -> None:
         """Let a node lie from now on.
 
-        It tells one half of the other nodes another story than the other half: it proposes two different blocks, and
-        votes for both. Liars do not help each other, so a ledger often survives more of them than it has to.
+        The node proposes one block to half of the other nodes and a different block to the rest, and votes for both.
+        Liars do not cooperate, so a ledger often survives more liars than the protocol guarantees.
 
         Parameters
         ----------
@@ -340,7 +345,7 @@ class Ledger(Group):
         return [_block(row, names) for row in self._rows(index)[0]]
 
     def _repr_svg_(self) -> str:
-        """Draw the chain of each honest node. Equal blocks have equal colours."""
+        """Draw the chain of each honest node. Equal blocks have equal colors."""
         chains = {
             name: self._chain(index) for index, name in enumerate(self._names) if index not in self._away
         }
@@ -404,8 +409,8 @@ def verify_ledger(path: str | PathLike[str]) -> list[LedgerBlock]:
     >>> ledger = textbook.Ledger(["a", "b", "c", "d"])
     >>> for entry in ["Ann pays Bob 5", "Bob pays Cid 2"]:
     ...     height = ledger.append(entry)
-    >>> with tempfile.TemporaryDirectory() as folder:
-    ...     path = ledger.save(Path(folder) / "ledger")
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     path = ledger.save(Path(directory) / "ledger")
     ...     assert textbook.verify_ledger(path) == ledger.blocks
     ...     _ = path.write_text(path.read_text().replace("pays Cid 2", "pays Cid 9"))
     ...     try:

@@ -232,7 +232,7 @@ class Raft(Group):
         leader = self._world.leader
         if leader is None:
             return None
-        # A deadline is a time on the member's own clock, which differs from the world's.
+        # A deadline is a time on the member's own clock, which differs from the simulation's.
         deadline = self._world.clock(leader) + TIMEOUT
         asked = self._world.request(leader, requests.Propose((command,), deadline))
         self._world.run_until(lambda world: world.answer(asked) is not None, TIMEOUT)

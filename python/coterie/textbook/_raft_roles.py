@@ -78,10 +78,10 @@ class _Machines:
 
 
 class RaftLeader(_Machines):
-    """The first of some nodes, which asks the others for their votes, leads them, and replicates a value.
+    """The first node of a list, which asks the other nodes for their votes and then replicates a value.
 
     Each call of `request` returns the next messages of the protocol. Pass them to :class:`RaftFollower`, and the
-    answers to `respond`. You may leave out or repeat messages, as a network does.
+    answers to `respond`. You may drop or duplicate messages, as a network does.
 
     Parameters
     ----------
@@ -89,12 +89,27 @@ class RaftLeader(_Machines):
         All members: your own objects, or just names. The methods ``receive_vote(candidate)`` and
         ``receive_log(log)`` are called on nodes that have them.
     value : object, optional
-        The value to replicate after the election; none if it is None. It must be possible to pickle it.
+        The value to replicate after the election; none if it is None. It must be picklable.
 
     Attributes
     ----------
     nodes : list
         The members, in order.
+
+    Notes
+    -----
+    The messages are those of Coterie's real Raft. They print in this notation:
+
+    ``1/3``
+        The log entry at index 3, written in term 1.
+    ``previous=1/2``
+        The entry before the new ones. A follower that lacks this entry rejects the new ones.
+    ``commit=2``
+        All entries up to index 2 are committed.
+    ``[1/2 blank, 1/3 "x = 1"]``
+        The new entries. Each leader starts its term with a blank entry.
+    ``beat=1@0.26ms``
+        The first heartbeat, and the time at which it was sent.
 
     Examples
     --------

@@ -101,7 +101,7 @@ pub enum ElectionError {
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ElectionMutant {
-    /// A member votes for every candidate that asks.
+    /// A member votes forevery candidate that asks.
     VotesTwice,
     /// A vote is sent before it is on the disk.
     VotesBeforeItsRecord,

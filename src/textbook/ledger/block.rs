@@ -14,7 +14,7 @@ use crate::base::wire::Encode;
 pub struct LedgerEntry {
     /// A number that tells entries with the same data apart.
     pub number: u64,
-    /// What the user wrote.
+    /// The user's text.
     pub data: Bytes,
 }
 
@@ -28,7 +28,7 @@ pub struct BlockId {
     pub hash: Bytes,
 }
 
-/// What the hash of a block covers.
+/// The fields that the hash of a block covers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub struct BlockHeader {
     /// The height of the block.
@@ -50,7 +50,7 @@ pub struct LedgerBlock {
     pub entries: Vec<LedgerEntry>,
 }
 
-/// What a member votes for.
+/// The subject of a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
 pub enum BallotKind {
     /// The block is valid, and the first one at its height.
@@ -92,7 +92,7 @@ impl fmt::Debug for LedgerBallot {
 /// The signatures of a quorum under the same ballot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub struct LedgerCertificate {
-    /// What they voted for.
+    /// The subject of the votes.
     pub ballot: LedgerBallot,
     /// The signatures, by member.
     pub signatures: Vec<(NodeId, Bytes)>,
@@ -200,7 +200,7 @@ impl LedgerKeys {
         self.members.keys().nth(turn as usize).copied()
     }
 
-    /// Where the chain begins: the parent of its first block.
+    /// The start of the chain: the parent of its first block.
     pub fn genesis(&self) -> BlockId {
         BlockId { height: 0, hash: self.chain.clone() }
     }

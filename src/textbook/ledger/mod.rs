@@ -56,7 +56,7 @@ pub enum LedgerMessage {
     /// A vote of the sender, with its signature.
     #[tag(3)]
     Vote(LedgerBallot, Bytes),
-    /// Asks for everything from a height on.
+    /// Asks foreverything from a height on.
     #[tag(4)]
     Ask {
         /// The first height of which the sender lacks something.
@@ -606,7 +606,7 @@ impl Protocol for Ledger {
         } else if let Some(height) = self.written.get(&entry) {
             out.answer(id, Ok(*height));
         } else {
-            // Whoever leads next must know the entry, and the others must time out if it is not written.
+            // The next leader must know the entry, and the others must time out if it is not written.
             for peer in self.peers() {
                 out.send(peer, LedgerMessage::Entries(vec![entry.clone()]));
             }

@@ -1,4 +1,4 @@
-//! Single-decree Paxos (Lamport, "Paxos Made Simple", 2001): a group chooses one value, for good.
+//! Single-decree Paxos (Lamport, "Paxos Made Simple", 2001): a group chooses one value, which never changes.
 //!
 //! ```text
 //!   proposer    Prepare ballot ──►  acceptors    Prepared: none below this ballot, and what was accepted before
@@ -209,7 +209,7 @@ impl Paxos {
 
     fn alarm(&mut self, now: Instant, out: &mut Outbox<Self>) {
         let least = RETRY_AFTER * (1 << self.attempts.min(DOUBLINGS));
-        // Two proposers could interrupt each other for ever. The random part lets one of them finish.
+        // Two proposers could interrupt each other forever. The random part lets one of them finish.
         let drawn = Duration::from_nanos(self.random.below(least.as_nanos() as u64));
         self.attempts += 1;
         self.is_set = true;
@@ -243,7 +243,7 @@ impl Paxos {
     }
 
     fn accept(&mut self, ballot: Ballot, value: Bytes, out: &mut Outbox<Self>) {
-        // Whoever accepts a ballot also promises it: otherwise a lower one could still be accepted afterwards.
+        // A member that accepts a ballot also promises it: otherwise a lower one could still be accepted afterwards.
         self.promised = self.promised.max(ballot);
         let vote = Some((ballot, value.clone()));
         if self.accepted != vote {

@@ -40,7 +40,7 @@ impl ProgressJudge {
         if self.from.is_some() {
             self.longest = self.longest.max(at - self.last);
         }
-        // `last` lies in the future until the time from which progress is expected.
+        // `last` is in the future until the time from which progress is expected.
         self.last = self.last.max(at);
         Ok(())
     }

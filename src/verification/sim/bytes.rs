@@ -63,7 +63,7 @@ where
             Ok(None) => Err("the frame claims to be longer than its bytes".to_owned()),
             Err(bad) => Err(bad.to_string()),
         };
-        // The simulator knows whether it damaged the frame, so it can judge the checksum in both directions.
+        // The simulator knows whether it damaged the frame, so it can test the checksum in both directions.
         match (damaged, read) {
             (false, Ok(message)) => Ok(message),
             (true, Err(words)) => Err(Damage::Noticed(words)),

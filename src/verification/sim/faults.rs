@@ -127,14 +127,14 @@ pub enum FaultKind {
         /// The member that it affects.
         node: NodeId,
     },
-    /// At these processes and on the links among them, all active faults end for good, and so do those before this one
+    /// At these processes and on the links among them, all active faults end permanently, and so do those before this one
     /// in the plan that have not begun yet. The other processes stay as they are. An empty list means all processes.
     Heal {
         /// The members that are healed.
         core: Vec<NodeId>,
     },
-    /// A bit flips in a part of the journal that was on the disk before the last sync. The process notices when it
-    /// starts again, and then stays down for good. Only in worlds that run [through bytes](super::ByteMedium).
+    /// A bit flips in a part of the write-ahead log that was on the disk before the last sync. The process notices when it
+    /// starts again, and then stays down permanently. Only in worlds that run [through bytes](super::ByteMedium).
     Rot {
         /// The member that it affects.
         node: NodeId,
@@ -324,7 +324,7 @@ impl Fault {
 /// The faults that a [`FaultKind::Heal`] has ended. Later ones have an effect again, such as those that a user adds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct HealedFaults {
-    /// The index of the heal in the plan: it ends all faults before it for good, even those that have not begun.
+    /// The index of the heal in the plan: it ends all faults before it permanently, even those that have not begun.
     pub(super) before: usize,
     /// The time of the heal, which also ends the active faults after it in the plan.
     pub(super) began_before: Instant,
@@ -384,7 +384,7 @@ impl FaultPlan {
 pub struct Swarm {
     /// The number of processes. Their ids count from 1.
     pub members: u64,
-    /// The time after which no fault begins. A drawn quorum heals for good then, and the rest may stay broken.
+    /// The time after which no fault begins. A drawn quorum heals permanently then, and the rest may stay broken.
     pub horizon: Duration,
     /// Whether a quorum heals at the horizon.
     pub heals: bool,
@@ -442,7 +442,7 @@ impl Swarm {
                 self.strike(kind, &mut random, &mut plan);
             }
         }
-        // Last in the plan, because a heal ends the faults before it for good, even those that have not
+        // Last in the plan, because a heal ends the faults before it permanently, even those that have not
         // begun.
         if self.heals {
             self.heal(&mut root, &mut plan);
@@ -536,7 +536,7 @@ impl Swarm {
         })
     }
 
-    /// Heals a quorum for good. Each of the other processes gets at most one fault that never ends.
+    /// Heals a quorum permanently. Each of the other processes gets at most one fault that never ends.
     fn heal(&self, root: &mut Random, plan: &mut FaultPlan) {
         let mut random = root.split();
         let mut core = self.shuffled(&mut random);

@@ -28,7 +28,7 @@ pub trait Medium<P: Protocol> {
         0
     }
 
-    /// Damages a message on its way, as drawn by `word`. Returns `None` if nothing in it would be recognisable, so
+    /// Damages a message on its way, as drawn by `word`. Returns `None` if nothing in it would be recognizable, so
     /// that it is lost.
     fn damage(parcel: Self::Parcel, word: u64) -> Option<Self::Parcel>;
 }

@@ -93,7 +93,7 @@ pub(super) struct ProcessAlarms<T> {
 
 struct ProcessAlarm<T> {
     timer: T,
-    /// When the timer expires, on the process's clock; `None` if it was cancelled.
+    /// When the timer expires, on the process's clock; `None` if it was canceled.
     at: Option<Instant>,
     /// The event in the queue that checks this timer: its number, and the simulated time at which it is due.
     event: Option<(u32, u64)>,
@@ -105,7 +105,7 @@ pub(super) enum AlarmResult {
     Now,
     /// The timer was set to a later time.
     Later(Instant),
-    /// The timer was cancelled, or a newer event checks it.
+    /// The timer was canceled, or a newer event checks it.
     Never,
 }
 

@@ -1,7 +1,7 @@
-//! The common parts of the standard worlds: clients, an operator, and judges for any protocol that contains Raft.
+//! The common parts of the standard worlds: clients, an operator, and checkers for any protocol that contains Raft.
 //!
 //! There are five members, three clients, ten keys, and a hundred operations per second in all. The seed switches
-//! each kind of fault and of operation on or off. At the horizon a drawn quorum heals for good while the other
+//! each kind of fault and of operation on or off. At the horizon a drawn quorum heals permanently while the other
 //! members stay broken, and the quorum must make progress. `tests/scenarios` draws the settings from a seed.
 
 mod fingerprint;

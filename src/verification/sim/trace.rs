@@ -1,4 +1,7 @@
 //! The trace of a world: a digest of all events, the last events, and a full recording if the settings ask for one.
+//!
+//! The digest covers the events, not how they are displayed. Tests compare digests with stored values, so
+//! data that only diagrams need must stay out of the digest.
 
 use std::fmt::{self, Debug, Write};
 use std::hash::{Hash, Hasher};
@@ -177,7 +180,7 @@ pub enum TraceVerb {
     Checkpoint,
     /// A timer was set.
     Set,
-    /// A timer was cancelled.
+    /// A timer was canceled.
     Cancel,
     /// A request was answered.
     Answer,

@@ -433,7 +433,7 @@ where
         self.processes.get(self.index(node)?)?.alive.as_ref().map(|(_, host)| host)
     }
 
-    /// The watcher that judges this world.
+    /// The watcher that checks this world.
     pub const fn watch(&self) -> &W {
         &self.watch
     }

@@ -435,7 +435,7 @@ def test_a_table_is_read_as_spreadsheets_save_it(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("before", "after", "complaint"),
     [
-        ("OK", "good", "line 5, column 'outcome': 'good' is no outcome"),
+        ("OK", "good", "line 5, column 'outcome': 'good' is not an outcome"),
         ("3.5.2026 13:00", "after lunch", "line 8, column 'start': 'after lunch' is not a time"),
         ("3.5.2026 13:00", "31.2.2026", "line 8, column 'start': '31.2.2026' is not a time"),
         ("[7, 1e3]", "[7, 1e3", "line 7, column 'value': '.7, 1e3' is not a list in JSON"),
@@ -455,7 +455,7 @@ def test_a_decimal_mark_must_not_change_its_meaning_in_a_table() -> None:
     table = "process;operation;start;end\na;read;0,5;1,5\na;read;{};3000\n"
     assert linearizable(History.from_csv(table.format("2,25"))).is_linearizable
     with pytest.raises(
-        coterie.ConfigError, match=r"line 3, column 'start': '2\.250' has another decimal mark"
+        coterie.ConfigError, match=r"line 3, column 'start': '2\.250' has a different decimal mark"
     ):
         History.from_csv(table.format("2.250"))
 
@@ -597,10 +597,10 @@ def test_what_a_model_does_not_know_is_refused(model: str, row: tuple[str, Any, 
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [
-        ({"model": "stack"}, "there is no model 'stack'; there are register"),
-        ({"model": PlainRegister}, "make an object of it"),
+        ({"model": "stack"}, "there is no model 'stack'; the models are register"),
+        ({"model": PlainRegister}, "pass an instance"),
         ({"model": object()}, "a model needs initial"),
-        ({"model": check.Counter(initial="0")}, "initial is .0.; a counter begins with an int"),  # type: ignore[arg-type]
+        ({"model": check.Counter(initial="0")}, "initial is .0.; the initial value of a counter"),  # type: ignore[arg-type]
         ({"timeout": 0}, "timeout: seconds"),
         ({"timeout": math.nan}, "timeout: seconds"),
         ({"memory_limit": 0}, "memory_limit: bytes"),
@@ -834,11 +834,11 @@ def test_a_recorder_writes_down_what_became_of_each() -> None:
         recording.fail()
     with recorder.operation("c", "get", key="k") as recording:
         recording.unknown()
-        with pytest.raises(coterie.StoppedError, match="ended already"):
+        with pytest.raises(coterie.StoppedError, match="already ended"):
             recording.ok(1)
     with recorder.operation("d", "put", key="k", value=4) as recording:
         under_way = recorder.history()
-        with pytest.raises(coterie.StoppedError, match="begun already"), recording:
+        with pytest.raises(coterie.StoppedError, match="already begun"), recording:
             pass
     with pytest.raises(coterie.StoppedError, match="not begun"):
         recorder.operation("d", "get").ok()

@@ -120,7 +120,7 @@ def test_partitions_by_hand_are_part_of_the_plan() -> None:
 def test_a_world_in_which_nothing_failed_cannot_shrink() -> None:
     world = sim.World(raft.Node, members=3, seed=7)
     world.run(1)
-    with pytest.raises(coterie.ConfigError, match="nothing has failed"):
+    with pytest.raises(coterie.ConfigError, match="has not failed"):
         world.shrink()
 
 

@@ -174,7 +174,7 @@ def test_a_settings_error_of_a_node_reaches_the_caller() -> None:
         (lambda: sim.World(raft.Node, members=3, fidelity="bits"), "fidelity"),  # type: ignore[arg-type]
         (lambda: sim.World(lambda _: sim.Process(), members=3, fidelity="bytes"), "fidelity"),
         (lambda: sim.World(lambda id: Counter(), members=3, clients=sim.Clients()), "raft.Node"),
-        (lambda: sim.World(raft.Node, members=3, faults=["crash"]), "no fault"),  # type: ignore[list-item]
+        (lambda: sim.World(raft.Node, members=3, faults=["crash"]), "not a fault"),  # type: ignore[list-item]
         (lambda: sim.World(raft.Node, members=3).run(seconds=-1), "seconds"),
         (lambda: sim.World(raft.Node, members=3).run(seconds=nan), "seconds"),
         (lambda: sim.World(raft.Node, members=3).run(seconds=inf), "seconds"),
@@ -262,7 +262,7 @@ def test_a_factory_that_takes_something_else_than_the_id_is_refused(factory: Any
 def test_a_world_that_is_to_run_twice_must_be_new_each_time() -> None:
     world = sim.World(sim.Process, members=2)
     for build in (world, lambda: world, sim.Process):
-        with pytest.raises(coterie.ConfigError, match="a function that creates a new world"):
+        with pytest.raises(coterie.ConfigError, match="a function that creates a new World"):
             sim.replay(build, 1.0)  # type: ignore[arg-type]
 
 

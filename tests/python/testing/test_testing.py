@@ -107,7 +107,7 @@ def test_a_failure_explains_itself(project: Project) -> None:
     assert done.returncode == 1, done.stdout
     report = done.stdout
     assert "assert len(numbers) == len(set(numbers))" in report, "the test's own line is shown"
-    assert "seed 6, world 7 of 50, step " in report
+    assert "seed 6, simulation 7 of 50, step " in report
     assert "shrunk from 26 faults and 20.000 s to 1 and " in report
     assert "n1 crash" in report, "the last events are shown"
     assert "sim.Crash(" in report
@@ -135,7 +135,7 @@ def test_the_seed_alone_fails_too(project: Project) -> None:
     assert project.pytest("--coterie-seed", "5").returncode == 0
     done = project.pytest("--coterie-seed", "6", "--coterie-shrink", "0")
     assert done.returncode == 1
-    assert "seed 6, world 1 of 1" in done.stdout
+    assert "seed 6, simulation 1 of 1" in done.stdout
     assert "shrunk" not in done.stdout
 
 
@@ -145,7 +145,7 @@ def test_fewer_seeds_may_see_nothing_and_others_too(project: Project) -> None:
     assert project.pytest("--coterie-seeds", "7").returncode == 1
     refused = project.pytest("--coterie-seeds", "0")
     assert refused.returncode == 4
-    assert "at least one world" in refused.stderr + refused.stdout
+    assert "at least one seed" in refused.stderr + refused.stdout
 
 
 def test_fixtures_parameters_and_classes_go_with_worlds(project: Project) -> None:
@@ -203,7 +203,7 @@ def test_the_register_of_the_guide_is_found_too_hasty_and_its_careful_form_holds
     hasty = project.pytest("--coterie-seeds", "3")
     assert hasty.returncode == 1, hasty.stdout
     assert "Not linearizable (register)" in hasty.stdout
-    assert "seed 0, world 1 of 3" in hasty.stdout
+    assert "seed 0, simulation 1 of 3" in hasty.stdout
     shrunk = re.search(r"shrunk from (\d+) faults and 600.000 s to (\d+) and (\S+) s", hasty.stdout)
     assert shrunk is not None
     assert int(shrunk[2]) <= 10 < int(shrunk[1])
@@ -329,13 +329,13 @@ def test_replay_of_what_is_no_test_is_an_error(project: Project) -> None:
     assert "is not decorated with coterie.testing.worlds" in said["test_plain"]
     assert "was skipped" in said["test_skipped"]
     assert (
-        "no world was run, and pytest has ended 'test_it.py::test_nowhere' with exit status 4"
+        "no simulation was run, and pytest finished 'test_it.py::test_nowhere' with exit status 4"
         in said["test_nowhere"]
     )
 
 
 def test_wrong_settings_are_refused_before_any_world_is_made() -> None:
-    with pytest.raises(coterie.ConfigError, match="at least one world"):
+    with pytest.raises(coterie.ConfigError, match="at least one seed"):
         coterie.testing.worlds(seeds=0)
     with pytest.raises(coterie.ConfigError, match="parameter `world`"):
         coterie.testing.worlds(seeds=1)(lambda: None)
@@ -481,16 +481,14 @@ def test_a_short_run_is_repeated_with_a_fault_at_one_of_its_steps() -> None:
         coterie.testing.worlds(Forgetful, members=1)(stores)()
     report = raised.value.__notes__[0]
     assert "n1 crash" in report
-    assert re.search(
-        r"this left before the records of its process were on the disk.*\n .* n1 answer r0", report
-    )
+    assert re.search(r"sent this before its records were on disk.*\n .* n1 answer r0", report)
 
 
 def test_the_summary_names_what_workers_of_xdist_have_saved(project: Project) -> None:
     pytest.importorskip("xdist")
     project.write("test_bank.py", BANK)
     done = project.pytest("-n", "2", "--coterie-seed", "6", "--coterie-shrink", "0")
-    assert "worlds that failed" in done.stdout
+    assert "failed simulations" in done.stdout
 
 
 def test_hooks_have_the_form_that_old_versions_of_pluggy_know() -> None:
@@ -526,7 +524,7 @@ def test_the_protocols_of_the_recipes_hold_and_a_step_that_is_left_out_is_found(
         project.write(name, source.replace(before, after))
         result = project.pytest(name, "--coterie-shrink", "0")
         assert result.returncode == 1, result.stdout
-        assert " messages met a fault" in result.stdout
+        assert " messages were affected by a fault" in result.stdout
 
 
 ONE_SHOT = """
@@ -591,8 +589,11 @@ def test_a_test_whose_messages_met_no_fault_says_so(project: Project) -> None:
     for arguments in ((), ("-n", "1")):
         done = project.pytest(*arguments)
         assert done.returncode == 0, done.stdout
-        assert "test_hasty.py::test_quick: no fault met any of the 10 messages in 5 worlds" in done.stdout
-        assert "test_hasty.py::test_idle: no member sent another one a message in 5 worlds" in done.stdout
+        assert (
+            "test_hasty.py::test_quick: no fault affected any of the 10 messages in 5 simulations"
+            in done.stdout
+        )
+        assert "test_hasty.py::test_idle: no member sent a message to another in 5 simulations" in done.stdout
         assert "test_without_faults" not in done.stdout
 
 
@@ -643,7 +644,7 @@ def test_the_shell_command_of_a_failure_names_the_test_from_here(project: Projec
     project.write("pytest.ini", "[pytest]\nmarkers = slow\n")
     project.write("tests/unit/test_text.py", FAILING)
     elsewhere = Project(project.directory / "tests")
-    commands = re.findall(r"the whole world: (pytest .*)", elsewhere.pytest().stdout)
+    commands = re.findall(r"without shrinking: (pytest .*)", elsewhere.pytest().stdout)
     tests = [shlex.split(command)[1:-2] for command in commands]
     assert {test.partition("::")[0] for [test] in tests} == {"unit/test_text.py"}
     assert "7 failed" in elsewhere.pytest(*(test for [test] in tests)).stdout

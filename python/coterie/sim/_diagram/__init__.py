@@ -1,4 +1,4 @@
-"""Space-time diagrams of a world's trace, as SVG and as text for a terminal.
+"""Space-time diagrams of a simulation's trace, as SVG and as text for a terminal.
 
 ::
 
@@ -27,13 +27,14 @@ if TYPE_CHECKING:
 class Diagram:
     """A space-time diagram: processes as lines, time from left to right, messages as arrows.
 
-    The colour of a line is the term of the process, and a leader has a thick line. A line ends where its
-    process crashes, and is hatched while the process is paused. A fault is a shaded band over the processes
-    that it affects. A lost message ends in a cross. The name of a message stands beside its arrow if there is
-    room; its tooltip has the details.
+    The color of a line is the term of the process, and a leader has a thick line. A candidate has a dashed line.
+    A line ends in a cross where its process crashes, and is hatched while the process is paused. A fault is a shaded
+    band over the processes that it affects. A lost message is a dashed arrow that ends in a cross. A bar before an arrow
+    shows how long a promise waited for the disk. The name of a message appears beside its arrow if there is room, and
+    its tooltip has the details.
 
     :meth:`World.plot` and :meth:`Trace.plot` return diagrams. A notebook displays them, in light and dark
-    themes and with colours that colour-blind readers can tell apart. ``print`` shows them in a terminal.
+    themes and with colors that color-blind readers can tell apart. ``print`` shows them in a terminal.
 
     Parameters
     ----------
@@ -51,9 +52,12 @@ class Diagram:
 
     Notes
     -----
-    Equal worlds give equal pictures, byte by byte. Events that do not fit are counted: a strip under the
-    lines shows when they happened, and its caption how many there are. Disk writes, hints about connections,
-    and the setting and cancelling of timers are never drawn.
+    Equal runs give identical pictures. If not all events fit, the diagram prefers rare events, and events near a crash,
+    an election, a fault or a violation. A strip under the lines shows when the other events happened, and its caption
+    counts them. Disk writes, hints about connections, and the setting and canceling of timers are never drawn.
+
+    By default, time is not drawn to scale, because a message takes microseconds and an election timeout takes a large
+    fraction of a second.
 
     Examples
     --------
@@ -125,7 +129,7 @@ class Diagram:
 
     @property
     def left_out(self) -> int:
-        """The number of further ones between the start and the end, which are only counted."""
+        """The number of other events between the start and the end, which are only counted."""
         return len(self._choice.left_out)
 
     @property

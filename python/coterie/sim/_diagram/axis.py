@@ -26,7 +26,7 @@ class Axis:
     """Maps times to horizontal positions between two borders."""
 
     def __init__(self, times: Iterable[float], left: float, right: float, *, linear: bool) -> None:
-        # Whole nanoseconds, as in the world, so that rounding errors make no gaps.
+        # Whole nanoseconds, as in the simulation, so that rounding errors make no gaps.
         self.times = sorted({round(time / NANOSECOND) for time in times})
         self.left, self.right = left, right
         gaps = [after - before for before, after in pairwise(self.times)]
@@ -70,7 +70,7 @@ class Axis:
         if len(self.times) < 2:
             return list(self.times)
         ticks: list[int] = []
-        # A label is centred on its tick, so it needs room on both sides.
+        # A label is centered on its tick, so it needs room on both sides.
         spaces = [(self.left - distance, self.right + distance * 0.6)]
         while spaces:
             left, right = spaces.pop()

@@ -111,5 +111,5 @@ def most_informative(
         # The last digits of a logarithm may differ between platforms, and must not change the picture.
         return round(value, 6)
 
-    # Of equally informative events, take the last ones: they are neighbours, and so show a whole exchange.
+    # Of equally informative events, take the last ones: they are neighbors, and so show a whole exchange.
     return set(sorted(range(len(items)), key=lambda index: (-weight(index), -index))[:events])

@@ -19,8 +19,8 @@ LEFT, RIGHT, TOP, ROW = 40, 22, 30, 64
 #: Half the height of a band.
 HALF = 28
 WIDTH_MIN, WIDTH_MAX = 620, 1600
-#: The number of colours for terms, used in turn. All colours are from Okabe and Ito's palette, for
-#: colour-blind readers.
+#: The number of colors for terms, used in turn. All colors are from Okabe and Ito's palette, for
+#: color-blind readers.
 COLOURS = 4
 #: Control characters other than tabs and line breaks, surrogates, and the two non-characters that XML excludes.
 FORBIDDEN = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\ud800-\udfff\ufffe\uffff]")
@@ -65,7 +65,7 @@ ALONE = "&{color:#1a1a1a;background:#fff}@media(prefers-color-scheme:dark){&{col
 
 
 def draw(choice: Choice, width: int | None, *, linear: bool, alone: bool = False) -> str:
-    """Return the SVG text. With `alone`, the picture sets its own text colour and background."""
+    """Return the SVG text. With `alone`, the picture sets its own text color and background."""
     return Drawing(choice, width, linear=linear).all(alone=alone)
 
 
@@ -226,9 +226,9 @@ class Drawing:
                     yield titled("", title, path)
 
     def runs(self, band: Band) -> list[list[int]]:
-        """Return the vertical positions of the processes that a fault affects, grouped by neighbours."""
+        """Return the vertical positions of the processes that a fault affects, grouped by neighbors."""
         lanes = sorted(lane for lane, node in enumerate(self.choice.nodes) if node in band.nodes)
-        # Within a run of neighbours, a place and its index differ by the same number.
+        # Within a run of neighbors, a place and its index differ by the same number.
         runs = groupby(enumerate(lanes), key=lambda pair: pair[1] - pair[0])
         return [[self.y[self.choice.nodes[lane]] for _, lane in run] for _, run in runs]
 

@@ -181,7 +181,7 @@ class Reader:
             self.state(row, is_shown=True)
 
     def state(self, row: Row, *, is_shown: bool = False) -> None:
-        """Read a row that changes a lasting state. `told` is false for earlier rows, which are not drawn."""
+        """Read a row that changes a lasting state. `is_shown` is false for earlier rows, which are not drawn."""
         # A state from before the trace is drawn from its beginning on.
         node, at = row.node, max(row.at, self.story.start)
         if row.verb == "become" and node is not None:
@@ -235,7 +235,7 @@ class Reader:
         sent = row.at if row.sent is None else row.sent
         message = Message(peer, node, sent, row.at, "received", row.text, self.row_index)
         departure, message.promised = self.left(peer, node, row.text, sent)
-        # A world that does not record has no texts, only fingerprints.
+        # A simulation that does not record has no texts, only fingerprints.
         key = (peer, node, sent, row.text or row.fingerprint)
         # A process may send equal messages twice. A message with a recorded send is no duplicate.
         message.again = node != peer and key in self.arrived and not departure

@@ -101,7 +101,7 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
             Some(false) => return Self::Decided(Verdict::Violation { position: None }),
             None => {}
         }
-        // Each operation of unknown outcome takes a bit of the width for good, so useless ones go before the
+        // Each operation of unknown outcome takes a bit of the width permanently, so useless ones go before the
         // plan is made.
         model.prune(&mut operations);
         // An entry of the lists takes four bytes, so they may fill half of the memory.
@@ -168,7 +168,7 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
     }
 }
 
-/// Judges a history, in slices.
+/// Checks a history, in slices.
 ///
 /// The parts of the history take turns, and each turn of a part is longer than the one before. So a part that is
 /// clearly wrong is found soon, however hard the other parts are.

@@ -63,7 +63,7 @@ impl<A> Operation<A> {
     }
 }
 
-/// The behaviour of an object when operations come one after the other.
+/// The behavior of an object when operations come one after the other.
 pub trait Model {
     /// An operation together with its answer.
     type Action: Copy + Ord + std::fmt::Debug;

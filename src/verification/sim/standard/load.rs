@@ -175,7 +175,7 @@ impl<P: RaftInside + Serves<C>, C: SimulatedClient> WorldLoad<P> for LoadGenerat
         if token & TIMEOUT != 0 {
             let number = ((token & !TIMEOUT) >> CLIENT_SHIFT) as usize;
             let (client, pending) = &mut self.each[number];
-            // Wake-ups cannot be cancelled, so this one may belong to a request that has been answered.
+            // Wake-ups cannot be canceled, so this one may belong to a request that has been answered.
             if let Some(request) = pending.take_if(|request| request.id == id) {
                 client.timed_out(request, &mut self.shared, asks);
                 self.schedule(number, true, asks);

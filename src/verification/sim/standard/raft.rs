@@ -1,4 +1,4 @@
-//! The checks for every world whose protocol contains Raft.
+//! The checks forevery world whose protocol contains Raft.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -139,7 +139,7 @@ impl RaftJudge {
                 self.gives(at, node, P::inner_message(message))?;
                 self.promised(seen, *to, message)
             }
-            // A lease forbids a vote from the moment at which it is decided. The promise itself is judged in
+            // A lease forbids a vote from the moment at which it is decided. The promise itself is checked in
             // `promised`, because a crash may still drop it, and then it binds nobody.
             Effect::SendAfterSync(_, message) => self.gives(at, node, P::inner_message(message)),
             Effect::Notify(event) => {

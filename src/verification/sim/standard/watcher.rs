@@ -1,4 +1,4 @@
-//! A watcher for every world in which Raft is spoken, even beside other protocols.
+//! A watcher forevery world in which Raft is spoken, even beside other protocols.
 
 use super::ByProcess;
 use crate::base::id::NodeId;

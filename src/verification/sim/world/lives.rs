@@ -52,7 +52,7 @@ where
         self.announce_up(node);
     }
 
-    /// Keeps a process down for good because its write-ahead log is unreadable: a restart would forget promises.
+    /// Keeps a process down permanently because its write-ahead log is unreadable: a restart would forget promises.
     fn keep_down(&mut self, node: usize, damage: Damage) {
         let process = &mut self.processes[node];
         process.damaged = true;

@@ -142,7 +142,7 @@ impl Sequences {
         Some(index)
     }
 
-    /// Returns whether the given value may begin with `state`, judged by the hash: a true result may be wrong, a
+    /// Returns whether the given value may begin with `state`, according to the hash: a true result may be wrong, a
     /// false one is certain. Nothing is a prefix of every value.
     pub(super) fn may_begin(&self, state: StateNumber, value: ValueNumber) -> bool {
         let (start, whole) = (&self.entries[state as usize], &self.entries[value as usize]);

@@ -60,7 +60,7 @@ pub struct AskedRequest {
 /// The numbers of things that were checked, by kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JudgedCounts {
-    /// Commands that a session recognised as retries or refused.
+    /// Commands that a session recognized as retries or refused.
     pub repeated: u64,
     /// Stale reads.
     pub stale_reads: u64,
