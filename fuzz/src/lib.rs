@@ -1,5 +1,9 @@
 //! What the fuzz targets share: valid bytes, ways to damage them, and a limit for the memory that reading
 //! takes.
+//!
+//! The targets modify valid examples, because most random bytes are rejected at once. This crate is built
+//! separately. Its dependencies enable more features of shared crates, so a common build would compile
+//! `coterie` twice.
 
 mod corrupt;
 mod examples;
