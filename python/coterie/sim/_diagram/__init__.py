@@ -29,9 +29,9 @@ class Diagram:
 
     The color of a line is the term of the process, and a leader has a thick line. A candidate has a dashed line.
     A line ends in a cross where its process crashes, and is hatched while the process is paused. A fault is a shaded
-    band over the processes that it affects. A lost message is a dashed arrow that ends in a cross. A bar before an arrow
-    shows how long a promise waited for the disk. The name of a message appears beside its arrow if there is room, and
-    its tooltip has the details.
+    band over the processes that it affects. A lost message is a dashed arrow that ends in a cross. A bar before an
+    arrow shows how long a promise waited for the disk. The name of a message appears beside its arrow if there is room,
+    and its tooltip has the details.
 
     :meth:`World.plot` and :meth:`Trace.plot` return diagrams. A notebook displays them, in light and dark
     themes and with colors that color-blind readers can tell apart. ``print`` shows them in a terminal.
