@@ -1,4 +1,4 @@
-"""A joblib backend that runs scikit-learn, and everything else that uses joblib, on Coterie's pool.
+"""A joblib backend that runs scikit-learn and other joblib programs on a Coterie pool.
 
 Examples
 --------
@@ -57,7 +57,7 @@ def register(name: str = "coterie", *, make_default: bool = False) -> None:
     name : str, default "coterie"
         The backend's name in ``joblib.parallel_config(backend=…)`` and ``joblib.Parallel(backend=…)``.
     make_default : bool, default False
-        Whether joblib uses this backend where none is named.
+        Whether to make this the default backend of joblib.
 
     Examples
     --------
@@ -82,8 +82,8 @@ class _MappedFiles:
         self.settings = (max_nbytes, temp_folder, mmap_mode)
         # joblib always passes these settings, so only a value other than its default shows that the user
         # wants files.
-        is_told = self.settings != (_MAX_NBYTES, None, "r")
-        self._largest = max_nbytes if is_told and max_nbytes is not None else float("inf")
+        wants_files = self.settings != (_MAX_NBYTES, None, "r")
+        self._largest = max_nbytes if wants_files and max_nbytes is not None else float("inf")
         self._copies = pool._runtime.copies
         # The large arrays that were sent. As with joblib's own backends, they must not be changed before the
         # call of joblib ends, so they need not be compared with their copies.
@@ -95,7 +95,7 @@ class _MappedFiles:
         self._folders = TemporaryResourcesManager(temp_folder)
         reducers, _ = get_memmapping_reducers(
             temp_folder_resolver=self._folders.resolve_temp_folder_name,
-            max_nbytes=max_nbytes if is_told else None,
+            max_nbytes=max_nbytes if wants_files else None,
             mmap_mode=mmap_mode,
             unlink_on_gc_collect=False,
         )
@@ -126,7 +126,7 @@ class _MappedFiles:
         return chosen
 
     def _is_unlinked(self, mapped: Any) -> bool:
-        """Return whether the path of an ``np.memmap`` no longer leads to its file. Only Linux tells of a replaced one."""
+        """Return whether the path of an ``np.memmap`` no longer leads to its file. Only Linux detects a replaced file."""
         if id(mapped) not in self._unlinked:
             is_unlinked, address = not os.path.exists(mapped.filename), mapped.ctypes.data  # noqa: PTH110 - a str
             with contextlib.suppress(OSError), open("/proc/self/maps", "rb") as maps:  # noqa: PTH123 - as above
@@ -184,16 +184,25 @@ class _Call:
 
 
 class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
-    """The joblib backend, which runs calls in the processes of a :class:`coterie.Pool`.
+    """A joblib backend that runs calls in the worker processes of a :class:`coterie.Pool`.
 
-    The processes are kept for the next call of joblib.
+    The workers are reused by the next joblib call that has the same settings. Nested parallel calls run in
+    threads.
 
-    Large arrays reach the workers through shared memory. An ``np.memmap`` arrives as an ``np.memmap`` of the
-    same file; so does each array above `max_nbytes`, if joblib is given `max_nbytes`, `temp_folder` or
-    `mmap_mode`. Calls may themselves run in parallel, in threads.
+    Notes
+    -----
+    Large arrays reach the workers through shared memory, as ordinary arrays. Each array is copied once per
+    joblib call. As with joblib's own backends, do not modify an array until that call returns.
 
-    With the settings `engine` and `resources`, as those of a pool, calls run on a cluster. `n_jobs` is then the
-    number of calls at a time, by default as many as the cluster can run.
+    An ``np.memmap`` arrives as an ``np.memmap`` of the same file, so workers can write their results into it.
+    A copy-on-write memmap, or one whose file was deleted, arrives as an ordinary array. A view whose memory order
+    differs from the file's arrives as an ordinary array that still maps the file. If you set joblib's
+    `max_nbytes`, `mmap_mode` or `temp_folder`, arrays larger than `max_nbytes` also arrive as memmaps.
+
+    To run the calls on a Dask or Ray cluster, pass `engine` and optionally `resources` to
+    ``joblib.parallel_config``. Both work as they do for a pool. `n_jobs` is then the number of concurrent
+    calls, and defaults to as many as the cluster can run. On a cluster, arrays and memmaps are sent by value
+    with each batch of calls.
 
     Examples
     --------
@@ -210,13 +219,13 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     _wanted: _Wanted = (0, None, None, ())
     _files: _MappedFiles | None = None
 
-    # Keeps a cluster open between two calls of joblib.
+    # Keeps a cluster open between two joblib calls.
     _engine: Any = None
     _of_cluster: Mapping[str, Any] = {}
 
     @property
     def default_n_jobs(self) -> int:
-        """The value of `n_jobs` where none is given."""
+        """The default value of `n_jobs`."""
         return 1 if self.backend_kwargs.get("engine") is None else -1
 
     def effective_n_jobs(self, n_jobs: int | None) -> int:
@@ -295,7 +304,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         return value
 
     def terminate(self) -> None:
-        """Finish a call of joblib, and keep the workers for the next one."""
+        """Finish a joblib call, and keep the workers for the next one."""
         if self._pool is not None and self._pool._cluster is not None:
             self._pool.terminate()
         elif self._pool is not None:
@@ -305,7 +314,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self.reset_batch_stats()
 
     def abort_everything(self, ensure_ready: bool = True) -> None:
-        """End the workers, with all calls that still run."""
+        """Terminate the workers and all running calls."""
         if self._pool is not None:
             # As loky does, this also ends the programs that those calls have started.
             if (calls := self._pool._runtime.observed_calls) is not None:

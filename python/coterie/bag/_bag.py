@@ -68,7 +68,7 @@ class Text:
         return sorted({*dir(str), "match"})
 
     def match(self, pattern: str) -> Bag:
-        """Return the elements that match a pattern as file names do: ``*.txt``."""
+        """Keep the elements that match a shell-style pattern, such as ``*.txt``."""
         import re  # noqa: PLC0415 - few need it
         from fnmatch import translate  # noqa: PLC0415 - the same
 
@@ -76,12 +76,13 @@ class Text:
 
 
 class Bag(Lazy):
-    """A collection of Python objects in partitions, on which all cores work.
+    """A partitioned collection of Python objects that is processed on all CPUs.
 
-    Methods return new bags and compute nothing; `compute` does the work, and returns a list. A partition goes through a
-    whole chain of functions in one worker, element by element. Functions should not depend on what other elements do.
+    Methods return new bags and compute nothing. `compute` does the work and returns a list. One worker passes
+    the elements of a partition through a whole chain of functions, one element at a time. A function should
+    not depend on side effects from other elements.
 
-    Bags are made by functions such as `read_text` and `from_sequence`.
+    Create a bag with a function such as `read_text` or `from_sequence`.
 
     Examples
     --------
@@ -109,7 +110,7 @@ class Bag(Lazy):
         return f"coterie.bag<npartitions={self.npartitions}>"
 
     def __iter__(self) -> Iterator[Any]:
-        """Compute the elements; those of the first partitions come while the others are computed."""
+        """Yield the elements, starting before the later partitions are computed."""
         with running(self._expressions) as run:
             parts = shared(call(concrete, part) for part in self._expressions)
             for part in run.results(parts, one_by_one=True):
@@ -124,8 +125,8 @@ class Bag(Lazy):
     def map(self, func: Function, /, *args: Any, **kwargs: Any) -> Bag:
         """Apply a function to each element.
 
-        Further arguments are passed on. Those that are bags give their elements one by one, and must have partitions of
-        the same lengths.
+        Extra arguments are passed to the function. If an argument is a bag, its elements are passed one by
+        one, and its partitions must have the same lengths as those of this bag.
 
         Examples
         --------
@@ -139,7 +140,7 @@ class Bag(Lazy):
         return map_bags(func, self, *args, **kwargs)
 
     def starmap(self, func: Function, **kwargs: Any) -> Self:
-        """Apply a function to elements that are tuples of its arguments."""
+        """Call ``func(*element)`` for each element."""
         return type(self)(call(each.starmapped, _partial(func, kwargs), part) for part in self._expressions)
 
     def filter(self, predicate: Function | None) -> Self:
@@ -151,45 +152,59 @@ class Bag(Lazy):
         return self._chained(each.filtered, predicate, keeps=False)
 
     def flatten(self) -> Self:
-        """Return the elements of the elements: a bag of words from a bag of lists of words."""
+        """Flatten one level of nesting. For example, turn a bag of word lists into a bag of words."""
         return self._chained(each.flattened)
 
     def flat_map(self, func: Function) -> Bag:
-        """Apply a function that returns several elements for each: `map` and `flatten`, as in Spark."""
+        """Apply a function that returns an iterable, and flatten the results, as in Spark."""
         return self.map(func).flatten()
 
     def pluck(self, key: Any, default: Any = MISSING) -> Self:
-        """Take an item from each element: a key of dicts, a position in tuples, or a list of them."""
+        """Select ``element[key]`` from each element. A list of keys selects a tuple of items."""
         return self._chained(
             each.mapped, each.getter(key) if default is MISSING else each.getter(key, default)
         )
 
     def unzip(self, n: int) -> tuple[Self, ...]:
-        """Return `n` bags: the first items of all elements, the second ones, and so on."""
+        """Split a bag of tuples into `n` bags, one for each position."""
         return tuple(self.pluck(index) for index in range(n))
 
     def map_values(self, func: Function) -> Bag:
-        """Apply a function to the values of pairs of a key and a value, as in Spark."""
+        """Apply a function to the value of each key-value pair, as in Spark.
+
+        Like `reduce_by_key`, it raises `TypeError` if a partition starts with a dict, a set or a string.
+        """
         return self._chained(each.mapped, functools.partial(each.map_value, func))
 
     @property
     def str(self) -> Text:
-        """The methods of `str` for each element: ``lines.str.strip()``."""
+        """The methods of `str`, applied to each element, as in ``lines.str.strip()``."""
         return Text(self)
 
     def random_sample(self, prob: float, random_state: int | random.Random | None = None) -> Self:
-        """Keep each element with a probability. The same bag always has the same sample."""
+        """Keep each element with probability `prob`.
+
+        The returned bag gives the same sample every time it is computed. To draw an exact number of elements,
+        use `coterie.bag.random.sample`.
+        """
         if not 0 <= prob <= 1:
-            raise ValueError(f"a probability is between 0 and 1, not {prob}")
+            raise ValueError(f"prob must be between 0 and 1, not {prob}")
         # The seeds are drawn now and not in the workers, so each computation has the same sample.
         state = random_state if isinstance(random_state, random.Random) else random.Random(random_state)  # noqa: S311
         return type(self)(call(each.sampled, part, prob, state.getrandbits(64)) for part in self._expressions)
 
     def skip_errors(self, *errors: type[Exception]) -> Self:
-        """Leave out elements for which `map`, `starmap`, `filter`, `pluck` or `flatten` raise one of these errors.
+        """Drop the elements for which `map`, `starmap`, `filter`, `pluck` or `flatten` raises one of `errors`.
 
-        It applies to those up to here, and after the last grouping or sorting. A warning says how many they were, why, and in which line of which file they are.
-        If the errors include `UnicodeDecodeError`, as `ValueError` does, `read_text` and `read_json` leave out lines that cannot be decoded.
+        This applies to the preceding steps, back to the last grouping or sort. A warning reports the number
+        of dropped elements, and the error, file and line of the first few.
+
+        If `errors` covers `UnicodeDecodeError`, as `ValueError` does, `read_text` and `read_json` also drop
+        lines that cannot be decoded. `read_csv` does not, because a row can span several lines. Pass it
+        ``errors="replace"`` instead.
+
+        `zip` and ``map(f, other)`` raise an error if their bags have dropped different elements. Combine the
+        bags first, then apply the functions that can fail, and then call `skip_errors`.
 
         Examples
         --------
@@ -207,10 +222,11 @@ class Bag(Lazy):
     # Partitions
 
     def map_partitions(self, func: Function, /, *args: Any, **kwargs: Any) -> Bag:
-        """Apply a function to each partition, which it gets as a list; it returns the new elements.
+        """Apply a function to each partition. The function receives a list and returns the new elements.
 
-        If it returns an array, a data frame or their like, the function of a following
-        `map_partitions` or `reduction` gets that object.
+        The function may return an array, a data frame, a mapping, or another collection with ``shape`` or
+        ``__array__``. A following `map_partitions`, `reduction` or `to_delayed` then receives that object.
+        Any other result, such as a set, a tuple or a single value, becomes a list.
 
         Examples
         --------
@@ -223,9 +239,10 @@ class Bag(Lazy):
     def repartition(
         self, npartitions: int | None = None, partition_size: float | String | None = None
     ) -> Self:
-        """Divide the same elements into another number of partitions, or into partitions of about a size.
+        """Split the elements into `npartitions` partitions, or into partitions of about `partition_size`.
 
-        The size counts pickled bytes, ``"64 MiB"``; to know it, the bag is computed.
+        `partition_size` is a number of pickled bytes, such as ``"64 MiB"``. The bag is computed immediately
+        to measure it, on the cluster where it was persisted or that of `coterie.use_engine`, if there is one.
         """
         if (npartitions is None) == (partition_size is None):
             raise ValueError("repartition needs either npartitions or partition_size")
@@ -242,9 +259,10 @@ class Bag(Lazy):
         return self.npartitions if npartitions is None else positive(npartitions, "npartitions")
 
     def persist(self, **settings: Unpack[Settings]) -> Self:
-        """Compute the bag now, and keep its partitions for later computations, outside of this process's memory.
+        """Compute the bag now, and return a bag that reuses the stored partitions.
 
-        On a cluster they stay on the workers, and the new bag is computed there without `engine`.
+        The partitions are stored outside this process's memory. On a cluster, they stay on the workers as
+        pickles, and the new bag is computed there even without `engine`.
         """
         with running(self._expressions, **settings) as run:
             parts = run.stored(shared(self._expressions))
@@ -254,10 +272,10 @@ class Bag(Lazy):
         return type(self)(parts)
 
     def take(self, k: int, npartitions: int | None = None, compute: bool = True, warn: bool = True) -> Any:
-        """Return the first `k` elements as a tuple; with `compute=False` as a bag.
+        """Return the first `k` elements as a tuple, or as a bag if `compute` is False.
 
-        Only as many partitions are read as are needed, at most `npartitions`. A warning says if there are fewer elements,
-        unless `warn` is False.
+        It reads only as many partitions as it needs, and at most `npartitions`. If there are fewer than `k`
+        elements, it warns unless `warn` is False.
         """
         if npartitions is not None and npartitions > self.npartitions:
             raise ValueError(f"there are {self.npartitions} partitions, not {npartitions}")
@@ -289,10 +307,11 @@ class Bag(Lazy):
         out_type: type[Bag | Item] = Item,
         name: String | None = None,  # noqa: ARG002 - dask's own; it names tasks there
     ) -> Any:
-        """Reduce each partition with one function, and the list of their results with another.
+        """Reduce each partition with `perpartition`, and the list of those results with `aggregate`.
 
-        An empty partition does not count, unless all are empty. With `out_type=Bag` the result is a bag of the elements
-        that `aggregate` returns. Up to `split_every` results are merged at a time; False merges all at once.
+        Empty partitions are skipped, unless all partitions are empty. With ``out_type=Bag``, the result is a
+        bag of the elements that `aggregate` returns. Up to `split_every` results are merged at a time, and
+        False merges all of them at once.
 
         Examples
         --------
@@ -309,7 +328,7 @@ class Bag(Lazy):
         split_every: int | Literal[False] | None = None,
         out_type: type[Bag | Item] = Item,
     ) -> Any:
-        """Do the same, but give `function` the partition as an iterator."""
+        """Like `reduction`, but pass the partition to `function` as an iterator."""
         if not (isinstance(out_type, type) and issubclass(out_type, Lazy)):
             raise TypeError(f"out_type must be Bag or Item, not {out_type!r}")
         # An empty partition yields no result, so functions such as min() never see one. Only if all are empty
@@ -327,10 +346,10 @@ class Bag(Lazy):
         split_every: int | Literal[False] | None = None,
         out_type: type[Bag | Item] = Item,
     ) -> Any:
-        """Reduce the elements with a function of two arguments, as `functools.reduce` does.
+        """Reduce the elements with a binary function, as `functools.reduce` does.
 
-        `combine` merges the results of partitions; by default `binop` does. Each partition begins with `initial`, so that
-        should change nothing, like 0 in a sum.
+        `combine` merges the results of the partitions, and defaults to `binop`. Each partition starts from
+        `initial`, so `initial` should be a neutral value, such as 0 for a sum.
 
         Examples
         --------
@@ -363,7 +382,7 @@ class Bag(Lazy):
         return self._item(max, max, split_every)
 
     def any(self, split_every: int | None = None) -> Item:
-        """Return whether an element is true."""
+        """Return whether any element is true."""
         return self._item(any, any, split_every)
 
     def all(self, split_every: int | None = None) -> Item:
@@ -371,11 +390,14 @@ class Bag(Lazy):
         return self._item(all, all, split_every)
 
     def mean(self) -> Item:
-        """Return the arithmetic mean. Like `var` and `std`, it computes with 64 bits or more, also for arrays."""
+        """Return the arithmetic mean.
+
+        Like `var` and `std`, it computes with at least 64 bits, even for NumPy integers and arrays.
+        """
         return self._item(each.summed, each.all_moments).apply(each.mean)
 
     def var(self, ddof: int = 0) -> Item:
-        """Return the variance; `ddof=1` estimates that of the population from which the elements are a sample."""
+        """Return the variance. Pass ``ddof=1`` for the sample variance."""
         return self._item(each.moments, each.all_moments).apply(functools.partial(each.variance, ddof=ddof))
 
     def std(self, ddof: int = 0) -> Item:
@@ -387,7 +409,10 @@ class Bag(Lazy):
         return item
 
     def topk(self, k: int, key: Any = None, split_every: int | None = None) -> Bag:
-        """Return the `k` largest elements, the largest first; `key` is a function, or what to take from each element."""
+        """Return the `k` largest elements in descending order.
+
+        `key` is a function, or an index or dict key to select from each element.
+        """
         # As in dask, a key function with several parameters gets the items of each element.
         if callable(key) and each.takes_several(key):
             key = functools.partial(each.unpacked, key)
@@ -401,7 +426,7 @@ class Bag(Lazy):
         return largest
 
     def accumulate(self, binop: Function, initial: Any = MISSING) -> Self:
-        """Return the running totals, with a function of two arguments, as `itertools.accumulate` does."""
+        """Return the running totals of a binary function, as `itertools.accumulate` does."""
         start = () if initial is MISSING else (initial,)
         # Each total needs the one before it, so a single task goes through all partitions, which are computed
         # in parallel.
@@ -411,7 +436,10 @@ class Bag(Lazy):
     # Keys
 
     def frequencies(self, split_every: int | None = None, sort: bool = False, npartitions: int = 1) -> Bag:
-        """Return pairs of each distinct element and how often it comes; with `sort` the most frequent ones first.
+        """Count the distinct elements, and return ``(element, count)`` pairs.
+
+        With `sort`, the most frequent elements come first. Otherwise, a result with one partition is in order
+        of first occurrence. `distinct`, `foldby` and `reduce_by_key` use that order too.
 
         Examples
         --------
@@ -423,7 +451,7 @@ class Bag(Lazy):
         return counts.sort(key=operator.itemgetter(1), reverse=True) if sort else counts
 
     def distinct(self, key: Any = None, npartitions: int = 1) -> Bag:
-        """Return the elements without repeated ones; with `key` the first element of each key."""
+        """Remove duplicate elements. With `key`, keep the first element for each key."""
         # Values are merged in the order of their partitions, so the first one is the first element of its
         # key.
         add = functools.partial(keys.add_first, key if key is None else each.key_function(key))
@@ -439,11 +467,11 @@ class Bag(Lazy):
         split_every: int | Literal[False] | None = None,
         npartitions: int = 1,
     ) -> Bag:
-        """Group elements by a key, and reduce each group with a function of two arguments; return pairs.
+        """Group the elements by key, reduce each group with a binary function, and return ``(key, result)`` pairs.
 
-        The groups need not fit into memory, so this is faster than `groupby`. `combine` merges the results of partitions; by
-        default `binop` does. Both may have an initial value, which should change nothing, like 0 in a sum, or a function
-        that returns one, like `list`.
+        This is faster than `groupby`, and the groups do not have to fit in memory. `combine` merges the
+        results of the partitions, and defaults to `binop`. `initial` and `combine_initial` should be neutral
+        values, such as 0 for a sum. Each can also be a function that returns such a value, such as `list`.
 
         Examples
         --------
@@ -458,7 +486,11 @@ class Bag(Lazy):
         return self._chained(keys.combined, add)._by_key(merge, split_every, npartitions)
 
     def reduce_by_key(self, func: Function, npartitions: int = 1) -> Bag:
-        """Reduce the values of each key with a function of two arguments, in a bag of pairs, as in Spark.
+        """Reduce the values of each key with a binary function, as in Spark.
+
+        The elements must be key-value pairs. To get pairs from dicts, use ``pluck([key, value])``. A
+        partition that starts with a dict, a set or a string raises `TypeError`. Floats are added one by one,
+        so the last digits of a sum can differ from those of the built-in `sum`.
 
         Examples
         --------
@@ -481,11 +513,19 @@ class Bag(Lazy):
         max_branch: int | None = None,  # noqa: ARG002
         shuffle: String | None = None,  # noqa: ARG002
     ) -> Bag:
-        """Group elements by a key; return pairs of a key and the list of its elements.
+        """Group the elements by key, and return ``(key, list of elements)`` pairs.
 
-        `grouper` is a function, or what to take from each element. All elements go through temporary files: `foldby`,
-        `frequencies` and `reduce_by_key` are faster where they are enough. `blocksize`, `max_branch` and `shuffle` are dask's,
-        and have no effect.
+        `grouper` is a function, or an index or dict key to select from each element. `blocksize`,
+        `max_branch` and `shuffle` are accepted for compatibility with Dask, and have no effect.
+
+        This method shuffles all elements, so prefer `foldby`, `frequencies` or `reduce_by_key` where they are
+        enough. A shuffle into more than 256 partitions takes two rounds. It is fastest for elements of up to
+        4 kB that consist of dict, list, tuple, str, bytes, int, float, bool and None. Other elements are
+        pickled. Either way, a group contains copies of the elements.
+
+        Equal keys are grouped together on all machines of a cluster. If the keys are instances of your own
+        classes, one worker groups all of them within its share of `memory_limit`. A NaN key raises
+        `ValueError`. Keys are checked after grouping, so that error usually does not name a line.
 
         Examples
         --------
@@ -494,7 +534,7 @@ class Bag(Lazy):
         [('a', ['ant', 'asp']), ('b', ['bee'])]
         """
         if method is not None:
-            raise ConfigError("groupby has no method=; dask calls it shuffle=")
+            raise ConfigError("groupby has no method=; Dask renamed it to shuffle=")
         pairs = self._chained(keys.keyed, each.key_function(grouper))
         return pairs._shuffled(keys.whole, self._count(npartitions))
 
@@ -517,17 +557,18 @@ class Bag(Lazy):
         on_other: Any = None,
         how: Literal["inner", "left", "right", "outer"] = "inner",
     ) -> Bag:
-        """Return pairs of an element of `other` and one of this bag that have the same key.
+        """Join with another collection, and return ``(other element, own element)`` pairs that have the same key.
 
         Parameters
         ----------
         other : Bag or iterable
-            The other elements.
+            The elements to join with.
         on_self, on_other : callable or object
-            The key of an element: a function, or what to take from it. By default the same for both.
+            The join key: a function, or an index or dict key to select from each element. `on_other` defaults
+            to `on_self`.
         how : {"inner", "left", "right", "outer"}
-            Whether elements without a partner are left out, or come with None: those of this bag (left), of `other` (right),
-            or both (outer).
+            Which unmatched elements to keep, paired with None. "left" keeps those of this bag, "right" keeps
+            those of `other`, and "outer" keeps both.
 
         Examples
         --------
@@ -558,12 +599,12 @@ class Bag(Lazy):
         )
 
     def product(self, other: Bag) -> Bag:
-        """Return all pairs of an element of this bag and one of another."""
+        """Return the Cartesian product of this bag and another bag, as pairs."""
         only_bags([other])
         return Bag(call(itertools.product, a, b) for a in self._expressions for b in other._expressions)
 
     def sort(self, key: Any = None, reverse: bool = False, npartitions: int | None = None) -> Bag:
-        """Return the elements in order; equal ones stay in the order in which they are.
+        """Sort the elements. The sort is stable.
 
         Examples
         --------
@@ -577,7 +618,7 @@ class Bag(Lazy):
     # Results
 
     def collect(self, **settings: Unpack[Settings]) -> list[Any]:
-        """Do the same as `compute`, as in Spark."""
+        """Compute the bag. This is Spark's name for `compute`."""
         elements: list[Any] = self.compute(**settings)
         return elements
 
@@ -592,19 +633,30 @@ class Bag(Lazy):
         last_endline: bool = False,
         **settings: Unpack[Settings],
     ) -> Any:
-        """Write a text file for each partition, with a line for each element, and return the paths.
-
-        The files get their names when all are complete, so a computation that fails changes none.
+        """Write one text file per partition, with one line per element, and return the paths.
 
         Parameters
         ----------
         path : path or list of paths
-            A path with a ``*``, which is replaced by the partition's number or by what `name_function` makes of that; a
-            directory; or a path for each partition. Names that end in .gz, .bz2, .xz or .zst are compressed.
+            A directory, a list with one path per partition, or a pattern with one ``*``. The ``*`` is
+            replaced by the partition number, or by ``name_function(number)``. Files whose names end in .gz,
+            .bz2, .xz or .zst are compressed.
         encoding : str or None
-            The encoding; None writes elements that are bytes.
+            The text encoding. Pass None if the elements are bytes.
         last_endline : bool
-            Whether the last line has an end, too.
+            Whether to write a newline after the last element.
+
+        Notes
+        -----
+        Workers write temporary files into hidden directories called ``.NAME.unfinished``. The files are
+        renamed when all of them are complete, so a failed computation changes no output. Ctrl-C waits for the
+        renaming to finish. A killed program leaves temporary files behind. Bags never read them, and the next
+        run removes them. With ``compute=False``, each file is renamed on its own.
+
+        In an object store, renaming is a copy followed by a delete, so you need both permissions. A missing
+        bucket is created, as in dask.bag. A local file that is replaced keeps its mode, and symbolic links
+        are followed. An output file cannot replace a directory or a device, and cannot be in an archive or on
+        a web server.
         """
         check_compression(compression)
         output = _writing.Output(path, self.npartitions, name_function, storage_options, ".part")
@@ -628,10 +680,15 @@ class Bag(Lazy):
         storage_options: Mapping[String, Any] | None = None,
         **settings: Unpack[Settings],
     ) -> list[String]:
-        """Write dicts as the rows of a Parquet file for each partition, like `to_textfiles`. It needs pyarrow.
+        """Write a bag of dicts to one Parquet file per partition, and return the paths.
 
-        All files have the same schema: by default one with all fields of all elements, which takes a pass over them, or
-        else a `pyarrow.Schema`. `compression` is one of pyarrow's, such as ``"zstd"``.
+        This needs pyarrow. Paths and failures are handled as in `to_textfiles`. `compression` is any codec
+        that pyarrow supports, such as ``"zstd"``.
+
+        All files have the same schema. By default, it is inferred from all fields of all elements, which
+        takes an extra pass. You can pass a `pyarrow.Schema` as `schema` instead, and must do so for
+        nanoseconds and maps. A value that would be truncated raises `ValueError`. Examples are 1.7 in an
+        integer column and a time in a date column.
         """
         _parquet.arrow()
         output = _writing.Output(path, self.npartitions, name_function, storage_options, ".parquet")
@@ -644,9 +701,10 @@ class Bag(Lazy):
         )
 
     def to_dataframe(self, meta: Any = None, columns: Sequence[String] | None = None) -> Item:
-        """Return a pandas DataFrame, as an item: `compute` makes it. Elements are tuples, dicts or single values.
+        """Return a lazy `Item` whose `compute` returns a pandas DataFrame.
 
-        `meta` has the names and types of the columns: a dict, pairs, or an empty DataFrame.
+        The elements can be tuples, dicts or single values. `meta` gives the names and types of the columns as
+        a dict, a list of pairs, or an empty DataFrame.
         """
         if meta is not None and columns is not None:
             raise ValueError("`meta` names the columns already: leave out `columns`")
@@ -701,9 +759,9 @@ def map_bags(func: Function, /, *args: Any, **kwargs: Any) -> Bag:
 
 
 def together(args: Iterable[Any], expression: Callable[..., Any], *, pairs: bool = False) -> Bag:
-    """Return the bag of an expression that takes a partition of each bag among some arguments.
+    """Return a bag whose expressions each take one partition from every bag in `args`.
 
-    `pairs` says that it pairs their elements.
+    `pairs` says whether the expression pairs up the elements of those partitions.
     """
     bags = [arg for arg in args if isinstance(arg, Bag)]
     if not bags:
@@ -720,13 +778,11 @@ def together(args: Iterable[Any], expression: Callable[..., Any], *, pairs: bool
 
 
 def only_bags(values: Iterable[Any]) -> list[Bag]:
-    """Return values that have to be bags."""
+    """Return the values as a list, or raise `TypeError` if one is not a bag."""
     bags = list(values)
     for bag in bags:
         if not isinstance(bag, Bag):
-            raise TypeError(
-                f"a bag is needed, not {type(bag).__name__}: put other elements into from_sequence"
-            )
+            raise TypeError(f"expected a bag, not {type(bag).__name__}: create one with from_sequence")
     return bags
 
 

@@ -1,7 +1,8 @@
-"""Bags on a cluster: their tasks become a graph, and what these store stays on the workers, as pickles.
+"""Bags on a cluster. Their tasks become a graph, and the stored results stay on the workers as pickles.
 
-Each stream is a value of the graph, which costs the cluster about a millisecond. A shuffle has one for each pair of
-partitions, so the graph is interrupted there: once the sizes are known, the streams travel in bundles.
+Each stream is a value of the graph, and costs the cluster about a millisecond. A shuffle has one stream for
+each pair of partitions, so the graph is interrupted there. Once the sizes are known, the streams travel in
+bundles.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from typing import Any
 
 from coterie.exceptions import ConfigError
 
-# How the files of each compression begin. The second form of zstd is a skippable frame.
+# How the files of each compression start. The second form of zstd is a skippable frame.
 _MAGIC = {
     "gzip": rb"\x1f\x8b",
     "bz2": rb"BZh[1-9](1AY&SY|\x17rE8P\x90)",
@@ -24,13 +24,13 @@ _MAGIC = {
     "zstd": rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18",
 }
 _ENDINGS = {".gz": "gzip", ".gzip": "gzip", ".bz2": "bz2", ".xz": "xz", ".zst": "zstd", ".zstd": "zstd"}
-# The beginnings of those, as in a file that is cut off within them.
+# The beginnings of those, as in a file that is truncated within them.
 _STUBS = (b"\x1f", b"\xfd7zXZ", b"\x28\xb5\x2f", *(b"BZh%d1AY&S" % level for level in range(1, 10)))
 _CHUNK = 1 << 16
 
 
 def check_compression(kind: str | None) -> None:
-    """Refuse the name of a compression that is unknown."""
+    """Raise an error for an unknown compression name."""
     if kind is not None and kind != "infer" and kind not in _MAGIC:
         raise ConfigError(f"compression={kind!r} is not one of {', '.join(_MAGIC)}, 'infer' and None")
 
@@ -72,7 +72,7 @@ def decompressed(file: Any, kind: str | None, path: str) -> Any:
         head, file = peeked(file, 10)
         kind = next((name for name, magic in _MAGIC.items() if re.match(magic, head)), None)
         if kind is None and head and _named(path) and any(stub.startswith(head) for stub in _STUBS):
-            raise EOFError(f"{path} is cut off: it has only {len(head)} bytes")
+            raise EOFError(f"{path} is truncated: it has only {len(head)} bytes")
     return file if kind is None else stream_of(_content(file, kind, path))
 
 
@@ -84,7 +84,7 @@ def _content(file: Any, kind: str, path: str) -> Iterator[bytes]:
                 yield from chunks_of(members.read)
         else:
             # The files of these libraries end without an error at padding or a damaged later frame, and those
-            # of zstandard also where a frame is cut off.
+            # of zstandard also where a frame is truncated.
             name = {"bz2": "BZ2Decompressor", "xz": "LZMADecompressor", "zstd": "ZstdDecompressor"}[kind]
             yield from _frames(chunks_of(file.read), getattr(library, name))
     except Exception as error:
@@ -93,7 +93,7 @@ def _content(file: Any, kind: str, path: str) -> Iterator[bytes]:
 
 
 def _frames(chunks: Iterator[bytes], decompressor: Callable[[], Any]) -> Iterator[bytes]:
-    """Decompress frames that follow each other, with any zeros between and behind them."""
+    """Decompress consecutive frames, skipping any zeros between and after them."""
     data = next(chunks, b"")
     while True:
         frame = decompressor()
@@ -101,7 +101,7 @@ def _frames(chunks: Iterator[bytes], decompressor: Callable[[], Any]) -> Iterato
         frame, limit = (frame.decompressobj(), ()) if hasattr(frame, "decompressobj") else (frame, (_CHUNK,))
         while not frame.eof:
             if not data and getattr(frame, "needs_input", True) and not (data := next(chunks, b"")):
-                raise EOFError("the compressed file is cut off")
+                raise EOFError("the compressed file is truncated")
             yield frame.decompress(data, *limit)
             data = b""
         unpadded = (chunk.lstrip(b"\0") for chunk in itertools.chain((frame.unused_data,), chunks))
@@ -110,7 +110,7 @@ def _frames(chunks: Iterator[bytes], decompressor: Callable[[], Any]) -> Iterato
 
 
 def peeked(file: Any, count: int) -> tuple[bytes, Any]:
-    """Return the first bytes of a file that has just been opened, and a file that still has all."""
+    """Return the first bytes of a newly opened file, and a file object that still yields all bytes."""
     head = file.read(count)
     if not file.seekable():
         return head, stream_of(itertools.chain((head,), chunks_of(file.read)))

@@ -1,4 +1,4 @@
-"""Functions that make bags of sequences and of other bags."""
+"""Functions that create bags from sequences and from other bags."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from coterie.bag._tasks import call
 
 
 def zip_bags(*bags: Bag) -> Bag:
-    """Return tuples of the elements of several bags, whose partitions must have the same lengths.
+    """Combine several bags element by element into tuples. Their partitions must have the same lengths.
 
     Examples
     --------
@@ -27,7 +27,7 @@ def zip_bags(*bags: Bag) -> Bag:
 
 
 def concat(bags: Iterable[Bag]) -> Bag:
-    """Return the elements of several bags, one after the other.
+    """Concatenate several bags.
 
     Examples
     --------
@@ -41,9 +41,10 @@ def concat(bags: Iterable[Bag]) -> Bag:
 def from_sequence(
     seq: Iterable[Any], partition_size: int | None = None, npartitions: int | None = None
 ) -> Bag:
-    """Make a bag of the elements of a sequence, in `npartitions` parts or in parts of `partition_size` elements.
+    """Create a bag from a sequence.
 
-    By default there are at most about a hundred partitions.
+    Pass either `npartitions`, or `partition_size` as the number of elements per partition. By default, there
+    are at most 100 partitions.
 
     Examples
     --------
@@ -63,7 +64,7 @@ def from_sequence(
 
 
 def bag_range(n: int, npartitions: int) -> Bag:
-    """Make a bag of the numbers from 0 to `n` - 1.
+    """Create a bag of the numbers from 0 to ``n - 1``.
 
     Examples
     --------
@@ -76,7 +77,7 @@ def bag_range(n: int, npartitions: int) -> Bag:
 
 
 def from_delayed(values: Any) -> Bag:
-    """Make a bag of `dask.delayed` objects, each of which gives the elements of a partition.
+    """Create a bag from `dask.delayed` objects. Each object computes the elements of one partition.
 
     Examples
     --------

@@ -1,4 +1,4 @@
-"""The rows of CSV files as people save them. Where a file is ambiguous, the error names the setting that decides."""
+"""Reads real-world CSV files. If a file is ambiguous, the error names the setting that resolves it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _CELL = 1 << 27
 
 
 class Format(NamedTuple):
-    """What the caller has said about the files."""
+    """The caller's settings for the files."""
 
     skiprows: int
     fieldnames: list[Any] | None
@@ -62,7 +62,7 @@ def rows(text: Text, given: Format, layout: _Layout | None = None) -> Iterator[d
     names, dialect, header = layout
     width = len(names)
     if list(itertools.islice(source, len(header))) != header:
-        raise OSError(f"{text.shown} has got another header since the bag was made: make it again")
+        raise OSError(f"{text.shown} has another header than when the bag was created: create the bag again")
     for cells in _records(source, dialect, text):
         # A blank line. One with delimiters is a record whose cells are empty.
         if not cells or (len(cells) == 1 < width and not _filled(cells)):
@@ -89,7 +89,7 @@ def _reader(source: Iterable[str], dialect: dict[str, Any]) -> Any:
 
 
 def _records(source: Iterable[str], dialect: dict[str, Any], text: Text) -> Iterator[list[str]]:
-    """Yield the cells of each row, and refuse a quote that swallows the rows behind it."""
+    """Yield the cells of each row. Raise an error if an unclosed quote swallows the following rows."""
     taken: list[str] = []
     # With the added line, a quote that is open in the last line spans several, too.
     for cells in _reader(itertools.filterfalse(taken.append, itertools.chain(source, ["\n"])), dialect):
@@ -100,7 +100,7 @@ def _records(source: Iterable[str], dialect: dict[str, Any], text: Text) -> Iter
             except csv.Error:
                 blocks = "" if text.end is None else "; if cells have line breaks, leave out blocksize="
                 raise csv.Error(
-                    f"{text.shown} has a quote that is not closed, in the row that begins {taken[0][:60]!r}: close it, or "
+                    f"{text.shown} has a quote that is not closed, in the row that starts with {taken[0][:60]!r}: close it, or "
                     f"set quoting=csv.QUOTE_NONE{blocks}"
                 ) from None
         taken.clear()
@@ -137,7 +137,10 @@ def _layout(head: list[str], given: Format, text: Text) -> _Layout:
 
 
 def _check_doubts(table: _Table, tables: list[_Table], given: Format, start: int, path: str) -> None:
-    """Refuse a file that may have a title or another delimiter; only warn if it also makes sense as `csv.DictReader` reads it."""
+    """Raise an error if a file may have a title or another delimiter.
+
+    Only warn if the file also makes sense the way `csv.DictReader` reads it.
+    """
     is_default = table is tables[0] and start == given.skiprows
     is_regular = table.count(table.width) == len(table.rows)
     for other in tables:
@@ -179,7 +182,7 @@ class _Table:
         self.width = len(self.rows[0]) if self.rows else 0
 
     def count(self, width: int) -> int:
-        """Return how many rows have a number of cells."""
+        """Return the number of rows that have `width` cells."""
         return sum(len(cells) == width for cells in self.rows)
 
     def score(self) -> int:
@@ -188,7 +191,7 @@ class _Table:
         return self.count(self.width) if divides else 0
 
     def header_behind_title(self, chosen: _Table) -> int | None:
-        """Return the line at which most rows begin to be wider than the first one, if they do."""
+        """Return the line from which most rows are wider than the first row, or None."""
         widths = list(map(_filled, self.rows))
         usual, count = max(Counter(widths[1:]).items(), key=lambda pair: pair[::-1], default=(0, 0))
         if usual <= 1:

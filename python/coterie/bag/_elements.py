@@ -1,4 +1,4 @@
-"""What workers do with the elements of a partition, one by one as they are needed."""
+"""The lazy, element-by-element operations that workers apply to a partition."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def mapped(
 
 
 def starmapped(function: Function, elements: Iterable[Any], skips: Skips = NONE) -> Iterable[Any]:
-    """Do the same with elements that are the arguments of a call."""
+    """Like `mapped`, but unpack each element into the arguments of the call."""
     if skips.errors:
         return _loop(functools.partial(unpacked, function), elements, skips)
     return _applied(itertools.starmap, function, elements)
@@ -79,9 +79,9 @@ def _applied(
     elements: Iterable[Any],
     *more: Iterable[Any],
 ) -> Iterator[Any]:
-    """Return what `map`, `filter` or the like makes of elements: unlike a loop, they keep no element longer than needed.
+    """Return the result of a built-in such as `map` or `filter`, which keeps no element longer than needed.
 
-    They take a StopIteration of the function for the end of the elements. Here it is an error.
+    These built-ins mistake a StopIteration from the function for the end of the input. Here it is an error.
     """
     # end() runs only if the input was really exhausted. If check() finds that it has not run, it was the
     # function that ended the iteration.
@@ -93,7 +93,7 @@ def _applied(
 
     def check() -> Iterator[Any]:
         if not ends:
-            raise RuntimeError(f"{function} raised StopIteration, as next() does where nothing is left")
+            raise RuntimeError(f"{function} raised StopIteration, as next() does on an exhausted iterator")
         yield from ()
 
     return itertools.chain(apply(function, itertools.chain(elements, end()), *more), check())
@@ -159,7 +159,7 @@ def flattened(elements: Iterable[Iterable[Any]], skips: Skips = NONE) -> Iterabl
     if not skips.errors:
         known = elements.then(FLAT) if isinstance(elements, Lines) else None
         return known or FLAT(elements)
-    # A generator may fail in its midst: then nothing that it has given before is kept.
+    # A generator may fail midway: then nothing that it has given before is kept.
     return itertools.chain.from_iterable(_loop(list, elements, skips))
 
 
@@ -208,7 +208,7 @@ def _item(key: Any, default: tuple[Any, ...], element: Any) -> Any:
 
 
 def key_function(key: Any) -> Function:
-    """Return a key as a function: a function itself, or what is to be taken from each element."""
+    """Return `key` if it is callable, or else a function that selects `key` from each element."""
     return key if callable(key) else getter(key)
 
 
@@ -223,22 +223,22 @@ def takes_several(function: Any) -> bool:
 
 
 def unpacked(function: Function, element: Any) -> Any:
-    """Call a function with the elements of an element."""
+    """Call a function with the items of an element as its arguments."""
     return function(*element)
 
 
 def check_pair(element: Any) -> None:
-    """Refuse what Python would unpack like a pair, although it is none."""
-    # A dict of two fields, or a text of two letters, would be unpacked without an error.
+    """Raise an error for a value that is not a pair, but that Python would unpack like one."""
+    # A dict of two fields, or a string of two letters, would be unpacked without an error.
     if type(element) is not list and isinstance(element, (Mapping, AbstractSet, str, bytes)):
         raise TypeError(
             f"pairs of a key and a value are needed, not a {type(element).__name__} such as {reprlib.repr(element)}: "
-            "make them first, as pluck([key, value]) does of dicts"
+            "create pairs first, for example with pluck([key, value])"
         )
 
 
 def as_pairs(part: Iterable[Any]) -> Iterator[Any]:
-    """Return elements that have to be pairs. Only the first one is checked, which takes no time."""
+    """Return elements that must be pairs. For speed, only the first element is checked."""
     iterator = iter(part)
     first = list(itertools.islice(iterator, 1))
     for element in first:
@@ -260,7 +260,7 @@ def applied(function: Function, *args: Any, **kwds: Any) -> Iterable[Any]:
 
 
 def partition(result: Any) -> Iterable[Any]:
-    """Return what a user's function has made as a partition."""
+    """Convert the result of a user's function into a partition."""
     if not isinstance(result, Iterable) or isinstance(result, (str, bytes)):
         return [result]
     # As a list, an array would lose its arithmetic, and a mapping its values.
@@ -270,15 +270,15 @@ def partition(result: Any) -> Iterable[Any]:
     return Whole(result) if is_whole and not isinstance(result, Iterator) else result
 
 
-#: What is wrong with pairing the elements of bags that skip errors each on its own.
+#: The error for pairing the elements of bags that skip errors independently.
 UNPAIRED = (
-    "skip_errors may leave out different records of each bag, so that zip or map would pair the wrong ones: put the bags "
-    "together first, then apply the functions that may fail, and then call skip_errors"
+    "skip_errors may drop different records from each bag, so zip or map would pair the wrong ones: combine the "
+    "bags first, then apply the functions that may fail, and then call skip_errors"
 )
 
 
 def zipped(*parts: Iterable[Any], pairing: Pairing = Pairing.PLAIN) -> Iterator[tuple[Any, ...]]:
-    """Return tuples of the elements of partitions, which must have the same length, and skip the same ones."""
+    """Zip partitions, which must have the same length and must skip the same positions."""
     try:
         if pairing is Pairing.PLAIN:
             yield from zip(*parts, strict=True)
@@ -296,7 +296,7 @@ def zipped(*parts: Iterable[Any], pairing: Pairing = Pairing.PLAIN) -> Iterator[
         if not str(error).startswith("zip() argument"):
             raise
         raise ValueError(
-            "bags can be put together only if their partitions have the same lengths: filter and skip errors afterwards, or call "
+            "bags can be combined only if their partitions have the same lengths: filter and skip errors afterward, or call "
             "repartition(1) on each bag"
         ) from error
 
@@ -323,7 +323,7 @@ def halved(part: Iterable[Any], count: int) -> Iterator[list[Any]]:
 
 
 def accumulated(function: Function, initial: tuple[Any, ...], *parts: Iterable[Any]) -> Iterator[list[Any]]:
-    """Yield the running totals in each partition; the first one begins with the initial value, if there is one."""
+    """Yield the running totals in each partition; the first one starts with the initial value, if there is one."""
     totals = list(initial)
     # The total is a tuple of one value or of none, since None may be a value.
     total = initial
@@ -359,7 +359,7 @@ def on_list(function: Function, part: Iterable[Any]) -> Any:
 
 
 def merged_results(function: Function, *parts: Iterable[Any], empty: Function | None = None) -> Iterator[Any]:
-    """Yield one result for those of several partitions; if there are none, what `empty` makes of no elements."""
+    """Yield the merged result of several partitions. If there are no results, yield that of `empty`."""
     results = list(itertools.chain.from_iterable(parts))
     if results or empty is not None:
         yield function(results or [empty([])])  # type: ignore[misc]
@@ -396,9 +396,9 @@ Moments = tuple[Any, int, Any, Any]
 
 
 def moments(part: Iterable[Any]) -> Moments:
-    """Return what the mean and the variance of a partition need.
+    """Return the sums that the mean and the variance of a partition need.
 
-    Differences from the first value keep the digits that squares of large values would lose.
+    Using differences from the first value preserves the digits that squares of large values would lose.
     """
     base, count, total, squares = None, 0, 0, 0
     for value in map(_widened, part):
@@ -437,14 +437,14 @@ def root(value: Any) -> Any:
 
 
 def summed(part: Iterable[Any]) -> Moments:
-    """Return what the mean alone needs. The base is 0, since the differences from an infinite value are NaN."""
+    """Return only the sums that the mean needs. The base is 0, since differences from infinity are NaN."""
     numbers = itertools.count(1)
     total = sum(map(_widened, itertools.compress(part, numbers)))
     return 0, next(numbers) - 1, total, 0
 
 
 def _widened(value: Any) -> Any:
-    """Return a number or an array of NumPy's or pandas' in a type whose sums do not wrap around."""
+    """Convert a NumPy or pandas number or array to a type whose sums do not overflow."""
     if type(value) in (int, float) or not hasattr(value, "astype") or (kind := _kind(value)) not in "biufc":
         return value
     return value.astype("c16" if kind == "c" else "f8") if value.ndim else value.item()

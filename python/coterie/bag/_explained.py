@@ -1,4 +1,4 @@
-"""What `explain` says: the steps of a computation, and the functions in each."""
+"""The output of `explain`: the steps of a computation, and the functions in each step."""
 
 from __future__ import annotations
 

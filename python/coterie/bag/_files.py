@@ -20,13 +20,13 @@ from coterie.bag._tasks import here
 # Pickles of release 924b318 look for it here.
 __getattr__ = import_on_use(__name__, {"write": "coterie.bag._writing"})
 
-# How files begin that are given to readers of text by mistake, and what to say.
+# How files start that are given to readers of text by mistake, and what to say.
 _FOREIGN = {
     rb"PK\x03\x04": "a zip archive or a spreadsheet: read the members of an archive with 'zip://*::ARCHIVE'",
     rb"(?s).{257}ustar(\x0000|  \x00)": "a tar archive: read its members with 'tar://*::ARCHIVE'",
     rb"PAR1\x15": "a Parquet file: use read_parquet",
 }
-# The encodings that a byte-order mark tells; the longer marks first.
+# The encodings that a byte-order mark indicates; the longer marks first.
 _MARKS = {
     b"\xff\xfe\x00\x00": "utf-32",
     b"\x00\x00\xfe\xff": "utf-32",
@@ -63,7 +63,7 @@ class Text(NamedTuple):
 
     @property
     def line_end(self) -> bytes:
-        """The bytes that end a line, without the byte-order mark with which an encoding may begin."""
+        """The bytes that end a line, without the byte-order mark with which an encoding may start."""
         encoding = self.encoding or "utf-8"
         return (self.delimiter or "\n").encode(encoding).removeprefix("".encode(encoding))
 
@@ -84,7 +84,7 @@ def cut(text: Text, length: int | None, size: int) -> list[Text]:
         return [text._replace(end=length, is_last=True)]  # in $$$$ only the start tells which $$ ends a line
     starts = range(0, length, size)
     # The cuts are plain offsets. Each worker moves both of its own on to the next start of a line, so
-    # neighbours agree without anyone reading the file now.
+    # neighbors agree without anyone reading the file now.
     return [
         text._replace(start=start, end=min(start + size, length), is_last=start == starts[-1])
         for start in starts
@@ -109,7 +109,7 @@ def _is_cuttable(text: Text) -> bool:
 
 
 def _encoding(text: Text, start: bytes) -> str:
-    """Return the encoding of a file that begins with these bytes."""
+    """Return the encoding of a file that starts with these bytes."""
     mark = next((name for mark, name in _MARKS.items() if start.startswith(mark)), None)
     if text.encoding is None and mark is None and text.errors == "strict":
         # Such files may pass for UTF-8.
@@ -120,7 +120,7 @@ def _encoding(text: Text, start: bytes) -> str:
             )
         for magic, what in _FOREIGN.items():
             if re.match(magic, start):
-                raise UnicodeError(f"{text.shown} is no text, but {what}")
+                raise UnicodeError(f"{text.shown} is not a text file, but {what}")
     if text.encoding is None:
         return mark or "utf-8"
     if codecs.lookup(text.encoding).name in ("utf-8", "utf-8-sig"):
@@ -162,7 +162,7 @@ def counted(text: Text, numbers: Iterator[int]) -> Callable[[], str]:
 
 
 def counted_back(text: Text, count: int, unread: Iterator[Any]) -> Callable[[], str]:
-    """Do the same without counting: `unread` iterates over a list that ends with line number `count`."""
+    """Like `counted`, but without counting. `unread` iterates over a list that ends at line `count`."""
     return lambda: _location(text, count - operator.length_hint(unread))
 
 
@@ -188,10 +188,10 @@ def blocks(text: Text, size: int) -> Iterator[bytes | None]:
 
 
 def _part(text: Text, file: Any) -> tuple[Any, str]:
-    """Return the lines that begin between the start and the end of a part, as a file of bytes, and their encoding."""
+    """Return the lines that start between the start and the end of a part, as a file of bytes, and their encoding."""
     if text.end is not None:
         if (length := file.seek(0, os.SEEK_END)) < text.end:
-            raise OSError(f"{text.shown} has become shorter since the bag was made: make it again")
+            raise OSError(f"{text.shown} has become shorter since the bag was created: create the bag again")
         start, end = (_next_line(file, at, text) for at in (text.start, length if text.is_last else text.end))
         file.seek(start)
         file = io.BytesIO(file.read(end - start))
@@ -200,12 +200,12 @@ def _part(text: Text, file: Any) -> tuple[Any, str]:
 
 
 def _next_line(file: IO[bytes], at: int, text: Text) -> int:
-    """Return where the first line begins that does not begin before `at`."""
+    """Return the offset of the first line that starts at or after `at`."""
     if at == 0:
         return 0
     delimiter = text.line_end
     line_end = re.compile(re.escape(delimiter) if text.delimiter else rb"\n|\r(?=[^\n])")
-    # A line begins exactly at `at` if the delimiter ends there.
+    # A line starts exactly at `at` if the delimiter ends there.
     at = max(0, at - len(delimiter))
     before = b""
     while True:

@@ -44,13 +44,13 @@ _PARTS = 256
 
 
 def check(key: Any, *, is_last_read: bool = False) -> None:
-    """Refuse a key that is not equal to itself: its values would never come together."""
+    """Raise an error for a key that is not equal to itself, because its values could never be grouped."""
     # Tuples compare their items by identity first, so one with NaN in it equals itself until it is pickled.
     if key != key or (isinstance(key, tuple) and any(part != part for part in key)):  # noqa: PLR0124 - that is NaN
         if not is_last_read:  # keys are checked after grouping, when other lines have been read
             here.location = None
         raise ValueError(
-            f"the key {key!r} is not equal to itself: use another one for missing values, such as None"
+            f"the key {key!r} is not equal to itself: use another key for missing values, such as None"
         )
 
 
@@ -108,7 +108,7 @@ def merged(merge: Merge, *parts: Stored) -> Iterable[Pair]:
     if merge not in (sum, total):
         return _merged(merge, _grouped(pairs))
     totals: dict[Any, Any] = {}
-    # sum() starts from 0, whereas reduce_by_key() starts from the first value, which may be a text or a list.
+    # sum() starts from 0, whereas reduce_by_key() starts from the first value, which may be a string or a list.
     bag_sums(totals, pairs, from_zero=merge is sum)
     deque(map(check, totals), maxlen=0)
     return totals.items()
@@ -178,9 +178,10 @@ def _in_order(numbered: Iterable[tuple[int, Any]]) -> Iterator[Any]:
 
 
 def stable_hash(key: Any, unknown: Callable[[Any], int] = lambda _: 0) -> int:
-    """Return a number that is the same for equal keys, in every process.
+    """Return a hash that is the same for equal keys in every process.
 
-    Keys whose equality cannot be known here get theirs from `unknown`. By default one worker groups all of them.
+    If a key's type has unknown equality rules, `unknown` supplies its hash. By default, one worker groups all
+    such keys.
     """
     method: Any = type(key).__hash__
     if (hasher := _BY_HASH.get(method)) is not None:
@@ -232,7 +233,7 @@ _BY_TYPE: tuple[tuple[Any, Callable[[Any], int]], ...] = (
 
 
 def count(groups: dict[Any, Any], elements: Iterable[Any]) -> None:
-    """Count how often each element comes."""
+    """Count the occurrences of each element."""
     Counter.update(groups, elements)  # type: ignore[call-overload]  # it takes any dict, and counts fastest
 
 
@@ -265,7 +266,7 @@ def add_folded(
 
 
 def folded(function: Function, initial: Function | None, values: list[Any]) -> Any:
-    """Reduce what `add_folded` has made of a key in each partition."""
+    """Merge the per-partition results of `add_folded` for one key."""
     return functools.reduce(function, values, *(() if initial is None else (initial(),)))
 
 
@@ -275,12 +276,12 @@ def add_up(groups: dict[Any, Any], pairs: Iterable[Pair]) -> None:
 
 
 def total(values: list[Any]) -> Any:
-    """Return what `add_up` makes of values."""
+    """Merge the per-partition results of `add_up` for one key."""
     return functools.reduce(operator.add, values)
 
 
 def add_values(function: Function, groups: dict[Any, Any], pairs: Iterable[Pair]) -> None:
-    """Do the same with the values of pairs."""
+    """Reduce the values of pairs by key with a binary function."""
     for key, value in pairs:
         groups[key] = function(groups[key], value) if key in groups else value
 

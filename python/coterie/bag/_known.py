@@ -1,7 +1,8 @@
-"""What people do most with text, done by compiled code: counting words, and reading and adding up lines of JSON.
+"""Compiled fast paths for common text workloads: counting words, and reading and summing JSON lines.
 
-`Lines` are the lines of files, and what functions make of them. As long as the compiled module can do what these functions do,
-it does; else the functions run as they were written. The results are the same, except that nobody sees each call.
+`Lines` represents the lines of files together with the functions applied to them. If the compiled module
+implements those functions, it runs them. Otherwise they run as written. The results are the same, but the
+individual calls cannot be observed.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ FLAT: Step = itertools.chain.from_iterable
 
 
 class Stage(Enum):
-    """What the elements are after the steps that compiled code can do."""
+    """The kind of elements after the steps that compiled code can run."""
 
     LINES = auto()
     RECASED_LINES = auto()
@@ -70,11 +71,11 @@ _WORDS_MAX, _PLAIN_WORDS_MAX = 1 << 18, 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class CountedWords:
-    """Pairs of a word and how often it comes."""
+    """Pairs of a word and its count."""
 
     #: All words, with spaces between them.
     text: str
-    #: How often each comes, as 64-bit numbers.
+    #: The count of each word, as 64-bit numbers.
     counts: bytes
 
     def __iter__(self) -> Iterator[tuple[str, int]]:
@@ -111,7 +112,7 @@ class Lines:
         self._texts, self._steps, self._stage = texts, steps, stage
 
     def then(self, step: Step) -> Lines | None:
-        """Return what a further function makes of this; None if only Python can tell."""
+        """Return these lines with one more function applied, or None if only Python can run it."""
         stage = _next_stage(self._stage, step)
         return None if stage is None else Lines(*self._texts, steps=(*self._steps, step), stage=stage)
 
@@ -121,7 +122,7 @@ class Lines:
         return itertools.chain.from_iterable(map(self._plain, self._texts))
 
     def _plain(self, text: _files.Text) -> Iterator[Any]:
-        """Return the elements as Python makes them."""
+        """Compute the elements in Python."""
         elements: Iterable[Any] = _files.lines(text)
         for step in self._steps:
             elements = (
@@ -130,7 +131,7 @@ class Lines:
         return iter(elements)
 
     def counts(self) -> Iterator[Iterable[tuple[Any, int]]] | None:
-        """Return pairs of a word and how often it comes, each word perhaps several times; None if these are no words."""
+        """Return (word, count) pairs, in which a word may repeat. Return None if the elements are not words."""
         if self._stage is not Stage.WORDS:
             return None
         return itertools.chain.from_iterable(map(self._words, self._texts))
@@ -154,9 +155,9 @@ class Lines:
             yield CountedWords(*counted)
 
     def sums(self, most: int, *, counts: bool) -> list[tuple[Any, Any]] | None:
-        """Return the sums by key of pairs of JSON items, or how often each single item comes.
+        """Return the sums by key for pairs of JSON fields, or the counts for a single field.
 
-        None says that only Python can tell, or that there are more than `most` keys.
+        Return None if only Python can compute them, or if there are more than `most` keys.
         """
         names = self._names()
         if names is None or len(names) != (1 if counts else 2):
@@ -203,7 +204,7 @@ def _loaded(line: str) -> Any:
 
 
 def _unified(data: bytes | None) -> bytes | None:
-    """Return lines with the same end. A search for one byte is much faster than `replace`."""
+    """Normalize the line endings. A search for one byte is much faster than `replace`."""
     return data.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if data and b"\r" in data else data
 
 
@@ -213,4 +214,4 @@ def _read(result: Any, text: _files.Text) -> Any:
         return result
     # Python says which line it is.
     deque(_files.lines(text), maxlen=0)
-    raise OSError(f"{text.shown} has changed since the computation began")
+    raise OSError(f"{text.shown} has changed since the computation started")

@@ -19,23 +19,24 @@ _DELAYED: weakref.WeakValueDictionary[str, Item] = weakref.WeakValueDictionary()
 
 
 class Lazy:
-    """What bags and items have in common: they are computed when their values are wanted."""
+    """The base class of bags and items, which are computed on demand."""
 
     _expressions: tuple[Any, ...]
 
     def compute(self, **settings: Unpack[Settings]) -> Any:
-        """Compute the value: see `coterie.bag.compute` for the settings."""
+        """Compute the value. See `coterie.bag.compute` for the settings."""
         return compute(self, **settings)[0]
 
     def explain(self) -> str:
-        """Return what will run, and where."""
+        """Describe the steps that computing this value would run."""
         return explained(self._expressions)
 
 
 class Item(Lazy):
-    """A single value that is computed from a bag, such as its sum.
+    """A single lazy value that is computed from a bag, such as its sum.
 
-    It can be an argument of `Bag.map`. `int`, `float`, `bool` and `complex` compute it.
+    You can pass an item as an argument to `Bag.map`. Calling `int`, `float`, `bool` or `complex` on it
+    computes it.
 
     Examples
     --------
@@ -81,24 +82,29 @@ class Item(Lazy):
 
 
 def compute(*args: Any, **settings: Unpack[Settings]) -> tuple[Any, ...]:
-    """Compute bags and items together; return a list for each bag, and other arguments as they are.
+    """Compute bags and items together. Return a list for each bag, and other arguments unchanged.
+
+    A step that several results need is computed once, and its elements are kept in a temporary file
+    meanwhile.
 
     Parameters
     ----------
     *args : Bag, Item, Delayed or object
-        What to compute, also in lists, tuples and dicts.
+        The values to compute. They can be nested in lists, tuples and dicts.
     processes, num_workers : int, optional
-        The number of worker processes; by default one for each core.
+        The number of worker processes. The default is one per CPU.
     memory_limit : int or str, default "1 GiB"
-        The memory that all workers together may use for grouping, joining and sorting. What does not fit is stored in a temporary
-        file. On a cluster the default is at least 256 MiB for each task that runs.
+        The memory that all workers together may use for grouping, joining and sorting. Data beyond the limit
+        goes to an unlinked temporary file in ``$TMPDIR`` or ``/var/tmp``. On a cluster, the default is at
+        least 256 MiB for each running task.
     progress : bool or callable, default False
-        Whether to draw a progress bar for each step: see `coterie.Pool`.
+        Whether to draw a progress bar for each step. See `coterie.Pool`.
     engine : str, Pool or distributed.Client, optional
-        The workers: a `coterie.Pool`, which is left open, or a cluster, such as ``"dask://host:port"`` or
-        ``"ray://host:port"``. By default the cluster on which a bag was persisted, or that of `coterie.use_engine`.
+        A `coterie.Pool`, which is left open, or a cluster such as ``"dask://host:port"`` or
+        ``"ray://host:port"``. The default is the cluster on which a bag was persisted, or that of
+        `coterie.use_engine`.
     scheduler : {"processes", "threads", "sync"} or distributed.Client, optional
-        As in dask: worker processes, threads of this process, or the calling thread alone, for a debugger.
+        Where to compute, as in Dask. ``"sync"`` uses only the calling thread, which helps with debugging.
 
     Examples
     --------
@@ -167,7 +173,7 @@ def _computed(value: Any) -> Any:
 
 
 def delayed_parts(parts: Sequence[Any], settings: Settings) -> list[Any]:
-    """Return a `dask.delayed` object for each partition. What they need together, such as a shuffle, is one more."""
+    """Return a `dask.delayed` object for each partition. Shared work, such as a shuffle, is a separate object."""
     has_settings = bool(settings)
     # Dask runs these in workers of its own, which should not start further pools.
     if not settings.keys() & {"engine", "scheduler", "processes", "num_workers"} and home(parts) is None:

@@ -39,22 +39,24 @@ def mapreduce(
     storage_options: Options = None,
     **settings: Unpack[Settings],
 ) -> dict[Key, Result]:
-    r"""Apply `map` to each input, and `reduce` to all values that a key has got, on all cores.
+    r"""Apply `map` to each input, and then `reduce` to the values of each key, on all CPUs.
 
     Parameters
     ----------
     map : callable
-        Returns, or yields, pairs of a key and a value for an input.
+        Takes one input, and returns or yields key-value pairs.
     reduce : callable
-        Returns a result for the list of a key's values, such as `sum`. `sum`, `min`, `max`, `any`, `all` and `len` reduce
-        the values where they arise, which is faster.
+        Takes the list of values for one key, and returns the result for that key. `sum`, `min`, `max`, `any`,
+        `all` and `len` are faster than other functions, because each worker applies them to its own values
+        first.
     inputs : path, iterable or Bag
-        Files, directories and patterns, one or several: then each line of these text files is an input. Or any other inputs; if they are
-        texts themselves, put them into `bag.from_sequence`.
+        One or more files, directories or patterns, in which case each line is an input. Any other iterable
+        supplies the inputs directly. Strings are treated as paths, so wrap other strings in
+        `bag.from_sequence`.
     storage_options : dict, optional
-        The settings of fsspec for paths like ``s3://…``.
+        The fsspec options for URLs such as ``s3://…``.
     **settings
-        As in `coterie.bag.compute`: `processes`, `memory_limit`, `progress`, `engine`.
+        The settings of `coterie.bag.compute`, such as `processes`, `memory_limit`, `progress` and `engine`.
 
     Returns
     -------

@@ -33,7 +33,7 @@ def arrow() -> Any:
 def partition_columns(paths: Sequence[str]) -> list[dict[str, Any]]:
     """Return the columns that each file has in the names of its directories, such as ``day=mon``.
 
-    A column has integers if all of its values are written as Python writes these: 01234 is a text.
+    A column has integers if all of its values are written as Python writes these: 01234 is a string.
     """
     files = []
     for path in paths:
@@ -61,7 +61,7 @@ def _parquet_file(file: Any, path: str) -> Any:
         # The metadata are at the end.
         return arrow().parquet.ParquetFile(file if file.seekable() else io.BytesIO(file.read()))
     except ValueError as error:
-        raise type(error)(f"{path} is cut off, or no Parquet file: {error}") from None
+        raise type(error)(f"{path} is truncated, or is not a Parquet file: {error}") from None
 
 
 def blocks(path: str, options: Options, size: int) -> list[slice]:
@@ -152,9 +152,9 @@ def _check_kinds(values: list[Any], has_integers: bool, kind: Any) -> None:
     """Refuse values that pyarrow would silently turn into something else."""
     types = arrow().types
     if types.is_temporal(kind) and values and has_integers:
-        raise ValueError(f"integers stand among values such as {values[0]!r}, and would become {kind}")
+        raise ValueError(f"integers are mixed with values such as {values[0]!r}, and would become {kind}")
     if hasattr(kind, "value_field") and any(isinstance(value, (str, bytes)) for value in values):
-        raise ValueError(f"as {kind}, a text would become a list of its characters")
+        raise ValueError(f"as {kind}, a string would become a list of its characters")
     if types.is_float32(kind) and any(_FLOAT32_MAX < abs(value) < math.inf for value in values):
         raise ValueError(f"as {kind}, a number would become infinite")
 

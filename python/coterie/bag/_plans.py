@@ -17,14 +17,14 @@ _STREAMS, _FAN_OUT = 1 << 14, 256
 
 
 def positive(value: int, name: str) -> int:
-    """Return an argument that has to be 1 or more."""
+    """Return an argument after checking that it is at least 1."""
     if value < 1:
         raise ValueError(f"{name} must be at least 1, not {value}")
     return value
 
 
 def even_cuts(length: int, count: int) -> list[int]:
-    """Return where to cut elements into `count` parts of the same length, or one less."""
+    """Return the offsets that split elements into `count` parts whose lengths differ by at most one."""
     # -(-a // b) is a / b rounded up.
     return [-(-length * index // count) for index in range(count + 1)]
 
@@ -61,7 +61,7 @@ def sized(parts: Sequence[Any], sizes: Sequence[int], size: int) -> list[Call]:
     shares = [max(1, -(-whole // size)) for whole in sizes]
     groups: list[list[Any]] = []
     room = 0.0
-    # Large partitions are divided first. Then neighbours are joined while they fit, which keeps the order.
+    # Large partitions are divided first. Then neighbors are joined while they fit, which keeps the order.
     for whole, share, pieces in zip(sizes, shares, _divided(parts, shares), strict=True):
         length = whole / share
         for piece in pieces:
@@ -106,7 +106,7 @@ def sort(parts: Sequence[Any], key: each.Function | None, reverse: bool, count: 
 def _senders(parts: Sequence[Any], count: int) -> tuple[Sequence[Any], Sequence[int]]:
     """Return the inputs of the first round of an exchange, and the first new partition in each of its streams.
 
-    A stream from each of n partitions to each of n others would take time and memory of n². So neighbours are joined,
+    A stream from each of n partitions to each of n others would take time and memory of n². So neighbors are joined,
     and many new partitions are reached in two rounds, of about √n streams for each task.
     """
     starts = even_cuts(count, count if count <= _FAN_OUT else math.isqrt(count))[:-1]

@@ -1,4 +1,4 @@
-"""Functions that make bags of files."""
+"""Functions that create bags from files."""
 
 from __future__ import annotations
 
@@ -36,29 +36,54 @@ def read_text(
     files_per_partition: int | None = None,
     include_path: bool = False,
 ) -> Any:
-    r"""Make a bag of the lines of text files, each with its end, as Python's own files give them.
+    r"""Create a bag of the lines of text files. Each line keeps its line ending.
 
     Parameters
     ----------
     urlpath : path or list of paths
-        Files, directories and patterns: ``"logs/*.gz"``. Paths with a scheme, such as ``s3://``, need fsspec and take `storage_options`.
+        Files, directories or patterns, such as ``"logs/*.gz"``. See Notes.
     blocksize : int or str, optional
-        Cuts larger files into partitions of about this size, ``"64 MiB"``, at the ends of lines. By default each file is a
-        partition. A file that cannot be cut, such as a compressed one, stays whole, with a warning.
+        Split larger files at line endings into partitions of about this size, such as ``"64 MiB"``. By
+        default, each file is one partition. A file stays whole, with a warning, if it is compressed, in an
+        archive, in UTF-16, or on a web server without range requests.
     compression : {"infer", "gzip", "bz2", "xz", "zstd", None}
-        By default it is recognized by the first bytes of a file, whatever its name.
+        By default, the compression is detected from the first bytes of each file, regardless of its name.
+        Before Python 3.14, zstd needs ``backports.zstd`` or ``zstandard``.
     encoding : str, optional
-        By default UTF-8, or what a byte-order mark says.
+        By default, the encoding that a byte-order mark indicates, or else UTF-8.
     errors : str
-        What to do with bytes that are not in the encoding, as in `open`: ``"replace"``.
+        How to handle bytes that cannot be decoded, as in `open`. An example is ``"replace"``.
     linedelimiter : str, optional
-        Where lines end. By default at ``\n``, ``\r\n`` and ``\r``, which all become ``\n``.
+        The line ending. By default, ``\n``, ``\r\n`` and ``\r`` all end a line and become ``\n``.
     collection : bool
-        False returns a list of `dask.delayed` objects.
+        If False, return a list of `dask.delayed` objects instead of a bag.
+    storage_options : dict, optional
+        The fsspec options for URLs.
     files_per_partition : int, optional
-        How many files are a partition.
+        The number of files in each partition.
     include_path : bool
-        Whether elements are pairs of a line and the path of its file.
+        If True, each element is a ``(line, path)`` pair.
+
+    Notes
+    -----
+    All readers accept these kinds of paths:
+
+    - A file, such as ``a.txt``, ``~/a.txt`` or ``file:///data/a.txt``.
+    - A pattern, such as ``logs/*.gz`` or ``logs/**/*.gz``. Hidden files and files in ``_temporary`` are
+      skipped. If only directories and markers such as ``_SUCCESS`` match, the files in those directories are
+      read.
+    - A directory, which is read recursively. Names that start with ``.`` or ``_`` are skipped, except for
+      partition directories such as ``_day=1``. Finding both ``0.json`` and ``0.json.gz`` is an error, because
+      they are probably the same data.
+    - A URL, such as ``s3://bucket/logs`` or ``https://…``. URLs need fsspec, together with s3fs or aiohttp.
+    - Members of an archive, such as ``zip://*.txt::logs.zip``. Archives need fsspec too.
+
+    Files are listed when the bag is created, and never from a cache. A later ``chdir`` has no effect on them.
+    If a file grows afterward, its last block extends to the new end. If a file that was split into blocks
+    shrinks, reading it raises an error.
+
+    A compressed file can have several frames and padding. A truncated compressed file raises an error, but a
+    file of 0 bytes counts as empty.
 
     Examples
     --------
@@ -103,17 +128,17 @@ def _warn_of_uncut(files: list[File], first_blocks: list[_files.Text], size: int
         if block.end is None and (file.size is None or file.size > size):
             warnings.warn(
                 f"{file.name} cannot be cut into blocks, and is one partition: it is compressed, in an archive, in an encoding such as "
-                "UTF-16, or on a server that sends it only as a whole",
+                "UTF-16, or on a server without range requests",
                 stacklevel=3,
             )
             return
 
 
 def read_json(urlpath: Paths, *, lines: bool = True, **settings: Any) -> Bag:
-    r"""Make a bag of the values in files that have a JSON value in each line; settings are those of `read_text`.
+    r"""Create a bag from JSON Lines files, with one element for each line that is not blank.
 
-    Blank lines are skipped. With `lines=False` values may span lines, and an array gives its elements; each file then has
-    to fit into memory.
+    With ``lines=False``, a value can span several lines, and a top-level array contributes its elements. Each
+    file must then fit in memory. The other settings are those of `read_text`.
 
     Examples
     --------
@@ -164,11 +189,31 @@ def read_csv(
     restval: Any = None,
     **settings: Any,
 ) -> Bag:
-    r"""Make a bag of the rows of CSV files, as dicts of texts.
+    r"""Create a bag of the rows of CSV files, as dicts of strings.
 
-    Each file begins with the names of its columns, unless `fieldnames` has them; `skiprows` leaves out lines before that.
-    Commas, semicolons, tabs and ``|`` are recognized, unless `delimiter` is given. Empty rows are left out. The settings up
-    to `blocksize` are those of `read_text`, all others those of `csv.DictReader`.
+    The first row of each file holds the column names, unless you pass `fieldnames`. `skiprows` skips lines
+    before that row. The arguments up to `blocksize` work as in `read_text`, and all others as in
+    `csv.DictReader`.
+
+    Notes
+    -----
+    Unless you pass `delimiter`, the reader detects commas, semicolons, tabs and ``|``, and honors a first
+    line such as ``sep=;``. If two delimiters fit all of the first 100 lines, it asks for `delimiter`. When
+    one of the two is the comma, it uses the comma and warns. Otherwise it raises `csv.Error`.
+
+    - Blank lines and unnamed empty columns at the end are dropped.
+    - A row of empty cells, such as ``,,``, is kept. To drop it, use
+      ``.filter(lambda row: any(row.values()))``.
+    - A title above the header raises a `csv.Error` that suggests a value for `skiprows`. The reader only
+      warns if the file could be correct as it is: when you pass `delimiter`, when it could be one column
+      without commas, or when its rows could have extra cells. A title with as many cells as the table is
+      mistaken for the header.
+    - An unclosed quote or a duplicate column name raises `csv.Error`.
+    - A short row is filled with `restval`, and extra cells are listed under `restkey`. Both default to None.
+    - A cell can contain line breaks. With `blocksize`, a block that ends inside a cell raises `csv.Error`.
+    - Spaces around cells and numbers such as ``1,5`` are kept as they are. ``skipinitialspace=True`` drops
+      the spaces after a delimiter.
+    - With `blocksize`, a header that has changed since the bag was created raises an error.
 
     Examples
     --------
@@ -208,10 +253,13 @@ def read_parquet(
     blocksize: float | str | None = None,
     storage_options: Mapping[str, Any] | None = None,
 ) -> Bag:
-    """Make a bag of the rows of Parquet files, as dicts. It needs pyarrow.
+    """Create a bag of the rows of Parquet files, as dicts. This needs pyarrow.
 
-    Directories with names like ``day=mon`` give further columns. Each file is a partition; `blocksize` divides larger ones
-    between their row groups.
+    Each file is one partition. `blocksize` splits larger files between their row groups. Paths work as in
+    `read_text`.
+
+    Directory names such as ``day=mon`` become extra columns. Such a column holds integers if all its values
+    are integers, and strings otherwise. A value with a leading zero, such as ``01``, counts as a string.
 
     Examples
     --------

@@ -24,7 +24,7 @@ __all__ = ["Settings", "home", "running"]
 _MEMORY = 1 << 30
 # The least that each task on a cluster gets by default, since the workers may be hundreds.
 _TASK_MEMORY = 1 << 28
-# How often a partition is tried again after its worker died.
+# How many times a partition is retried after its worker died.
 _RETRIES = 2
 _ALONE = ("sync", "synchronous", "single-threaded")
 _BACKENDS = {
@@ -104,12 +104,12 @@ def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine
         name for name in ("engine", "scheduler", "processes", "num_workers") if settings.get(name) is not None
     }
     if {"processes", "num_workers"} <= given or {"engine", "scheduler"} <= given:
-        raise ConfigError(f"these settings exclude each other: {', '.join(sorted(given))}")
+        raise ConfigError(f"these settings cannot be combined: {', '.join(sorted(given))}")
     processes = settings.get("num_workers") if "num_workers" in given else settings.get("processes")
     if (engine := _chosen(engine, scheduler, persisted_on)) is not None:
         workers = _opened(engine, processes)
         if isinstance(workers, Pool) and settings.get("progress"):
-            raise ConfigError("a pool has its own settings: give it alone")
+            raise ConfigError("a pool has its own settings: pass progress= to the pool instead")
         yield workers
     elif scheduler in _BACKENDS:
         options: dict[str, Any] = {"backend": _BACKENDS[scheduler], "progress": settings.get("progress")}
@@ -127,10 +127,10 @@ def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine
 
 
 def _chosen(engine: Any, scheduler: Any, persisted_on: Engine | None) -> Any:
-    """Return what stands for `engine=`, or None."""
+    """Return the effective value of `engine=`, or None."""
     if engine is not None or isinstance(scheduler, str):
         return engine
-    # That module loads slowly. Without it, no `use_engine` block has begun.
+    # That module loads slowly. Without it, no `use_engine` block has started.
     if scheduler is None and "coterie._pool.remote.engines" not in sys.modules:
         return persisted_on
     from coterie._pool.remote.engines import default_engine, is_client  # noqa: PLC0415 - see above
@@ -146,7 +146,7 @@ def _opened(engine: Any, processes: int | None) -> Engine | Pool:
 
     if processes is not None and not isinstance(engine, str):
         raise ConfigError(
-            "a pool has its own settings, and so has a cluster: leave out the number of processes, or choose new "
+            "a pool or a cluster has its own settings: leave out the number of processes, or choose new "
             "workers on this machine with scheduler='processes'"
         )
     if processes is not None and "://" in engine:
@@ -157,7 +157,7 @@ def _opened(engine: Any, processes: int | None) -> Engine | Pool:
         if engine._cluster.own_settings:
             warnings.warn(
                 "only a pool's own tasks get its initializer, seed and resources, so the data of shuffles and of persist "
-                "go through this process: give the cluster's address as engine= to keep them on the workers",
+                "go through this process: pass the cluster's address as engine= to keep them on the workers",
                 stacklevel=7,
             )
             return engine

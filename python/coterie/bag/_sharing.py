@@ -1,4 +1,4 @@
-"""What several results of a computation need is computed once, and a long chain of functions in several steps."""
+"""Computes shared partitions only once, and splits long chains of functions into several steps."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ _DEPTH = 100
 
 
 def shared(expressions: Iterable[Any], tasks: dict[Task, Task] | None = None) -> list[Any]:
-    """Make tasks of the partitions that come several times in expressions.
+    """Turn partitions that occur several times in the expressions into tasks.
 
-    Else their functions would run again for each, and give other elements if they draw random numbers. `tasks` remembers
-    what each task has become, for further calls in the same computation, so that none runs twice.
+    Otherwise their functions would run once per occurrence, and could give different elements if they draw
+    random numbers. `tasks` maps each task to its replacement across calls in one computation, so that no task
+    runs twice.
     """
     expressions = list(expressions)
     tasks = {} if tasks is None else tasks
@@ -40,7 +41,7 @@ def shared(expressions: Iterable[Any], tasks: dict[Task, Task] | None = None) ->
         again = node.changed(new)
         depth = 1 + max((depths[id(arg)] for arg in inputs(node) if type(arg) is Call), default=0)
         if node.is_partition and (depth > _DEPTH or (uses[id(node)] > 1 and not _is_known(again))):
-            # A stored partition is a leaf, so the chain of calls begins anew.
+            # A stored partition is a leaf, so the chain of calls starts again.
             again, depth = once(again), 0
         made[id(node)], depths[id(node)] = again, depth
     return list(map(new, expressions))
@@ -52,7 +53,7 @@ def inputs(node: Call | Task) -> list[Any]:
 
 
 def in_order(expressions: Iterable[Any], known: Container[Task] = ()) -> tuple[list[Any], Counter[int]]:
-    """Return the calls and tasks in expressions, each behind those that it needs, and how often each is needed."""
+    """Return the calls and tasks of expressions in dependency order, and how often each is needed."""
     nodes: list[Any] = []
     uses = Counter[int]()
     # A stack replaces recursion, as a chain may be longer than Python's recursion limit. A node is pushed a
@@ -74,7 +75,7 @@ def in_order(expressions: Iterable[Any], known: Container[Task] = ()) -> tuple[l
 
 
 def _is_known(expression: Any) -> bool:
-    """Return whether compiled code makes these elements of files: that takes less time than to store them."""
+    """Return whether compiled code reads these elements from files, which is faster than storing them."""
     source = expression
     while type(source) is Call and source.function in (mapped, filtered, flattened):
         *others, source = source.args

@@ -24,10 +24,10 @@ def skip_errors(parts: Sequence[Any], errors: tuple[type[Exception], ...]) -> li
     """Return partitions that leave out the elements for which their functions raise some errors."""
     for error in errors:
         if not (isinstance(error, type) and issubclass(error, Exception)):
-            raise TypeError(f"skip_errors takes classes of exceptions, one by one, not {error!r}")
+            raise TypeError(f"skip_errors takes exception classes as separate arguments, not {error!r}")
     if not any(map(_can_skip, parts)):
         raise ConfigError(
-            "call skip_errors after map, filter, pluck or flatten, and before groupby, sort and the like"
+            "call skip_errors after map, filter, pluck or flatten, and before steps such as groupby and sort"
         )
     _last_call[0] = call = next(_numbers)
     # Each partition counts under a number of its own, so that computing it twice does not count twice.
@@ -96,7 +96,7 @@ class SkipCalls:
             self._calls[id(node)] = self.of(inputs(node)) | ({own.call} if type(own) is each.Skips else set())
 
     def of(self, expressions: Sequence[Any]) -> frozenset[int]:
-        """Return those of some of the expressions, or of their parts."""
+        """Return the calls of `skip_errors` for some of the expressions, or for their parts."""
         nodes = (part.task if type(part) is Piece else part for part in expressions)
         return frozenset().union(
             *(

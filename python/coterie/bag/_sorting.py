@@ -1,4 +1,4 @@
-"""What workers do in a sample sort, within their memory."""
+"""The worker side of a sample sort, within a memory budget."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""The one way to files: a path with a scheme goes through fsspec, and all others through the same interface."""
+"""All file access. A path with a scheme goes through fsspec, and other paths use the same interface."""
 
-# Paths are texts, as in fsspec: pathlib would normalize them.
+# Paths are strings, as in fsspec: pathlib would normalize them.
 # ruff: noqa: PTH109, PTH110, PTH111, PTH112, PTH116, PTH117, PTH118, PTH119, PTH120, PTH123, PTH207, PTH208
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ _MARKER = re.compile(r"_(SUCCESS|(common_)?metadata|(started|committed)_\d+)")
 class File(NamedTuple):
     """A file that a path or a pattern names."""
 
-    #: Where it is, whatever the working directory becomes.
+    #: The absolute path.
     path: str
-    #: What the caller calls it, which may be relative.
+    #: The path as the caller gave it, which may be relative.
     name: str
     size: int | None
 
@@ -114,7 +114,7 @@ def locate(path: str, options: Options) -> Location:
         raise ModuleNotFoundError("paths like s3://… need: pip install fsspec", name="fsspec") from None
     options = dict(options or {})
     if path.startswith(("http://", "https://")):
-        # Else ranges may be those of the compressed bytes.
+        # Otherwise ranges may be those of the compressed bytes.
         options["headers"] = {"Accept-Encoding": "identity", **dict(options.get("headers") or {})}
     first, mark, rest = path.partition("::") if OBJECT_STORE.match(path) else (path, "", "")
     system, inner = url_to_fs(first + "_" * bool(mark), **options)  # `_` keeps a slash before `::`
@@ -144,7 +144,7 @@ def opened(path: str, options: Options, read_ahead: int = 1 << 23) -> Iterator[A
 
 
 def _download(system: Any, url: str) -> Generator[bytes]:
-    # aiohttp does not notice that a gzip stream is cut off.
+    # aiohttp does not notice that a gzip stream is truncated.
     with system.open(url, "rb", block_size=0, auto_decompress=False) as file:
         encoding = file.r.headers.get("Content-Encoding", "").lower()
         if encoding in ("", "identity", "gzip", "zstd"):
@@ -156,7 +156,7 @@ def _download(system: Any, url: str) -> Generator[bytes]:
 
 
 def _whole_range(fetch: Callable[[int, int], bytes], size: int, url: str, start: int, end: int) -> bytes:
-    """Ask until a range is complete: a server may send less, which fsspec takes for all."""
+    """Request a range until it is complete. A server may send less, which fsspec would treat as all."""
     pieces = []
     while start < min(end, size):
         if not (piece := fetch(start, min(end, size))):
@@ -179,12 +179,12 @@ def _has_ranges(system: Any, url: str) -> bool:
 def find(paths: Paths, options: Options = None, hidden: tuple[str, ...] = (".", "_temporary/")) -> list[File]:
     """Return the files of paths, directories and patterns; those of each in the order of their names.
 
-    A pattern matches names that begin with one of `hidden` only if it spells that out.
+    A pattern matches names that start with one of `hidden` only if it spells that out.
     """
     names = [os.fspath(path) for path in ([paths] if isinstance(paths, (str, os.PathLike)) else paths)]
     files = [file for name in names for file in _files(name, options, hidden)]
     if not files:
-        raise ConfigError(f"no file has a name like {', '.join(map(repr, names))}")
+        raise ConfigError(f"no file matches {', '.join(map(repr, names))}")
     return files
 
 
@@ -194,7 +194,7 @@ def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[Fil
     # The working directory, if the name is relative: it is no part of a pattern or of the files' names.
     base = "" if "://" in path else path.removesuffix(os.path.expanduser(name))
     own = inner.removeprefix(base)
-    # Some web servers answer to any URL, and `?` begins a query.
+    # Some web servers answer to any URL, and `?` starts a query.
     is_web = "http" in system.protocol
     is_pattern = "*" in own.partition("?")[0] if is_web else glob.has_magic(own)
     # A file may be called [1].txt.

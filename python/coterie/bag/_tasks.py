@@ -96,7 +96,7 @@ def joined(*parts: Iterable[Any]) -> Iterator[Any]:
 
 
 class _Here(threading.local):
-    """What a worker knows about the task that it runs."""
+    """The state of the task that a worker is running."""
 
     shared: Sequence[Any] = ()
     #: The file for large results; None if there is none that all workers reach.
@@ -108,7 +108,7 @@ class _Here(threading.local):
     skipped: Skipped
     #: The warnings for the caller, if this worker's own would not be seen.
     warnings: list[str] | None = None
-    #: How many were left out in all.
+    #: The total number of skipped elements.
     skip_count: int = 0
 
 
@@ -188,7 +188,7 @@ def located() -> Iterator[None]:
 
 
 def warn(message: str) -> None:
-    """Give a warning in a worker."""
+    """Emit a warning from a worker."""
     if here.warnings is None:
         warnings.warn(message, stacklevel=1)
     else:
@@ -209,7 +209,7 @@ def skip(error: Exception, number: int) -> None:
 
 
 def dump(thing: Any) -> bytes | memoryview:
-    """Pickle data for another worker; what that one cannot import goes by value."""
+    """Pickle data for another worker. Objects that the worker cannot import are pickled by value."""
     try:
         return dump_by_name(thing)
     except Exception:  # noqa: BLE001 - whatever a user's class raises; cloudpickle's error says more
@@ -227,7 +227,7 @@ def keep(path: str | None, blobs: Sequence[bytes | memoryview]) -> list[_Extent]
 
 
 def _append(path: str, data: bytes) -> int:
-    """Append data to a file that workers may share, and return where it begins."""
+    """Append data to a file that workers may share, and return where it starts."""
     # A write to a file that is open for appending goes to its end at once, whoever else writes.
     file = os.open(path, os.O_WRONLY | os.O_APPEND)
     try:
@@ -237,7 +237,7 @@ def _append(path: str, data: bytes) -> int:
         # appended since.
         return os.lseek(file, 0, os.SEEK_CUR) - len(data)
     except OSError as error:
-        error.add_note("TMPDIR names the directory for temporary files: choose one with more room.")
+        error.add_note("TMPDIR names the directory for temporary files: choose one with more free space.")
         raise
     finally:
         os.close(file)
@@ -403,7 +403,7 @@ def _read(file: int, start: int, length: int) -> bytes:
 
 
 class Spill:
-    """A temporary file without a name. Workers open it through the process that has made it."""
+    """An unlinked temporary file. Workers open it through the process that created it."""
 
     def __init__(self) -> None:
         # Not /tmp, which may be in memory.
@@ -466,11 +466,11 @@ class Run:
         return [Stored(self._file, extents) for (extents,) in results]
 
     def failed(self, error: BaseException) -> None:  # noqa: ARG002 - a cluster needs it
-        """Free what the tasks have stored."""
+        """Free the stored results of the tasks."""
         self._done.clear()
 
     def warn(self) -> None:
-        """Give the workers' warnings, and say how many elements were skipped, if there were any."""
+        """Emit the workers' warnings, and report the number of skipped elements, if any."""
         for message in self._warnings:
             warnings.warn(message, stacklevel=4)
         count = sum(skipped for skipped, _ in self._skipped.values())
@@ -502,7 +502,7 @@ def needs_workers(expression: Any) -> bool:
 
 
 def leaves(expressions: Iterable[Any]) -> Iterator[Any]:
-    """Yield the arguments in expressions that are no calls."""
+    """Yield the arguments in expressions that are not calls."""
     for expression in expressions:
         if type(expression) is Call:
             yield from leaves(expression.args)

@@ -1,4 +1,4 @@
-"""Output that is whole or absent: workers write drafts, which get their names when all are complete."""
+"""Atomic output. Workers write drafts (temporary files), which are renamed when all of them are complete."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class Output:
         old = sorted(name + slash + below for name in filter(self._numbered.fullmatch, others))
         if old := [name for name in old if not slash or system.exists(f"{inner}/{name}")]:
             raise ConfigError(
-                f"{directory}/{old[0]} and {len(old)} files in all are older, and would be read together with the new "
+                f"{directory}/{old[0]} is left from an earlier run ({len(old)} in total). Old files would be read with the new "
                 "ones: remove them first"
             )
         if is_directory and (foreign := sorted(filter(_PARTS_OF_OTHERS.fullmatch, others))):
@@ -88,7 +88,7 @@ class Output:
         return [pattern.replace("*", number) for number in numbers]
 
     def save(self, drafts: Sequence[Call], **settings: Unpack[Settings]) -> list[str]:
-        """Evaluate expressions that each write a draft, give the drafts their names, and return these."""
+        """Evaluate expressions that each write a draft, rename the drafts, and return the final names."""
         from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - it loads slowly
 
         try:
@@ -120,7 +120,7 @@ def _writable(path: Any) -> str:
 
 
 def _target(name: str) -> str:
-    """Return the absolute path of the file that is to be replaced: of a link, the one that it points to."""
+    """Return the absolute path of the file to replace, following symbolic links."""
     path = absolute(name).removeprefix("file://")
     if "://" in path:
         return path
@@ -194,7 +194,7 @@ def draft_text(
     last_endline: bool,
     options: Options,
 ) -> str:
-    """Write the elements to a draft, one a line, and return its path."""
+    """Write the elements to a draft, one per line, and return its path."""
     with draft_of(path, options) as (file, draft), contextlib.ExitStack() as stack:
         out = compressing(file, compression, path)
         stack.callback(out.close)

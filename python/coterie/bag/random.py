@@ -15,7 +15,9 @@ __all__ = ["sample"]
 def sample(
     population: Bag, k: int, split_every: int | None = None, *, random_state: int | None = None
 ) -> Bag:
-    """Return exactly `k` elements, drawn without replacement. The same bag always has the same sample.
+    """Draw exactly `k` elements without replacement.
+
+    The returned bag gives the same sample every time it is computed.
 
     Examples
     --------

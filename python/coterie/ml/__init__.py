@@ -1,10 +1,31 @@
-"""Learning on chunked arrays, with scikit-learn's classes: data may be larger than memory, or on a cluster.
+"""scikit-learn estimators that train on chunked arrays, which can be larger than memory or on a cluster.
 
-Each class is scikit-learn's own, with its parameters, attributes and methods. Only `fit` and what follows from it
-differ: they go through the rows block by block, on all CPUs, and read each file once a pass. They accept
-chunked arrays (:mod:`coterie.array`) and everything that scikit-learn accepts.
+Each estimator is a subclass of the scikit-learn class, with the same parameters, attributes and methods. It
+accepts chunked arrays (:mod:`coterie.array`) as well as any data that scikit-learn accepts. `fit` processes
+the rows block by block on all CPUs, and reads each file once per pass.
 
-It needs scikit-learn: ``pip install coterie[ml]``.
+This package needs scikit-learn, which the ``ml`` extra installs.
+
+Notes
+-----
+With chunked arrays, `engine` or `memory_limit`, an unsupported argument raises `ValueError`. A parameter that
+a later scikit-learn adds must keep its default. Otherwise, unsupported arguments and sparse matrices are
+handled by scikit-learn's own `fit`.
+
+`fit` reads files in whole chunks. If the labels are another column of the same file, they are read together
+with the data. Rows that take at most half of `memory_limit` (by default, half of the free memory) are read
+once and kept until `fit` returns. Larger data is read once per pass, and only the sums of each block are
+kept. `StandardScaler` never keeps the rows. Rows that :func:`train_test_split` has shuffled are read in file
+order.
+
+`predict`, `transform` and similar methods return a lazy array for a chunked array. That array uses the model
+as it was when you called the method. After ``set_output(transform="pandas")``, `transform` loads all rows
+into a data frame. `score` accepts the same data as `fit` and reads it once, using the model's `engine` or
+`memory_limit`. `fit`, `partial_fit` and `score` also accept an xarray `DataArray` that holds a chunked array.
+
+`engine` can be a cluster address or a :class:`coterie.Pool`. A pool is not pickled with the model. Estimators
+also follow :func:`coterie.use_engine` and persisted data. On a cluster, the coefficients are bit-for-bit the
+same as on one machine if all machines have the same kind of CPU.
 
 Examples
 --------
@@ -22,7 +43,7 @@ except ModuleNotFoundError as error:
     if error.name != "sklearn":
         raise
     raise ModuleNotFoundError(
-        "coterie.ml needs scikit-learn: pip install 'coterie[ml]'", name="sklearn"
+        "coterie.ml needs scikit-learn: pip install scikit-learn", name="sklearn"
     ) from error
 
 from coterie._base.exports import publish_classes as _publish_classes

@@ -1,4 +1,4 @@
-"""Clusters."""
+"""K-means clustering."""
 
 # ruff: noqa: N803, N806 - X is scikit-learn's name for the samples
 from __future__ import annotations
@@ -16,7 +16,7 @@ from coterie.ml._rows import Rows
 
 __all__ = ["KMeans"]
 
-# Bytes of rows on which the first centres are found.
+# Bytes of rows on which the first centers are found.
 _SAMPLE = 1 << 23
 
 
@@ -27,15 +27,18 @@ class KMeans(
 ):
     """:class:`sklearn.cluster.KMeans` for data of any size.
 
-    For chunked arrays, scikit-learn finds the first centres on rows chosen at random. Passes over all rows then
-    improve them, with Lloyd's algorithm.
+    For chunked arrays, scikit-learn finds the initial centers with k-means++ on a random sample of a few
+    megabytes. Centers that you pass as `init` are used as they are. Lloyd's algorithm then improves the centers.
+
+    Sampling takes one pass over the data, Lloyd's algorithm about 2 to 20, and `labels_` one more. `labels_` is a
+    chunked array that `fit` has already computed, so the model does not need its training file afterward.
 
     Parameters
     ----------
     engine : str or Pool, optional
-        Where to compute, as for :func:`coterie.array.compute`: ``"dask://host:port"``.
+        The cluster or pool to compute on, such as ``"dask://host:port"``. See :func:`coterie.array.compute`.
     memory_limit : int or str, optional
-        How much memory `fit` may add to that of the process: ``"2 GiB"``.
+        The most additional memory that `fit` may use, such as ``"2 GiB"``.
     **parameters
         All parameters of scikit-learn's class.
 
@@ -74,7 +77,7 @@ class KMeans(
         return self
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
-        """Return the negative sum of the squared distances to the next centres."""
+        """Return the negative sum of the squared distances to the nearest centers."""
         if not isinstance(X, Array) and not isinstance(sample_weight, Array):
             return float(super().score(X, y, sample_weight))
         X, _, sample_weight = self._checked(X, None, sample_weight, reset=False)
@@ -83,11 +86,11 @@ class KMeans(
             return -float(rows.total(_distance, middle, self.cluster_centers_ - middle, merge=_farther)[0])
 
     def fit_transform(self, X: Any, y: Any = None, sample_weight: Any = None) -> Any:
-        """Find the clusters, and return the distance of each row to each centre."""
+        """Find the clusters, and return the distance of each row to each center."""
         return self.fit(X, y, sample_weight).transform(X)
 
     def _improve(self, rows: Rows, total: Any, mean: Any, squares: Any) -> None:
-        """Improve the centres in passes over all rows, until they hardly move.
+        """Improve the centers in passes over all rows, until they hardly move.
 
         The last arguments are the weight, the mean and the sum of squares of each column.
         """
@@ -108,12 +111,12 @@ class KMeans(
             new_centers = np.where(weights[:, None] > 0, sums / np.maximum(weights, 1e-300)[:, None], centers)
             moved = ((new_centers - centers) ** 2).sum()
             if not weights.all():
-                # As in scikit-learn, a cluster without rows begins anew at the farthest row.
+                # As in scikit-learn, a cluster without rows restarts at the farthest row.
                 new_centers[weights.argmin()] = rows.total(_distance, middle, centers, merge=_farther)[1][1]
             centers = new_centers
             if weights.all() and moved <= least:
                 break
-        # The centres have moved since the last pass, so their inertia takes one more.
+        # The centers have moved since the last pass, so their inertia takes one more.
         inertia, _ = rows.total(_distance, middle, centers, merge=_farther)
         self.cluster_centers_ = (centers + offset).astype(self.cluster_centers_.dtype)
         self.inertia_ = float(inertia)
@@ -130,9 +133,9 @@ def _joined_samples(one: tuple[Any, ...], other: tuple[Any, ...]) -> tuple[Any, 
 
 
 def _compared(x: Any, middle: Any, centers: Any) -> tuple[Any, Any]:
-    """Return the rows relative to `middle`, and their squared distances to the centres, less their own squares."""
+    """Return the rows relative to `middle`, and their squared distances to the centers, less their own squares."""
     x = np.asarray(x, float) if middle is None else x - middle
-    # |x - c|² = |x|² - 2c·x + |c|² makes this one matrix product. |x|² does not affect which centre is
+    # |x - c|² = |x|² - 2c·x + |c|² makes this one matrix product. |x|² does not affect which center is
     # nearest.
     distances = (-2 * centers) @ x.T
     distances += (centers**2).sum(axis=1)[:, None]
@@ -140,12 +143,12 @@ def _compared(x: Any, middle: Any, centers: Any) -> tuple[Any, Any]:
 
 
 def _members(x: Any, weight: Any, _chance: Any, middle: Any, centers: Any) -> tuple[Any, Any]:
-    """Return the weight and the sum of the rows that are nearest to each centre."""
+    """Return the weight and the sum of the rows that are nearest to each center."""
     x, distances = _compared(x, middle, centers)
     # With the members as a matrix of zeros and ones, the sums of all clusters are one product.
     members = (distances == distances.min(axis=0)).astype(float)
     weights = members.sum(axis=1)
-    if weights.sum() != len(x):  # a row in the middle of two centres belongs to the first
+    if weights.sum() != len(x):  # a row in the middle of two centers belongs to the first
         members = (distances.argmin(axis=0) == np.arange(len(centers))[:, None]).astype(float)
     if weight is not None:
         members *= weight
@@ -153,7 +156,7 @@ def _members(x: Any, weight: Any, _chance: Any, middle: Any, centers: Any) -> tu
 
 
 def _distance(x: Any, weight: Any, _chance: Any, middle: Any, centers: Any) -> tuple[Any, Any]:
-    """Return the sum of the squared distances to the nearest centres, and the farthest row with its distance."""
+    """Return the sum of the squared distances to the nearest centers, and the farthest row with its distance."""
     x, distances = _compared(x, middle, centers)
     nearest = distances.min(axis=0) + np.einsum("ij,ij->i", x, x)
     # Rounding can make the expanded square slightly negative.

@@ -23,12 +23,15 @@ class PCA(
 ):
     """:class:`sklearn.decomposition.PCA` for data of any size.
 
+    `fit` takes one pass over the data, and a second pass if some columns are almost linearly dependent. With more
+    columns than rows, it takes two passes along the columns, and the components must fit in memory.
+
     Parameters
     ----------
     engine : str or Pool, optional
-        Where to compute, as for :func:`coterie.array.compute`: ``"dask://host:port"``.
+        The cluster or pool to compute on, such as ``"dask://host:port"``. See :func:`coterie.array.compute`.
     memory_limit : int or str, optional
-        How much memory `fit` may add to that of the process: ``"2 GiB"``.
+        The most additional memory that `fit` may use, such as ``"2 GiB"``.
     **parameters
         All parameters of scikit-learn's class. For chunked arrays, `svd_solver` is "auto", "full" or
         "covariance_eigh", which here are the same exact method, and `n_components` is a number.
@@ -83,7 +86,7 @@ class PCA(
             _, mean, factor = triangle(rows, X.shape[1])
             if not np.all(np.isfinite(factor)):
                 self._check_finite(rows, "X")
-        # The triangular factor has the singular values and right vectors of the centred rows, but only as
+        # The triangular factor has the singular values and right vectors of the centered rows, but only as
         # many rows as there are columns.
         _, values, components = np.linalg.svd(factor)
         return mean, values, components[: self._kept(values)]
@@ -104,7 +107,7 @@ class PCA(
         return projected[:, 0], values, np.linalg.qr(projected[:, 1:])[0].T
 
     def _kept(self, values: Any) -> int:
-        """Return the number of components that are wanted."""
+        """Return the number of components to keep."""
         wanted = self.n_components
         if wanted is None or not 0 < wanted < 1:
             return len(values) if wanted is None else int(wanted)
@@ -112,11 +115,11 @@ class PCA(
         return int(np.searchsorted((values**2 / np.sum(values**2)).cumsum(), wanted, side="right")) + 1
 
     def fit_transform(self, X: Any, y: Any = None) -> Any:
-        """Fit the model, and return the components of each row."""
+        """Fit the model, and project each row onto the components."""
         return self.fit(X, y).transform(X)
 
     def score(self, X: Any, y: Any = None) -> float:  # noqa: ARG002 - scikit-learn's own
-        """Return the mean logarithm of the likelihood of the rows."""
+        """Return the mean log-likelihood of the rows."""
         if not isinstance(X, Array):
             return float(super().score(X))
         X, _, _ = self._checked(X, reset=False)

@@ -1,4 +1,4 @@
-"""What all classes of the package have in common."""
+"""The mixin that all estimators share."""
 
 # ruff: noqa: N803, N806 - X is scikit-learn's name for the samples
 from __future__ import annotations
@@ -29,7 +29,7 @@ __all__ = ["OnChunks"]
 class OnChunks:
     """Gives a class of scikit-learn the arguments `engine` and `memory_limit`, and methods that accept chunked arrays.
 
-    It stands before scikit-learn's class among the bases. Methods named in `blockwise` are called for each block.
+    It comes before scikit-learn's class among the bases. Methods named in `blockwise` are called for each block.
     The parameters in `kept` stay when scikit-learn removes them, so that programs which pass them keep working.
     """
 
@@ -143,7 +143,7 @@ class OnChunks:
                 f"Expected 2D array, got an array of shape {X.shape} instead; use X.reshape(-1, 1) if it has one column"
             )
         if X.dtype.kind not in "biuf":
-            raise ValueError(f"X must have numbers, not elements of dtype {X.dtype}; use X.astype(float)")
+            raise ValueError(f"X must contain numbers, not elements of dtype {X.dtype}; use X.astype(float)")
         if X.shape[0] == 0:
             raise ValueError(
                 f"Found array with 0 sample(s) (shape={X.shape}) while a minimum of 1 is required."
@@ -157,7 +157,7 @@ class OnChunks:
         return X if X.dtype in (np.float32, np.float64) else X.astype(float)
 
     def _frozen(self) -> Any:
-        """Return a copy that does not see the model learn anew, and can be pickled for a worker: a pool cannot be."""
+        """Return a copy that a later `fit` does not change. It has no pool, so it can be pickled for a worker."""
         frozen = copy.copy(self)
         frozen.engine = None
         # Predictions do not need a lazy attribute, such as the labels of all rows, and pickling would compute it.
@@ -169,7 +169,7 @@ class OnChunks:
         return Rows(*arrays, engine=self.engine, memory_limit=self.memory_limit, keeps=keeps)
 
     def _check_finite(self, rows: Rows, *names: str, allow_nan: bool = False) -> None:
-        """Raise scikit-learn's error for the element that made a sum infinite or no number; `names` are of the arrays."""
+        """Raise scikit-learn's error for the element that made a sum infinite or NaN. `names` names the arrays."""
         # This pass is made only after a sum went wrong, so good data are never read just to be checked.
         rows.total(functools.partial(_finite, type(self).__name__, names, allow_nan))
         if not allow_nan:

@@ -24,12 +24,14 @@ class LinearRegression(
 ):
     """:class:`sklearn.linear_model.LinearRegression` for data of any size.
 
+    `fit` takes one pass over the data, and a second pass if some columns are almost linearly dependent.
+
     Parameters
     ----------
     engine : str or Pool, optional
-        Where to compute, as for :func:`coterie.array.compute`: ``"dask://host:port"``.
+        The cluster or pool to compute on, such as ``"dask://host:port"``. See :func:`coterie.array.compute`.
     memory_limit : int or str, optional
-        How much memory `fit` may add to that of the process: ``"2 GiB"``.
+        The most additional memory that `fit` may use, such as ``"2 GiB"``.
     **parameters
         All parameters of scikit-learn's class. ``positive=True`` needs data in memory.
 
@@ -58,7 +60,7 @@ class LinearRegression(
         coef, _, self.rank_, self.singular_ = linalg.lstsq(
             factor[:, :width], factor[:, width:], cond=self.tol
         )
-        # The fit was of centred columns, and the plane goes through their means.
+        # The fit was of centered columns, and the plane goes through their means.
         intercept = (mean[width:] - mean[:width] @ coef).astype(X.dtype)
         is_single = y.ndim == 1
         self.coef_ = (coef[:, 0] if is_single else coef.T).astype(X.dtype)

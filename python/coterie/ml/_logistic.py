@@ -35,12 +35,15 @@ class LogisticRegression(
 ):
     """:class:`sklearn.linear_model.LogisticRegression` for data of any size.
 
+    Chunked arrays work with any number of classes, string labels, `class_weight` and `sample_weight`. Set the
+    strength of the penalty with `alpha` or `C`. Each iteration takes one or two passes over the data.
+
     Parameters
     ----------
     engine : str or Pool, optional
-        Where to compute, as for :func:`coterie.array.compute`: ``"dask://host:port"``.
+        The cluster or pool to compute on, such as ``"dask://host:port"``. See :func:`coterie.array.compute`.
     memory_limit : int or str, optional
-        How much memory `fit` may add to that of the process: ``"2 GiB"``.
+        The most additional memory that `fit` may use, such as ``"2 GiB"``.
     **parameters
         All parameters of scikit-learn's class. For chunked arrays the penalty is l2, and the solver is "lbfgs" or
         "newton-cholesky", which takes far fewer passes over the data.
@@ -48,7 +51,7 @@ class LogisticRegression(
     Attributes
     ----------
     loss_curve_ : list of float
-        The mean loss with its penalty after each iteration. The other attributes are those of scikit-learn's class.
+        The mean penalized loss after each iteration. The other attributes are those of scikit-learn's class.
 
     Examples
     --------
@@ -124,7 +127,7 @@ class LogisticRegression(
         return self
 
     def score(self, X: Any, y: Any, sample_weight: Any = None) -> float:
-        """Return the share of the rows whose class is predicted correctly."""
+        """Return the fraction of rows whose class is predicted correctly."""
         if not any(isinstance(array, Array) for array in (X, y, sample_weight)):
             return float(super().score(X, y, sample_weight))
         X, y, sample_weight = self._checked(X, y, sample_weight, reset=False)
@@ -146,7 +149,7 @@ class LogisticRegression(
         if isinstance(inverse, str):
             return float(alpha)
         if alpha != 1:
-            raise ValueError(f"alpha={alpha} and C={inverse} both set the penalty; give only alpha")
+            raise ValueError(f"alpha={alpha} and C={inverse} both set the penalty; pass only alpha")
         return float(1 / inverse)
 
     def _labels(self, y: Any, sample_weight: Any) -> tuple[Any, Any, Any]:

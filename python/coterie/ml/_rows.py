@@ -33,12 +33,12 @@ __all__ = ["Rows", "add", "known", "stored_order", "unlabelled"]
 _Merge = Callable[[Any, Any], Any]
 # Bytes of rows that a function gets at a time: they stay in the cache while it goes through them several times.
 _IN_CACHE = 1 << 21
-# Bytes of rows that a thread takes at a time, if nothing speaks for the chunks of the array.
+# Bytes of rows that a thread takes at a time, unless the chunks of the array are a better unit.
 _BLOCK = 1 << 23
 
 
 def known(*arrays: Any) -> list[Any]:
-    """Return arrays with a known number of rows. Objects become a NumPy array: no other code computes with them."""
+    """Return arrays whose number of rows is known. Object arrays become NumPy arrays, as only NumPy handles them."""
     masks: list[tuple[Array, np.ndarray[Any, Any]]] = []  # samples and targets mostly have the same
 
     def one(array: Any) -> Any:
@@ -68,9 +68,10 @@ def unlabelled(data: Any) -> Any:
 
 
 def stored_order(array: Any) -> np.ndarray[Any, Any] | None:
-    """Return the indices that put shuffled rows back into the order of their source; None if that gains nothing.
+    """Return the indices that put shuffled rows back into source order, or None if that gains nothing.
 
-    Each block of shuffled rows needs all chunks of the source. What does not depend on the order avoids that.
+    Each block of shuffled rows needs all chunks of the source. A computation that does not depend on the
+    order can avoid that cost.
     """
     if not isinstance(array, Array) or is_unresolved(array) or array.nbytes <= _BLOCK:
         return None
@@ -195,7 +196,7 @@ class Rows:
         *state : object
             The function's other arguments.
         merge : callable, default addition
-            Joins the results of two neighbouring blocks, and may change them.
+            Joins the results of two neighboring blocks, and may change them.
         least : int, default 1
             The number of rows below which a block is not divided further.
         """
@@ -255,7 +256,7 @@ def _chunked(array: Any) -> Array:
 
 
 def _has_calls(array: Array) -> bool:
-    """Whether a file or a function gives elements of an array."""
+    """Whether any elements of an array come from a file or a function."""
     return any(name == "call" for name, _ in array_steps([node(array)])[0])
 
 

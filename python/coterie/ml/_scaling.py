@@ -21,9 +21,9 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
     Parameters
     ----------
     engine : str or Pool, optional
-        Where to compute, as for :func:`coterie.array.compute`: ``"dask://host:port"``.
+        The cluster or pool to compute on, such as ``"dask://host:port"``. See :func:`coterie.array.compute`.
     memory_limit : int or str, optional
-        How much memory `fit` may add to that of the process: ``"2 GiB"``.
+        The most additional memory that `fit` may use, such as ``"2 GiB"``.
     **parameters
         All parameters of scikit-learn's class.
 
@@ -51,7 +51,7 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
         return self.partial_fit(X, y, sample_weight)
 
     def partial_fit(self, X: Any, y: Any = None, sample_weight: Any = None) -> Self:
-        """Add rows to those that the means and variances are of."""
+        """Update the means and variances with more rows."""
         if self._does_not_support(X):
             return super().partial_fit(X, y, sample_weight)  # type: ignore[no-any-return]
         is_first = not hasattr(self, "n_samples_seen_")
@@ -96,7 +96,7 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
         return X / self.scale_.astype(X.dtype) if self.with_std else X
 
     def inverse_transform(self, X: Any, copy: bool | None = None) -> Any:
-        """Return the data that :meth:`transform` made these from."""
+        """Undo :meth:`transform`."""
         if not isinstance(X, Array):
             return super().inverse_transform(X, copy)
         X = self._floats(X)

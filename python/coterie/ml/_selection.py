@@ -1,4 +1,4 @@
-"""Dividing data, and judging predictions."""
+"""Splitting data and scoring predictions."""
 
 from __future__ import annotations
 
@@ -21,22 +21,23 @@ def train_test_split(
     shuffle: bool = True,
     stratify: Any = None,
 ) -> list[Any]:
-    """Divide arrays into a part to train with and one to test with, as :func:`sklearn.model_selection.train_test_split` does.
+    """Split arrays into training and test sets, like :func:`sklearn.model_selection.train_test_split`.
 
-    Each part of a chunked array is a chunked array. It has the rows that scikit-learn would choose, in the same order.
+    A chunked array is split into chunked arrays. They contain the rows that scikit-learn would select, in the
+    same order.
 
     Parameters
     ----------
     *arrays : array_like or Array
         Arrays with the same number of rows.
     test_size, train_size : float or int, optional
-        The share or the number of the rows; a quarter is for testing by default.
+        The fraction or number of rows in each set. By default, the test set has a quarter of the rows.
     random_state : int or RandomState, optional
-        The seed that decides which rows are chosen.
+        The seed for selecting the rows.
     shuffle : bool, default True
-        Whether to choose rows at random. Otherwise the last ones are for testing.
+        Whether to select rows at random. If False, the last rows form the test set.
     stratify : array_like or Array, optional
-        Labels, each of which has the same share in both parts.
+        Class labels. Each class has the same proportion in both sets.
 
     Examples
     --------
@@ -69,16 +70,16 @@ def _taken(array: Any, indices: np.ndarray[Any, Any]) -> Any:
 
 
 def accuracy_score(y_true: Any, y_pred: Any, *, normalize: bool = True, sample_weight: Any = None) -> float:
-    """Return the share of predictions that are right, as :func:`sklearn.metrics.accuracy_score` does.
+    """Return the fraction of correct predictions, as :func:`sklearn.metrics.accuracy_score` does.
 
     Parameters
     ----------
     y_true, y_pred : array_like or Array
-        The right labels, and the predicted ones.
+        The true labels and the predicted labels.
     normalize : bool, default True
-        Whether to return the share; otherwise the number.
+        If False, return the number of correct predictions instead of the fraction.
     sample_weight : array_like or Array, optional
-        How much each prediction counts.
+        The weight of each prediction.
 
     Examples
     --------

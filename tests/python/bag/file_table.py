@@ -125,7 +125,7 @@ def check_guards(
     write(bag.range(6, npartitions=3))
     assert names_in() == [".0.csv.unfinished/00ff", "0.txt", "1.txt", "2.txt"]
     assert read("/*") == list(range(6))
-    with pytest.raises(ConfigError, match=r"2\.txt and 1 files in all are older"):
+    with pytest.raises(ConfigError, match=r"2\.txt is left from an earlier run \(1 in total\)"):
         write(bag.range(4, npartitions=2))
     put("_SUCCESS")
     put("later/0.txt")

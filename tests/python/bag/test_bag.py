@@ -393,7 +393,7 @@ def test_bags_are_written_and_read_again(tmp_path: Path) -> None:
         assert bag.read_text(paths).str.strip().compute() == lines.compute()
     assert not list(tmp_path.rglob("*unfinished*"))
     assert lines.to_textfiles(tmp_path / "folder") == sorted(map(str, (tmp_path / "folder").iterdir()))
-    with pytest.raises(ConfigError, match=r"00.part and 12 files in all are older"):
+    with pytest.raises(ConfigError, match=r"00.part is left from an earlier run \(12 in total\)"):
         lines.repartition(3).to_textfiles(tmp_path / "folder")
     with pytest.raises(TypeError, match="must be str"):
         bag.from_sequence([1]).to_textfiles(tmp_path / "*.none")
@@ -439,16 +439,16 @@ def test_wrong_arguments_are_refused_before_anything_runs(tmp_path: Path) -> Non
         (ConfigError, "scheduler='fast' is not one of", lambda: numbers.compute(scheduler="fast")),
         (ValueError, "same number of partitions", lambda: bag.zip(numbers, bag.range(10, npartitions=3))),
         (ValueError, "one of the arguments must be a bag", lambda: bag.map(abs, 3)),
-        (TypeError, "a bag is needed, not list", lambda: bag.zip(numbers, [7])),
+        (TypeError, "expected a bag, not list", lambda: bag.zip(numbers, [7])),
         (
             TypeError,
-            "takes classes of exceptions",
+            "takes exception classes",
             lambda: numbers.map(abs).skip_errors((KeyError, ValueError)),
         ),
         (ConfigError, "compression='zip'", lambda: numbers.to_textfiles(tmp_path / "*", compression="zip")),
         (ConfigError, "call skip_errors after map", lambda: numbers.groupby(abs).skip_errors()),
-        (ConfigError, "exclude each other", lambda: numbers.compute(processes=1, num_workers=2)),
-        (ConfigError, "exclude each other", lambda: numbers.compute(engine="dask", scheduler="sync")),
+        (ConfigError, "cannot be combined", lambda: numbers.compute(processes=1, num_workers=2)),
+        (ConfigError, "cannot be combined", lambda: numbers.compute(engine="dask", scheduler="sync")),
         (
             ConfigError,
             "uses the calling thread alone",
@@ -456,8 +456,8 @@ def test_wrong_arguments_are_refused_before_anything_runs(tmp_path: Path) -> Non
         ),
         (ValueError, "at least 1", lambda: numbers.compute(processes=0)),
         (ValueError, "at least 1", lambda: bag.read_text(tmp_path / "a.txt", files_per_partition=0)),
-        (TypeError, "a bag is needed, not list", lambda: bag.concat([numbers, [7]])),
-        (TypeError, "a bag is needed, not range", lambda: numbers.product(range(3))),
+        (TypeError, "expected a bag, not list", lambda: bag.concat([numbers, [7]])),
+        (TypeError, "expected a bag, not range", lambda: numbers.product(range(3))),
         (TypeError, "out_type must be Bag or Item", lambda: numbers.fold(max, out_type=list)),
         (
             TypeError,
@@ -466,14 +466,14 @@ def test_wrong_arguments_are_refused_before_anything_runs(tmp_path: Path) -> Non
         ),
         (ValueError, "npartitions must be at least 1", lambda: numbers.groupby(abs, npartitions=0)),
         (ValueError, "partition_size must be at least 1", lambda: bag.from_sequence([1], partition_size=-1)),
-        (ValueError, "a probability is between", lambda: numbers.random_sample(2)),
+        (ValueError, "prob must be between", lambda: numbers.random_sample(2)),
         (ValueError, "how='cross'", lambda: numbers.join([], abs, how="cross")),
         (
             ValueError,
             "either",
             lambda: bag.read_text(tmp_path / "a.txt", blocksize=1, files_per_partition=1),
         ),
-        (ConfigError, "no file has a name like", lambda: bag.read_text(f"{tmp_path}/*.log")),
+        (ConfigError, "no file matches", lambda: bag.read_text(f"{tmp_path}/*.log")),
         (
             ConfigError,
             "compression='zip' is not",

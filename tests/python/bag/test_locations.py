@@ -75,7 +75,7 @@ def test_a_bag_keeps_its_files_and_their_names_in_another_directory(monkeypatch:
 def test_older_parts_in_directories_of_their_own_are_refused() -> None:
     bag.from_sequence("abc").to_textfiles("out/part-*/a.TXT.GZ", **SYNC)
     assert gzip.decompress(Path("out/part-2/a.TXT.GZ").read_bytes()) == b"c"
-    with pytest.raises(ConfigError, match=r"part-2/a\.TXT\.GZ and 1 files"):
+    with pytest.raises(ConfigError, match=r"part-2/a\.TXT\.GZ is left from an earlier run \(1 in"):
         bag.from_sequence("ab").to_textfiles("out/part-*/a.TXT.GZ")
     assert len(bag.from_sequence("ab").to_textfiles("out/part-*/b.txt", **SYNC)) == 2
 

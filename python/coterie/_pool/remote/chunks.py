@@ -27,7 +27,7 @@ _ABSENT = object()
 
 
 class _PoolState(initialized.Record):
-    """What a pool's initializer has set in this process."""
+    """The globals that a pool's initializer has set in this process."""
 
     def __init__(self) -> None:
         super().__init__(is_worker=True)
@@ -120,7 +120,7 @@ def run(
             if getattr(module, "random", None) is random:
                 vars(module)["random"] = random.Random()  # noqa: S311 - not for secrets
         with _turns.take(state, alone=is_seeded):
-            # Anew for each chunk, which so does not see what others have changed in the function.
+            # Unpickled for each chunk, so that a chunk does not see what others changed in the function.
             function = pickle.loads(definition)
             return [_outcome(codec, function, style, item) for item in opened(items)]
     finally:
@@ -139,7 +139,7 @@ def _outcome(codec: Codec, function: Callable[..., Any], style: CallStyle, item:
 
 
 def forget(pool: str) -> None:
-    """Free what the initializer of a pool has set."""
+    """Free the globals that a pool's initializer has set."""
     with _lock:
         state = _states.pop(pool, None)
     # Its functions and their globals refer to each other, so they would wait for the garbage collector.

@@ -1,4 +1,4 @@
-"""What the clusters of Dask and of Ray have in common."""
+"""The base class of Dask and Ray clusters."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from coterie.exceptions import CoterieError, UnavailableError
 
 # Seconds for which the size of a cluster is taken to stay the same.
 _SIZE_AGE = 1.0
-#: The end of each message that tells of lost data.
+#: The end of each message that reports lost data.
 PERSIST_AGAIN = "If the computation uses persisted data, they are lost: persist them again"
 
 #: The clusters that are in use, by each of their names.
 named: weakref.WeakValueDictionary[Any, Cluster] = weakref.WeakValueDictionary()
 #: The connections to addresses, which stay open for the next use.
 kept: dict[str, Cluster] = {}
-#: Is held while a cluster is opened.
+#: Held while a cluster is opened.
 lock = threading.RLock()
 
 
@@ -107,9 +107,9 @@ class Cluster(Polled):
 
     @abstractmethod
     def ask_for(self, pool: str, tasks: int) -> int:
-        """Tell a cluster that scales by itself how many tasks a pool could run at a time.
+        """Tell an autoscaling cluster how many tasks a pool could run concurrently.
 
-        Return how many tasks beyond its size it has to be given for that.
+        Return how many tasks beyond its current size the cluster must receive in order to grow.
         """
 
     @abstractmethod

@@ -94,7 +94,7 @@ class RemoteCore:
         # The maps that may get more items, and the jobs that have a listener.
         self.unsealed: set[int] = set()
         self.observed: set[int] = set()
-        # A chunk that has ended or is to be cancelled; None if something else has changed.
+        # A chunk that has ended or is to be canceled; None if something else has changed.
         self.events: queue.SimpleQueue[_Chunk | None] = queue.SimpleQueue()
         self._notices: queue.SimpleQueue[int | None] = queue.SimpleQueue()
         self._ids, self._counts, self._began = itertools.count(), Counter[str](), time.monotonic()
@@ -196,7 +196,7 @@ class RemoteCore:
             self.forget(chunk)
 
     def notice(self, job: Job) -> None:
-        """Wake those who wait for a job. The lock is held."""
+        """Wake the threads that wait for a job. The caller holds the lock."""
         self.changed.notify_all()
         if job.id in self.observed:
             self._notices.put(job.id)
@@ -345,7 +345,7 @@ class RemoteCore:
             self._notifier.join()
 
     def stop(self) -> None:
-        """Free what the workers keep for this pool, and let go of the cluster."""
+        """Free this pool's state on the workers, and release the cluster."""
         engine = vars(self).pop("engine", None)
         if engine is not None and self._initializer is not None:
             engine.on_workers(chunks.forget, self._id)
@@ -499,7 +499,7 @@ class Job:
             return chunk is not None
 
     def interrupt(self, item: int | None) -> int:
-        """Without `item`, begin no further items. Workers of a cluster get no signal."""
+        """Without `item`, start no further items. Workers of a cluster get no signal."""
         with self._core.changed:
             for job, first in list(self._core.waiting) if item is None else ():
                 if job == self.id:

@@ -164,7 +164,7 @@ class _Modules(distributed.WorkerPlugin):  # type: ignore[misc,unused-ignore]
         self._pickled = pickle.dumps(sent)
 
     def __reduce__(self) -> Any:
-        # A worker would not start if this failed for want of Coterie.
+        # A worker would not start if this failed because it lacks Coterie.
         source = "try: plugin.modules = loads(pickled)\nexcept ImportError: pass"
         names = {
             "source": source,
@@ -251,7 +251,7 @@ class DaskCluster(Cluster):
 
     def wait(self, handles: Sequence[Handle], progress: bool | Watcher = False) -> None:
         with contextlib.ExitStack() as afterwards:
-            # A task that waits for others leaves its thread to them, or all threads could wait for ever.
+            # A task that waits for others leaves its thread to them, or all threads could wait forever.
             with contextlib.suppress(ValueError, AttributeError, KeyError):  # this is no task's thread
                 distributed.secede()
                 afterwards.callback(distributed.rejoin)
@@ -315,7 +315,7 @@ class DaskCluster(Cluster):
             try:
                 return await future._result()
             finally:
-                future.release()  # which cancels a task that has not begun
+                future.release()  # which cancels a task that has not started
 
         return asyncio.run_coroutine_threadsafe(result(), self._client.loop.asyncio_loop)
 
@@ -324,7 +324,7 @@ class DaskCluster(Cluster):
             return failure
         if isinstance(error, distributed.KilledWorker):
             where = getattr(error.last_worker, "address", "a worker")
-            return WorkerDiedError(f"{where} ended while it ran {error.task}")
+            return WorkerDiedError(f"{where} died while it ran {error.task}")
         is_lost = getattr(error, "reason", None) in ("scheduler-connection-lost", "scheduler-restart")
         if is_lost or not self.is_open or isinstance(error, distributed.comm.CommClosedError):
             return UnavailableError(

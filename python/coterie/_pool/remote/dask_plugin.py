@@ -20,7 +20,7 @@ class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
     def start(self, scheduler: Scheduler) -> None:  # type: ignore[override,unused-ignore]
         def run_once(key: Any) -> None:
             # Dask would run a task again on three more workers if its worker dies. But a pool decides this, by its
-            # `retries`, because a call may have effects. So a call that begins has only one attempt left.
+            # `retries`, because a call may have effects. So a call that starts has only one attempt left.
             if (task := scheduler.tasks.get(key)) is not None:
                 task.suspicious = scheduler.allowed_failures
 

@@ -25,7 +25,7 @@ class Task:
     """A call that a worker will make. It may be made again after a worker has died.
 
     A `Task`, `Output`, `Handle` or `Shared` among the arguments, or in a list that is an argument, is replaced by its value,
-    which the function must not change. `name` stands on the cluster's dashboard. With `outputs`, the function returns a
+    which the function must not change. `name` appears on the cluster's dashboard. With `outputs`, the function returns a
     list of that length, whose items travel separately: use ``task[index]``, and never the task itself.
     """
 
@@ -55,11 +55,11 @@ class Handle:
     def __init__(self, engine: Engine, reference: Any, graph: Any = None) -> None:
         #: `reference` is a future of Dask's, or an object reference of Ray's.
         self.engine, self.reference = engine, reference
-        #: What the engine knows of the tasks that were started together with this one.
+        #: The engine's record of the tasks that were started together with this one.
         self.graph = graph
 
     def __reduce__(self) -> Any:
-        raise TypeError("data that were persisted on a cluster cannot be pickled; compute them first")
+        raise TypeError("data that is persisted on a cluster cannot be pickled; compute it first")
 
 
 class Shared:
@@ -80,7 +80,7 @@ def constant(task: Task) -> Parcel | None:
     return task.args[0] if task.function is _unchanged else None
 
 
-#: What stands for a value on a worker.
+#: A reference to a value on a worker.
 Source = Task | Output | Handle
 
 
@@ -103,7 +103,7 @@ class Engine(ABC):
     def wait(self, handles: Sequence[Handle], progress: bool | Watcher = False) -> None:
         """Wait until values exist, or raise the exception of a task as it was raised.
 
-        After an exception, Ctrl-C included, the tasks that have not run are cancelled.
+        After an exception, Ctrl-C included, the tasks that have not run are canceled.
         """
 
     @abstractmethod
@@ -120,13 +120,13 @@ class Engine(ABC):
         """Return the reference of a handle, which must belong to this engine."""
         if handle.engine is not self:
             raise ConfigError(
-                "these data were persisted on another cluster; compute there, or leave out engine="
+                "this data was persisted on another cluster; compute there, or leave out engine="
             )
         return handle.reference
 
 
 class Polled(Engine):
-    """An engine that is asked again and again whether values exist."""
+    """An engine that is polled to find out whether values exist."""
 
     def wait(self, handles: Sequence[Handle], progress: bool | Watcher = False) -> None:
         for handle in handles:

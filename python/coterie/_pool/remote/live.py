@@ -1,4 +1,4 @@
-"""What an imported module has that its file does not: the code as it was imported, and the present values of its globals."""
+"""The state of an imported module that its file lacks: the code as imported, and the current globals."""
 
 from __future__ import annotations
 
@@ -42,14 +42,14 @@ def _functions(module: ModuleType) -> Iterator[FunctionType]:
 
 
 def _meaning(value: Any) -> Any:
-    """Return what is equal for two pieces of code that differ only in their lines."""
+    """Return a value that is equal for two code objects that differ only in line numbers."""
     if isinstance(value, CodeType):
         return value.co_code, value.co_names, tuple(map(_meaning, value.co_consts))
     return frozenset(map(repr, value)) if isinstance(value, frozenset) else repr(value)
 
 
 def is_edited(module: ModuleType, file: str, text: str) -> bool:
-    """Whether a text defines a function of a module otherwise than it was imported."""
+    """Whether the source defines a function of a module differently from the imported version."""
     try:
         codes = [compile(text, file, "exec", dont_inherit=True)]
     except SyntaxError:
@@ -79,7 +79,7 @@ def values_of(module: ModuleType, groups: list[set[str]]) -> dict[str, bytes]:
         for name, value in list(vars(module).items())
         if not name.startswith("__")
     }
-    # A flag like `is_loaded` must not arrive without the object of which it tells.
+    # A flag like `is_loaded` must not arrive without the object that it describes.
     withheld = {
         name for names in groups if any(pickles.get(each, b"") is None for each in names) for name in names
     }

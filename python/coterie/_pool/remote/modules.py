@@ -177,8 +177,8 @@ def _read(module: ModuleType, spec: Any) -> _Imported:
     # Other loaders, such as pytest's, change the code.
     if type(spec.loader) is SourceFileLoader and live.is_edited(module, spec.origin, text):
         raise ConfigError(
-            f"the module {spec.name} was edited after this program imported it, so workers would run other code: "
-            f"call importlib.reload({spec.name}), or start the program again"
+            f"the module {spec.name} was edited after this program imported it, so workers would run different code: "
+            f"call importlib.reload({spec.name}), or restart the program"
         )
     return _Imported(module, spec, (spec.origin, text), live.set_together(module))
 

@@ -58,7 +58,7 @@ class PoolEngine(Polled):
 
 
 class _Count:
-    """What handles know of their graph, which does not keep its other values in memory."""
+    """The progress of a graph. Handles refer to it so that they do not keep the graph's other values alive."""
 
     def __init__(self, total: int) -> None:
         self.total = self.unfinished = total

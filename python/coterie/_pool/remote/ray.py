@@ -46,7 +46,7 @@ def connect(engine: str, processes: int | None) -> Cluster:
     if ray.is_initialized():
         if "://" in engine and engine != getattr(cluster, "address", None):
             raise ConfigError(
-                f"this program is already connected to another Ray cluster than {engine}; engine='ray' uses that cluster"
+                f"this program is already connected to a Ray cluster other than {engine}; engine='ray' uses that cluster"
             )
         if cluster is None:
             # Either the program has connected itself, or the engine that has did not get to close yet.
@@ -197,7 +197,7 @@ class RayCluster(Cluster):
         result: Future[Any] = Future()
 
         def arrived(future: Future[Any]) -> None:
-            with contextlib.suppress(InvalidStateError):  # it was cancelled
+            with contextlib.suppress(InvalidStateError):  # it was canceled
                 error = future.exception()
                 result.set_result(future.result()) if error is None else result.set_exception(error)
 
@@ -225,7 +225,7 @@ class RayCluster(Cluster):
         if isinstance(error, (*died, errors.ObjectLostError)):
             advice = "" if isinstance(error, died) else f". {PERSIST_AGAIN}"
             return WorkerDiedError(
-                f"a worker of the cluster ended while it ran this or had its data: {error}{advice}"
+                f"a worker of the cluster died while it ran this task or held its data: {error}{advice}"
             )
         if isinstance(error, ConnectionError):
             return UnavailableError(f"the connection to the Ray cluster was lost: {error}. {PERSIST_AGAIN}")

@@ -1,4 +1,4 @@
-"""What is sent to the workers of a Dask or Ray cluster, and what they do around each task."""
+"""The data that is sent to the workers of a Dask or Ray cluster, and the wrapper around each task."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from coterie.exceptions import ConfigError
 #: A pickled object, with its large buffers beside the pickle.
 Parcel = tuple[bytes, list[bytearray]]
 
-#: The name of the function with which each task begins. Its first parameter stays the same in all versions.
+#: The name of the function with which each task starts. Its first parameter stays the same in all versions.
 ENTRY = "coterie._pool.remote.graph:enter"
 VERSIONS = f"Python {sys.version_info[0]}.{sys.version_info[1]} and coterie {version()}"
 #: This process, if it has opened a cluster. Workers may be threads of it.
@@ -46,9 +46,9 @@ def size_of(parcel: Parcel) -> int:
 
 
 def unfit(workers: dict[str, str]) -> ConfigError:
-    """Return the error for workers that cannot run tasks, from what each one has."""
+    """Return the error for workers that cannot run tasks, naming the versions that each one has."""
     named = "; ".join(f"worker {worker} has {what}" for worker, what in list(workers.items())[:5])
-    return ConfigError(f"{named}. Install {VERSIONS} on all workers, as this program has them")
+    return ConfigError(f"{named}. Install {VERSIONS} on all workers to match this program")
 
 
 def guarded(
@@ -59,7 +59,7 @@ def guarded(
         if versions != VERSIONS:
             raise ConfigError(  # noqa: TRY301 - it travels like the others
                 f"worker {os.getpid()} on {socket.gethostname()} has {VERSIONS}. "
-                f"Install {versions} on all workers, as this program has them"
+                f"Install {versions} on all workers to match this program"
             )
         _limit_threads()
         if (sent := modules.received.get(sent) if isinstance(sent, str) else sent) is not None:
