@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compare the engines' table in docs/coordination.md with tests/engines/promises.toml; --write updates it."""
+"""Compare the table of backends in docs/coordination.md with tests/engines/promises.toml; --write updates it."""
 
 import sys
 import tomllib
@@ -10,10 +10,10 @@ HEAD = "| | members |"
 
 
 def table() -> str:
-    """The table as it has to be in the page."""
-    engines = tomllib.loads(PROMISES.read_text(encoding="utf-8"))
-    rows = [["", *engines], ["---"] * (len(engines) + 1)]
-    rows += [[row, *(engine[row] for engine in engines.values())] for row in engines["members"]]
+    """Return the table that the page must contain."""
+    backends = tomllib.loads(PROMISES.read_text(encoding="utf-8"))
+    rows = [["", *backends], ["---"] * (len(backends) + 1)]
+    rows += [[row, *(backend[row] for backend in backends.values())] for row in backends["members"]]
     return "".join(f"| {' | '.join(row)} |\n".replace("|  |", "| |") for row in rows)
 
 

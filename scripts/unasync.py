@@ -24,14 +24,17 @@ RULES = [
         "Nothing can stop a thread whose lock is lost: long work under a lock looks at `lost`.",
     ),
     ("A task that is cancelled meanwhile gives", "Ctrl-C ends the waiting, and gives"),
-    ("from when `async with` is entered; without it, from when a member hears of it", "from now on"),
     (
-        "It belongs to the event loop that first uses it, and to this process",
-        "Threads may share it. It belongs to this process",
+        "from when `async with` is entered, or otherwise from when a member receives the request",
+        "from now on",
     ),
     (
-        r", for one event loop\. Made by `coterie\.aio\.connect`\.",
-        ". Made by `coterie.connect`; threads may share it.",
+        "It belongs to the event loop that first uses it, and to this process",
+        "It is thread-safe, and belongs to this process",
+    ),
+    (
+        r", for one event loop\. Created by `coterie\.aio\.connect`\.",
+        ". Created by `coterie.connect`. It is thread-safe.",
     ),
     (r"again, with the methods of `asyncio\.Lock`", "again, with the methods of `threading.RLock`"),
     (r"\b(an )?`asyncio\.(Lock|Event)", lambda match: f"{'a ' if match[1] else ''}`threading.{match[2]}"),

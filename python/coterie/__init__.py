@@ -1,24 +1,25 @@
 """The building blocks of distributed systems, inside your own Python processes.
 
-- `ConsistentHash`: assigns keys to nodes; `coterie.ring` has more algorithms for that.
+- `ConsistentHash`: assigns keys to nodes; `coterie.ring` has more such algorithms.
 - `coterie.balance`: load balancers, which choose a backend for each request.
 - `coterie.check`: consistency checkers, such as for linearizability, and the histories that they check.
-- `Pool`: a pool of worker processes, a drop-in replacement for `multiprocessing.Pool`; `Executor`: the same
-  for `concurrent.futures`; `coterie.aio`: the same for `await`.
-- `mapreduce`, `coterie.bag`: text, JSON lines and other objects in partitions, on all CPUs.
+- `Pool`: a pool of worker processes, a drop-in replacement for `multiprocessing.Pool`; `Executor` is its
+  `concurrent.futures` version, and `coterie.aio` has its asyncio version.
+- `mapreduce`, `coterie.bag`: process text, JSON lines and other objects in partitions, on all CPUs.
 - `coterie.array`: chunked arrays with the interface of dask.array, on an engine in Rust.
 - `use_engine`: computes arrays, bags and estimators on a Dask or Ray cluster.
 - `coterie.joblib`: runs scikit-learn, and everything else that uses joblib, on the pool.
-- `Member`, `Cluster`: members of a cluster, with a replicated store. `embed`: a member inside the workers of a web service.
+- `Member`, `Cluster`: members of a cluster, with a replicated store.
+- `embed`: runs a member inside the workers of a web service.
 - `connect`: a client of a cluster, for keys and values, watches, locks and elections; `coterie.client` has
   its types. `Fence` checks fencing tokens in the resource that a lock guards.
 - `coterie.metrics`: metrics of members, pools and balancers, for Prometheus.
 - `coterie.raft`: the consensus protocol as a state machine without I/O, which can be driven by hand;
   `coterie.protocol`: the interface of such machines.
-- `coterie.sim`: deterministic simulations in which protocols, ours and yours, are tested against failures.
+- `coterie.sim`: deterministic simulations that test Coterie's protocols, or your own, against failures.
 - `coterie.testing`: those simulations as pytest tests, which shrink and explain their failures.
-- `transaction`: changes several databases, or none; `recover` ends what dead processes have left of that.
-- `two_phase_commit` and `three_phase_commit`: atomic commit protocols for objects of your own.
+- `transaction`: changes several databases atomically. `recover` finishes the transactions of dead processes.
+- `two_phase_commit` and `three_phase_commit`: atomic commit protocols for your own objects.
 - `coterie.textbook`: small classes for teaching and for first experiments, on real protocols.
 - `CoterieError` and its subclasses: the exceptions.
 """

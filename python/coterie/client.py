@@ -1,15 +1,19 @@
-"""The types of a cluster's client, which `coterie.connect` returns. `coterie.aio` has those for event loops.
+"""The types of the client that `coterie.connect` returns. `coterie.aio` has their asyncio versions.
 
 - `Client`: the client, with `kv`, `watch`, `lock`, `rlock`, `election`, `members` and `status`.
 - `KeyValue`, `Transaction`, `Steps`, `TransactionResult`, `Entry`, `Entries`: the key-value store.
 - `Watch`, `Event`: changes of keys.
-- `Lock`, `RLock`, `RWLock`, `Semaphore`, `Lost`: cluster-wide locks. `coterie.Fence` checks fencing tokens in what a lock guards.
+- `Lock`, `RLock`, `RWLock`, `Semaphore`, `Lost`: cluster-wide locks. `coterie.Fence` checks their fencing
+  tokens.
 - `Election`, `Leader`: leader elections.
-- `Mirror`: a local copy of keys. `SharedObject`: an object that several processes share; `reads` marks its methods
-  that change nothing.
-- `KeyLease`: keys that vanish with their owner. `Service`: the addresses of processes. `WorkQueue`, `WorkItem`: queues
-  of work. `ClusterBarrier`: processes that wait for each other.
-- `Members`, `MemberInfo`, `Status`: the members and the status of the cluster. `Roles`, `Rights`: who may do what.
+- `Mirror`: a local copy of keys.
+- `SharedObject`: an object that several processes share. `reads` marks its read-only methods.
+- `KeyLease`: keys that are deleted when their process exits.
+- `Service`: the addresses of the processes that offer a service.
+- `WorkQueue`, `WorkItem`: work queues.
+- `ClusterBarrier`: a barrier at which processes wait for each other.
+- `Members`, `MemberInfo`, `Status`: the cluster's members and status.
+- `Roles`, `Rights`: permissions.
 """
 
 from __future__ import annotations

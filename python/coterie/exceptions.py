@@ -11,7 +11,7 @@
     │  ├─ NotLeaderError                  .leader .term of the member to ask instead
     │  ├─ OverloadedError                 .limit that was reached: retry later
     │  ├─ QuotaError                      the store is full: delete and compact
-    │  ├─ CompactedError                  .revision where the history begins now
+    │  ├─ CompactedError                  .revision where the history now starts
     │  ├─ AuthError(PermissionError)      client or cluster failed to authenticate
     │  └─ StoppedError                    the object is closed, or busy with another call
     ├─ UnknownOutcomeError                the request may or may not have taken effect
@@ -22,7 +22,7 @@
     ├─ TaskError                          .index of an item of a pool that failed
     │  ├─ WorkerDiedError                 .pid .signal of the worker that died
     │  └─ TaskTimeoutError(TimeoutError)  the item ran longer than allowed
-    ├─ InvariantViolated                  .seed .step .invariant .trace of a simulated world
+    ├─ InvariantViolated                  .seed .step .invariant .trace of a simulation
     └─ InternalError                      a bug in Coterie: please report it
 
 Each class says what failed and whether anything changed. All exceptions can be pickled with their attributes,
@@ -188,7 +188,7 @@ class OverloadedError(RequestError):
     Attributes
     ----------
     limit : str
-        The name of the setting that is the limit.
+        The name of the setting that defines the limit.
     """
 
     limit: str
@@ -200,13 +200,13 @@ class OverloadedError(RequestError):
 class QuotaError(RequestError):
     """The store is full and refuses new data until the alarm is cleared; nothing changed.
 
-    To make room, delete keys and `compact` the history, which counts towards the quota. Then `disarm` the
+    To free space, delete keys and `compact` the history, which counts toward the quota. Then `disarm` the
     alarm. All three are methods of a client.
     """
 
 
 class CompactedError(RequestError):
-    """The requested history was discarded. Read the present state, and continue from there.
+    """The requested history was discarded. Read the current state, and continue from there.
 
     Attributes
     ----------
@@ -234,11 +234,19 @@ class CompactedError(RequestError):
 
 
 class AuthError(RequestError, PermissionError):
-    """A client failed to authenticate to the cluster, or the cluster to the client, or the roles deny a request; nothing changed."""
+    """Authentication failed in either direction, or the client lacks a permission; nothing changed.
+
+    Use the same `secret` as the members, or certificates from the same certificate authority. If the cluster uses
+    roles, grant the missing permission.
+    """
 
 
 class StoppedError(RequestError):
-    """The object is closed or stopped, or is busy with another call; nothing changed."""
+    """The object is closed or stopped, or is busy with another call; nothing changed.
+
+    It is also raised for an object that belongs to the parent of a forked process, and when the cluster was
+    restored to an earlier state. Connect or open the object again.
+    """
 
 
 class UnknownOutcomeError(CoterieError):
@@ -292,7 +300,10 @@ class LockLostError(CoterieError):
 
 
 class UnavailableError(CoterieError, ConnectionError):
-    """No quorum answered within the timeout, and the request had no effect. Retry later."""
+    """No quorum answered within the timeout, and the request had no effect. Retry later.
+
+    The message gives the reason for each address that the client tried.
+    """
 
 
 class _MembersFullError(OverloadedError, UnavailableError):
@@ -318,7 +329,7 @@ class StorageError(CoterieError, OSError):
 
 
 class TaskError(CoterieError):
-    """The pool could not run an item or return its result. An exception in the user's function stays as is.
+    """The pool could not run an item or return its result. Your function's own exceptions are not wrapped.
 
     Attributes
     ----------
@@ -348,7 +359,7 @@ class TaskError(CoterieError):
 class WorkerDiedError(TaskError):
     """Workers died while they ran an item, more often than `retries` allows.
 
-    How much of its work the item had done by then is unknown.
+    The item may have done part of its work.
 
     Attributes
     ----------
@@ -380,16 +391,16 @@ class WorkerDiedError(TaskError):
         super().__init__(message, pid=pid, signal=signal, index=index)
 
 
-class InvariantViolated(CoterieError):  # noqa: N818 - it tells a fact about a world, and is no error of the caller
-    """An invariant of a simulated world was violated, or a process of the world raised an exception.
+class InvariantViolated(CoterieError):  # noqa: N818 - it reports a finding, not a caller's mistake
+    """An invariant of a simulation was violated, or a simulated process raised an exception.
 
-    The same seed and the same program reproduce the violation. If a process raised an exception, that is the
+    The same seed and the same program reproduce the violation. A process's exception is the
     ``__cause__``.
 
     Attributes
     ----------
     seed : int
-        The world's seed.
+        The simulation's seed.
     step : int
         The number of inputs that were handled before the violation.
     invariant : str
@@ -443,7 +454,7 @@ def __getattr__(name: str) -> Any:
     class TaskTimeoutError(TaskError, multiprocessing.TimeoutError, TimeoutError):
         """An item ran longer than `task_timeout` allows.
 
-        Its worker was killed and replaced. How far the item had come is unknown.
+        Its worker was killed and replaced. The item may have done part of its work.
 
         Attributes
         ----------

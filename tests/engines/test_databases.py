@@ -120,9 +120,14 @@ def test_a_connection_that_waits_in_the_other_way_is_refused(
 ) -> None:
     async def main() -> None:
         async with opened(cluster, databases) as (awaited, one, _):
-            with pytest.raises(coterie.ConfigError, match=r"are awaited need coterie\.aio\.transaction"):
+            with pytest.raises(
+                coterie.ConfigError, match=r"asynchronous connections need coterie\.aio\.transaction"
+            ):
                 coterie.transaction(client, one)
-            with databases[0].connect() as plain, pytest.raises(coterie.ConfigError, match="does not fit"):
+            with (
+                databases[0].connect() as plain,
+                pytest.raises(coterie.ConfigError, match="wrong kind of connection"),
+            ):
                 coterie.aio.transaction(awaited, plain)
 
     asyncio.run(main())

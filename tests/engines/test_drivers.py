@@ -267,7 +267,7 @@ def test_a_failed_flush_rolls_everything_back_unless_a_savepoint_limits_it(
     with pytest.raises(coterie.RequestError, match="failed in database 1"):
         sell(client, 1, one, session, then=lambda: flush_a_duplicate(contextlib.nullcontext))
     for give_up in session.rollback, session.close:
-        with pytest.raises(coterie.RequestError, match="given up"):
+        with pytest.raises(coterie.RequestError, match="was aborted"):
             sell(client, 1, one, session, then=give_up)
     assert stock.sold() == sales.sold() == []
     sell(client, 1, one, session, then=lambda: flush_a_duplicate(session.begin_nested))
@@ -328,7 +328,7 @@ def test_event_loops_use_connections_and_sessions_of_sqlalchemy(
                 "committed"
             ] * 2
             await sell(4, 4)
-            with pytest.raises(coterie.ConfigError, match="does not fit"):
+            with pytest.raises(coterie.ConfigError, match="wrong kind of connection"):
                 coterie.transaction(client, session)
         for engine in engines:
             await engine.dispose()

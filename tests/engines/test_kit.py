@@ -49,7 +49,7 @@ def until(holds: Callable[[], bool]) -> None:
 
 
 def test_clients_share_objects_and_results(server: Server, connect: Connect) -> None:
-    assert is_promised(server, "shared objects, counters, mirrors, results")
+    assert is_promised(server, "shared objects, counters, mirrors, cached functions")
     one, other = connect(), connect()
     prices, same, mirror = one.object("prices", dict), other.object("prices", dict), other.mirror("prices/")
     for number in range(300):  # more than between two snapshots

@@ -38,14 +38,14 @@ COLUMNS = {
     "etcd": "etcd",
     "zookeeper": "ZooKeeper",
     "redis": "Redis",
-    "file": "a folder, shared memory",
-    "shm": "a folder, shared memory",
+    "file": "`file://`, `shm://`",
+    "shm": "`file://`, `shm://`",
 }
 PROMISES = tomllib.loads(Path(__file__).with_name("promises.toml").read_text(encoding="utf-8"))
 
 
 def promised(url: str, row: str) -> str:
-    """What the engine at this address promises."""
+    """Return the guarantee of the backend at this address."""
     return str(PROMISES[COLUMNS[url.partition(":")[0]]][row])
 
 
@@ -109,7 +109,7 @@ def test_one_at_a_time_and_each_holder_has_a_greater_token(connect: Connect) -> 
 
 
 def test_the_order_is_the_one_that_is_promised(connect: Connect, url: str) -> None:
-    if not promised(url, "order").startswith("first come"):
+    if not promised(url, "order of waiters").startswith("first come"):
         pytest.skip("none is promised")
     served = list[int]()
 
@@ -192,7 +192,7 @@ def test_the_lock_of_a_holder_that_is_killed_is_free_as_soon_as_is_promised(
     begun = time.monotonic()
     lock = connect().lock("dead")
     assert lock.acquire(timeout=20)
-    at_once = promised(url, "a holder's process dies").startswith("free at once")
+    at_once = promised(url, "lock of a dead process").startswith("free at once")
     assert time.monotonic() - begun < (2 if at_once else 12)
     assert lock.token > token
     lock.release()
@@ -260,7 +260,7 @@ def test_a_dead_holders_child_keeps_nothing_held(
         try:
             begun = time.monotonic()
             assert connect().lock("orphan").acquire(timeout=10)
-            if promised(url, "a holder's process dies").startswith("free at once"):
+            if promised(url, "lock of a dead process").startswith("free at once"):
                 assert time.monotonic() - begun < 1
         finally:
             os.kill(child, signal.SIGKILL)

@@ -49,7 +49,7 @@ def test_both_sides_see_who_the_other_is(kinds: Servers, certificates: Path, tmp
 
 def test_without_tls_certificates_are_refused(certificates: Path) -> None:
     for url in ("etcd://localhost", "redis://localhost", "shm://a"):
-        with pytest.raises(coterie.ConfigError, match="goes without TLS"):
+        with pytest.raises(coterie.ConfigError, match="does not use TLS"):
             coterie.connect(url, tls=files(certificates / "ours"))
     for wrong in ((b"", b"", b""), ("client.pem", "client-key.pem"), "folder"):
         with pytest.raises(coterie.ConfigError, match="three files"):

@@ -1,4 +1,4 @@
-"""The addresses of servers. Each part is used, or refused."""
+"""Parses the addresses of servers. No part of an address is silently ignored."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ class Address(NamedTuple):
     user: tuple[str, str] | None
     #: ``host:port`` of each server.
     hosts: list[str]
-    #: What stands between the servers and `more`: empty, or with a slash at the beginning and none at the end.
+    #: The path after the servers. It is empty, or has a leading slash and no trailing slash.
     path: str
-    #: What stands after the path, from a question mark or a hash sign on.
+    #: The query or fragment after the path, including its question mark or hash sign.
     more: str
 
     @classmethod
@@ -54,7 +54,7 @@ class Address(NamedTuple):
 
 
 def wrong_address(url: str, form: str, why: str) -> ConfigError:
-    """Return the exception for an address that has another form. It does not show the password."""
+    """Return the exception for a malformed address. The message does not show the password."""
     user, at, rest = url.partition("//")[2].rpartition("@")
     # Such a character ends the host part too early, and the usual reason would quote a piece of the password.
     if at and re.search("[/?#]", user):

@@ -1,4 +1,4 @@
-"""Blocking calls in event loops: the start and the end of members and proxies."""
+"""Blocking calls in event loops: starting and stopping members and proxies."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from coterie import _coterie
 
 _T = TypeVar("_T")
 
-#: Seconds between two looks at a member or a proxy that a task waits for.
+#: Seconds between two polls of a member or a proxy that a task waits for.
 POLL_INTERVAL = 0.01
 
 
@@ -20,7 +20,7 @@ async def in_thread(function: Callable[[], _T]) -> _T:
 
     A cancellation takes effect when the call has ended, so that the caller can undo it and nothing stays half started.
     """
-    # Again for each call, so that the threads end before the functions of `atexit` close what they use.
+    # Register again for each call, so that the threads finish before the functions of `atexit` close what they use.
     atexit.unregister(_coterie.awaitable_join)
     atexit.register(_coterie.awaitable_join)
     future: asyncio.Future[_T] = _coterie.awaitable_call(function)

@@ -8,7 +8,7 @@ import fcntl
 import os
 from pathlib import Path
 
-# What a file system answers that does not know `F_FULLFSYNC`, such as SMB.
+# The errors from a file system that does not support `F_FULLFSYNC`, such as SMB.
 _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 
 
@@ -32,7 +32,7 @@ def sync(descriptor: int) -> None:
 
 def sync_directory(path: Path) -> None:
     """Return when the names in a directory are on the disk."""
-    # Who may not read a directory cannot sync it, though it may be writable.
+    # A user without read permission cannot sync a directory, even if it is writable.
     with contextlib.suppress(PermissionError):
         descriptor = os.open(path, os.O_RDONLY)
         try:
@@ -52,7 +52,7 @@ def make_directories(path: Path, mode: int = 0o777) -> None:
 
 
 def write_durably(path: Path, content: bytes) -> None:
-    """Write a file that only this user can read. It is there as a whole, or not at all."""
+    """Atomically write a file that only this user can read."""
     # In the same directory, because a rename is atomic only within one file system.
     beside = path.with_name(f".{path.name}")
     try:

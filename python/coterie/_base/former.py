@@ -1,4 +1,4 @@
-"""The private modules of earlier releases, which their pickles name."""
+"""Keeps the private modules of earlier releases importable, because old pickles refer to them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _HOMES = {
 
 
 class FormerModules:
-    """An import hook, asked last, that makes each former module from the homes of its names."""
+    """A last-resort import hook that builds each former module from the modules that now define its names."""
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
         for former, homes in _HOMES.items():

@@ -1,4 +1,4 @@
-"""Ctrl-C at moments when a change must not stay half-done."""
+"""Delays Ctrl-C during changes that must not be left half done."""
 
 from __future__ import annotations
 

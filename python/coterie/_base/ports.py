@@ -1,4 +1,4 @@
-"""Free ports of loopback."""
+"""Finds free ports on the loopback interface."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import socket
 
 
 def free_ports(count: int) -> list[int]:
-    """As many different ports as asked for, on which no process listens.
+    """Return `count` different ports on which no process listens.
 
-    They lie below the ports that systems give to outgoing connections. So no connection takes one before a
+    The ports are below the ephemeral range. So no outgoing connection takes such a port before a
     server listens there, or while a server restarts.
     """
     ports: list[int] = []

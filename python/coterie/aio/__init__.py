@@ -1,9 +1,10 @@
-"""Coterie for event loops: the same methods as in `coterie`, but those that wait are coroutines.
+"""Coterie for asyncio. The methods are the same as in `coterie`, but methods that wait are coroutines.
 
 - `Pool`: a pool of worker processes.
 - `connect`: a client of a cluster, for keys and values, watches, locks and elections.
-- `Member`, `Proxy`: start and stop without blocking the loop. `embed`: a member inside the workers of a web service.
-- `transaction`: changes several databases, or none; `recover` ends what dead processes have left of that.
+- `Member`, `Proxy`: a member and a proxy that start and stop without blocking the event loop.
+- `embed`: runs a member inside the workers of a web service.
+- `transaction`: changes several databases atomically. `recover` finishes the transactions of dead processes.
 """
 
 # ruff: noqa: F403, F405 - all names of the client for event loops are public here
@@ -51,7 +52,7 @@ __all__ = [
     "transaction",
 ]
 
-# A program that needs the pool may not need the client, and the other way round.
+# A program that needs the pool may not need the client, and vice versa.
 __getattr__ = _import_on_use(
     __name__,
     dict.fromkeys(__all__, "coterie._cluster.connect.asynchronous")

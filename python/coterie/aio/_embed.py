@@ -11,7 +11,7 @@ from coterie._cluster.member.embedded import Host, open_embedded
 
 
 def embed(name: str, *, data_dir: str | os.PathLike[str], **options: Any) -> Client:
-    """Do what `coterie.embed` does, and return a client for an event loop. Call it before the loop runs, at import.
+    """Like `coterie.embed`, but return an asyncio client. Call it at import time, before the event loop runs.
 
     Examples
     --------
@@ -36,7 +36,7 @@ class EmbeddedClient(Client):
     _host: Host
 
     async def close(self) -> None:
-        """Close the client, and leave the member to the other processes."""
+        """Close the client, and let another process take over the member."""
         try:
             await super().close()
         finally:

@@ -35,21 +35,25 @@ class Proxy:
     """
 
     def __init__(self, listen: str, balancer: balance.Balancer[str] | Iterable[str], **options: Any) -> None:
-        # A wrong name of an option is reported here, and a wrong value at the start.
+        # An unknown option is reported here, and an invalid value when the proxy starts.
         inspect.signature(balance.Proxy.__new__).bind(None, listen, balancer, **options)
         self._open = functools.partial(balance.Proxy, listen, balancer, **options)
         self._running: balance.Proxy | None = None
         self._starting, self._closed = asyncio.Lock(), asyncio.Event()
 
     async def start(self) -> Self:
-        """Begin to listen, unless that is done. It raises what `coterie.balance.Proxy` raises."""
+        """Start listening, unless the proxy has already started.
+
+        This method raises the same errors as `coterie.balance.Proxy`. If it is canceled, the start completes and
+        is undone before the cancellation takes effect.
+        """
 
         def start() -> None:
             self._running = self._open()
 
         async with self._starting:
             if self._closed.is_set():
-                raise StoppedError("the proxy is closed; make a new one")
+                raise StoppedError("the proxy is closed; create a new one")
             if self._running is None:
                 try:
                     await in_thread(start)
@@ -79,19 +83,19 @@ class Proxy:
         return self._started().routes
 
     def add(self, backend: str, weight: SupportsFloat = 1) -> None:
-        """Add a backend, or return a draining one to service."""
+        """Add a backend, or return a draining backend to service."""
         self._started().add(backend, weight)
 
     def drain(self, backend: str) -> None:
-        """Send no more requests to a backend, and remove it when its last one has ended."""
+        """Send no more requests to a backend, and remove it when its last request has finished."""
         self._started().drain(backend)
 
     def remove(self, backend: str) -> None:
-        """Remove a backend at once. Its open requests go on, but are not counted any more."""
+        """Remove a backend at once. Its open requests continue, but are no longer counted."""
         self._started().remove(backend)
 
     def stats(self) -> balance.ProxyStats:
-        """Return what the proxy has done so far."""
+        """Return the proxy's statistics."""
         return self._started().stats()
 
     async def wait_closed(self) -> None:
@@ -99,9 +103,9 @@ class Proxy:
         await self._closed.wait()
 
     async def close(self, timeout: float = 30.0) -> None:  # noqa: ASYNC109 - it closes, and raises nothing
-        """Take no more connections, wait until all requests have ended, and stop.
+        """Stop accepting connections, wait until all requests have finished, and shut down.
 
-        After `timeout` seconds, or when the task is cancelled, the connections of the remaining requests are closed.
+        After `timeout` seconds, or when the task is canceled, the connections of the remaining requests are closed.
         """
         until = time.monotonic() + timeout
         async with self._starting:

@@ -13,16 +13,16 @@ _SECRET_BYTES_MIN = 16
 
 
 class DefaultSeconds(float):
-    """The default of a parameter. Unlike the same number from a caller, it yields to the environment."""
+    """The default of a parameter. The environment overrides it, but not the same number from a caller."""
 
 
 class DefaultText(str):
-    """The default of a parameter. Unlike the same text from a caller, it yields to the environment."""
+    """The default of a parameter. The environment overrides it, but not the same string from a caller."""
 
     __slots__ = ()
 
 
-#: The options of `connect` that have other defaults than None.
+#: The options of `connect` whose default is not None.
 DEFAULTS: dict[str, Any] = {
     "timeout": DefaultSeconds(5.0),
     "grace": DefaultSeconds(0.03),
@@ -36,7 +36,7 @@ def variable(name: str) -> str | None:
 
 
 def cluster_url() -> str:
-    """Return the address for a program that names none."""
+    """Return the address in ``COTERIE_URL``, for a program that passes no address."""
     if (url := variable("URL")) is None:
         raise ConfigError(
             "connect() needs an address: pass one, such as coterie://host:7433, or set COTERIE_URL"
@@ -45,7 +45,7 @@ def cluster_url() -> str:
 
 
 def completed(url: str, **options: Any) -> dict[str, Any]:
-    """Return options of a client of `url`, with the values of the environment for those that the caller has left out."""
+    """Return the options for a client of `url`, with omitted options filled in from the environment."""
     readers: dict[str, Any] = {"timeout": _seconds, "grace": _seconds, "tls": _tls}
     # Other servers never get the cluster's secret.
     if url.startswith("coterie:"):
@@ -81,7 +81,7 @@ def secret_in(name: str) -> bytes | str | None:
     value = os.fsencode(secret).strip()  # as in a file
     if len(value) < _SECRET_BYTES_MIN:
         raise ConfigError(
-            f"{name} must have at least {_SECRET_BYTES_MIN} bytes; `coterie secret` makes a secret"
+            f"{name} must have at least {_SECRET_BYTES_MIN} bytes; `coterie secret` creates a secret"
         )
     return value
 

@@ -1,4 +1,4 @@
-"""The choice of a client's core by the address of the cluster."""
+"""Chooses a client's core from the address of the cluster."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from coterie._cluster.client.connections import refuse_pickling
 from coterie.exceptions import ConfigError
 
 _FORM = "coterie://host:port,host:port"
-# Modules and classes for other services, by scheme. They are imported on first use.
+# Modules and classes of the other backends, by scheme. They are imported on first use.
 _BACKENDS = {
     "etcd": ("coterie._cluster.backends.etcd.locks", "EtcdCore"),
     "etcds": ("coterie._cluster.backends.etcd.locks", "EtcdCore"),
@@ -63,10 +63,10 @@ def open_core(
             )
         if tls is not None and scheme not in _ENCRYPTED:
             raise ConfigError(
-                f"{scheme}:// goes without TLS: tls= can be used only with {', '.join(_ENCRYPTED)}"
+                f"{scheme}:// does not use TLS: tls= can be used only with {', '.join(_ENCRYPTED)}"
             )
         module, name = _BACKENDS[scheme]
-        # The class implements the methods that the service supports, and refuses the others.
+        # The class implements the methods that the backend supports, and refuses the others.
         kind = getattr(import_module(module), name)
         copyreg.pickle(kind, refuse_pickling)
         return cast("_coterie.ClientCore", kind(str(url), timeout, tls))
@@ -75,12 +75,12 @@ def open_core(
     if scheme == "coterie" and rest.startswith("//"):
         return _coterie.ClientCore.network(member_addresses(url), cluster, secret, tls, grace, waits, stays)
     raise ConfigError(
-        f"{url!r} names no cluster; addresses begin with coterie://, memory:, etcd://, redis://, zookeeper://, file:/// or shm://"
+        f"{url!r} is not the address of a cluster; addresses start with coterie://, memory:, etcd://, redis://, zookeeper://, file:/// or shm://"
     )
 
 
 def anchored(options: dict[str, Any]) -> dict[str, Any]:
-    """Return the options of a client as they mean the same later, and in a process with another working directory."""
+    """Return a client's options with absolute paths, so that they stay valid in another working directory."""
 
     def anchor(file: Any) -> Any:
         return str(Path(file).absolute()) if isinstance(file, (str, os.PathLike)) else file
@@ -93,7 +93,9 @@ def member_addresses(url: str) -> list[str]:
     """Return ``host:port`` of each member in the address of a cluster."""
     address = Address.of(url, _FORM, 7433)
     if address.user is not None:
-        raise wrong_address(url, _FORM, "members know no users: use `secret` or `tls`")
+        raise wrong_address(
+            url, _FORM, "members do not accept a user name or password: use `secret` or `tls`"
+        )
     if address.path or address.more:
         raise wrong_address(url, _FORM, f"{address.path + address.more!r} has no meaning")
     return address.hosts

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from coterie._cluster.client.values import Entry
 
-# Rivals divide the first items among them: about this many for each.
+# Competing consumers divide the first items among themselves, about this many each.
 _SHARE = 64
 
 
@@ -130,7 +130,7 @@ class Backlog:
         count, rank = len(self.consumers), sorted(self.consumers).index(consumer)
         end = min(_SHARE * count, bisect.bisect_left(self.free, (self.free[0][0] + 1,)))
         for at in range(bisect.bisect_left(self.free, self._passed), end):
-            # By a hash of the key. Revisions may come in steps that favour one consumer.
+            # By a hash of the key. Revisions may come in steps that favor one consumer.
             if zlib.crc32(self.free[at][2]) % count == rank:
                 self._passed = self.free[at]
                 return self.items[self._passed[2]]

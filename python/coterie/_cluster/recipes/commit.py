@@ -22,14 +22,14 @@ def two_phase_commit(coordinator: Any, participants: Iterable[Any], *, timeout: 
     """Run a two-phase commit: either all participants commit, or all abort.
 
     The coordinator sends "prepare" to each participant. If all participants answer "ready", it sends "commit"
-    to each; otherwise "abort": because a participant gave any other answer, did not answer in time, or could
-    not be reached.
+    to each. It sends "abort" instead if a participant gives any other answer, does not answer in time, or
+    cannot be reached.
 
     Parameters
     ----------
     coordinator : object
         The object that talks to the participants, with the methods ``send(participant, word)`` and
-        ``receive_all()``. The latter returns the answers to the last word that was sent: a list in the order
+        ``receive_all()``. The latter returns the answers to the last message, as a list in the order
         of `participants`, a mapping from participant to answer, or one answer for all.
     participants : iterable
         Objects of any type.
@@ -74,10 +74,10 @@ def two_phase_commit(coordinator: Any, participants: Iterable[Any], *, timeout: 
 def three_phase_commit(
     coordinator: Any, participants: Iterable[Any], *, timeout: float | None = 30.0
 ) -> bool:
-    """Run a three-phase commit: :func:`two_phase_commit` with a phase that tells all that all are ready.
+    """Run a three-phase commit: :func:`two_phase_commit` plus a phase that announces that all are ready.
 
     The coordinator sends "prepare", which participants answer with "ready"; then "query", which they answer
-    with "yes"; then "commit". Any other answer, or a missing one, aborts the transaction.
+    with "yes"; then "commit". A different or missing answer aborts the transaction.
 
     Parameters
     ----------
@@ -142,7 +142,7 @@ def _decide(
     if committed and uninformed:
         names = ", ".join(repr(participants[position]) for position in uninformed)
         raise UnavailableError(
-            f"the transaction is committed, but these participants could not be told: {names}"
+            f"the transaction is committed, but these participants could not be informed: {names}"
         ) from uninformed[min(uninformed)]
     return committed
 

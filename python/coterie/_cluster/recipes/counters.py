@@ -60,5 +60,5 @@ class FrozenTally(Tally):
         )
 
 
-#: What stands for a counter among the arguments of a call.
+#: The types that represent a counter among the arguments of a call.
 TALLIES = frozenset({Tally, FrozenTally})

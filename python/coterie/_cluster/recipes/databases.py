@@ -1,6 +1,6 @@
-"""What transactions over databases have in common for threads and event loops, and how each makes calls at the same time.
+"""Code for database transactions that threads and event loops share, and their ways to make concurrent calls.
 
-`scripts/unasync.py` replaces `Tasks` by `Threads`.
+`scripts/unasync.py` replaces `Tasks` with `Threads`.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from coterie._base.exports import public
 
 # The states of a connection in libpq. In the last one, a statement of its transaction has failed.
 IDLE, _IN_TRANSACTION, FAILED = 0, 2, 3
-# Seconds for which a cancelled task goes on as usual. With what follows, it waits at most five: one more call of
-# the databases, a write of the cluster, the release of a lock, and twice the end of calls that were cancelled.
+# Seconds for which a canceled task continues as usual. The later steps bring the total to five: one more call of
+# the databases, a write of the cluster, the release of a lock, and twice the end of calls that were canceled.
 _GRACE = 3.0
-#: Seconds for each step that puts things in order when the time is up.
+#: Seconds for each cleanup step when the time is up.
 LAST_STEP = 0.5
 # Seconds for a call to end after each of its two cancellations.
 _UNWINDING = 0.1
@@ -30,19 +30,23 @@ _UNWINDING = 0.1
 
 @public("coterie")
 class RecoveredPart(NamedTuple):
-    """What `recover` found in a database: one part of a transaction that was prepared and not ended.
+    """One database's part of a transaction that `recover` found prepared but unfinished.
 
     Attributes
     ----------
     transaction : str
-        The name of the transaction.
+        The transaction's name.
     database : int
         The position of the database's connection among the arguments.
     outcome : str
-        ``committed`` and ``rolled back``: `recover` has ended the part as it was decided. ``in progress``: the
-        process that runs the transaction lives. ``ended by hand``: somebody else has ended the part meanwhile, and
-        perhaps not as it was decided, so look at the data. ``of another cluster``: this cluster does not know the
-        decision.
+        One of these values:
+
+        - ``committed`` or ``rolled back``: `recover` finished the part according to the decision.
+        - ``in progress``: the transaction's process is still running, or the cluster or MariaDB has not
+          noticed its death yet. The part was left alone.
+        - ``of another cluster``: this cluster does not know the decision. The part was left alone.
+        - ``ended by hand``: someone else finished the part meanwhile, perhaps against the decision. Check the
+          data.
 
     Examples
     --------
@@ -57,14 +61,14 @@ class RecoveredPart(NamedTuple):
 
 
 def other_kind(connection: Any) -> str:
-    """Say that a connection waits in another way than the function that has got it."""
-    return f"{connection!r} does not fit: connections whose methods are awaited need coterie.aio.transaction and coterie.aio.recover, all others coterie.transaction and coterie.recover"
+    """Return the message for an asynchronous connection in a blocking function, or vice versa."""
+    return f"{connection!r} is the wrong kind of connection: asynchronous connections need coterie.aio.transaction and coterie.aio.recover, and blocking connections need coterie.transaction and coterie.recover"
 
 
 def watch_part(connection: Any) -> Callable[[], bool]:
     """Return a function that tells whether a statement has ended the part that a connection has just begun.
 
-    It costs no round trip, so it knows only what the driver knows, and only drivers of PostgreSQL tell.
+    It costs no round trip, so it relies on the driver's state, which only PostgreSQL drivers expose.
     """
     if status_of(connection) != _IN_TRANSACTION:
         return lambda: False
@@ -84,13 +88,13 @@ def status_of(connection: Any) -> int | None:
 
 
 class Grace:
-    """The first cancellation or Ctrl-C of a transaction, and the time that is left to put the databases in order."""
+    """The first cancellation or Ctrl-C of a transaction, and the time that is left to commit or roll back."""
 
     interruption: BaseException | None = None
     end = math.inf
 
     def notice(self, *failures: BaseException | None) -> None:
-        """Keep the first failure that is no error, but an interruption."""
+        """Keep the first failure that is an interruption rather than an error."""
         for failure in failures:
             if failure is not None and self.interruption is None and not isinstance(failure, Exception):
                 self.interruption, self.end = failure, time.monotonic() + _GRACE
@@ -106,7 +110,7 @@ class Tasks:
     async def together(
         self, calls: Sequence[Callable[[], Awaitable[object]]], grace: Grace
     ) -> list[BaseException | None]:
-        """Make the calls, and return what each has raised.
+        """Make the calls, and return each call's exception or None.
 
         A cancellation lets them finish, if they do so soon: a prepared part keeps its locks until it ends.
         """
@@ -120,7 +124,7 @@ class Tasks:
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.wait(tasks, timeout=grace.left())
         # At the first cancellation psycopg asks its server to stop, and waits for that. A call must not outlive its
-        # connection: the event loop would go on watching the number of a closed socket.
+        # connection: the event loop would keep watching the number of a closed socket.
         for _ in range(2):
             if late := [task for task in tasks if task.cancel()]:
                 with contextlib.suppress(asyncio.CancelledError):
@@ -135,7 +139,7 @@ class Tasks:
 
 
 class Threads:
-    """Makes calls at the same time, in threads that wait for more. A `ThreadPoolExecutor` takes longer than a near database."""
+    """Makes concurrent calls in reusable threads. A `ThreadPoolExecutor` adds more latency than a nearby database."""
 
     def __init__(self) -> None:
         self._idle, self._all = deque[SimpleQueue[Any]](), list[SimpleQueue[Any]]()
@@ -145,7 +149,7 @@ class Threads:
     def together(
         self, calls: Sequence[Callable[[], object]], grace: Grace | None = None
     ) -> list[BaseException | None]:
-        """Make the calls, the first one in this thread, and return what each has raised."""
+        """Make the calls, the first one in this thread, and return each call's exception or None."""
         # The helpers begin first, so that they work while this thread makes its own call.
         results = [self._start(call) for call in calls[1:]]
         failures = [_raised(calls[0]), *(result() for result in results)]
@@ -164,7 +168,7 @@ class Threads:
             )
             try:
                 helper.start()
-            except RuntimeError:  # the program ends, or has too many threads
+            except RuntimeError:  # the program is exiting, or has too many threads
                 return lambda: _raised(call)
         reply = SimpleQueue[BaseException | None]()
         inbox.put((call, reply))

@@ -1,4 +1,4 @@
-"""Finds what code imports and what it changes, and the code of modules, without running any of it."""
+"""Finds the imports, the mutated variables and the modules of code, without running that code."""
 
 from __future__ import annotations
 

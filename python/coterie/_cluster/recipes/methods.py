@@ -28,7 +28,7 @@ OPERATORS: Final = [
     *sorted(_IN_PLACE),
 ]
 
-# The methods of built-in containers that go through their argument in its order.
+# The methods of built-in containers that iterate over their argument in order.
 _ITERATING = frozenset({"extend", "extendleft", "update", "subtract", "__iadd__", "__ior__"})
 
 
@@ -54,9 +54,9 @@ _READS = {
 
 
 def reads(method: _F) -> _F:
-    """Mark a method of a class as one that changes nothing, for `Client.object`.
+    """Mark a method of a shared object's class as read-only. See `Client.object`.
 
-    Each process answers such a call from its own copy of the object, without asking the cluster. All other
+    Each process runs such a method on its own copy of the object, without contacting the cluster. All other
     methods count as changes.
 
     Examples
@@ -153,7 +153,7 @@ def _is_built_in(kind: type, name: str) -> bool:
 
 
 def pop_least(elements: set[Any], home: str) -> Any:
-    """Remove and return the same element in all processes. That of `set.pop` depends on hashes and on the set's past."""
+    """Remove and return the same element in all processes. `set.pop` depends on hashes and on the set's history."""
     least = min(set.__iter__(elements), key=functools.partial(_rank, home))
     set.remove(elements, least)
     return least

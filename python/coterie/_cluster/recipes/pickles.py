@@ -25,12 +25,12 @@ from coterie._cluster.recipes.shapes import (
 )
 from coterie.exceptions import StoppedError
 
-#: Values that nobody can change, so that they need no copy.
+#: Immutable types, whose values need no copy.
 IMMUTABLE: Final = frozenset({bool, bytes, complex, float, int, str, type(None)})
 
 
 class _StorePickler(pickle.Pickler):
-    """Pickles for the store, where everybody who may read the key would find the secret in the pickle of a client."""
+    """Pickles values for the store. It refuses clients, whose pickles would reveal the secret to all readers."""
 
     def reducer_override(self, value: Any) -> Any:
         if type(value) is Origin:
@@ -201,7 +201,7 @@ def _unpickle(*arguments: Any) -> Any:
     return _FittingUnpickler(*arguments).load()
 
 
-# What a digest does not take as it is pickled.
+# The types whose ordinary pickle is unsuitable for a digest.
 _SPECIAL: Final = (type, set, frozenset)
 
 
@@ -383,7 +383,7 @@ def copier_of(value: Any) -> Callable[[], Any] | None:
 
 
 def _copier(value: Any, seen: set[int]) -> Callable[[], Any] | None:
-    """Return what copies a tree of built-in containers; None if it cannot change. Raise `TypeError` for all else."""
+    """Return a copier for nested built-in containers, or None if immutable. Raise `TypeError` for other values."""
     if (kind := type(value)) not in (dict, list, set, tuple, frozenset) or id(value) in seen:
         raise TypeError
     if kind not in (tuple, frozenset):

@@ -49,7 +49,7 @@ def _encoded(value: Any, kind: type) -> Any:
     # The elements of these are not among their attributes.
     if value_type is kind and not isinstance(value, (list, set, deque, bytearray)):
         return {"$object": _encoded(dict(value) if isinstance(value, dict) else vars(value), kind)}
-    raise TypeError(f"JSON has no form for a {value_type.__name__}: use codec='pickle'")
+    raise TypeError(f"JSON cannot represent a {value_type.__name__}: use codec='pickle'")
 
 
 def _decoded(members: dict[str, Any], kind: type) -> Any:

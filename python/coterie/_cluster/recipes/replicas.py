@@ -55,19 +55,19 @@ WHOLE: Final = object()
 
 
 class Outcome(NamedTuple):
-    """What a command has returned or raised."""
+    """The result or exception of a command."""
 
     value: Any
     error: BaseException | None
 
 
-_STORE_IT = "Open and close it once with the code that has changed it last"
-_REPLAY_IT = f"{_STORE_IT}, or open it with replay=True to repeat its latest calls with this code"
+_STORE_IT = "Open and close it once with the code that last changed it"
+_REPLAY_IT = f"{_STORE_IT}, or open it with replay=True to run its latest calls with this code"
 _DEPLOY = "If a later release has changed it, deploy the newer code. Otherwise make the stored classes importable, and convert what has changed with version and migrate"
 
 
 class CannotFollowError(Exception):
-    """A call cannot be applied here, or a snapshot cannot be read. A later snapshot may help, or else the remedy."""
+    """A call cannot be applied here, or a snapshot cannot be read. It needs a later snapshot, or the given remedy."""
 
     def __init__(self, reason: str, remedy: str = _REPLAY_IT) -> None:
         super().__init__(reason)
@@ -97,15 +97,13 @@ class Replica:
         if codec not in _CODECS:
             raise refused("codec", codec, " or ".join(map(repr, _CODECS)))
         if not callable(factory) or inspect.iscoroutinefunction(factory):
-            raise refused(
-                "factory", factory, "a class, or a function that returns the object as it is at first"
-            )
+            raise refused("factory", factory, "a class, or a function that returns the initial object")
         self._version, self._migrate = whole_number("version", version), migrate
         if migrate is not None and not (callable(migrate) and version):
             raise refused(
                 "migrate",
                 migrate,
-                "a function of the object and its stored version, beside version=1 or more",
+                "a function of the object and its stored version, together with version=1 or more",
             )
         self.name, self._factory, self.state = name, factory, factory()
         self._codec, (self._dumps, self._loads) = codec, _CODECS[codec]
@@ -122,11 +120,11 @@ class Replica:
         self.has_code = self.tag != "0."
         # From the state alone, a new attribute looks like one that a method has deleted.
         self._declared = set(_attributes(self.state))
-        #: Whether the calls of any code are applied, as well as this code can.
+        #: Whether the calls of any code are applied, on a best-effort basis.
         self.is_forced = False
-        #: Whether only earlier versions have changed the object. They may go on, so this process must not store it.
+        #: Whether only earlier versions have changed the object. They may continue, so this process must not store it.
         self.is_of_earlier_version = False
-        # What `migrate` has to be given until this version changes the object, and whether `state` lacks some of it.
+        # The input for `migrate` until this version changes the object, and whether `state` lacks some of it.
         self._unmigrated: _Unmigrated | None = None
         self._needs_migration = False
         # Whether the state may contain values that this process cannot read.
@@ -151,7 +149,7 @@ class Replica:
             )
 
     def kind_name(self) -> str:
-        """Return what all processes have to agree on: the codec and, for built-in classes, the class."""
+        """Return the settings on which all processes must agree: the codec and, for built-in classes, the class."""
         # The name of a user's class is left out, so it need not be the same in all programs.
         is_own = self.kind.__module__ not in ("builtins", "collections")
         return f"{'object' if is_own else self.kind.__name__} with codec={self._codec!r}"
@@ -189,7 +187,7 @@ class Replica:
         return command
 
     def with_sorted_shapes(self, command: bytes) -> bytes:
-        """Return a call of `sort` with the shapes of the elements, which it compares although they are no arguments."""
+        """Return a call of `sort` with the shapes of the elements, which it compares although they are not arguments."""
         if self.kind is not list or self._codec != "pickle":
             return command
         return pickles.with_shapes(command, pickles.shapes_of(self.state, list))
@@ -339,7 +337,7 @@ class Replica:
             is_misfit = isinstance(error, ShapeError)
             if is_misfit or not self.is_forced:
                 raise CannotFollowError(
-                    f"this process cannot read or make one of its calls ({error})",
+                    f"this process cannot read or run one of its calls ({error})",
                     _DEPLOY if is_misfit else _REPLAY_IT,
                 ) from error
             log.warning("replay=True skips a call of %r: %s", self.name, error)
@@ -439,13 +437,13 @@ class Replica:
             return False
         if self.is_of_earlier_version:
             return False
-        # A process that has gone on since has a digest only if it expected the snapshot.
+        # A process that has advanced since has a digest only if it expected the snapshot.
         digest = self._digest() if is_present else self._digests.get(snapshot.commands)
         if digest and snapshot.digest and digest != snapshot.digest and not self._is_partial:
             if not self.commands or self._has_other_shapes(snapshot):
                 return False
             raise StoppedError(
-                f"{self.name!r} differs between processes, because a method (or what creates the object) does not do the same in all of them: {' or '.join(called)}; it must not use the time, random numbers, files or other things of one process: pass them as arguments"
+                f"{self.name!r} differs between processes, because a method (or the factory) is not deterministic: {' or '.join(called)}; it must not use the time, random numbers, files or other local state: pass them as arguments"
             )
         self._digests = {
             count: digest for count, digest in self._digests.items() if count > snapshot.commands
@@ -465,7 +463,7 @@ class Replica:
             ) from error
 
     def checked(self, data: bytes) -> Any:
-        """Return the state for the bytes of `saved`. What cannot be read again must not replace the calls."""
+        """Return the state for the bytes of `saved`. An unreadable snapshot must not replace the calls."""
         try:
             return self._loads(data, self.kind)
         except Exception as error:
@@ -502,7 +500,7 @@ class Replica:
         self._errors, self._failed, self.doubted, self.compared = snapshot.errors, [], 0, 0
 
     def migrate(self) -> None:
-        """Bring the state up to date with what an earlier version has stored and called."""
+        """Bring the state up to date with the snapshot and the calls of an earlier version."""
         if not self._needs_migration or (old := self._unmigrated) is None:
             return
         state, declared = self._migrated(old)
@@ -568,7 +566,7 @@ class Replica:
         return set(initial) if is_migrated else declared | initial.keys()
 
     def read(self, name: str, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Return what a method returns that changes nothing, or the value of an attribute."""
+        """Return the result of a read-only method, or the value of an attribute."""
         return self.outside(self._call(self.state, name, args, named))
 
     def _call(self, state: Any, name: str, args: tuple[Any, ...], named: dict[str, Any]) -> Any:

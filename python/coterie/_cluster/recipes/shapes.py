@@ -47,7 +47,7 @@ def shape_of(kind: type) -> Shape | None:
         return ["model", *defaults_of(kind), *model.__private_attributes__, *extra]
     if not dataclasses.is_dataclass(kind):
         return None
-    # A class with its own way of pickling answers for its stored values.
+    # A class with custom pickling is responsible for its stored values.
     is_pickled_as_usual = all(
         getattr(kind, name) is getattr(object, name) for name in ("__reduce__", "__reduce_ex__")
     )
@@ -85,7 +85,7 @@ def defaults_of(kind: Any) -> dict[str, Callable[[], Any] | None]:
 
 
 def _validated(kind: Any, state: dict[str, Any], name: str) -> Any:
-    """Return what a pydantic model makes of the value of one field, or raise `ShapeError`."""
+    """Return the value of one field as a pydantic model validates it, or raise `ShapeError`."""
     try:
         # In a copy, because the validators of the whole model run too, and have seen the other fields before.
         (model := kind.__new__(kind)).__setstate__(copy.deepcopy(state))
@@ -144,7 +144,7 @@ class ShapeUnpickler(pickle._Unpickler):
 
     stack: list[Any]
     metastack: list[list[Any]]
-    #: Each dict and set by its id, with the keys that it has got.
+    #: Each dict and set by its id, with the keys that it has received.
     keys: dict[int, tuple[Any, set[Any]]]
     #: The stored shapes of those classes.
     changed: dict[type, Shape]

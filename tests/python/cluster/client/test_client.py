@@ -678,7 +678,7 @@ def test_what_is_closed_says_so(connect: Connect, prefix: str) -> None:
 
 def test_addresses_that_name_nothing_are_refused() -> None:
     for wrong in ("", "memory", "http://localhost", "nonsense:"):
-        with pytest.raises(coterie.ConfigError, match="names no cluster"):
+        with pytest.raises(coterie.ConfigError, match="is not the address of a cluster"):
             coterie.connect(wrong)
     with pytest.raises(coterie.ConfigError, match="timeout"):
         coterie.connect("memory:", timeout=0)

@@ -393,7 +393,7 @@ def test_objects_with_plain_data_can_be_stored_as_json(
     stored = [entry.value for entry in client.kv.range("coterie/object/")]
     assert stored
     assert not any(b"\x80" in value for value in stored), "something is pickled"
-    with pytest.raises(coterie.ConfigError, match="JSON has no form for a Bank"):
+    with pytest.raises(coterie.ConfigError, match="JSON cannot represent a Bank"):
         things["bank"] = Bank()
     with pytest.raises(coterie.ConfigError, match="does not store all of it"):
         client.object("lists", lambda: defaultdict(list), codec="json")
@@ -741,7 +741,7 @@ def test_built_in_methods_do_the_same_whatever_the_hashes_of_a_process() -> None
 
 
 def test_json_refuses_a_subclass_whose_elements_it_would_lose(connect: Connect) -> None:
-    with pytest.raises(coterie.ConfigError, match="JSON has no form for a Jobs"):
+    with pytest.raises(coterie.ConfigError, match="JSON cannot represent a Jobs"):
         connect().object("jobs", Jobs, codec="json")
 
 

@@ -314,7 +314,7 @@ def test_an_item_can_be_ended_once_and_inside_its_block(connect: Connect) -> Non
         job.done()
     assert jobs.qsize() == 0
     for again in (job.done, job.give_back, job.__enter__):
-        with pytest.raises(coterie.RequestError, match="was done or given back"):
+        with pytest.raises(coterie.RequestError, match="was already done or given back"):
             again()
 
 
@@ -413,7 +413,7 @@ def test_a_barrier_has_one_number_of_parties(connect: Connect) -> None:
     with ThreadPoolExecutor(2) as threads:
         first = threads.submit(three.wait, timeout=1)
         until(lambda: bool(three._arrived))
-        with pytest.raises(coterie.ConfigError, match="waits for 3 parties, and not for 2"):
+        with pytest.raises(coterie.ConfigError, match="waits for 3 parties, not 2"):
             two.wait(timeout=20)
         with pytest.raises(coterie.LockTimeoutError, match="1 of 3"):
             first.result()
@@ -423,7 +423,7 @@ def test_functions_of_the_wrong_kind_are_refused_when_they_are_given(connect: Co
     async def work() -> int:
         return 1
 
-    with pytest.raises(coterie.ConfigError, match="event loops have another client"):
+    with pytest.raises(coterie.ConfigError, match="use an asyncio client"):
         connect().cached("work", ttl=1)(work)
     with pytest.raises(coterie.ConfigError, match="factory"):
         connect().object("work", work)

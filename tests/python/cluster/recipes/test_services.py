@@ -217,7 +217,7 @@ def test_a_ring_that_cannot_follow_a_service_says_so(
     balancer = Hashed(Anchor(web, capacity=1))
     web.register("a:80")
     web.register("b:80")
-    until(lambda: "'b:80' is missing" in caplog.text)
+    until(lambda: "'b:80' could not be added" in caplog.text)
     assert balancer.backends == ["a:80"]
 
 

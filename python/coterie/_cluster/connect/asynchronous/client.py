@@ -54,49 +54,114 @@ def connect(
     Parameters
     ----------
     url
-        ``coterie://host:port,host:port`` lists members of a cluster (see `Member`); one reachable member is
-        enough. ``memory:`` starts a single member in a thread of this process, with the same state machine as
-        a real member; it is meant for tests. All clients in this process that use ``memory:name`` share one
-        member, which ends when the last of them is closed. It needs no `cluster`, `secret` or `tls`, and accepts
-        them, so that a test can use the program's own settings.
+        The address of a cluster or of another backend:
 
-        Other services can store keys, watches, locks and elections: ``etcd://host:port,host:port``,
-        ``zookeeper://host:port,host:port`` and ``redis://host:port/0``. An s after the scheme's name
-        (``etcds://``) means TLS. Two more schemes offer only locks and elections, between the processes of
-        this machine: ``shm://name`` in shared memory, and ``file:///run/lock/app`` in a directory.
+        - ``coterie://host:port,host:port`` lists members of a cluster (see `Member`). One reachable member is
+          enough. The client discovers the others, and prefers the leader.
+        - ``memory:`` starts a single member in this process, without a disk or sockets. It runs the same
+          state machine as a real member, and is meant for tests. It accepts and ignores `cluster`, `secret`
+          and `tls`, so a test can use the program's own settings.
+        - ``memory:name`` is one such member for all clients in this process that use the name. The member
+          stops when its last client is closed.
+        - ``etcd://host:port,host:port``, ``zookeeper://host:port,host:port`` and ``redis://host:port/0`` use
+          those servers for keys, watches, locks and elections. The number is the Redis database. For TLS, use
+          ``etcds://``, ``zookeepers://`` or ``rediss://``.
+        - ``shm://name`` (shared memory) and ``file:///run/lock/app`` (a directory) offer only locks and
+          elections, for the processes of one machine.
 
-        None: the address is ``COTERIE_URL``. Only then the options that the call leaves out come from the environment,
-        too: ``COTERIE_TIMEOUT``, ``COTERIE_GRACE``, ``COTERIE_CLUSTER``, ``COTERIE_SECRET`` or ``COTERIE_SECRET_FILE``,
-        and ``COTERIE_TLS_CERTIFICATE`` with ``COTERIE_TLS_KEY`` and ``COTERIE_TLS_AUTHORITY``.
+        If `url` is None, the address comes from ``COTERIE_URL``. Only in that case, omitted options also come
+        from the environment: ``COTERIE_TIMEOUT``, ``COTERIE_GRACE``, ``COTERIE_CLUSTER``, ``COTERIE_SECRET``
+        or ``COTERIE_SECRET_FILE``, and ``COTERIE_TLS_CERTIFICATE`` with ``COTERIE_TLS_KEY`` and
+        ``COTERIE_TLS_AUTHORITY``.
     timeout
-        Seconds that each request may take, unless the method is given its own `timeout`. Waiting for a lock
-        has a separate limit.
+        Seconds that each request may take, unless you pass a `timeout` to the method. Waiting for a lock has
+        a separate limit.
     grace
         Seconds without a connection to the cluster after which a lock counts as lost. Use the same value as
-        the members' `grace`: after that time, members release the locks of a client whose connection has
-        ended. If connecting again takes longer, the client and the members agree on a longer time, unless this
-        is 0. None: a lock is lost only when its time to live has passed.
+        the members' `grace`, after which they release the locks of a disconnected client. If reconnecting
+        takes longer, the client and the members agree on a longer time, unless `grace` is 0. With None, a
+        lock is lost only when its `ttl` expires.
     cluster
         The cluster's name.
     secret
-        The shared secret with which members and clients authenticate, or the path of a file that contains it,
-        as for `Member`; False: no secret. By default, on loopback, the secret file of this user. A named secret
-        from ``coterie roles secret NAME`` gives the client that name.
+        The shared secret that authenticates members and clients, or the path of a file that contains it, as
+        for `Member`. False means no secret. On loopback, the default is the current user's secret file. A
+        named secret from ``coterie roles secret NAME`` gives the client that name.
     tls
-        Certificate, private key, and certificate of the authority that signed all certificates, in PEM: paths
-        or bytes.
+        The client's certificate, its private key, and the certificate of the certificate authority. Each is a
+        path or bytes, in PEM format.
 
     Returns
     -------
     Client
-        It belongs to the event loop that first uses it, and to this process: a forked child, or a process that
-        unpickles it, gets a connection of its own. The pickle holds the secret. A client of ``memory:`` cannot leave
-        its process.
+        It belongs to the event loop that first uses it, and to this process. A forked child, or a process
+        that unpickles the client, opens its own connection. The pickle contains the secret. A ``memory:``
+        client cannot leave its process.
 
     Raises
     ------
     ConfigError
         If the address or a setting is invalid.
+
+    Notes
+    -----
+    These notes apply to backends other than Coterie's members.
+
+    **Requests.** If the response to a write is lost, the client resends the write, which takes effect only
+    once. On etcd, the client raises `UnknownOutcomeError` instead. ``kv.put_many`` and
+    ``kv.delete(prefix=...)`` split work that is too large for one request. Each part takes effect separately,
+    and may take `timeout` seconds. On every backend that stores keys, a transaction can require ``lock.key``,
+    and ``kv.delete(lock.key)`` frees the lock. In an asyncio client, each call blocks a background thread
+    until it returns.
+
+    **TLS.** The client verifies the server's certificate against the certificate authorities that OpenSSL
+    trusts. If you pass `tls`, the client uses that authority instead, and presents your certificate.
+
+    **Outages.** Calls wait up to their `timeout` while a server restarts, is busy or is replaced. The client
+    replaces a connection that is silent for a third of that time, and logs a message if no server answers for
+    several seconds. Locks that were released, abandoned or lost during an outage are freed in the background
+    when the server returns. After an outage longer than `ttl`, a held lock stays lost, and a waiting client
+    joins the lock's queue again at the end. If a server returns without its data, clients continue with the
+    data that it has. A ZooKeeper client takes a few seconds to do so.
+
+    **etcd.**
+
+    - The key of a lock or an election is its name, a slash and the ID of its lease.
+    - A `ttl` is in whole seconds, and etcd's minimum is 2 seconds. The leased keys of a dead process are
+      deleted only when their `ttl` expires.
+    - A request can be up to 1.5 MiB. etcd's ``--max-request-bytes`` can raise that limit to at most 10 MiB.
+    - Users log in with a name and a password. A client certificate must not have a common name (CN), because
+      etcd's HTTP interface refuses such certificates.
+
+    **ZooKeeper.**
+
+    - All data is stored under the node ``/coterie``, inside the path of the address. The client creates that
+      path.
+    - The lock ``job`` shares its queue with kazoo's ``Lock`` at ``/coterie/locks/=job``. ``lock.key`` is the
+      path of the holder's node.
+    - The servers set a minimum and a maximum for `ttl`.
+    - Clients that write at the same time take turns. A client that gets no turn within its `timeout` raises
+      `UnavailableError`. Each client sends its own concurrent writes together.
+    - A leader that was just cut off from the other servers may return stale data for a few seconds.
+
+    **Redis.**
+
+    - A held lock is the key ``coterie:lock:`` followed by the lock's name. Elections use
+      ``coterie:election:``. An operator may delete such a key to free the lock.
+    - ``coterie:tokens`` is the counter for fencing tokens. ``coterie:keys`` is a hash of all keys. Each value
+      in it starts with the key's create revision, modification revision and version.
+    - The client refuses a server that has a memory limit and a ``maxmemory-policy`` other than
+      ``noeviction``. If the user lacks permission for ``INFO``, the client cannot check the policy, and logs
+      a warning.
+    - The client refuses a server in cluster mode, because Coterie's keys would be spread over several
+      servers.
+
+    **Directories and shared memory.**
+
+    - After a reboot, fencing tokens keep increasing in a directory, and start again in shared memory.
+    - Asking for an election's leader locks its file for a moment, and even ``campaign(timeout=0)`` waits for
+      that lock. If the asking process is suspended at that moment, the campaign raises `UnavailableError`
+      after the client's `timeout`.
 
     Examples
     --------
@@ -139,16 +204,37 @@ def _open(origin: Origin) -> ClientCore:
 
 @public("coterie.aio")
 class Client:
-    """A client of a cluster, for one event loop. Made by `coterie.aio.connect`.
+    """A client of a cluster, for one event loop. Created by `coterie.aio.connect`.
 
     Attributes
     ----------
     kv : KeyValue
-        Keys and values.
+        The key-value store. Converting it to a dict, or calling its ``items``, reads the whole store.
     members : Members
-        The members of the cluster, and changes of the membership.
+        The cluster's members, with methods to add and remove them.
     roles : Roles
-        Who may read, write, lock and administer.
+        The permissions to read, write, lock and administer.
+
+    Notes
+    -----
+    A client and its `kv` can be forked and pickled, on every backend except ``memory:``.
+
+    - The pickle contains the secret, any password in the address, and a private key that was passed as bytes.
+      Files are pickled as absolute paths, which must exist where the pickle is used. Shared objects and
+      cached functions refuse to store such a pickle in the cluster.
+    - Within a process, all pickles of one client unpickle to the same client, which has one connection. A
+      process keeps the 16 clients that it unpickled most recently.
+    - An unpickled client is never the original, and `copy.deepcopy` also creates a separate client. Closing
+      either leaves the original open.
+    - A pickle, a copy and a forked child start with the addresses that were passed to `connect`, not with the
+      members discovered since. One of those addresses must be reachable.
+    - A queue is a new consumer in the other process. A shared object or a counter is reopened at its first
+      use, and then contains all completed changes. To pickle a shared object, its `factory` and `migrate`
+      must be picklable.
+    - In a forked child, the parent's locks count as lost and cannot be released.
+    - An asyncio client serves one event loop in each process. An unpickled asyncio client serves one
+      ``asyncio.run`` after another. At the end of each run, it releases its locks and leases, and
+      disconnects.
 
     Examples
     --------
@@ -190,7 +276,7 @@ class Client:
         return client
 
     def _serve_successive_loops(self) -> None:
-        """Begin anew after each event loop: the tasks of a chunk share one unpickled client, and each may run a loop."""
+        """Reset after each event loop: the items of a chunk share one unpickled client, and each may run a loop."""
         reference = weakref.ref(self)
 
         def on_open() -> None:
@@ -207,7 +293,7 @@ class Client:
             renew_copies(self)
 
     def _leave_parent(self) -> None:
-        """Forget, in a forked child, what the parent process holds; likewise after an event loop."""
+        """Forget the parent's locks and objects in a forked child, or after an event loop has finished."""
         self._loop_hook = None
         self._reentrances_lock = threading.Lock()
         for reentrance in self._reentered:
@@ -226,21 +312,39 @@ class Client:
         Parameters
         ----------
         name
-            The lock's name. Keys and elections with the same name are independent of the lock.
+            The lock's name. Keys, locks, elections, semaphores and read-write locks with the same name are
+            independent of each other. So are the locks ``"tenant"`` and ``"tenant/42"``.
         ttl
-            Time to live: seconds until the lock expires if the cluster cannot tell that this process has
-            ended, as when the machine loses power or the network is cut. If only the process dies, the
-            cluster notices at once.
+            Time to live: seconds until the lock expires if the cluster stops hearing from this process, as
+            after a power loss or in a network partition. If only the process dies, the cluster notices at
+            once.
         timeout
-            Seconds that `async with` waits for the lock before it raises `LockTimeoutError`; None: no limit.
+            Seconds that `async with` waits for the lock before it raises `LockTimeoutError`. None means no
+            limit.
+
+        Notes
+        -----
+        A lock stays held until you release it or close its client, even if the lock object is garbage
+        collected. If the client and all its locks and elections are garbage collected, they are released with
+        a `ResourceWarning`.
+
+        ``lock.lost`` is set when a member reports that the lease has expired, or when the client has been
+        disconnected for longer than `grace`. It is normally set before another client can get the lock. There
+        are two exceptions: an operator frees the lock, or only the members notice that the connection is
+        broken. ``lock.lost.is_set()`` checks the clock and the connection, so it is correct even right after
+        the process was paused.
+
+        Each client that holds or waits for a lock has a key in the store. Reads and deletions by prefix skip
+        these keys. A release grants the lock to the next client in the same step, so waiting clients do not
+        poll.
         """
         return Lock(self._core, name, ttl, timeout, self._timeout)
 
     def rlock(self, name: Key, *, ttl: float = 10.0, timeout: float | None = None) -> RLock:
-        """Return a cluster-wide lock that its owning task may acquire again. Parameters are as for `lock`.
+        """Return a reentrant cluster-wide lock, which the task that holds it can acquire again.
 
-        All objects that this client returns for the same name share one lock, with the `ttl` of the first
-        call.
+        The parameters are those of `lock`. All objects that this client returns for the same name share one
+        lock, which has the `ttl` of the first call.
         """
         fresh = Reentrance(Lock(self._core, name, ttl, None, self._timeout), self._reentered)
         # A name as text and the same name as bytes are one lock.
@@ -249,9 +353,11 @@ class Client:
             return RLock(self._reentrances.setdefault(key, fresh), timeout)
 
     def rwlock(self, name: Key, *, ttl: float = 10.0, timeout: float | None = None) -> RWLock:
-        """Return a cluster-wide read-write lock, to be held with `reading()` or `writing()`.
+        """Return a cluster-wide read-write lock. Acquire it with `reading()` or `writing()`.
 
-        Parameters are as for `lock`. All members must run a release that has these locks.
+        The parameters are those of `lock`. Requests are served in order, so a reader that arrives after a
+        waiting writer also waits. Until all members run release 0.3.0 or later, acquiring the lock raises
+        `RequestError`.
         """
         return RWLock(self._core, name, ttl, timeout, self._timeout)
 
@@ -260,13 +366,14 @@ class Client:
     ) -> Semaphore:
         """Return a cluster-wide semaphore, which has up to `permits` holders at a time.
 
-        The others are as for `lock`. All members must run a release that has semaphores.
+        The other parameters are those of `lock`. Until all members run release 0.3.0 or later, acquiring the
+        semaphore raises `RequestError`.
 
         Parameters
         ----------
         permits
-            The same for all who use the semaphore: while it is in use, another number is refused with a
-            `RequestError`.
+            The maximum number of holders. All clients must pass the same number. While the semaphore is in
+            use, a different number raises `RequestError`.
         """
         return Semaphore(self._core, name, permits, ttl, timeout, self._timeout)
 
@@ -283,26 +390,27 @@ class Client:
         exact: bool = False,
         previous: bool = False,
     ) -> Watch:
-        """Watch the changes of all keys that begin with `prefix`, or of one `key`.
+        """Watch the changes of all keys that start with `prefix`, or of one `key`.
 
         Parameters
         ----------
         prefix
-            The beginning of the keys to watch; all by default.
+            The prefix of the keys to watch. By default, all keys are watched.
         key
             A single key to watch, instead of a prefix.
         start_revision
-            The first revision to watch.
-            None: from when `async with` is entered; without it, from when a member hears of it.
+            The first revision to watch. By default, the watch reports changes
+            from when `async with` is entered, or otherwise from when a member receives the request.
         exact
-            Treat `prefix` as a single key. For programs written for release 0.1; new programs use `key`.
+            Treat `prefix` as a single key. This option exists for programs written for release 0.1. Use `key`
+            instead.
         previous
-            Include the entry before each change in its event, if the history still has that entry.
+            Include the previous entry in each event, if the history still has that entry.
 
         Raises
         ------
         UnavailableError
-            If `start_revision` is None and no quorum reported the present revision in time.
+            If `start_revision` is None and no quorum reported the current revision in time.
         """
         keys = watched_keys(prefix, key, exact=exact)
         if start_revision is not None:
@@ -312,7 +420,7 @@ class Client:
         return Watch(self._core.watch(*keys, start, previous))
 
     async def mirror(self, prefix: Key) -> Mirror:
-        """Return a read-only mapping with a copy of all keys that begin with `prefix`, which stays current."""
+        """Return a read-only local copy of all keys that start with `prefix`. The copy stays up to date."""
         return await Mirror(self._core, self.kv, prefix, self._timeout)._follow()
 
     async def object(
@@ -326,38 +434,107 @@ class Client:
         migrate: Callable[[Any, int], Any] | None = None,
         replay: bool = False,
     ) -> Any:
-        """Open an object that several processes share, such as a dict or one of a class of your own.
+        """Open an object that several processes share, such as a dict or an instance of your own class.
 
         Parameters
         ----------
         name
-            The name of the object: all processes that use it share the object.
+            The object's name. All processes that use this name share the object.
         factory
-            Returns the object as it is before the first change, such as a class. The first change stores what it has
-            returned.
+            A class or a function that returns the initial object. The first change stores that initial state,
+            so changing `factory` later does not reset the object.
         linearizable
-            Whether calls that only read see all changes that any process has completed before. Each then asks the cluster, and writes nothing. By default each process reads its own copy, which contains at least the changes that
-            this process has made.
+            Whether reads see all changes that any process has completed. Each read then asks the cluster for
+            the latest calls. It writes nothing, so it also works in a full store. By default, each process
+            reads its own copy, which contains at least that process's changes.
         codec
-            How calls and the object are stored; the same in all processes. ``"json"`` allows only plain data (numbers,
-            text, bytes, lists, tuples, sets, dicts, and the object's own class), but reading it can run no code.
+            The format of stored calls and snapshots, which must be the same in all processes. ``"json"``
+            allows only plain data (numbers, strings, bytes, lists, tuples, sets, dicts, and the object's own
+            class), and cannot run code when it is read.
         version
-            Raise it when the stored attributes need a migration. With the first change by this version, processes
-            with a lower one stop.
+            Increase this number when the stored attributes need a migration. After the first change by this
+            version, processes with a lower version raise `StoppedError`.
         migrate
-            Called with the object and the lower version in which it is stored. It changes the object or returns a new
-            one, and must do the same in all processes.
+            A function that takes the stored object and its lower version. It changes the object or returns a
+            new object, and must be deterministic.
         replay
-            What to do if the latest calls were made with other code, and no process has stored their result within the
-            client's `timeout`: raise `StoppedError`, or repeat them with this code. That may change their effect, and
-            skips those that cannot be read or whose method is gone.
+            Applies if the latest calls were made by different code, and no process writes a snapshot of their
+            result within the client's `timeout`. By default, opening the object then raises `StoppedError`.
+            With True, this process runs those calls with its own code, which may change their effect. It
+            skips calls that it cannot read or whose method no longer exists. It does not run calls of a later
+            `version`, or calls of your methods that would have to run before `migrate`.
 
         Returns
         -------
         SharedObject
-            It has the methods and operators of what `factory` returns. Methods that `coterie.client.reads` marks
-            read; all others are called in every process that has opened the object, in the same order. So what
-            they do may depend on nothing but the object and their arguments.
+            It has the methods and operators of the object that `factory` returns. Methods marked with
+            `coterie.client.reads` run locally. All other methods run in every process that has opened the
+            object, in the same order, so they must depend only on the object and their arguments.
+
+        Notes
+        -----
+        These notes cover changes to your code between deployments.
+
+        **Matching by name.** Coterie matches these by name: the attributes that `factory` sets, enum members,
+        and the fields of dataclasses, named tuples and pydantic models. Their order, ``slots=True`` and the
+        numbers from ``auto()`` do not matter.
+
+        - A new attribute gets its value from `factory` after `migrate` has run. An attribute that a method
+          has deleted is not new, and stays deleted.
+        - The default of a new field must be the same in all processes.
+        - A removed attribute or field keeps its stored value until a migration deletes it.
+        - If a value in a shared dict needs a migration, only some calls raise `StoppedError`: reading or
+          popping entries that contain your classes, and changing keys that have fields. If a key needs a
+          migration, the whole dict stops.
+        - Other classes, and classes with their own ``__setstate__`` or ``__reduce__``, follow the usual rules
+          of pickle.
+
+        **Migrations.** `migrate` gets the object with all stored attributes, and its values with their stored
+        fields. If a new class cannot hold a stored value, keep the old class or enum member, and convert the
+        value in `migrate`. The function sees the effect of all calls of the earlier version, and runs again
+        if that version makes more calls.
+
+        **Built-in classes.** A dict, a list or another built-in class has the same methods in all releases. A
+        new `version` therefore runs the old version's calls, and then migrates. The exceptions are ``sort``
+        and ``remove`` with more than plain data, and keys whose fields have changed. These count as your own
+        code.
+
+        **Equality.** Fields decide which values are equal. A call that compares such values runs only in
+        processes that have the caller's fields, and causes a snapshot as your own methods do. This applies to
+        dict keys, set elements, ``remove``, ``sort`` and the arguments of your methods. If two stored keys or
+        set elements are equal under the new code, the object raises `StoppedError`.
+
+        **Two releases at once.** Each call runs its caller's code. While two releases change an object, and
+        for a minute afterward, every call writes a snapshot before it returns.
+
+        **The fingerprint** differs between versions of Python. It covers:
+
+        - the class, its bases, and the classes of its initial attributes;
+        - your program's functions, classes and constants that these refer to, including those in annotations
+          and field defaults;
+        - the whole of each module that a method imports, and the modules which that module imports.
+
+        A list, set or dict counts as a constant if its name is uppercase or it is a public class attribute,
+        unless the covered functions modify it, as they would a cache. If those functions refer to any other
+        mutable value, the fingerprint ignores its contents, and instead covers the whole modules of all those
+        functions.
+
+        Increase `version` if a method behaves differently because of something that the fingerprint does not
+        cover:
+
+        - installed libraries, files and environment variables;
+        - data that other modules put into a mutable value that is not a constant;
+        - the classes of arguments and of nested values, unless an annotation names them (a function's
+          annotations are all ignored if any of them needs ``TYPE_CHECKING``);
+        - an instance of a library's class, unless its name is uppercase;
+        - anything that is looked up by a computed name or through ``importlib``;
+        - a module that would be covered as a whole, if it has no ``.py`` file or if that file is replaced
+          while the process runs.
+
+        **Releases of Coterie without the version argument** store no fingerprints, so any process that opens
+        the object runs their calls with its own code. They do not record deleted attributes, so a missing
+        attribute gets its value from `factory`. They also do not record the names of fields and enum members.
+        Leave those unchanged until the current release of Coterie has written a snapshot.
         """
         replica = functools.partial(Replica, text("name", name), factory, codec, version, migrate)
         modes = {"linearizable": linearizable, "replay": replay}
@@ -366,9 +543,22 @@ class Client:
         return portable(shared, Source(self, opener, os.urandom(16)))
 
     async def counter(self, name: str) -> Any:
-        """Open a number that several processes share: `add` adds to it and returns the sum, `value` reads it.
+        """Open an integer that several processes share.
 
-        It is a shared object, so hundreds of clients can add at once, and nobody has to try again.
+        `add` increases the counter and returns the total, and `value` reads it. A counter is a shared object,
+        so hundreds of clients can add at once without retries.
+
+        Notes
+        -----
+        `value`, `int`, `bool`, `str`, formatting and comparisons read the local copy, which can be a few
+        milliseconds behind. ``add(0)`` asks the cluster. Reading a counter never runs stored code.
+
+        All counters with the same name in a client share one copy. The client keeps that copy while any of
+        them is referenced, and for a few seconds longer. Opening the counter again in that time costs one
+        small read.
+
+        `copy.copy` and `copy.deepcopy` return the value at that moment, as a counter whose `add` raises
+        `TypeError`.
 
         Examples
         --------
@@ -389,22 +579,23 @@ class Client:
         return portable(shared_object(follower), Source(self, methodcaller("counter", name)))
 
     async def lease(self, ttl: float = 10.0, *, outlasts_outages: bool = False) -> KeyLease:
-        """Return a lease, which sets keys that vanish with this process.
+        """Return a lease, which sets keys that are deleted when this process exits.
 
         Parameters
         ----------
         ttl
             As for `lock`.
         outlasts_outages
-            Keep the keys through an outage of the members of any length. `KeyLease.lost` is then set only when a member
-            reports the end, and not while this process is cut off.
+            Keep the keys through an outage of the members, however long it lasts. `KeyLease.lost` is then set
+            only when a member reports that the lease has expired, and not while this process is disconnected.
         """
         return await open_lease(self._core, ttl, self._timeout, outlasts_outages=outlasts_outages)
 
     async def service(self, name: str, *, ttl: float = 10.0) -> Service:
-        """Return the addresses at which processes offer a service. This process can add its own.
+        """Return the addresses of the processes that offer a service. This process can register its own address.
 
-        `ttl` is as for `lock`: it says how long the address of a machine stays that has lost its power.
+        `ttl` is the number of seconds for which an address stays listed after its machine loses power or its
+        network connection. Use the same value in all processes.
         """
         service = Service(self._core, self.kv, name, ttl, self._timeout, self._registered)
         return await service._follow()
@@ -417,20 +608,22 @@ class Client:
         ttl: float = 10.0,
         retry_delays: Iterable[float] = (0, 0, 2, 8, 30, 120, 600),
     ) -> WorkQueue:
-        """Return a queue of work for consumers in several processes.
+        """Return a work queue for consumers in several processes.
+
+        The client returns the same object for the same name and settings.
 
         Parameters
         ----------
         name
-            The name of the queue.
+            The queue's name.
         tries
-            How often an item is taken from the queue before it becomes one of the `failures`. Use the same for all
-            consumers.
+            How many times an item is delivered before it moves to `WorkQueue.failures`. The consumer's
+            setting applies, so use the same number for all consumers.
         ttl
-            As for `lock`: seconds until the items of a consumer whose machine has lost its power go to others.
+            Seconds until the items of a paused or disconnected consumer go to other consumers.
         retry_delays
-            Seconds between the first try that fails and the second, the second and the third, and so on. The last
-            number also serves for all later tries.
+            Seconds to wait before the second try, the third try, and so on. The last number applies to all
+            later tries. The item of a consumer that has died is available again without a delay.
         """
         if not isinstance(retry_delays, Iterable):
             raise refused("retry_delays", retry_delays, "a list of seconds, such as [1, 10, 60]")
@@ -459,25 +652,51 @@ class Client:
         return queue
 
     def barrier(self, name: str, parties: int, *, ttl: float = 10.0) -> ClusterBarrier:
-        """Return a barrier, where processes wait until `parties` of them have arrived. `ttl` is as for `lock`."""
+        """Return a barrier, at which processes wait until `parties` of them have arrived. `ttl` is as for `lock`."""
         return ClusterBarrier(self._core, self.kv, name, parties, ttl, self._timeout)
 
     def cached(self, name: str, *, ttl: float, stale: float = 0.0) -> Callable[[Any], Any]:
-        """Return a decorator: one process calls the function, and the results serve all for `ttl` seconds.
+        """Return a decorator that caches a function's results for all processes.
 
-        While one process computes, the others wait for that result. If it fails, the exception is raised there,
-        and another one computes. While the cluster is away, each process computes for itself. The decorated function
-        works in forked children, and has the methods ``invalidate(*args, **kwargs)``, ``delete()`` and ``close()``.
+        One process runs the function while the others wait for its result. If the function raises an
+        exception, that process gets the exception, and another process runs the function.
+
+        The decorated function has three methods:
+
+        - ``invalidate(*args, **kwargs)`` deletes the result for these arguments. For a method, pass the
+          instance first. A computation that is in progress returns its result to its caller, but does not
+          store it.
+        - ``delete()`` does the same for all results under this name.
+        - ``close()`` makes later calls in this process raise `StoppedError`. The results stay available to
+          other processes.
 
         Parameters
         ----------
         name
-            The name under which the results are stored, by the function's arguments. Results and arguments must be
-            picklable.
+            The name under which the results are stored. Arguments and results must be picklable.
         ttl
-            Seconds for which a result is used, by the clocks of the machines.
+            Seconds for which a result is fresh, measured by the machines' clocks.
         stale
-            Seconds for which an older result is used after that, while another process computes a new one.
+            Additional seconds for which callers get the old result while one caller computes a new result.
+
+        Notes
+        -----
+        **Arguments** are the same if their pickles are the same, apart from the order of sets. So
+        ``Decimal("1.5")`` differs from ``Decimal("1.50")``, and two pydantic models differ if a field was set
+        explicitly in only one of them. It does not matter whether you pass an argument by position or by
+        name, or whether you pass a default explicitly.
+
+        **Deployments.** A result is computed again if it cannot be unpickled, or if the function's parameters
+        or defaults have changed. It is also computed again if the fields or members have changed in a
+        dataclass, named tuple, pydantic model or enum in the arguments or the result. These checks do not
+        apply to results from releases of Coterie that had no ``invalidate``.
+
+        **Outages.** While the cluster is unreachable, each process computes its own results, and keeps the
+        last 1,024 for `ttl` seconds. It does not see invalidations by other processes during that time. It
+        discards its own results as soon as it reaches the cluster again.
+
+        **Forks.** You can apply the decorator in a module that is imported before a fork, as with
+        ``gunicorn --preload`` or Celery. The child reconnects with the client's settings.
 
         Examples
         --------
@@ -501,17 +720,23 @@ class Client:
     async def delete(
         self, kind: Literal["barrier", "cached", "counter", "object", "queue", "service"], name: str
     ) -> None:
-        """Delete all that the cluster stores for a shared object, a queue or the like, without opening it.
+        """Delete all stored data of a shared object, a queue or another recipe, without opening it.
 
-        Processes that have a deleted object or counter open get `StoppedError`. The consumers of a queue go on
-        with an empty one.
+        Processes that have a deleted object or counter open get `StoppedError`. The consumers of a deleted
+        queue continue with an empty queue.
 
         Parameters
         ----------
         kind
-            The name of the method that opens it.
+            The name of the method that opens the recipe.
         name
-            The name that this method was given.
+            The name that was passed to that method. Different kinds can use the same name independently.
+
+        Notes
+        -----
+        A recipe's keys start with ``coterie/KIND/NAME/``. The name is percent-encoded as by
+        ``urllib.parse.quote(name, safe="")``. For example, the keys of the object ``shop:prices`` start with
+        ``coterie/object/shop%3Aprices/``.
         """
         if kind not in _RECIPES:
             raise refused("kind", kind, " or ".join(map(repr, _RECIPES)))
@@ -525,33 +750,33 @@ class Client:
     async def compact(self, revision: int, *, timeout: float | None = None) -> None:
         """Discard the history before `revision`.
 
-        The cluster also compacts by itself: after an hour, or earlier when the history takes more than an
+        The cluster also compacts automatically after an hour, or earlier if the history takes more than an
         eighth of the quota.
 
         Raises
         ------
         CompactedError
-            If the history before `revision` was discarded already, unless `revision` is the present one.
+            If the history before `revision` was already discarded, unless `revision` is the current revision.
         """
         revision = whole_number("revision", revision, 1)
         await self._core.compact(revision, request_timeout(timeout, self._timeout))
 
     async def disarm(self, *, timeout: float | None = None) -> None:
-        """Clear the out-of-space alarm, so that the store accepts new data again after it reached its quota.
+        """Clear the out-of-space alarm, so that a store that has reached its quota accepts new data again.
 
         Raises
         ------
         QuotaError
-            If the store is still too full. Delete keys and then `compact`, because the history counts towards
-            the quota; or restart the members with a greater `quota`.
+            If the store is still too full. Delete keys and then call `compact`, because the history counts
+            toward the quota. Alternatively, increase the quota.
 
         Examples
         --------
         >>> import tempfile
         >>> import coterie
         >>> with (
-        ...     tempfile.TemporaryDirectory() as folder,
-        ...     coterie.Member("a", listen="127.0.0.1:0", data_dir=folder, quota=10_000) as member,
+        ...     tempfile.TemporaryDirectory() as directory,
+        ...     coterie.Member("a", listen="127.0.0.1:0", data_dir=directory, quota=10_000) as member,
         ... ):
         ...     try:
         ...         for number in range(100):
@@ -565,10 +790,11 @@ class Client:
         await self._core.disarm(request_timeout(timeout, self._timeout))
 
     async def close(self) -> None:
-        """Release all locks and close the client. Closing it twice is allowed.
+        """Release all locks and close the client. It is safe to call this method twice.
 
-        Items of queues that are in progress go back, without counting as a try, and changed shared objects are
-        stored. If the cluster does not answer, all this takes at most two seconds, or four if there is something to store.
+        Queue items that are in progress return to their queues without using up a try, and changed shared
+        objects write a snapshot. If the cluster does not answer, closing takes at most two seconds, or four
+        if there is something to store.
         """
         if not self._core.is_closed():
             try:

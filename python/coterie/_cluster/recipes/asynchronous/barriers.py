@@ -27,9 +27,9 @@ _PARTIES_MAX = 127
 
 @public("coterie.aio")
 class ClusterBarrier(Follower):
-    """Lets processes wait until a number of them have arrived. Made by `coterie.aio.Client.barrier`.
+    """A barrier at which processes wait for each other. Created by `coterie.aio.Client.barrier`.
 
-    It can be used again and again, like a `threading.Barrier`. A process that dies while it waits does not count.
+    Like a `threading.Barrier`, it is reusable. A process that dies while it waits does not count.
 
     Examples
     --------
@@ -57,12 +57,13 @@ class ClusterBarrier(Follower):
         self._positions: dict[str, int | None] = {}
 
     async def wait(self, *, timeout: float | None = None) -> int:
-        """Wait until all have arrived, and return the position of this one among them: 0 for the first.
+        """Wait until all parties have arrived, and return the caller's position among them, starting at 0.
 
         Raises
         ------
         LockTimeoutError
-            If the others did not arrive within `timeout` seconds. This one does not count any more.
+            If the other parties did not arrive within `timeout` seconds. The caller no longer counts as
+            waiting.
         """
         wait = wait_timeout(timeout)
         end = None if wait is None else time.monotonic() + wait
@@ -79,11 +80,11 @@ class ClusterBarrier(Follower):
                 await self._wait(await lease._put_unique(self._key(me), str(self._parties)), None)
                 if await self._is_complete(me, end):
                     return self._positions[me] or 0
-                # The key of this participant is gone. If its lease was lost, it arrives anew. If not, the group
+                # The key of this participant is gone. If its lease was lost, it arrives again. If not, the group
                 # may have opened in history that this copy has missed.
                 if not await lease.lost.wait(self._ttl):
                     raise UnknownOutcomeError(
-                        f"the barrier {self._name!r} may have opened or not: its history is gone"
+                        f"the barrier {self._name!r} may or may not have opened: its history was discarded"
                     )
             finally:
                 del self._positions[me]
@@ -118,7 +119,7 @@ class ClusterBarrier(Follower):
                 wanted = min(self._arrived.values())[1]
                 if wanted != self._parties:
                     raise ConfigError(
-                        f"the first one at the barrier {self._name!r} waits for {wanted} parties, and not for {self._parties}; use the same number everywhere"
+                        f"the first process at the barrier {self._name!r} waits for {wanted} parties, not {self._parties}; use the same number everywhere"
                     )
                 group, count = self._group(me), len(self._arrived)
             if group and group != tried:
@@ -126,10 +127,10 @@ class ClusterBarrier(Follower):
             # Leaving and opening both require this participant's key, so only one of them succeeds.
             elif end is not None and await self._leave(me):
                 raise LockTimeoutError(
-                    f"only {count} of {self._parties} have arrived at the barrier {self._name!r} in time"
+                    f"only {count} of {self._parties} parties arrived at the barrier {self._name!r} in time"
                 )
             else:
-                end = None  # the barrier has opened in the last moment
+                end = None  # the barrier has opened at the last moment
 
     def _group(self, me: str) -> list[str]:
         """Return the group that a participant completes; an empty list if it does not."""
@@ -138,7 +139,7 @@ class ClusterBarrier(Follower):
         return group if len(group) == self._parties and group[-1] == me else []
 
     async def _open(self, group: list[str]) -> bool:
-        """Let a group go on, if all its participants are still there. Return False if the outcome is unknown."""
+        """Release a group, if all its participants are still there. Return False if the outcome is unknown."""
         change = self._kv.transaction().put(self._prefix + b"opened", json.dumps(group))
         for participant in group:
             change.require(self._key(participant), exists=True).delete(self._key(participant))

@@ -38,7 +38,7 @@ _log = logging.getLogger("coterie.client")
 
 # How many other results are looked at when one is stored, to delete those that are too old.
 _NEIGHBOURS = 2
-# While a result is computed, a key with this suffix exists. Whoever deletes it keeps the result from being stored.
+# While a result is computed, a key with this suffix exists. Deleting it prevents the result from being stored.
 _COMPUTING = "/computing"
 # Seconds after which such a key counts as left behind by a dead process.
 _LONGEST_COMPUTATION = 3600.0
@@ -47,7 +47,7 @@ _LOCAL_RESULTS = 1024
 # Seconds between two attempts to reach the cluster in an outage.
 _RETRY_INTERVAL = 0.1
 _DATA = (int, float, str, bytes, tuple, frozenset, list, dict)
-# The errors with which a cached function answers all the same.
+# The errors after which a cached function computes its result locally.
 _TROUBLE = (UnavailableError, UnknownOutcomeError, LockLostError, OverloadedError, QuotaError)
 
 #: For each client that `connect` has made: its process, and the function that makes another one like it.
@@ -65,7 +65,7 @@ def cached(client: Client, name: str, ttl: float, stale: float) -> Callable[[Any
         # Operators wait only in the client whose methods are plain functions, so this tells the two clients
         # apart.
         if inspect.iscoroutinefunction(function) is OPERATORS_WAIT:
-            plain = "a plain function; event loops have another client"
+            plain = "a plain function; for a coroutine function, use an asyncio client"
             raise refused("function", function, plain if OPERATORS_WAIT else "a coroutine function")
         cache = _Cache(client, home, ttl, stale, function)
 
@@ -103,7 +103,7 @@ class _Cache:
         with contextlib.suppress(ValueError):  # some compiled functions have none
             self._signature = inspect.signature(function, follow_wrapped=False)
         self._ending = _ending_of(function)
-        # The process that waits for the cluster's return, if any: a forked child has to begin anew.
+        # The process that waits for the cluster's return, if any: a forked child has to start over.
         self._waiting: int | None = None
         # The results that were computed meanwhile. It is replaced, not cleared, so that calls in progress cannot refill it.
         self._local: dict[str, bytes] = {}
@@ -119,7 +119,7 @@ class _Cache:
         await self._client().kv.delete(prefix=self._home)
 
     async def close(self) -> None:
-        """End the use of this function in this process. The results stay for the others."""
+        """Stop using this function in this process. The results stay available to other processes."""
         self._is_closed, self._local = True, {}
 
     async def call(self, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
@@ -177,7 +177,7 @@ class _Cache:
         return self._home + _name_of(args, named), [*args, *named.values()]
 
     async def _share(self, client: Client, key: str, compute: Callable[[], Any], reader: _Reader) -> None:
-        """Read the stored result, or compute and store it if that falls to this call."""
+        """Read the stored result, or compute and store it if this call gets the lock."""
         while (age := reader.read(await client.kv.get(key))) >= self._ttl:
             # On etcd, a lock has keys that begin with its name. They must not be among the results.
             lock, has_old = client.lock(f"coterie/lock/{key}"), age < self._ttl + self._stale
@@ -212,17 +212,17 @@ class _Cache:
             if isinstance(error, RequestError) and stored:  # it is too large, for instance
                 error.add_note(f"The result of a cached function could not be stored in {self._home}.")
             unmark = client.kv.transaction().require(marker, mod_revision=revision).delete(marker)
-            with contextlib.suppress(RuntimeError):  # the program ends
+            with contextlib.suppress(RuntimeError):  # the program is exiting
                 run_beside(_commit, unmark)
             raise
         await _delete_old(client, self._home, key, self._ttl + self._stale)
 
     def _wait_for_cluster(self, client: Client, error: Exception) -> None:
-        """Let calls do without the cluster until it answers again, so that they do not each wait for their timeout."""
+        """Let calls bypass the cluster until it answers again, so that they do not each wait for their timeout."""
         if self._waiting != os.getpid():
             _log.warning("the results in %s are not shared for now: %s", self._home, error)
             self._local, self._waiting = {}, os.getpid()
-            with contextlib.suppress(RuntimeError):  # the program ends
+            with contextlib.suppress(RuntimeError):  # the program is exiting
                 run_beside(self._probe, client, end=lambda: setattr(self, "_waiting", None))
 
     async def _probe(self, client: Client) -> None:
@@ -245,7 +245,7 @@ class _Reader:
 
     def read(self, stored: bytes | None) -> float:
         """Set `result`, and return its age in seconds; infinity if there is none that this code can use."""
-        # A pickle ends with a full stop. Earlier releases store nothing behind it, and ignore what is there.
+        # A pickle ends with a period. Earlier releases store nothing after it, and ignore any trailing bytes.
         if (
             stored is None
             or (age := _age_of(stored)) >= self._age_max
@@ -275,15 +275,13 @@ def _name_of(args: tuple[Any, ...], named: dict[str, Any]) -> str:
     # Sorted, so that the order of keyword arguments does not matter.
     digest = digest_of((args, sorted(named.items())))
     if not digest:
-        raise ConfigError(
-            "an argument cannot be pickled or contains itself, so its result could not be found again"
-        )
+        raise ConfigError("an argument cannot be pickled or contains itself, so the call cannot be cached")
     return digest
 
 
 def _age_of(stored: bytes | None) -> float:
     """Return the age of a stored result in seconds; infinity if there is none."""
-    # The absolute value, because a clock that was set back must not keep a result for ever.
+    # The absolute value, because a clock that was set back must not keep a result forever.
     return inf if stored is None else abs(time.time() - float(stored.partition(b"\n")[0]))
 
 

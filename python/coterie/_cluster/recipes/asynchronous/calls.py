@@ -108,7 +108,7 @@ class ObjectFollower(Follower):
         self._incomplete: Snapshot | None = None
         #: Whether reads need `_check`.
         self.is_troubled = False
-        #: What was read since the last change.
+        #: The cache of reads since the last change.
         self.items, self.attributes = _Items(self), dict[str, Any]()
         self._mixed_until = 0.0
         self._saving = Mutex()
@@ -122,7 +122,7 @@ class ObjectFollower(Follower):
         self._is_deleting = self._has_deleted = False
 
     async def change(self, shared: object, method: str, args: Any, named: dict[str, Any]) -> Any:
-        """Have all processes call a method, and return what it has returned here."""
+        """Have all processes call a method, and return its result in this process."""
         check_not_applying()
         super()._check()
         self._keep()
@@ -133,8 +133,8 @@ class ObjectFollower(Follower):
                 command = self._replica.with_sorted_shapes(command)
             self._unsent.append((command, reply))
             is_first, self._is_sending = not self._is_sending, True
-        # The first caller sends its call itself, which saves a switch. What has piled up meanwhile is sent in
-        # the background, so that this caller does not work for the others for ever.
+        # The first caller sends its call itself, which saves a switch. Calls that queue up meanwhile are sent in
+        # the background, so that this caller does not work for the others forever.
         if is_first:
             try:
                 await self._send()
@@ -208,7 +208,7 @@ class ObjectFollower(Follower):
                 return revision
             if time.monotonic() > end:
                 raise UnavailableError(
-                    f"{self._replica.name!r} was not changed: processes with other code were faster for {self._timeout:g} seconds"
+                    f"{self._replica.name!r} was not changed: processes with other code kept changing it for {self._timeout:g} seconds"
                 )
 
     def _may_write(self) -> bool:
@@ -296,7 +296,7 @@ class ObjectFollower(Follower):
             raise self._stuck()
 
     def read(self, name: str, args: Any, named: dict[str, Any]) -> Any:
-        """Return what a method returns that changes nothing, or an attribute, from the copy in this process."""
+        """Return the result of a read-only method, or an attribute, from the copy in this process."""
         with self._changed:
             self._check()
             value = self._replica.read(name, args, named)
@@ -307,7 +307,7 @@ class ObjectFollower(Follower):
             return value
 
     async def read_latest(self, shared: object, name: str, args: Any, named: dict[str, Any]) -> Any:
-        """Return what `read` does, when the copy contains all changes that were completed before. It writes nothing."""
+        """Call `read` once the copy contains all previously completed changes. This writes nothing."""
         await self.update()
         value = self.read(name, args, named)
         return shared if value is WHOLE else value
@@ -394,7 +394,7 @@ class ObjectFollower(Follower):
             return False
         try:
             await self._reach(entry.mod_revision)
-        except StoppedError:  # it was deleted, and made anew
+        except StoppedError:  # it was deleted, and created again
             return False
         self._keep()
         return True
@@ -533,7 +533,7 @@ class ObjectFollower(Follower):
         self._needs_read = self._needs(snapshot) and bool(self._behind)
 
     def _deletion(self) -> StoppedError:
-        return StoppedError(f"{self._replica.name!r} was deleted; open it again to begin with a new one")
+        return StoppedError(f"{self._replica.name!r} was deleted; open it again to create a new object")
 
     def _fail(self, failure: CoterieError) -> None:
         with self._changed:
@@ -591,7 +591,7 @@ class ObjectFollower(Follower):
                 await self._save(snapshot, data)
 
         if (saved := self._snapshot(revision)) is not None:
-            with contextlib.suppress(RuntimeError):  # the program ends
+            with contextlib.suppress(RuntimeError):  # the program is exiting
                 run_beside(save, *saved)
 
     def _has_unsaved_comparisons(self) -> bool:
@@ -614,7 +614,7 @@ class ObjectFollower(Follower):
     def _save_soon(self, *, is_asked: bool = False) -> None:
         """Save the state in the background, after a while or, if another process waits for it, at once."""
         if self._save_now is None and self._has_unsaved_calls() and (is_asked or self._depends_on_code()):
-            with contextlib.suppress(RuntimeError):  # the program ends
+            with contextlib.suppress(RuntimeError):  # the program is exiting
                 self._save_now = run_later(self._delay(), self._save_later)
         if is_asked and self._save_now is not None:
             self._save_now()
@@ -633,7 +633,7 @@ class ObjectFollower(Follower):
 
     async def _flush(self) -> None:
         if self._replies:
-            # A cancelled call may still be on its way. A transaction queues behind it, unlike a read.
+            # A canceled call may still be on its way. A transaction queues behind it, unlike a read.
             await self._kv.transaction().commit()
             await self._read()
         await self._save_calls()
@@ -682,7 +682,7 @@ class ObjectFollower(Follower):
         if self._has_deleted:
             with contextlib.suppress(
                 RuntimeError
-            ):  # the program ends; the next snapshot deletes what is left
+            ):  # the program is exiting; the next snapshot deletes what is left
                 run_beside(self._delete_alone, snapshot.revision, folder)
         elif snapshot.commands:
             await self._delete_alone(snapshot.revision, folder)

@@ -6,9 +6,9 @@ begin each part ── the program's statements ── prepare each part ── 
 ```
 
 A part that was prepared survives the death of this process and of its database, and holds its locks until somebody
-ends it. Whoever does that asks the cluster: a decision that is not there means that the part is rolled back. Before
+ends it. `recover` asks the cluster for the decision, and rolls the part back if there is no decision. Before
 that, `recover` takes the lock that the dead process has held. The decision is only stored together with a check of
-that lock, so a process that was merely paused cannot decide any more.
+that lock, so a process that was merely paused cannot decide anymore.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class _Coordinator:
     def __init__(self, client: Client, cluster: str) -> None:
         self.id, self._numbers, self._cluster = uuid.uuid4().hex[:12], itertools.count(), cluster
         self.lock, self.helpers = _lock_of(client, self.id), Tasks()
-        # The transactions whose decisions nobody needs any more.
+        # The transactions whose decisions nobody needs anymore.
         self._ended = deque[str]()
         self._deleting = threading.Lock()
 
@@ -70,7 +70,7 @@ class _Coordinator:
         self._ended.append(name)
         # The lock only says that `_delete` runs, which releases it.
         if self._deleting.acquire(blocking=False):
-            with contextlib.suppress(RuntimeError):  # the program ends
+            with contextlib.suppress(RuntimeError):  # the program is exiting
                 run_beside(self._delete, kv)
 
     def with_deletions(self, write: Transaction) -> Transaction:
@@ -118,46 +118,72 @@ def _lock_of(client: Client, coordinator: str) -> Lock:
 
 
 async def _cluster_of(client: Client) -> str:
-    """Return a name for the data of the cluster. Another cluster does not know what was decided in this one."""
+    """Return a name for the data of the cluster. Another cluster does not know this cluster's decisions."""
     key = f"{_HOME}cluster"
     while (name := await client.kv.get(key)) is None:
-        # Of several first clients one wins, and all read its name.
+        # If several clients race to create the name, one wins and all read that name.
         await client.kv.compare_and_swap(key, None, uuid.uuid4().hex[:12])
     return name.decode()
 
 
 def transaction(client: Client, *connections: Any, timeout: float = 30.0) -> DatabaseTransaction:
-    """Change several databases: all of them, or none.
+    """Change several databases atomically: either all of them commit or none does.
 
-    The connections are used in the ``with`` block as always, but without `commit`, and without the statements
-    ``COMMIT`` and ``ROLLBACK``. At its end the changes of all databases are committed.
-    If the block or a database fails before that, all are rolled back.
+    Use the connections in the ``with`` block as usual, but do not call `commit` or `rollback`, and do not run
+    ``COMMIT`` or ``ROLLBACK`` statements. The end of the block commits the changes in all databases. If the
+    block or a database fails before then, all changes are rolled back.
 
     Parameters
     ----------
     client
-        A client of the cluster that keeps the decision.
+        A client of the cluster that stores the decision.
     connections
-        Connections of psycopg, psycopg2 or mariadb, connections or sessions of SQLAlchemy on these, or others with
-        the two-phase methods of PEP 249; pg8000 is refused. None may be in a transaction. PostgreSQL needs
+        One connection for each database, which must not be in a transaction. You can pass connections of
+        psycopg, psycopg2 or mariadb, SQLAlchemy connections or sessions that use these drivers, or other
+        connections with the two-phase methods of PEP 249. pg8000 is refused. PostgreSQL needs
         ``max_prepared_transactions`` greater than 0.
     timeout
-        Seconds to store the decision, or to find out whether it was stored. Giving up takes half a second more.
+        Seconds to store the decision, or to find out whether it was stored. Giving up takes another half
+        second.
 
     Raises
     ------
     UnknownOutcomeError
-        At the end of the block: some database has not confirmed the commit, or the cluster did not say what was
-        decided. Do not repeat the changes: `recover` completes them.
+        At the end of the block, if a database did not confirm the commit or the cluster did not report the
+        decision. Do not retry the changes. Call `recover`, which carries out the decision.
     LockLostError, UnavailableError
-        The cluster could not be reached in time. Nothing was changed.
+        If the cluster could not be reached in time. Nothing was changed.
     RequestError
-        A statement has failed or has ended the transaction of its database, or the cluster has refused the decision.
+        If a statement failed or ended its database's transaction, the block called SQLAlchemy's `commit` or
+        `rollback`, or the cluster refused the decision.
 
     Notes
     -----
-    If this process dies, the databases keep the prepared changes and their locks until some process calls
-    `recover`. Let a job do that regularly. A connection whose part of the transaction could not be ended is closed.
+    **Failures.** If this process dies, the databases keep the prepared changes and their locks until some
+    process calls `recover`, so call it regularly. After an asyncio cancellation, the transaction takes up to
+    five seconds to commit or roll back. An exception can also follow a successful commit, for example from a
+    session's ``after_commit`` hook. A note on the exception then says that everything was committed.
+
+    **Closed connections.** A connection is closed if its part of the transaction could not be finished. A
+    psycopg connection is also closed if its database refuses to prepare, as after a violated deferred
+    constraint. SQLAlchemy's connections and sessions are invalidated instead, and reconnect at their next
+    use.
+
+    **SQLAlchemy.** You can pass a ``Connection``, a ``Session``, a ``scoped_session`` or
+    ``engine.raw_connection()``. With psycopg, the asyncio versions of connections and sessions also work. As
+    ``session.commit()`` does, the end of the block runs the hooks, flushes the session and expires its
+    objects. A session that tries to use a second connection raises `RequestError`. A failed flush rolls
+    everything back, unless it is inside ``session.begin_nested()``.
+
+    **Other drivers.** psycopg, psycopg2, mariadb, SQLAlchemy and PgBouncer (including database aliases) are
+    tested against real servers. With other drivers, success is reported only after ``tpc_recover`` no longer
+    lists the transaction. If ``tpc_prepare`` returns False, as in oracledb, that part is read-only and gets
+    no commit.
+
+    **Cost.** A transaction costs one write in the cluster. Each database needs one more round trip and one
+    more disk sync than for a plain commit. The databases prepare concurrently, and commit concurrently.
+    Decisions are deleted in the background, so a client that closes right after a transaction may leave a key
+    of a few dozen bytes under ``coterie/transaction/``.
 
     Examples
     --------
@@ -173,23 +199,24 @@ def transaction(client: Client, *connections: Any, timeout: float = 30.0) -> Dat
 
 
 async def recover(client: Client, *connections: Any, timeout: float = 60.0) -> list[RecoveredPart]:
-    """End what dead processes have left of their transactions, as it was decided.
+    """Commit or roll back the transactions that dead processes have left prepared, as the cluster decided.
 
-    Any process may call this, at any time, and several may do so at once.
+    Any process can call this function at any time, even while the cluster's store is full. Concurrent calls
+    are safe.
 
     Parameters
     ----------
     client
-        A client of the cluster that keeps the decisions.
+        A client of the cluster that stores the decisions.
     connections
-        Connections to the databases as for `transaction`, which are not in a transaction.
+        Connections to the databases, as for `transaction`. They must not be in a transaction.
     timeout
-        Seconds to wait for another process that recovers, before `LockTimeoutError` is raised.
+        Seconds to wait for another process's recovery before raising `LockTimeoutError`.
 
     Returns
     -------
     list of RecoveredPart
-        What was found in the databases; an empty list if nothing was left.
+        The prepared parts that were found in the databases. The list is empty if there were none.
 
     Examples
     --------
@@ -265,7 +292,7 @@ async def _end(client: Client, part: Part, name: str, xid: Any) -> Any:
 
 
 async def _is_free(client: Client, coordinator: str) -> bool:
-    """Return whether nobody holds a coordinator's lock. Then its former holder cannot decide any more."""
+    """Return whether nobody holds a coordinator's lock. Then its former holder cannot decide anymore."""
     lock = _lock_of(client, coordinator)
     try:
         if not await lock.acquire(blocking=False):
@@ -281,12 +308,12 @@ async def _is_free(client: Client, coordinator: str) -> bool:
 
 @public("coterie.aio")
 class DatabaseTransaction:
-    """A change of several databases, as a context manager. Made by `transaction`.
+    """A context manager for a transaction over several databases. Created by `transaction`.
 
     Attributes
     ----------
     name : str
-        The name of the transaction in the databases; empty before the block begins.
+        The transaction's name in the databases. It is empty until the block starts.
 
     Examples
     --------
@@ -311,7 +338,7 @@ class DatabaseTransaction:
 
     async def __aenter__(self) -> Self:
         if self.name:
-            raise RequestError("this transaction has ended or is in progress; begin another one")
+            raise RequestError("this transaction has ended or is in progress; start a new one")
         self._coordinator = await _coordinator_of(self._client)
         self.name = self._coordinator.next_name()
         try:
@@ -378,7 +405,7 @@ class DatabaseTransaction:
         if not is_decided:
             interruption = self._grace.interruption or unexpected
             cause = interruption or LockLostError(
-                "everything was rolled back: this process was cut off from the cluster for too long to decide",
+                "everything was rolled back: this process was disconnected from the cluster for too long to store the decision",
                 token=self._coordinator.lock.token,
             )
             await self._roll_back(cause)
@@ -404,7 +431,7 @@ class DatabaseTransaction:
         for number, part in enumerate(self._parts):
             if part.has_failed():
                 raise RequestError(
-                    f"everything was rolled back, because a statement has failed in database {number}, or its transaction was given up"
+                    f"everything was rolled back, because a statement has failed in database {number}, or its transaction was aborted"
                 )
         # Before the calls, because a database may prepare its part although the answer is lost.
         self._may_be_prepared = [True] * len(self._parts)
@@ -452,7 +479,7 @@ class DatabaseTransaction:
             await part.close()
         await self._release()
         raise self._unknown(
-            "the cluster does not answer, so it is unknown whether the databases will commit or roll back; do not repeat the changes: coterie.aio.recover does what was decided",
+            "the cluster does not answer, so it is unknown whether the databases will commit or roll back; do not repeat the changes: coterie.aio.recover carries out the decision",
             cause,
         )
 
@@ -484,7 +511,7 @@ class DatabaseTransaction:
         )
 
     def _unknown(self, message: str, cause: BaseException | None) -> BaseException:
-        """Return what to raise when parts are left to `recover`. An interruption stays one, and gets a note."""
+        """Return the exception for parts that are left to `recover`. An interruption is kept, and gets a note."""
         if self._grace.interruption is not None:
             self._grace.interruption.add_note(message)
             return self._grace.interruption
@@ -514,7 +541,7 @@ class DatabaseTransaction:
             raise raised
 
     async def _together(self, calls: Sequence[Callable[[], Any]]) -> list[BaseException | None]:
-        """Make calls at the same time, and return what each has raised."""
+        """Make calls concurrently, and return the exception of each call, or None."""
         return await self._coordinator.helpers.together(calls, self._grace)
 
     async def _hand_over(self, decision: bytes) -> None:
@@ -528,7 +555,7 @@ class DatabaseTransaction:
             await self._release()
 
     async def _release(self) -> None:
-        """Give up the coordinator's lock, so that `recover` takes its parts as those of a dead process."""
+        """Give up the coordinator's lock, so that `recover` treats its parts as those of a dead process."""
         lock = self._coordinator.lock
         lock._request_seconds = LAST_STEP  # after that, the client keeps trying in the background
         try:

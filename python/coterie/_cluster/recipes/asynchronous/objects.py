@@ -1,4 +1,4 @@
-"""Objects that several processes share, as programs see them. `calls` keeps their copies current."""
+"""The public interface of shared objects. The module `calls` keeps their copies up to date."""
 
 from __future__ import annotations
 
@@ -23,14 +23,47 @@ from coterie.exceptions import AuthError, ConfigError, StoppedError
 
 @public("coterie.aio")
 class SharedObject:
-    """An object that several processes share. Made by `coterie.aio.Client.object`.
+    """An object that several processes share. Created by `coterie.aio.Client.object`.
 
-    It has the methods and operators of its class. A call that changes the object takes effect in all processes,
-    in the same order, and returns when it has taken effect in this one. A call that only reads is answered from
-    the copy in this process, which may be some milliseconds behind those of others. So ``prices["tea"] += 1`` is two
-    calls, and a change that another process makes between them is lost; one call of a method is not interrupted.
+    It has the methods and operators of its class. A call that changes the object takes effect in all
+    processes in the same order, and returns when it has taken effect in this process. A call that only reads
+    uses the local copy, which can be a few milliseconds behind. Each call is atomic. ``prices["tea"] += 1``
+    is two calls, so it can overwrite another process's change.
 
-    ``async with`` closes it at the end of the block, and so does `close()` unless its class has something of that name.
+    ``async with`` closes the object at the end of the block. So does `close()`, unless the object's class has
+    its own attribute with that name.
+
+    Notes
+    -----
+    **Copies.** `copy.copy` and `copy.deepcopy` return a plain local dict, list or instance of your class,
+    even if the shared object is nested in another value. Changes to such a copy do not reach the cluster. To
+    share the object with another process, pickle it.
+
+    **Shared objects as arguments.** A shared object that you pass to a call stands for a copy of its current
+    contents. After ``menus["today"] = prices``, changes to ``prices`` do not affect ``menus``. The built-in
+    containers refuse to store a counter, and raise `ConfigError`. Store its name or its ``value`` instead.
+    Your own methods receive an object with the counter's current ``value``.
+
+    **Sets.** The order of a set differs between processes. The methods of built-in classes and their
+    subclasses handle that. ``pop()`` on a shared set scans all elements and removes the smallest. If the
+    elements have mixed types, or are not numbers, strings, bytes or tuples, it removes an element on which
+    all processes agree. ``extend``, ``update`` and similar methods take a set, a generator or a dict view in
+    the caller's order. Your own methods, and the ``key`` of ``sort``, must not depend on ``hash``, ``id`` or
+    the order of any set. Coterie cannot detect such a mistake until it next compares the copies.
+
+    **Unpickling errors.** A call is refused if its arguments cannot be unpickled. If a process lacks the
+    class of a value in a shared dict, only reading that entry fails in that process. With other objects, the
+    process raises `StoppedError` as long as the object contains the value. Other processes are not affected.
+
+    **Exceptions in other processes.** The caller's outcome is authoritative. If a call raises an exception
+    only in another process, that process loads the caller's next snapshot. After an `ImportError`,
+    `MemoryError`, `NameError`, `OSError` or `RecursionError`, it waits for that snapshot immediately. After
+    other exceptions, its copy can be wrong until the snapshot arrives.
+
+    **Snapshots.** Coterie stores the whole object and compares the copies after 256 calls, or less often for
+    a large object. It also does so when the stored calls exceed both 1 MB and twice the object's size. An
+    instance of your own class is additionally stored 0.1 seconds after a change, plus one second for each 250
+    kB of its size. The whole object may be larger than the 1.5 MB limit for one call.
 
     Examples
     --------
@@ -61,7 +94,7 @@ class SharedObject:
                 )
             return _reopen(self)
         if name.startswith("_"):
-            raise AttributeError(f"a shared object shows no private attributes, such as {name!r}")
+            raise AttributeError(f"a shared object does not expose private attributes, such as {name!r}")
         if name == "close" and not hasattr(self._follower._replica.state, name):
             return self.__aexit__
         return _call(self, name)
@@ -84,10 +117,12 @@ class SharedObject:
             follower._close(repr(follower._replica.name))
 
     def __setattr__(self, name: str, _value: Any) -> None:
-        raise AttributeError(f"a shared object changes only by its methods, so {name!r} cannot be set")
+        raise AttributeError(f"a shared object changes only through its methods, so {name!r} cannot be set")
 
     def __delattr__(self, name: str) -> None:
-        raise AttributeError(f"a shared object changes only by its methods, so {name!r} cannot be deleted")
+        raise AttributeError(
+            f"a shared object changes only through its methods, so {name!r} cannot be deleted"
+        )
 
     def __dir__(self) -> list[str]:
         return [name for name in dir(self._follower._replica.state) if not name.startswith("_")]
@@ -135,7 +170,7 @@ def _call(shared: SharedObject, name: str, /, *args: Any, **named: Any) -> Any:
     return follower.change(shared, name, args, named)
 
 
-# Past `__setattr__`, which refuses all attributes.
+# Bypasses `__setattr__`, which refuses all attributes.
 _assign = object.__setattr__
 
 
@@ -143,7 +178,7 @@ def _attach(shared: SharedObject, follower: ObjectFollower) -> None:
     _assign(shared, "_follower", follower)
     _assign(shared, "_is_attached", True)
     if shared._reads_locally:
-        # So Python finds what was read before without running any of our code.
+        # This lets Python find previously read attributes without running any of our code.
         _assign(shared, "__dict__", follower.attributes)
         if _is_dict(shared._kind):
             _assign(shared, "__getitem__", follower.items.__getitem__)
@@ -164,7 +199,7 @@ def _leave_parent(shared: SharedObject) -> None:
 
 
 def portable(shared: SharedObject, source: Source) -> SharedObject:
-    """Let a shared object be pickled and go on in a forked child, if its client can. Return it."""
+    """Let a shared object be pickled and used in a forked child, if its client can. Return it."""
     if source.is_portable():
         _assign(shared, "_source", source)
         at_fork(shared, _leave_parent)
@@ -215,7 +250,7 @@ def _method(kind: type, name: str) -> Callable[..., Any]:
 
 
 def _reading(kind: type, name: str) -> Callable[..., Any]:
-    """Return what `_method` does, for a method that only reads: without the steps that most calls do not need."""
+    """Return a faster version of `_method` for a read-only method, without the steps that most calls skip."""
     method = getattr(kind, name)
 
     def read(shared: SharedObject, /, *args: Any, **named: Any) -> Any:
@@ -286,7 +321,7 @@ def _class_for(kind: type, *, reads_locally: bool) -> type[SharedObject]:
 
 
 def shared_object(follower: ObjectFollower, *, reads_locally: bool = True) -> SharedObject:
-    """Return what a program uses for an open copy."""
+    """Return the public object for an open copy."""
     shared = _class_for(follower._replica.kind, reads_locally=reads_locally)()
     _assign(shared, "_source", None)
     _attach(shared, follower)

@@ -27,13 +27,13 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("coterie.client")
 
-# Seconds between two looks at the own registrations, at most. A look asks the cluster only if something is amiss.
+# The maximum seconds between checks of this object's registrations. A check asks the cluster only after a problem.
 _CHECK_INTERVAL = 0.1
 # Seconds for which an address stays listed when its key vanishes just after an outage: the outage may have ended
 # the lease of a living process, which needs a moment to register again. Balancers keep the last addresses of a
 # list that becomes empty for as long.
 _REPRIEVE = 2.0
-# Seconds between two reads that tell whether the cluster answers, at most. A pause must be noticed before it has
+# The maximum seconds between two reads that probe the cluster. A pause must be noticed before it has
 # lasted two thirds of a server's `ttl`, which may be shorter than this object's.
 _ASK_INTERVAL = 1.0
 
@@ -45,10 +45,29 @@ class _Registration(NamedTuple):
 
 @public("coterie.aio")
 class Service(Follower):
-    """The addresses of the processes that offer a service: a collection that stays current.
+    """A collection of the addresses that offer a service, which stays up to date.
 
-    Made by `coterie.aio.Client.service`. Every balancer of `coterie.balance` that takes `backends` accepts it and
-    follows it. As a context manager, it is closed at the end of the block.
+    Created by `coterie.aio.Client.service`. You can pass it as the `backends` of any balancer in
+    `coterie.balance`, including ``Hashed(Maglev(service))``. The balancer then follows its changes. As a
+    context manager, the service is closed at the end of the block.
+
+    Notes
+    -----
+    An outage can expire the leases of servers that are still running. They register again automatically, and
+    keep trying after any error. The logger ``coterie.client`` warns about failed attempts.
+
+    To keep those servers listed meanwhile, each `Service` watches for outages. It checks its connection ten
+    times a second. It also reads one key every second, or four times per `ttl` if that is more often. For
+    `ttl` seconds after an outage, an address whose key is deleted stays listed for two more seconds (at most
+    `ttl`), even if its server has died or unregistered. If an interruption falls between two checks, or
+    affects only the server, the address can still be missing until the server registers again.
+
+    If the list becomes empty, balancers keep the last addresses for two seconds (at most `ttl`), or until
+    another address appears. Only `unregister`, `delete` and `close` on this object empty its balancers
+    immediately.
+
+    If a `Service` with registered addresses loses its read permission, it raises `AuthError` until the
+    permission is restored, and then continues.
 
     Examples
     --------
@@ -71,15 +90,15 @@ class Service(Follower):
         super().__init__(core, kv, home_of("service", name).encode(), timeout)
         self._name, self._ttl = name, checked_ttl(ttl)
         self._addresses: dict[bytes, str] = {}
-        # What users see: the addresses that have keys, and those with a reprieve, which ends at the given time.
+        # The visible list: addresses with keys, and addresses in a grace period, which ends at the given time.
         self._listed: list[str] = []
         self._reprieved: dict[str, float] = {}
-        # What balancers have: the listed addresses, or the last ones of a list that is empty, until the given time.
+        # The balancers' backends: the listed addresses or, until the given time, the last nonempty list.
         self._backends: list[str] = []
         self._backends_until = inf
         # Until when the cluster counts as just back from an outage; None before `_observe` has begun.
         self._unsettled_until: float | None = None
-        # While `_observe` waits for an answer: when that becomes an outage.
+        # While `_observe` waits for a response: the time at which the wait counts as an outage.
         self._answer_due = inf
         # The addresses that this object has registered, and its former keys that may still be in the store.
         self._own: dict[str, _Registration] = {}
@@ -87,7 +106,7 @@ class Service(Follower):
         # Held during each change of these two, with its requests.
         self._turn = Mutex()
         self._is_ending = False
-        # Why the addresses cannot be followed at present, while this object waits for the right to read them.
+        # Why the addresses cannot be followed while this object waits for read permission.
         self._refusal: CoterieError | None = None
         # The client remembers the services in which it is registered, because they register again after an outage.
         self._registered = registered
@@ -95,9 +114,10 @@ class Service(Follower):
         self._balancers: list[weakref.ref[Balancer[Any]]] = []
 
     async def register(self, address: str) -> None:
-        """Add the address of this process. It vanishes with the process, and when the client is closed.
+        """Add this process's address. The address is removed when the process exits or the client is closed.
 
-        If an outage ends the registration, it is renewed by itself.
+        If the registration expires during an outage, it is renewed automatically. If its key is deleted on
+        purpose, as by `delete` or ``kv.clear()``, it is not renewed.
         """
         if not text("address", address):
             raise refused("address", address, "the address of this process")
@@ -109,7 +129,11 @@ class Service(Follower):
                 await self._add(address)
 
     async def unregister(self, address: str) -> None:
-        """Remove an address that this object has registered. If the cluster is away, it is removed on its return."""
+        """Remove an address that this object has registered.
+
+        If the cluster is unreachable, the call raises an error, and the address is removed when the cluster
+        returns.
+        """
         if self._core.is_closed() or self._is_forked:
             self._check()
         async with self._turn:
@@ -118,7 +142,7 @@ class Service(Follower):
             await self._withdraw([address])
 
     async def delete(self) -> None:
-        """Remove the addresses of all processes. Each stays away until its process calls `register` again."""
+        """Remove the addresses of all processes. An address returns only when its process calls `register` again."""
         self._check()
         async with self._turn:
             await self._kv.delete(prefix=self._prefix)
@@ -128,15 +152,16 @@ class Service(Follower):
             self._drop_last_backends()
 
     async def close(self) -> None:
-        """Remove the addresses that this object has registered, and stop following. Closing twice is allowed.
+        """Remove the addresses that this object has registered, and stop following the service.
 
-        Balancers keep the backends that they have. If the cluster is away, the addresses are removed on its return.
+        Balancers keep their other backends. If the cluster is unreachable, the addresses are removed when it
+        returns. It is safe to call this method twice.
         """
         if self._core.is_closed() or self._is_forked:  # the addresses are those of the parent process
             return
         async with self._turn:
             try:
-                with contextlib.suppress(CoterieError):  # `_maintain` goes on trying
+                with contextlib.suppress(CoterieError):  # `_maintain` keeps trying
                     await self._withdraw([*self._own])
             finally:
                 self._close(f"the service {self._name!r}")
@@ -151,7 +176,7 @@ class Service(Follower):
         """Register an address with a new key and lease. Its former key stays until the new one is there."""
         lease = await open_lease(self._core, self._ttl, self._timeout)
         new = _Registration(self._prefix + uuid.uuid4().hex.encode(), lease)
-        # Until it is known to be set: a call that fails or is interrupted may set the key all the same.
+        # Obsolete until the write is confirmed: a failed or interrupted call may still set the key.
         self._obsolete.append(new)
         if self not in self._registered:
             # An event loop cancels `_maintain` when it ends, and would call `end` also when `_maintain` has returned.
@@ -164,7 +189,7 @@ class Service(Follower):
         self._own[address] = new
 
     async def _withdraw(self, addresses: list[str]) -> None:
-        """Delete own addresses, also from this copy and its balancers."""
+        """Delete this object's addresses from the store, from this copy and its balancers."""
         self._obsolete += [self._own.pop(address) for address in addresses]
         await self._delete_obsolete()
         if addresses:
@@ -180,7 +205,7 @@ class Service(Follower):
             await lease._hold.release(self._timeout)
 
     async def _maintain(self) -> None:
-        """Keep the own addresses registered, and delete the obsolete keys, until there are none of either."""
+        """Keep this object's addresses registered and delete obsolete keys, until neither are left."""
         is_reported = False
         while True:
             with self._changed:
@@ -194,7 +219,7 @@ class Service(Follower):
                     is_reported = False
                 except (
                     CoterieError
-                ) as error:  # whichever it is: a full store or a missing right may pass, too
+                ) as error:  # any error: even a full store or a missing permission may be temporary
                     if not is_reported and not self._core.is_closed():
                         _log.warning("the service %r is not up to date; trying again: %s", self._name, error)
                     is_reported = True
@@ -233,7 +258,7 @@ class Service(Follower):
     async def _goes_on(self, batch: list[Any] | None, failure: CoterieError | None) -> bool:
         if batch or not isinstance(failure, AuthError):
             return await super()._goes_on(batch, failure)
-        # A failure is final, and the own addresses would never be registered again.
+        # A failure is final, and this object's addresses would never be registered again.
         self._refusal = failure
         while self._own and not (self._failure or self._is_ending or self._core.is_closed()):
             await sleep(min(self._ttl / 4, _ASK_INTERVAL))
@@ -251,7 +276,7 @@ class Service(Follower):
             self._watch.close()
 
     async def _look_at_cluster(self, *, asks: bool) -> None:
-        """Notice an outage, and end the reprieves that are over."""
+        """Detect an outage, and remove addresses whose grace period has expired."""
         is_away = self._core.trouble() is not None
         if asks and not is_away:  # a cluster that is paused leaves its connections open
             self._answer_due = time.monotonic() + min(self._ttl / 4, _ASK_INTERVAL / 2)
@@ -265,7 +290,7 @@ class Service(Follower):
         self._drop_last_backends(now)
 
     def _drop_last_backends(self, now: float = inf) -> None:
-        """Let the balancers follow an empty list: if that is due at `now`, and by default in any case."""
+        """Empty the balancers if the list is empty and their grace period is over at `now` (by default, always)."""
         with self._changed:
             if self._backends and not self._listed and now >= self._backends_until:
                 before, self._backends = {*self._backends}, []
@@ -314,7 +339,7 @@ class Service(Follower):
                 self._update(balancer, before)
 
     def _update(self, balancer: Balancer[Any], before: set[str]) -> None:
-        """Add new addresses to a balancer, and remove those that are gone. Other backends of it stay."""
+        """Add new addresses to a balancer, and remove those that are gone. Its other backends stay."""
         now, known = self._backends, balancer.backends
         # Additions come first, so that the balancer is not empty while one address replaces another.
         changes: list[tuple[Callable[[str], None], str]] = [
@@ -329,13 +354,16 @@ class Service(Follower):
                 if is_done and isinstance(error, (ConfigError, UnknownNodeError)):
                     continue  # the program has made the same change
                 _log.exception(
-                    "a balancer does not follow the service %r: %r is missing or stays", self._name, address
+                    "a balancer does not follow the service %r: %r could not be added or removed",
+                    self._name,
+                    address,
                 )
 
     def feed(self, balancer: Balancer[Any], taken: Iterable[Any] | None = None) -> None:
-        """Keep the backends of a balancer equal to the addresses. A balancer that is made from a service calls this.
+        """Keep a balancer's backends equal to the addresses. A balancer created from a service calls this method.
 
-        `taken` are the backends that it has from this service, by default all. Its other backends stay.
+        `taken` lists the balancer's backends that came from this service, by default all of them. Its other
+        backends are left alone.
         """
         with self._changed:
             self._check()

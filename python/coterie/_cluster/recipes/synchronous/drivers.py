@@ -1,4 +1,4 @@
-"""One database's part of a transaction, and all that differs between drivers."""
+"""One database's part of a transaction, and the differences between drivers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from coterie.exceptions import ConfigError, RequestError
 # Marks our transactions among those of other programs.
 _FORMAT = 0x636F74
 _METHODS = ("xid", "tpc_begin", "tpc_prepare", "tpc_commit", "tpc_rollback", "tpc_recover")
-# The drivers whose `tpc_commit` is tested against real servers, and so is believed.
+# The drivers whose `tpc_commit` is tested against real servers, and so is trusted.
 _TESTED = frozenset({"psycopg", "psycopg2", "mariadb"})
 # MariaDB's errors XAER_NOTA and XA_RBROLLBACK.
 _UNKNOWN_ID, _ROLLED_BACK = 1397, 1402
@@ -36,7 +36,7 @@ def _packages_of(connection: Any) -> set[str]:
 
 
 class Part:
-    """What a transaction or a recovery does with one connection that has the two-phase methods of PEP 249."""
+    """The steps of a transaction or a recovery on one connection that has the two-phase methods of PEP 249."""
 
     state: Literal["new", "open", "committed", "rolled back", "closed"] = "new"
     #: Tells whether a statement has ended the part.
@@ -64,7 +64,7 @@ class Part:
         """Send the changes that a library still holds back."""
 
     def finish(self) -> None:
-        """Tell the library on top of the driver what has become of the part."""
+        """Report the part's outcome to the library on top of the driver."""
 
     def begin(self, name: str, number: int) -> None:
         """Begin the part. The number keeps the ids apart if two databases are on one server."""
@@ -212,7 +212,7 @@ class _SqlalchemyPart(Part):
     def _refuse_other(self, _session: Any, _transaction: Any, connection: Any) -> None:
         if connection is not self._connection:
             raise RequestError(
-                "a session can use only one connection in the block: pass a session for each database, and do not go on after a rollback"
+                "a session can use only one connection in the block: pass a session for each database, and do not continue after a rollback"
             )
 
     def flush(self) -> None:

@@ -29,17 +29,17 @@ from coterie.exceptions import (
     UnknownOutcomeError,
 )
 
-# Seconds after which a wait for a revision asks whether that revision has changed other keys only.
+# Seconds after which a wait for a revision checks whether that revision changed only other keys.
 _SOON = 0.02
-# Seconds between two attempts to read the keys anew in an outage.
+# Seconds between two attempts to reread the keys in an outage.
 _RETRY_INTERVAL = 0.1
 # Seconds for which a queue or a counter stays open after its last use, although nothing refers to it.
 _LINGER = 2.0
-# Seconds that a client which closes waits for its copies to store what they must.
+# Seconds that a closing client waits for its copies to store their pending state.
 _FLUSH_TIMEOUT = 2.0
 
 _followers: weakref.WeakValueDictionary[int, Follower] = weakref.WeakValueDictionary()
-# By id: the objects that begin anew in a forked child, each with the function that does it.
+# By id: the objects to reset in a forked child, each with its reset function.
 _renewals: dict[int, tuple[weakref.ref[Any], Callable[[Any], None]]] = {}
 
 
@@ -64,7 +64,7 @@ def at_fork(target: object, renew: Callable[[Any], None]) -> None:
 
 
 def persist(request: Callable[..., Any], *arguments: Any) -> None:
-    """Repeat a request until the cluster answers it, or the client is closed."""
+    """Retry a request until the cluster answers it, or the client is closed."""
     while True:
         try:
             request(*arguments)
@@ -75,7 +75,7 @@ def persist(request: Callable[..., Any], *arguments: Any) -> None:
 
 
 class Uncopied:
-    """The base class of objects of which a copy would be the same thing, or of no use in another process."""
+    """The base class of objects that cannot be copied or pickled, because they belong to their client."""
 
     def __reduce_ex__(self, _protocol: object) -> Any:
         raise TypeError(
@@ -104,7 +104,7 @@ class Follower(Uncopied):
         self._kept_until = 0.0
 
     def _make_portable(self, source: Source, initialize: Callable[[Any], None]) -> None:
-        """Let this object be pickled, and let `initialize` make it as new in a forked child."""
+        """Let this object be pickled, and let `initialize` reset it in a forked child."""
 
         def renew(follower: Follower) -> None:
             if follower._was_open if follower._is_forked else follower._failure is None:
@@ -123,14 +123,14 @@ class Follower(Uncopied):
 
     @abstractmethod
     def _install(self, entries: Entries) -> None:
-        """Replace the copy by these entries, which are all there are at their revision."""
+        """Replace the copy with these entries, which are complete as of their revision."""
 
     @abstractmethod
     def _apply(self, events: list[Event]) -> None:
         """Apply events, which are in order."""
 
     def _read(self) -> None:
-        """Read all keys, and install them unless the copy is as new already."""
+        """Read all keys, and install them unless the copy is already that recent."""
         entries = self._kv.range(self._prefix)
         with self._changed:
             if entries.revision > self._revision:
@@ -148,7 +148,7 @@ class Follower(Uncopied):
             self._kept[:], self._kept_until = [self], time.monotonic() + _LINGER
 
     def _close(self, name: str) -> None:
-        """Stop following, for good."""
+        """Stop following permanently."""
         self._fail(StoppedError(f"{name} is closed; open it again"))
         if self._watch is not None:
             self._watch.close()
@@ -158,10 +158,10 @@ class Follower(Uncopied):
         return False
 
     def _flush(self) -> None:
-        """Store what only this process knows, because its client is about to close."""
+        """Store state that exists only in this process, because its client is about to close."""
 
     def _follow(self) -> Self:
-        """Read all keys, and begin to follow their changes."""
+        """Read all keys, and start following their changes."""
         self._read()
         # From the revision after the read, so that no change is missed or applied twice.
         watch = self._watch = Watch(self._core.watch(self._prefix, True, self._revision + 1, False))
@@ -172,7 +172,7 @@ class Follower(Uncopied):
         return self
 
     def _follow_again(self) -> None:
-        """Begin anew, because the history that the watch needs was discarded. Waits out an outage."""
+        """Start over, because the history that the watch needs was discarded. Retry during an outage."""
         while self._failure is None:
             try:
                 self._follow()
@@ -194,7 +194,7 @@ class Follower(Uncopied):
             self._follow_again()
             return False
         elif failure is None and not self._core.is_closed():
-            # The watch was closed, because the program ends: whoever waits ends with it, silently.
+            # The watch was closed, because the program is exiting, so waiting callers need no error.
             return False
         else:
             self._fail(failure or StoppedError("the client is closed"))
@@ -204,7 +204,7 @@ class Follower(Uncopied):
         self._take_events(events_of(batch))
 
     def _take_events(self, events: list[Event]) -> None:
-        """Apply events. If that fails, this copy is out of date for good."""
+        """Apply events. If that fails, this copy is permanently out of date."""
         # Ctrl-C in the middle would leave events applied that `_revision` does not count.
         with self._changed, Uninterrupted():
             # A read may have brought the copy beyond some of these events.
@@ -215,7 +215,7 @@ class Follower(Uncopied):
                 self._apply(events)
             except CoterieError as error:
                 self._fail(error)
-            except BaseException as error:  # noqa: BLE001 - whoever uses the copy gets it
+            except BaseException as error:  # noqa: BLE001 - the next use of the copy raises it
                 self._fail(InternalError(f"a local copy cannot follow the cluster: {error!r}"))
             else:
                 self._revision = events[-1].revision
@@ -242,14 +242,14 @@ class Follower(Uncopied):
         with self._changed:
             is_there = self._changed.wait_for(arrived, min(wait, _SOON))
         if not is_there:
-            # No event tells of a revision that has changed other keys only.
+            # A revision that changed only other keys produces no event.
             self._read()
             with self._changed:
                 is_there = self._changed.wait_for(arrived, wait)
         self._check()
         if not is_there:
             raise UnavailableError(
-                f"the copy is still at revision {self._revision} after {wait:g} seconds, and not at {revision}"
+                f"the copy is still at revision {self._revision} after {wait:g} seconds, and has not reached revision {revision}"
             )
 
 
@@ -270,13 +270,13 @@ def _apply_events(
             batch, failure = None, error
         follower = follower_of()
         goes_on = follower is not None and follower._goes_on(batch, failure)
-        # Or this variable would keep the follower alive during the next wait.
+        # Otherwise this variable would keep the follower alive during the next wait.
         del follower
     watch.close()
 
 
 def flush(core: ClientCore) -> None:
-    """Let the copies of a client store what only this process knows. A silent cluster delays this only briefly."""
+    """Let a client's copies store their pending state. An unresponsive cluster causes only a short delay."""
 
     def flush_one(follower: Follower, reply: Reply) -> None:
         try:
@@ -302,7 +302,7 @@ def _all_followers() -> list[Follower]:
 
 
 def renew_copies(client: Any) -> None:
-    """Let a client and what it has opened begin anew, as in a forked child, because their event loop ends."""
+    """Reset a client and its open objects, as in a forked child, because their event loop is finishing."""
     for follower in _all_followers():
         if follower._core is client._core:
             # Also if a thread has closed it: the next thread would get an open one from a pickle of its own.
@@ -315,7 +315,7 @@ def renew_copies(client: Any) -> None:
 
 
 def _leave_parent() -> None:
-    """Stop all copies in a forked child, where nothing keeps them current. Then renew what can go on there."""
+    """Stop all copies in a forked child, where nothing keeps them current. Then reset the objects that can continue."""
     for follower in _all_followers():
         follower._was_open = follower._failure is None
         # The old condition may have been locked at the moment of the fork, and nothing would ever unlock it.
@@ -334,13 +334,14 @@ if hasattr(os, "register_at_fork"):
 
 @public("coterie.client")
 class Mirror(Follower, Mapping[Any, bytes]):
-    """A read-only mapping with a copy of all keys that have a prefix. Made by `coterie.Client.mirror`.
+    """A read-only local copy of all keys that have a given prefix. Created by `coterie.Client.mirror`.
 
-    Reads take place in this process, without asking the cluster, and cost about as much as those of a dict. The
-    copy follows the cluster within milliseconds, and in an outage it stays as it was; `revision` tells how
-    far it is, and `wait` waits for a revision. After the client is closed, reads raise `StoppedError`.
+    Reads do not contact the cluster, and are about as fast as those of a dict. The copy follows the cluster
+    within milliseconds, and does not change during an outage. `revision` shows how current the copy is, and
+    `wait` waits for a given revision. After the client is closed, reads raise `StoppedError`.
 
-    The keys are those of the store without the prefix: text, or bytes if the prefix was given as bytes.
+    The mapping's keys are the store's keys without the prefix. They are strings, or bytes if the prefix was
+    bytes.
 
     Examples
     --------
@@ -367,12 +368,12 @@ class Mirror(Follower, Mapping[Any, bytes]):
         return self._revision
 
     def wait(self, revision: int, *, timeout: float | None = None) -> None:
-        """Wait until this copy contains all changes up to a revision, such as the one that `kv.put` returns.
+        """Wait until this copy contains all changes up to `revision`, such as the result of `kv.put`.
 
         Raises
         ------
         UnavailableError
-            If the changes did not arrive within `timeout` seconds, by default that of the client.
+            If the changes did not arrive within `timeout` seconds. The default is the client's timeout.
         """
         self._wait(whole_number("revision", revision), timeout)
 

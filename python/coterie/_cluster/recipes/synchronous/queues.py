@@ -1,15 +1,15 @@
 """Queues of work for consumers in several processes.
 
-An item is one key. Its value names the consumer that has taken it, and how often it was taken. A consumer announces
+An item is one key. Its value holds the consumer that has taken it, and the number of tries. A consumer announces
 itself with a key that vanishes with its process. So an item is free if nobody has taken it, or if the key of its
 consumer is gone; all consumers see both in one watch, in the order of the changes.
 
-A full store accepts only deletions, so nobody can announce itself or write its name into an item. For that case each
+A full store accepts only deletions, so nobody can announce itself or write its ID into an item. For that case each
 item has a second key, its ticket: the consumer that deletes the ticket works on the item.
 
-With a backlog, hearing of each change would cost every consumer more than its own items do. So it stops following, and
+With a backlog, receiving every change would cost every consumer more than its own items do. So it stops following, and
 asks the members for the first free item, until they have none. Where they cannot choose (etcd, earlier releases, a full
-store), it fetches the changes in batches. Rivals then divide the first items among them by a hash of the key.
+store), it fetches the changes in batches. Consumers then divide the first items among themselves by a hash of the key.
 """
 
 from __future__ import annotations
@@ -95,15 +95,19 @@ def _due(delay: float) -> float:
 class WorkItem(Uncopied):
     """An item that this process has taken from a `WorkQueue`. Use it in ``with``, or call `done`.
 
-    If the block raises an exception, or the process dies, the item goes to a consumer again. A block that is
-    cancelled, or ends by `KeyboardInterrupt` or `SystemExit`, does not count as a try.
+    If the block raises an exception or the process dies, the item is delivered again. Cancellation,
+    `KeyboardInterrupt` and `SystemExit` do not use up a try. An unfinished item that is garbage collected
+    returns to the queue with a `ResourceWarning`.
+
+    If `done` or `give_back` fails during an outage, you can call it again. Otherwise, your next
+    `WorkQueue.get` completes the call in the background.
 
     Attributes
     ----------
     value : bytes
-        What was put into the queue.
+        The value that was put into the queue.
     tries : int
-        How often the item was taken from the queue, including this time.
+        How many times the item has been delivered, including this time.
 
     Examples
     --------
@@ -124,22 +128,22 @@ class WorkItem(Uncopied):
         self._is_over, self._process = False, os.getpid()
 
     def done(self) -> None:
-        """Remove the item from the queue for good.
+        """Remove the item from the queue permanently.
 
         Raises
         ------
         LockLostError
-            If the item went to another consumer, because this process was cut off from the cluster for too long.
+            If the item went to another consumer because this process was disconnected for too long.
         """
         self._end(None)
 
     def give_back(self, *, delay: float | None = None) -> None:
-        """Return the item to the queue, where it keeps its position. After too many tries it becomes a failure.
+        """Return the item to its position in the queue. After its last try, it moves to the failures instead.
 
         Parameters
         ----------
         delay
-            Seconds until the next try; None: as the queue's `retry_delays` say.
+            Seconds until the next try. By default, the queue's `retry_delays` apply.
         """
         self._end(self._queue._failed(self._stored, delay))
 
@@ -158,14 +162,14 @@ class WorkItem(Uncopied):
         self._is_over = True
 
     def _end_beside(self, returned: StoredItem | None) -> None:
-        """End the item in the background: a variable of the worker's loop may refer to this object for ever."""
+        """End the item in the background: a variable of the worker's loop may refer to this object forever."""
         self._is_over = self._is_over or self._queue._finish_beside(self._stored, returned)
 
     def _check(self) -> None:
         if self._process != os.getpid():
             raise StoppedError(f"{self!r} belongs to the process that this one was forked from")
         if self._is_over:
-            raise RequestError(f"{self!r} was done or given back before: get another item")
+            raise RequestError(f"{self!r} was already done or given back: get another item")
 
     def __enter__(self) -> Self:
         self._check()
@@ -185,7 +189,7 @@ class WorkItem(Uncopied):
             self._end_beside(returned)
             if error is None or not isinstance(problem, CoterieError):
                 raise
-            error.add_note(f"giving the item back to the queue failed, too: {problem}")
+            error.add_note(f"giving the item back to the queue also failed: {problem}")
 
     def __del__(self) -> None:
         if self._is_over or self._process != os.getpid():
@@ -203,7 +207,7 @@ class WorkItem(Uncopied):
 
 
 def _untried(item: StoredItem) -> StoredItem:
-    """Return a taken item as it was before."""
+    """Return an item as it was before it was taken."""
     return item._replace(tries=item.tries - 1, consumer="")
 
 
@@ -214,11 +218,32 @@ def _is_unwritable(item: StoredItem, error: RequestError) -> bool:
 
 @public("coterie.client")
 class WorkQueue(Follower):
-    """A queue of work for consumers in several processes. Made by `coterie.Client.queue`.
+    """A work queue for consumers in several processes. Created by `coterie.Client.queue`.
 
-    Each item goes to one consumer at a time, until a consumer is done with it: at least once, and twice only if a
-    consumer failed or was cut off from the cluster. A single consumer gets the items by priority, and equal ones in
-    the order in which they were put; several consumers take them in about this order.
+    Each item goes to one consumer at a time, until a consumer finishes it. Delivery is at least once: an item
+    is delivered again if its consumer fails or is disconnected. A single consumer gets items by priority, and
+    then in the order in which they were added. With several consumers, the order is approximate.
+
+    Queues need leases, which only Coterie's members and etcd have. On other backends, even `put` raises
+    `RequestError`.
+
+    Notes
+    -----
+    **Choosing items.** With a backlog of a few dozen items or more, the members assign each consumer the
+    first free item, so consumers do not compete. Consumers choose their own items on etcd, in a full store,
+    until all members support format 5, and for about a minute after a request for an item got no response.
+    With a backlog, those consumers see items from other clients up to 0.1 seconds late, even urgent items.
+
+    **A full store** refuses `put`, but consumers continue, and so free up space. The store cannot record
+    which consumer has an item, with these consequences:
+
+    - An item may go to a second consumer if it takes longer than `ttl`, or if it is in progress when the
+      alarm is cleared.
+    - The item of a dead consumer waits for up to twice `ttl`.
+    - Each consumer counts tries separately, and failed items stay in the queue.
+
+    **Cleanup.** An unreferenced queue closes a few seconds after its last use. A closed queue does no
+    background work, and leaves no keys in the store if it is empty.
 
     Examples
     --------
@@ -263,7 +288,7 @@ class WorkQueue(Follower):
         self._follows_until = inf if url.startswith(("etcd", "file", "shm")) else 0.0
         # An element for each claim of the first item that is on its way: unlike `+=`, `append` is atomic.
         self._open_claims: list[None] = []
-        # Whether such a claim has ended without telling what it took.
+        # Whether such a claim has finished without reporting which item it took.
         self._has_lost_claim = False
         self._choosing_tasks = 0
         # Items whose `done` or `give_back` has failed, with the caller and the item to put back. Its next `get` retries.
@@ -274,24 +299,26 @@ class WorkQueue(Follower):
         self._shares_until = 0.0
 
     def put(self, value: Value, *, priority: int = 0, delay: float = 0.0, key: str | None = None) -> None:
-        """Add an item.
+        """Add an item to the queue.
 
         Parameters
         ----------
         value
-            What consumers get, as bytes.
+            A string or bytes, of at most 1.5 MB. Consumers receive it as bytes.
         priority
-            Items with a smaller number come first.
+            Items with a lower number come first.
         delay
-            Seconds until a consumer may take the item, by the clocks of the machines.
+            Seconds until a consumer may take the item, measured by the machines' clocks.
         key
-            Add nothing if an item with this key is waiting. One that a consumer works on is not waiting.
+            If an item with this key is waiting, add nothing. An item also counts as waiting before a retry,
+            and after its consumer has died. It does not count as waiting while a consumer works on it, or if
+            the dead consumer had its last try or ran an earlier release of Coterie.
         """
         self._check_usable()
         due = 0.0 if type(delay) is float and not delay else _due(_delay("delay", delay))
         if not isinstance(value, (str, bytes, bytearray, memoryview)):
             raise TypeError(
-                f"an item must be bytes or str, not {type(value).__name__}; json.dumps makes text of plain data"
+                f"an item must be bytes or str, not {type(value).__name__}; encode it first, for example with json.dumps"
             )
         data = value.encode() if isinstance(value, str) else bytes(value)
         group = "" if key is None else hashlib.sha256(text("key", key).encode()).hexdigest()[:32]
@@ -299,7 +326,7 @@ class WorkQueue(Follower):
         record = item.record()
         if (excess := len(record) + 6 * len(item.key) + _REQUEST_OVERHEAD - _REQUEST_MAX) > 0:
             raise RequestError(
-                f"an item of {len(data)} bytes is too large by {excess}: store the data elsewhere, and put its address"
+                f"an item of {len(data)} bytes is too large by {excess} bytes: store the data elsewhere, and enqueue its address"
             )
         steps, conditions = [("put", item.key, record), ("put", self._ticket(item.key), b"")], []
         while True:
@@ -328,16 +355,21 @@ class WorkQueue(Follower):
         return entry is not None and entry.mod_revision == item.revision
 
     def qsize(self) -> int:
-        """Return the number of items, including those that consumers work on and those that are not due."""
+        """Return the number of items, including delayed items and items in progress."""
         return self._kv.count(f"{self._home}live/item/")
 
     def get(self, *, timeout: float | None = None) -> WorkItem:
-        """Take the next item, and wait until there is one.
+        """Take the next item, waiting until one is available.
+
+        Even with ``timeout=0``, the call sees every item that its own client has put. A canceled call takes
+        no item. A call that is already waiting continues through an outage, until its `timeout`.
 
         Raises
         ------
         queue.Empty
-            If there was none within `timeout` seconds.
+            If no item became available within `timeout` seconds.
+        UnavailableError
+            Possibly, if the call starts during an outage.
         """
         wait = wait_timeout(timeout)
         end = inf if wait is None else time.monotonic() + wait
@@ -365,12 +397,12 @@ class WorkQueue(Follower):
             self._keep()
 
     def failures(self) -> list[bytes]:
-        """Return the values of the items that were tried too often, oldest first."""
+        """Return the values of the items that have used up their tries, oldest first."""
         entries = sorted(self._kv.range(f"{self._home}failed/"), key=lambda entry: entry.create_revision)
         return [StoredItem.of(entry).value for entry in entries]
 
     def retry_failures(self) -> int:
-        """Put all failures back into the queue, with as many tries as at first, and return their number."""
+        """Put all failed items back into the queue with their tries reset, and return how many there were."""
         count = 0
         for entry in self._kv.range(f"{self._home}failed/"):
             # A new key, so the item goes to the end of the queue. The condition lets only one of several
@@ -385,9 +417,10 @@ class WorkQueue(Follower):
         return count
 
     def close(self) -> None:
-        """Stop consuming: `get` raises `StoppedError`, also where it waits. Items in progress can still be ended.
+        """Stop consuming. Waiting and later calls of `get` raise `StoppedError`.
 
-        The items in the queue stay, and `Client.queue` opens it again.
+        You can still finish items that are in progress. The other items stay in the queue, and `Client.queue`
+        opens it again.
         """
         self._close(f"the queue {self._name!r}")
         if not self._taken:
@@ -441,7 +474,7 @@ class WorkQueue(Follower):
                     lease._put_unique(self._consumer_key(consumer), b"")
                 except BaseException:
                     # Other consumers would leave items to a consumer that does not exist.
-                    with contextlib.suppress(RuntimeError):  # the program ends
+                    with contextlib.suppress(RuntimeError):  # the program is exiting
                         run_beside(lease.release)
                     raise
                 self._consumer, self._lease = consumer, lease
@@ -453,7 +486,7 @@ class WorkQueue(Follower):
         return "" if lease is None or lease._hold.is_lost() else consumer
 
     def _leave(self) -> None:
-        """Give back what this consumer still has, without counting a try, and delete its key."""
+        """Give back this consumer's remaining items, without counting a try, and delete its key."""
         with self._joining:
             # In this order, because a claim that is answered meanwhile ends up among the taken items.
             may_hold_others = self._lease is not None and (self._open_claims or self._has_lost_claim)
@@ -575,7 +608,7 @@ class WorkQueue(Follower):
                 self._changed.notify_all()
 
     def _keep_following(self) -> None:
-        """Choose from the copy for a while. Only the copy shows what a claim without an answer has taken."""
+        """Choose from the copy for a while. Only the copy shows which item an unanswered claim took."""
         with self._changed:
             self._follows_until = max(self._follows_until, time.monotonic() + self._timeout + _FOLLOWING)
             self._stop_claiming_first()
@@ -584,7 +617,7 @@ class WorkQueue(Follower):
                     run_beside(persist, self._catch_up)
 
     def _stop_claiming_first(self) -> None:
-        """Let the members choose no more, and reserve in the copy what they have chosen."""
+        """Stop asking the members for items, and reserve the items that they chose in the copy."""
         if self._members_choose:
             self._members_choose = False
             for key in [*self._taken]:
@@ -611,7 +644,7 @@ class WorkQueue(Follower):
             previous.close()
 
     def _take(self, item: StoredItem, pause: float) -> StoredItem | None:
-        """Do what `_claim` does, after a pause. After an exception the item is free again."""
+        """Call `_claim` after a pause. After an exception the item is free again."""
         try:
             if pause:
                 sleep(pause)
@@ -669,7 +702,7 @@ class WorkQueue(Follower):
         """Do steps if an item is unchanged, and the key `session` exists; otherwise read that key."""
         # Without a `Transaction`, whose checks take longer than the request itself.
         conditions, otherwise = [("mod_revision", "==", item.key, False, item.revision)], []
-        if session:  # without its key, all others would take this consumer's item for free at once
+        if session:  # without its key, all others would immediately consider this consumer's item free
             conditions.append(("version", ">", session, False, 0))
             otherwise.append(("get", session, False))
         result: _Result = self._core.transaction(conditions, steps, otherwise, self._timeout)
@@ -712,12 +745,12 @@ class WorkQueue(Follower):
             # At once, and not when the event comes: until then the next items would be taken before this one.
             self._release(returned._replace(revision=revision))
         if self._failure is not None and not self._taken:
-            # The item has ended, whatever becomes of the consumer's key.
+            # The item is finished, even if deleting the consumer's key fails.
             with contextlib.suppress(CoterieError):
                 self._leave()
         if not succeeded:
             raise LockLostError(
-                f"the item went to another consumer of {self._name!r}, because this one was cut off for too long",
+                f"the item went to another consumer of {self._name!r}, because this consumer was disconnected for too long",
                 token=item.revision,
             )
 
@@ -762,7 +795,7 @@ class WorkQueue(Follower):
                 self._notify()
 
     def _return_unwanted(self) -> None:
-        """Give back what this consumer holds but has not reserved: the `get` was cancelled, or got no answer."""
+        """Give back items that this consumer holds but has not reserved, because `get` was canceled or timed out."""
         if self._is_stale or self._open_claims:
             return
         for key in [*self._backlog.consumers.get(self._consumer, ())]:
