@@ -93,9 +93,7 @@ def member_addresses(url: str) -> list[str]:
     """Return ``host:port`` of each member in the address of a cluster."""
     address = Address.of(url, _FORM, 7433)
     if address.user is not None:
-        raise wrong_address(
-            url, _FORM, "members do not accept a user name or password: use `secret` or `tls`"
-        )
+        raise wrong_address(url, _FORM, "members have no user accounts: use `secret` or `tls`")
     if address.path or address.more:
         raise wrong_address(url, _FORM, f"{address.path + address.more!r} has no meaning")
     return address.hosts

@@ -114,10 +114,7 @@ def test_a_wrong_argument_is_named_with_what_is_expected(
         ("coterie://a:99999", "'a:99999' is not"),
         ("coterie://::1", "'::1' is not"),
         ("coterie://a:7433/data?timeout=3", r"'/data\?timeout=3' has no meaning"),
-        (
-            "coterie://user:password@a:7433",
-            "members do not accept a user name or password: use `secret` or `tls`",
-        ),
+        ("coterie://user:password@a:7433", "members have no user accounts: use `secret` or `tls`"),
     ],
 )
 def test_the_address_of_a_cluster_is_understood_or_refused(address: str, why: str) -> None:

@@ -286,8 +286,8 @@ class ObjectFollower(Follower):
 
     def _stuck(self) -> StoppedError:
         return StoppedError(
-            f"{self._replica.name!r} is intact, but this process cannot follow it: {self._reason}, and no process has stored a state "
-            f"that helps. {self._remedy}"
+            f"{self._replica.name!r} is intact, but this process cannot follow it: {self._reason}, and no process has stored a snapshot "
+            f"that it can use. {self._remedy}"
         )
 
     def _check(self) -> None:
