@@ -24,7 +24,7 @@ services:
     command: [member, c]
     volumes: ["data-c:/var/lib/coterie"]
 
-# Compose takes a single letter before a colon for a drive of Windows.
+# Compose mistakes a single letter before a colon for a Windows drive.
 volumes:
   data-a:
   data-b:

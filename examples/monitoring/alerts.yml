@@ -1,4 +1,4 @@
-# Alerts for a cluster of Coterie. `coterie doctor URL` says what is behind each of them.
+# Alerts for a Coterie cluster. `coterie doctor URL` diagnoses the cause of each alert.
 groups:
   - name: coterie
     rules:
@@ -30,7 +30,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The disk of {{ $labels.member }} is nearly full, or will be within a day. The member stops when it is."
+          summary: "The disk of {{ $labels.member }} is nearly full, or will be within a day. A member stops when its disk is full."
       - alert: CoterieManyElections
         expr: increase(etcd_server_leader_changes_seen_total[15m]) >= 4
         for: 5m
@@ -48,7 +48,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The process at {{ $labels.instance }} soon refuses connections."
+          summary: "The process at {{ $labels.instance }} is running out of file descriptors, and will soon refuse connections."
       - alert: CoterieSlowDisk
         expr: coterie_disk_sync_seconds > 0.2
         for: 5m

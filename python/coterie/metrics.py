@@ -1,8 +1,8 @@
 """Metrics of members, pools and balancers, for Prometheus.
 
-`register` adds them to the registry of ``prometheus_client``, which the program exposes. `serve` exposes them by itself,
-without another package; it is what ``coterie member --metrics`` does. Where a figure is the same as one of etcd, it has etcd's
-name, so that alerts and dashboards for etcd work.
+`register` adds the metrics to a registry of ``prometheus_client``, which your program exposes. `serve` exposes them
+without any other package, as ``coterie member --metrics`` does. Metrics that etcd also has use etcd's names, so alerts and
+dashboards for etcd keep working.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from coterie.exceptions import ConfigError
 __all__ = ["MetricsServer", "register", "serve"]
 
 
-#: What can be measured.
+#: The objects that can be measured.
 Source: TypeAlias = Member | Pool | AsyncPool | Executor | Balancer[Any] | Proxy
 
 # Each returns what is wrong with a member, or an empty text.
@@ -77,7 +77,7 @@ class _Measured(NamedTuple):
 
 
 class _Collector:
-    """Reads the metrics of several sources when somebody asks for them. The samples of a name belong together."""
+    """Reads the metrics of several sources at each scrape. The samples of a name belong together."""
 
     def __init__(self) -> None:
         self._measured: list[_Measured] = []
@@ -120,17 +120,17 @@ _registering = threading.Lock()
 def register(source: Source, *, name: str = "", registry: Any = None) -> None:
     """Add the metrics of a member, a pool or a balancer to a registry of ``prometheus_client``.
 
-    They vanish when the program no longer refers to the source.
+    The metrics disappear when your program no longer holds a reference to the source.
 
     Parameters
     ----------
     source : Member, Pool, Executor, Balancer or Proxy
-        What to measure. It is read each time that the metrics are collected, and costs nothing in between.
+        The object to measure. It is read at each scrape, and costs nothing between scrapes.
     name : str, optional
         The value of the label ``pool`` or ``balancer``, by default the name of the pool or the class. If another source
-        has that name, ``-2``, ``-3`` and so on is added. A member has its own name, in the label ``member``.
+        has that name, a suffix such as ``-2`` is added. A member always uses its own name, in the label ``member``.
     registry : prometheus_client.CollectorRegistry, optional
-        The registry; by default the one that ``prometheus_client`` uses for everything.
+        The registry. The default is the global registry of ``prometheus_client``.
 
     Raises
     ------
@@ -165,37 +165,43 @@ def register(source: Source, *, name: str = "", registry: Any = None) -> None:
 
 
 def serve(address: str, *sources: Source) -> MetricsServer:
-    """Serve metrics over HTTP, in a thread: ``/metrics`` for Prometheus, and ``/health``, ``/livez`` and ``/readyz``.
+    """Serve metrics and health checks over HTTP, in a background thread.
 
-    ``/health`` answers with status 200 if each member among the sources could carry out a write now, and else with 503 and
-    the reason. ``/livez`` asks only whether they run, and ``/readyz`` also whether they have caught up with the leader, if
-    there is one. Everybody who reaches the address can read the metrics, so it should not be a public one.
-    ``/metrics?name[]=NAME&name[]=…`` gives only the series with these names.
+    - ``/metrics`` has the metrics for Prometheus. ``/metrics?name[]=NAME&name[]=…`` returns only the named series.
+    - ``/health`` returns status 200 if every member among the sources could perform a write now. Otherwise it returns
+      503 and the reason.
+    - ``/livez`` checks only that the members are running and respond within a second.
+    - ``/readyz`` also fails while a member is catching up with a leader, or is joining a cluster that has a leader. A
+      member without a leader counts as ready, because an ordered start may be waiting for it before it starts the
+      other members.
+
+    The server has no authentication, so do not use a public address. A member's latency is the histogram
+    ``coterie_request_duration_seconds``, with ``kind="read"`` or ``kind="write"``. It excludes watches and locks.
 
     Parameters
     ----------
     address : str
         ``host:port`` at which to listen, such as ``127.0.0.1:9433`` or ``[::1]:9433``. Port 0 picks a free port.
     *sources : Member, Pool, Executor, Balancer or Proxy
-        What to measure. Of several with the same name, the later ones get ``-2``, ``-3`` and so on.
+        The objects to measure. If several have the same name, the later ones get a suffix such as ``-2``.
 
     Returns
     -------
     MetricsServer
-        The running server, which ends with `close` or with the program.
+        The running server, which stops when you call `close` or when the program exits.
 
     Raises
     ------
     ConfigError
-        Nobody can listen at `address`.
+        The server cannot listen on `address`.
 
     Examples
     --------
     >>> import tempfile
     >>> from urllib.request import urlopen
     >>> import coterie
-    >>> with tempfile.TemporaryDirectory() as folder:
-    ...     with coterie.Member("a", listen="127.0.0.1:0", data_dir=folder) as member:
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     with coterie.Member("a", listen="127.0.0.1:0", data_dir=directory) as member:
     ...         with coterie.metrics.serve("127.0.0.1:0", member) as server:
     ...             print(urlopen(f"{server.url}/health").read().decode())
     {"health": "true", "reason": ""}
@@ -204,12 +210,12 @@ def serve(address: str, *sources: Source) -> MetricsServer:
 
 
 class MetricsServer:
-    """A server of metrics, made by `serve`.
+    """The metrics server that `serve` returns.
 
     Attributes
     ----------
     url : str
-        The address of the server, to which ``/metrics`` and the other paths are added.
+        The server's base URL. Append ``/metrics`` or another path to it.
 
     Examples
     --------
@@ -275,7 +281,7 @@ class MetricsServer:
         self._thread.start()
 
     def close(self) -> None:
-        """End the server."""
+        """Stop the server."""
         self._server.shutdown()
         self._server.server_close()
         self._thread.join()
@@ -332,7 +338,7 @@ def _latency(latency: dict[str, Any] | None, /, **labels: str) -> _Metric:
 
 
 def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
-    """Return what a member knows, and about the store what a majority has confirmed."""
+    """Return a member's own metrics, and the store's metrics as confirmed by a majority."""
     values = measurements.read(member)
     if values is None:
         return  # it has stopped, as /health says
@@ -341,7 +347,7 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
     yield gauge("etcd_server_has_leader", "Whether the member knows a leader.", values["leader"] is not None)
     yield gauge("etcd_server_is_leader", "Whether the member is the leader.", values["role"] == "leader")
     yield gauge("etcd_server_is_learner", "Whether the member is an observer.", values["role"] == "observer")
-    text = "Terms since the metrics are served, each of which has one leader at most."
+    text = "Raft terms since the metrics server started. Each term has at most one leader."
     yield counter("etcd_server_leader_changes_seen", text, max(0, values["term"] - first_term))
     yield gauge(
         "etcd_server_proposals_committed_total", "The last committed entry of the log.", values["commit"]
@@ -358,7 +364,7 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
     yield _latency(values["latency"], **who)
     yield gauge("etcd_debugging_mvcc_watcher_total", "Watches that the member serves.", values["watches"])
     yield gauge("coterie_client_connections", "Open connections of clients.", values["connections"])
-    yield counter("coterie_disk_syncs", "Syncs of the journal.", values["syncs"])
+    yield counter("coterie_disk_syncs", "Syncs of the write-ahead log.", values["syncs"])
     yield gauge(
         "coterie_disk_free_bytes", "Free space on the disk with the member's data.", values["disk_free"]
     )
@@ -423,7 +429,9 @@ def _proxy(proxy: Proxy, name: str) -> Iterator[_Metric]:
     yield gauge("coterie_proxy_open_connections", "Open connections.", proxy_stats.connections_open)
     yield counter("coterie_proxy_requests", "Requests.", proxy_stats.requests)
     yield gauge("coterie_proxy_open_requests", "Requests that have not ended.", proxy_stats.requests_open)
-    yield counter("coterie_proxy_repeated", "Requests that another backend got, too.", proxy_stats.repeated)
+    yield counter(
+        "coterie_proxy_repeated", "Requests that were retried on another backend.", proxy_stats.repeated
+    )
     yield counter("coterie_proxy_refused", "Requests that no backend answered.", proxy_stats.refused)
     yield from _balancer(proxy.balancer, name)
 
@@ -439,7 +447,7 @@ def _process() -> Iterator[_Metric]:
         size, resident, *_ = (int(it) * resource.getpagesize() for it in (own / "statm").read_text().split())
         yield _gauge("process_resident_memory_bytes", "Resident memory.", resident)
         yield _gauge("process_virtual_memory_bytes", "Virtual memory.", size)
-    yield _counter("process_cpu_seconds", "Processor time.", time.process_time())
+    yield _counter("process_cpu_seconds", "CPU time.", time.process_time())
 
 
 def _text(metric: _Metric, names: list[str] | None) -> str:

@@ -84,11 +84,11 @@ def test_a_store_that_is_away_is_waited_for_and_that_time_comes_back(
     words = ["archive", member.url, "s3://data/archive", "--secret-file", "secret"]
     with subprocess.Popen([*COMMAND, *words], stderr=subprocess.PIPE, text=True) as archiver:
         try:
-            wait_for("until the place works again")  # also at its start
+            wait_for("until the location works again")  # also at its start
             with store.serving():
                 wait_for("works again, and has revision")
             member.kv["key"] = "meanwhile"
-            wait_for("until the place works again")
+            wait_for("until the location works again")
             time.sleep(2)  # a time may lack the changes of that long before it
             moment = datetime.now().astimezone().isoformat()
             member.kv["key"] = "the mistake"

@@ -1,7 +1,7 @@
 """The commands of `coterie`, one module each. Only `__main__` imports them.
 
 A module has `declare(command)`, which adds its arguments to a parser, and `run(args)`, which prints and returns the exit
-status. The work that needs neither is in `_cluster/operations`.
+status. Work that needs neither argparse nor printing is in `_cluster/operations`.
 """
 
 #: Each command and its line in `coterie --help`. Its module has the same name, with `_` for `-`.
@@ -9,24 +9,24 @@ COMMANDS = {
     "demo": "run a short tour of the features",
     "member": "run one member of a cluster",
     "status": "show the members and the leader",
-    "doctor": "say what is wrong with a cluster, and what to do",
+    "doctor": "diagnose a cluster and suggest fixes",
     "dashboard": "show a cluster in a browser",
-    "logs": "show the last records of all members",
-    "members": "list, add, remove and promote members, or transfer the leadership",
+    "logs": "show the recent log records of all members",
+    "members": "list, add, remove and promote members, or transfer leadership",
     "get": "print the value of a key",
     "put": "set a key",
     "delete": "delete a key, or all keys with a prefix",
     "list": "print keys with their values",
     "watch": "print the changes of keys",
     "lock": "run a command while holding a lock",
-    "secret": "create a secret, which authenticates and encrypts a cluster",
+    "secret": "create a secret for authentication and encryption",
     "certs": "create certificates for tests",
-    "roles": "say who may read, write, lock and administer",
-    "audit": "check the files that members write with --audit",
+    "roles": "show and change the permissions of users",
+    "audit": "verify the files of the audit trail",
     "backup": "save all keys of a cluster to a file",
-    "restore": "create a member's data folder from a backup",
-    "archive": "keep a full copy of a cluster and every change since",
-    "accept-loss": "discard the damaged end of a member's journal",
+    "restore": "create a member's data directory from a backup or an archive",
+    "archive": "back up a cluster continuously, or verify an archive",
+    "accept-loss": "discard the damaged end of a member's write-ahead log",
     "proxy": "balance HTTP or TCP connections over several backends",
-    "completion": "print a script that completes commands and options",
+    "completion": "print a completion script for a shell",
 }

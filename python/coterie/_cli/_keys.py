@@ -1,4 +1,4 @@
-"""What the commands for keys, locks and members share: their client, and output that is safe in a terminal."""
+"""The client and the terminal-safe output of the commands for keys, locks and members."""
 
 from __future__ import annotations
 
@@ -13,6 +13,15 @@ from coterie._cluster.client.values import Entry
 from coterie._cluster.connect.environment import DEFAULTS, completed
 from coterie._cluster.connect.synchronous import Client, connect
 
+#: Notes for the help of the commands that print entries.
+ENTRY_NOTES = r"""
+With --json, each entry is one line with the fields key, value, create_revision, mod_revision and version. A
+key or a value that is not UTF-8 appears as key_base64 or value_base64 instead.
+
+In text output, backslashes, control characters and bytes that are not UTF-8 appear as Python escapes, such as
+\x1b. Keys and values therefore cannot control your terminal.
+"""
+
 
 def add_client(command: argparse.ArgumentParser, *, has_json: bool = True) -> None:
     """Add the options of a client. Its address is an option, because any word could be a key."""
@@ -21,7 +30,7 @@ def add_client(command: argparse.ArgumentParser, *, has_json: bool = True) -> No
     )
     command.add_argument("--cluster", help="the cluster's name (default $COTERIE_CLUSTER, or coterie)")
     command.add_argument(
-        "--timeout", type=positive, help="seconds for each request (default $COTERIE_TIMEOUT, or 5)"
+        "--timeout", type=positive, help="seconds to wait for each request (default $COTERIE_TIMEOUT, or 5)"
     )
     if has_json:
         command.add_argument("--json", action="store_true", help="print JSON")
@@ -36,7 +45,7 @@ def client_of(args: argparse.Namespace) -> Client:
 
 
 def escaped(data: bytes, keep: str = "") -> str:
-    """Return bytes as text, with Python's escapes for backslashes and for all that is not printable, except `keep`."""
+    """Return bytes as text, with Python's escapes for backslashes and for unprintable characters, except those in `keep`."""
     text = data.replace(b"\\", b"\\\\").decode(errors="backslashreplace")
     if not text.isprintable():
         text = "".join(each if each.isprintable() or each in keep else ascii(each)[1:-1] for each in text)

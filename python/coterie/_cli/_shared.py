@@ -1,4 +1,4 @@
-"""What several commands share: common options, their types, and the wording of output."""
+"""Options, option types and output helpers that several commands share."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import inspect
 import logging
 import math
 import re
+import shutil
+import textwrap
 from collections.abc import Sequence
 from typing import Any
 
@@ -32,6 +34,24 @@ def default_url() -> str:
     return variable("URL") or DEFAULT_URL
 
 
+def add_notes(command: argparse.ArgumentParser, notes: str) -> None:
+    """Add paragraphs below the options in the help. Call it after setting the description.
+
+    Blank lines separate paragraphs, and a line that starts with ``- `` starts a list item.
+    """
+    # argparse would join all paragraphs into one, so they are wrapped here.
+    width = min(max(shutil.get_terminal_size().columns - 2, 40), 100)
+
+    def wrap(text: str) -> str:
+        indent = "  " if text.startswith("- ") else ""
+        return textwrap.fill(" ".join(text.split()), width, subsequent_indent=indent, break_on_hyphens=False)
+
+    paragraphs = [re.split(r"\n(?=- )", paragraph) for paragraph in notes.strip().split("\n\n")]
+    command.formatter_class = argparse.RawDescriptionHelpFormatter
+    command.description = wrap(command.description or "")
+    command.epilog = "\n\n".join("\n".join(map(wrap, items)) for items in paragraphs)
+
+
 def add_cluster_name(command: argparse.ArgumentParser) -> None:
     """Add the option for the name of the cluster."""
     text = "the cluster's name (default $COTERIE_CLUSTER, or coterie)"
@@ -39,17 +59,17 @@ def add_cluster_name(command: argparse.ArgumentParser) -> None:
 
 
 def add_cluster(command: argparse.ArgumentParser, *, timeout: float) -> None:
-    """Add what `status`, `doctor` and `logs` have in common: the cluster to ask, how long to wait, and JSON."""
+    """Add the common options of `status`, `doctor`, `logs` and `dashboard`: the cluster, the timeout and JSON."""
     address = command.add_mutually_exclusive_group()
     address.add_argument("--url", default=default_url(), help="the address, as an option")
     address.add_argument(
         "url",
         nargs="?",
         default=argparse.SUPPRESS,
-        help=f"the address of any members: coterie://host:port,… (default $COTERIE_URL, or {DEFAULT_URL})",
+        help=f"the addresses of one or more members: coterie://host:port,… (default $COTERIE_URL, or {DEFAULT_URL})",
     )
     add_cluster_name(command)
-    text = "seconds that each member has to answer (default %(default)s)"
+    text = "seconds to wait for each member (default %(default)s)"
     command.add_argument("--timeout", type=positive, default=variable("TIMEOUT") or timeout, help=text)
     command.add_argument("--json", action="store_true", help="print JSON")
 
@@ -109,15 +129,15 @@ def _option(name: str | re.Match[str]) -> str:
 def add_trust(parser: argparse.ArgumentParser) -> None:
     """Add the options for authentication: secret and certificates."""
     parser.add_argument("--secret-file", help="file with the secret that members and clients share")
-    parser.add_argument("--tls-certificate", help="PEM file; with --tls-key and --tls-authority")
-    parser.add_argument("--tls-key", help="PEM file")
-    parser.add_argument("--tls-authority", help="PEM file of the authority that signed all certificates")
+    parser.add_argument("--tls-certificate", help="certificate in PEM; needs --tls-key and --tls-authority")
+    parser.add_argument("--tls-key", help="private key in PEM")
+    parser.add_argument("--tls-authority", help="certificate of the certificate authority, in PEM")
 
 
 def trust(args: argparse.Namespace) -> dict[str, Any]:
     """Return the values of the options of `add_trust`, as keyword arguments of `connect` and `Member`.
 
-    Those that are left out come from the environment.
+    Missing options come from the environment.
     """
     files = (args.tls_certificate, args.tls_key, args.tls_authority)
     if any(files) and not all(files):

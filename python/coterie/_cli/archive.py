@@ -8,6 +8,7 @@ from pathlib import Path
 
 from coterie._cli._shared import (
     add_cluster_name,
+    add_notes,
     add_source,
     add_trust,
     counted,
@@ -18,16 +19,47 @@ from coterie._cli._shared import (
 from coterie._cluster.operations import archive, archive_reader, backups
 from coterie.exceptions import ConfigError
 
+_NOTES = """
+Only the current user can read the files in a local archive. Unrelated files in the location are ignored. An
+object store needs fsspec and the package for that store, such as s3fs.
+
+How the archiver handles failures:
+- If the cluster or the location is unavailable or refuses writes, the archiver logs the error, waits, and
+  catches up. A location counts as unavailable after 20 seconds without a response, plus 10 seconds for each
+  megabyte being written.
+- At startup, it exits if the directory is not writable or the credentials are refused.
+- It exits if the archive has vanished or belongs to another cluster, or if its user loses the permission to
+  administer. If you restart it with that permission, it catches up.
+- On SIGTERM or Ctrl-C, it archives the last changes and exits. If the location does not respond within 10
+  seconds, the next start archives those changes.
+- It keeps running while the cluster's store is full. If it could not store its lock, the doctor does not see
+  it until there is room. A second archiver then waits only if it uses the same directory on the same machine.
+  Otherwise both write the changes, which does not affect a restore.
+- It exits if the cluster has lost writes that the archive contains. To detect that, it compares its latest
+  changes with the cluster's history, at startup and before each file. If that history is gone, it compares
+  the unchanged keys, and checks the file .diverged for an earlier refusal. A loss that passes both checks
+  looks like a gap. A restore of the latest state therefore warns about a gap, and names the revision before
+  it. That revision has the lost writes until --keep deletes it.
+
+The doctor and the metrics learn about an archive from the keys under coterie/archive/. To accept a gap,
+delete the key coterie/archive/gap and run verify with --accept-gaps. When you stop archiving a cluster,
+delete the key coterie/archive/place.
+"""
+
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.description = (
-        "Writes a full copy of all keys, and then every change within a second, into a folder or an object store (with fsspec), "
-        "until SIGTERM or Ctrl-C. Started again, it goes on where it ended. `coterie restore PLACE --at TIME` brings back any state. "
-        "`coterie archive verify PLACE` finds damaged and missing files, and also checks a full backup."
+        "Writes a full copy of all keys, and then each change within a second, until SIGTERM or Ctrl-C. "
+        "After a restart, it continues where it stopped. `coterie restore LOCATION --at TIME` restores "
+        "any archived state. `coterie archive verify LOCATION` finds damaged, missing and swapped files, "
+        "and also checks a full backup."
     )
+    add_notes(command, _NOTES)
     add_source(command, "source", metavar="URL|verify", text="coterie://host:port,…; or the word verify")
-    command.add_argument("place", help="a folder, or an address such as s3://bucket/folder")
+    command.add_argument(
+        "place", metavar="LOCATION", help="a directory, or a URL such as s3://bucket/directory"
+    )
     command.add_argument(
         "--every",
         type=lambda text: positive(text, "hours"),
@@ -38,7 +70,7 @@ def declare(command: argparse.ArgumentParser) -> None:
         "--keep",
         type=lambda text: positive(text, "days"),
         metavar="DAYS",
-        help="delete what only restoring an earlier time needs (default: keep all)",
+        help="keep only the files that are needed to restore this many days (default: keep all)",
     )
     command.add_argument(
         "--accept-gaps",

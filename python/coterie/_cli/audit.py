@@ -5,15 +5,33 @@ from __future__ import annotations
 import argparse
 import sys
 
+from coterie._cli._shared import add_notes
 from coterie._cluster.operations.audit import verify
+
+_NOTES = """
+You can pass all parts of a rotated file together, even if they are compressed with gzip. Files that were
+copied at different moments end differently, which is reported as a truncation.
+
+A member writes each line within a tenth of a second. After a crash, it rewrites the lost end of its file from
+its write-ahead log.
+
+Every member tracks the latest hash, even without --audit. A member that catches up from a snapshot, or starts
+its file late, has not seen some lines. It writes one line with missing_lines and missing_revisions in their
+place, and continues from the same hash as the others. verify reports the lines that none of the files
+contains.
+
+In the keys of a line, bytes that are not UTF-8 are encoded with Python's surrogateescape. Each rule in the
+field roles consists of the permissions, the prefix in hexadecimal, and the user name.
+"""
 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.description = (
-        "Finds changed, missing, added and reordered lines and, by comparing the files of several members, a cut end. "
-        "The exit status is 1 then."
+        "Finds changed, missing, added and reordered lines. Given the files of several members, it also "
+        "finds a truncated file. The exit status is 1 if it finds a problem."
     )
+    add_notes(command, _NOTES)
     command.add_argument("action", choices=["verify"])
     command.add_argument("files", nargs="+", metavar="FILE", help="audit files of one cluster")
 

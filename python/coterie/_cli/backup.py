@@ -7,25 +7,37 @@ from functools import partial
 from pathlib import Path
 
 from coterie import _coterie
-from coterie._cli._shared import add_source, add_trust, counted, positive, trust, whole_number
+from coterie._cli._shared import add_notes, add_source, add_trust, counted, positive, trust, whole_number
 from coterie._cluster.connect.environment import variable
 from coterie._cluster.operations import backups
 from coterie.exceptions import ConfigError
+
+_NOTES = """
+The backup keeps each key's value, create revision, modification revision and version. A checksum lets
+`coterie restore` and `coterie archive verify FILE` detect damage.
+
+A differential backup reads all keys, and temporarily needs space for them next to the file.
+
+The command refuses the address of a member without a majority if another cluster answers at the addresses of
+that member's peers. It ignores COTERIE_URL and COTERIE_TIMEOUT.
+"""
 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.description = (
-        "Writes all keys, as of one revision, to a file. The cluster may be running: it keeps serving. If a majority of its "
-        "members is lost for good, name the data folder of a member that is left, and create a new cluster with `coterie restore`. "
-        "The backup has no locks, no leases, and no keys that are bound to a lease."
+        "Writes all keys at one revision to a file, while the cluster keeps serving requests. If a "
+        "majority of the members is lost for good, pass the data directory of a surviving member instead "
+        "of a URL, and create a new cluster with `coterie restore`. The backup has no locks, no leases, "
+        "and no keys that are attached to a lease."
     )
+    add_notes(command, _NOTES)
     # Errors call a directory `data_dir`, which is left out of the message for an argument of this name.
     add_source(
         command,
         "data_dir",
         metavar="source",
-        text="coterie://host:port,… or the data folder of a stopped member",
+        text="coterie://host:port,… or the data directory of a stopped member",
     )
     command.add_argument(
         "file", help="the file to write; an existing file is replaced once the backup is complete"
@@ -33,17 +45,17 @@ def declare(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--accept-loss",
         action="store_true",
-        help="back up a folder although it may lack the latest writes of the other members",
+        help="back up a data directory although it may lack the latest writes of the other members",
     )
     command.add_argument(
         "--since",
         metavar="FILE",
-        help="write only what differs from this full backup; restoring needs both files",
+        help="write only the changes since this full backup; restoring needs both files",
     )
     command.add_argument(
         "--quota",
         type=whole_number,
-        help="for a folder of an earlier release: the --quota with which its member ran",
+        help="the member's --quota, if a release before 0.4.0 wrote the directory",
     )
     command.add_argument("--cluster", help="the cluster's name (default coterie)")
     command.add_argument("--timeout", type=positive, help="seconds for each step (default 30)")
@@ -69,37 +81,37 @@ def _back_up(args: argparse.Namespace, file: str) -> tuple[int, int, int]:
         return _back_up_directory(args, file)
     if ":" not in args.data_dir:
         raise ConfigError(
-            f"{args.data_dir!r} is neither a folder nor an address, which begins with coterie://"
+            f"{args.data_dir!r} is neither a directory nor an address, which begins with coterie://"
         )
     if args.accept_loss:
-        raise ConfigError("--accept-loss is for a backup from a folder: a running cluster loses nothing")
+        raise ConfigError("--accept-loss is for a backup from a directory: a running cluster loses nothing")
     if args.quota is not None:
-        raise ConfigError("--quota is for a backup from a folder: a running cluster knows its quota")
+        raise ConfigError("--quota is for a backup from a directory: a running cluster knows its quota")
     cluster = args.cluster or variable("CLUSTER") or "coterie"
     return backups.back_up(args.data_dir, file, args.timeout or 30.0, cluster, trust(args))
 
 
 def _back_up_directory(args: argparse.Namespace, file: str) -> tuple[int, int, int]:
-    """Back up the directory of a stopped member, and say first what may be lost."""
+    """Back up the directory of a stopped member, and warn first about writes that may be lost."""
     unused = ("cluster", "timeout", "secret_file", "tls_certificate", "tls_key", "tls_authority")
     # An option that has no effect shows that the user may have meant a running cluster.
     for name in unused:
         if getattr(args, name) is not None:
             option = "--" + name.replace("_", "-")
-            raise ConfigError(f"{option} is for a running cluster, and {args.data_dir} is a folder")
+            raise ConfigError(f"{option} is for a running cluster, and {args.data_dir} is a directory")
     member = _coterie.StoppedMember(args.data_dir, args.quota)
     name, is_complete, term, index, revision = member.describe()
     print(f"{args.data_dir}: member {name!r}, revision {revision}, log up to entry {index} of term {term}")
     if not member.knows_quota() and args.quota is None:
         print(
-            "An earlier release wrote this folder without its quota, so 2 GiB is assumed. If the member ran with another "
-            "--quota, give that here, or the backup may have refused writes or lack acknowledged ones."
+            "An earlier release wrote this directory without its quota, so 2 GiB is assumed. If the member ran with another "
+            "--quota, pass the same value here. Otherwise the backup may contain refused writes or lack acknowledged ones."
         )
     if not is_complete:
         print(
-            f"Writes that the other members acknowledged and {name!r} never received are not in this folder. If a majority of the "
-            "members can still be started, start them instead: then nothing is lost. If several folders are left, use the one "
-            "whose log ends with the greatest term and, in that term, the greatest entry."
+            f"Writes that the other members acknowledged and {name!r} never received are not in this directory. If a majority of "
+            "the members can still be started, start them instead: then nothing is lost. If several directories are left, use the "
+            "one with the highest term. Among equal terms, use the one with the highest entry."
         )
         if not args.accept_loss:
             raise ConfigError("no backup was written: to accept the loss, add --accept-loss")

@@ -5,17 +5,31 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
+from coterie._cli._shared import add_notes
 from coterie._cluster.client.arguments import directory_path
 from coterie._cluster.operations.certificates import LOOPBACK, issue
+
+_NOTES = """
+A member's certificate must be valid for every host name or address by which peers and clients reach it. A
+wildcard, as in 'db=*.db.example', matches every host directly below that domain. The domain needs at least
+two labels.
+
+These certificates never expire. If you have your own certificate authority, use it instead, and allow both
+server and client authentication in each certificate.
+"""
 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.description = (
-        "Creates a certificate and a key for each name, signed by the certificate authority in the folder. The "
-        "authority is created if the folder has none. Members and clients may share a certificate, but separate ones are safer."
+        "Creates a certificate and a key for each name, signed by the certificate authority in the "
+        "directory. If the directory has no authority, the command creates one. Members and clients may "
+        "share a certificate, but separate certificates are safer."
     )
-    command.add_argument("folder", help="folder for the certificates; keep authority-key.pem secret")
+    add_notes(command, _NOTES)
+    command.add_argument(
+        "folder", metavar="DIRECTORY", help="directory for the certificates; keep authority-key.pem secret"
+    )
     command.add_argument(
         "names",
         nargs="+",

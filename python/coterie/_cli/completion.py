@@ -12,8 +12,9 @@ from coterie._cli import COMMANDS
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.description = (
-        'Prints a script for a shell. Load it when the shell starts: eval "$(coterie completion bash)" in ~/.bashrc, the '
-        "same with zsh in ~/.zshrc, and `coterie completion fish | source` in ~/.config/fish/config.fish."
+        'Prints a completion script. Load it when your shell starts. For bash, add eval "$(coterie '
+        'completion bash)" to ~/.bashrc. For zsh, add the same line with zsh to ~/.zshrc. For fish, add '
+        "`coterie completion fish | source` to ~/.config/fish/config.fish."
     )
     command.add_argument("shell", choices=("bash", "fish", "zsh"))
 

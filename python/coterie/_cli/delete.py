@@ -13,17 +13,19 @@ from coterie.exceptions import ConfigError
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = "Deletes keys, and prints how many. A key that does not exist is no error."
+    command.description = "Deletes keys, and prints how many it deleted. A missing key is not an error."
     keys = command.add_mutually_exclusive_group(required=True)
     keys.add_argument("key", nargs="?", type=os.fsencode)
-    keys.add_argument("--prefix", type=os.fsencode, help="delete all keys that begin with this")
+    keys.add_argument(
+        "--prefix", type=os.fsencode, help="delete all keys with this prefix, which must not be empty"
+    )
     keys.add_argument("--all", action="store_true", help="delete all keys")
     add_client(command)
 
 
 def run(args: argparse.Namespace) -> int:
     """Delete the keys."""
-    if args.prefix == b"":  # as a variable of a script that is not set
+    if args.prefix == b"":  # probably an unset variable in a script
         raise ConfigError("--prefix is empty, so nothing was deleted; --all deletes all keys")
     with client_of(args) as client:
         count = (

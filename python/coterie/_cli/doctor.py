@@ -6,23 +6,61 @@ import argparse
 import json
 from pathlib import Path
 
-from coterie._cli._shared import add_cluster, add_trust, positive, trust
+from coterie._cli._shared import add_cluster, add_notes, add_trust, positive, trust
 from coterie._cluster.operations import doctor
 from coterie.exceptions import ConfigError
+
+_NOTES = """
+With --json, each finding has one of these faults:
+- wrong cluster, wrong secret, wrong version, wrong certificate, no credentials, certificate expired: A member
+  and this client do not accept each other. If other members accept the client, that member was started with
+  different settings.
+- stopped, silent, suspended, unreachable, unknown host: A member does not answer. Its process has exited,
+  hangs or is suspended, or its machine cannot be reached.
+- disk full: A member is not running, and its disk has no free space.
+- leader unreachable: The members follow a leader that this client cannot reach.
+- no leader: This client reaches a majority, but those members cannot reach each other.
+- no majority: The members look healthy, but no majority confirmed the leader in time. The machines are
+  probably overloaded.
+- member refused: Members do not accept each other's certificates or secrets.
+- cut off: A member receives nothing from the leader.
+- one-way partition, partition: One member's messages do not reach another member. Between two followers,
+  detection can take 12 seconds.
+- slow disk, hanging disk: A member's last three syncs each took more than 0.2 seconds, or one sync has been
+  running for 2 seconds. These findings appear and clear only while the cluster has writes.
+- not formed: A new member is waiting for its peers.
+- separate clusters: A member belongs to another cluster. It may have the only copy of some writes.
+- removed: A removed member is still running.
+- changed address: The cluster looks for a member at its old address.
+- store full: The store has reached its quota, or has room again but is waiting for disarm.
+- store nearly full, disk nearly full, few file descriptors, behind: A member is close to a limit, or lags
+  behind the leader.
+- certificate expires: A certificate expires within 30 days. The doctor checks the members' certificates, its
+  own, intermediate certificates, and their authority in --tls-authority.
+- certificate unusable, secret unusable: A member cannot use the current file, and would not start again.
+- different settings: The members differ in --read-lease, a member's --quota differs from the cluster's quota,
+  or --format-version holds back a new quota.
+- wrong clock: A member's clock differs from most others by more than a second.
+- archive stopped, archive gap: Nothing is being archived, or the archive lacks some changes.
+- mixed versions: A member has used an older format than the others for longer than --upgrade-time.
+
+Members report on their own disks, clocks and connections only from format 4 on.
+"""
 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.description = (
-        "Asks all members, also when no majority runs, and prints what is wrong, each with a command to type: the cause "
-        "comes first. The exit status is 0 if nothing is wrong, and else 1."
+        "Asks all members, even without a majority, and prints each problem with a suggested command. The "
+        "root cause comes first. The exit status is 1 if there is a problem, and 0 otherwise."
     )
+    add_notes(command, _NOTES)
     add_cluster(command, timeout=1.0)
     command.add_argument(
         "--data-dir",
         action="append",
         default=[],
-        help="data folder of a member on this machine that does not run; may be given several times",
+        help="data directory of a stopped member on this machine; may be repeated",
     )
     command.add_argument(
         "--upgrade-time",
@@ -37,7 +75,7 @@ def run(args: argparse.Namespace) -> int:
     """Print what is wrong with a cluster, and what to do."""
     for data_dir in args.data_dir:
         if not Path(data_dir, "member.json").is_file():
-            raise ConfigError(f"--data-dir is {data_dir!r}, which is no folder of a member")
+            raise ConfigError(f"--data-dir is {data_dir!r}, which is not the data directory of a member")
     findings, summary = doctor.examine(
         args.url, args.timeout, args.cluster, trust(args), args.data_dir, args.upgrade_time
     )

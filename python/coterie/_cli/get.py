@@ -6,7 +6,8 @@ import argparse
 import os
 import sys
 
-from coterie._cli._keys import add_client, client_of, escaped, print_entry
+from coterie._cli._keys import ENTRY_NOTES, add_client, client_of, escaped, print_entry
+from coterie._cli._shared import add_notes
 
 # Not 1 or 2, so that a script can tell a missing key from a failure or a wrong option.
 _MISSING = 3
@@ -15,9 +16,12 @@ _MISSING = 3
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.description = (
-        "Prints a value: to a file or a pipe as it is, to a terminal with escapes for control characters. "
-        f"The exit status is {_MISSING} if the key does not exist."
+        f"Prints the value of a key. The exit status is {_MISSING} if the key does not exist. A file or a "
+        "pipe gets the exact bytes without an added line break, so `coterie get KEY > file` and `coterie "
+        "put KEY - < file` copy binary values. A terminal gets escaped text, which keeps line breaks and "
+        "tabs."
     )
+    add_notes(command, ENTRY_NOTES)
     command.add_argument("key", type=os.fsencode)
     add_client(command)
 

@@ -5,18 +5,18 @@ from __future__ import annotations
 import argparse
 import os
 
-from coterie._cli._keys import add_client, client_of, print_entry
-from coterie._cli._shared import whole_number
+from coterie._cli._keys import ENTRY_NOTES, add_client, client_of, print_entry
+from coterie._cli._shared import add_notes, whole_number
 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.description = (
-        "Prints a line for each key, in order and as of one revision: the key, a tab and the value."
+        "Prints one line for each key, with a tab between the key and its value. The keys are sorted, and "
+        "all come from the same revision."
     )
-    command.add_argument(
-        "prefix", nargs="?", default="", type=os.fsencode, help="only keys that begin with this"
-    )
+    add_notes(command, ENTRY_NOTES)
+    command.add_argument("prefix", nargs="?", default="", type=os.fsencode, help="only keys with this prefix")
     command.add_argument("--keys-only", action="store_true", help="leave the values out")
     command.add_argument("--limit", type=whole_number, help="print at most this many keys")
     add_client(command)

@@ -11,25 +11,41 @@ import sys
 import time
 
 from coterie._cli._keys import add_client, client_of
-from coterie._cli._shared import positive, with_variables
+from coterie._cli._shared import add_notes, positive, with_variables
 from coterie._cluster.connect.synchronous import Lock
 from coterie.exceptions import ConfigError, CoterieError, LockLostError
 
-# The exit statuses for a lock that another holds, and for one that was lost.
+# The exit statuses for a lock that another client holds, and for one that was lost.
 _BUSY, _LOST = 75, 76
-# Seconds between two looks at the command. The loss of the lock ends this wait at once.
+# Seconds between two checks of the command. The loss of the lock ends this wait at once.
 _POLL_INTERVAL = 0.02
-# Reads whom to kill, and kills when its input ends: SIGKILL for this process frees the lock, and must end the command.
+# Reads a process id, and kills that process when its input ends. SIGKILL of this process frees the lock, so it must
+# also end the command.
 _GUARD = 'read target && { read _; kill -s KILL -- "$target"; } 2>/dev/null'
+
+_NOTES = """
+If a signal ends the command, the exit status is 128 plus the signal's number. It is 126 if the command could
+not be started, 127 if it was not found, and 1 if the cluster did not answer or refused the client.
+
+The command inherits all open file descriptors, as it does under flock or env.
+
+If the lock is lost, the command gets SIGTERM, and SIGKILL after --kill-after seconds. If `coterie lock`
+itself is killed, the command gets SIGKILL. SIGTERM, SIGINT, SIGHUP and SIGQUIT are forwarded.
+
+These signals go to the command's whole process group, unless standard input is a terminal. In that case the
+command stays in the terminal's group, and its children get only the terminal's signals.
+"""
 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.usage = "%(prog)s [options] NAME -- COMMAND [ARGUMENT ...]"
     command.description = (
-        "Acquires a lock, runs the command with the fencing token in COTERIE_LOCK_TOKEN, and releases the lock. The exit status "
-        f"is the command's; {_BUSY} if another held the lock; {_LOST} if the lock was lost, which ends the command."
+        "Acquires a lock, runs the command with the fencing token in COTERIE_LOCK_TOKEN, and releases the "
+        f"lock. The exit status is the command's, or {_BUSY} if the lock was busy, or {_LOST} if the lock "
+        "was lost."
     )
+    add_notes(command, _NOTES)
     command.add_argument("name", metavar="NAME", help="the lock's name")
     # Unlike "+", this leaves a further -- in the command's arguments in all versions of Python.
     command.add_argument(
@@ -37,7 +53,9 @@ def declare(command: argparse.ArgumentParser) -> None:
     )
     waiting = command.add_mutually_exclusive_group()
     waiting.add_argument("--wait", type=positive, help="seconds to wait for the lock (default: no limit)")
-    waiting.add_argument("--no-wait", action="store_true", help="give up at once if another holds the lock")
+    waiting.add_argument(
+        "--no-wait", action="store_true", help="give up at once if another client holds the lock"
+    )
     text = "seconds until the lock expires if this machine is cut off (default %(default)s)"
     command.add_argument("--ttl", type=positive, default=10.0, help=text)
     text = "seconds between SIGTERM and SIGKILL when the lock is lost (default %(default)s)"
@@ -55,7 +73,7 @@ def run(args: argparse.Namespace) -> int:
         if not lock.acquire(not args.no_wait, args.wait):
             if (trouble := client._core.trouble()) is not None:
                 return _complain(f"{args.name!r} could not be acquired: {with_variables(trouble, args)}", 1)
-            return _complain(f"{args.name!r} is held by another, so the command was not run", _BUSY)
+            return _complain(f"{args.name!r} is held by another client, so the command was not run", _BUSY)
         status = _supervise(words, lock, args.kill_after)
         try:
             if status is not None:
@@ -107,7 +125,7 @@ def _supervise(words: list[str], lock: Lock, kill_after: float) -> int | None:
         target = sign * child.pid
         while child.poll() is None:
             while received:
-                # The terminal has sent Ctrl-C and its like to a command in its own group, too.
+                # The terminal has sent Ctrl-C and similar signals to a command in its own group, too.
                 if (pending := received.pop(0)) == signal.SIGTERM or has_group:
                     _signal(target, pending)
             if lock.lost.wait(_POLL_INTERVAL):

@@ -13,19 +13,29 @@ from collections import Counter
 from collections.abc import Callable
 from datetime import datetime, timedelta
 
-from coterie._cli._shared import add_cluster, add_trust, trust
+from coterie._cli._shared import add_cluster, add_notes, add_trust, trust
 from coterie._cluster.operations.logs import LEVELS, Record, read
 from coterie.exceptions import ConfigError
 
 _UNITS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 
+_NOTES = """
+The level warning has refusals and failures, info adds elections and lost members, and debug adds client
+connections. A repeated refusal is logged once a minute.
+
+Times are converted to this machine's clock. --follow continues across restarts of members. The exit status is
+1 if no member answers.
+"""
+
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.description = (
-        "Prints the records that the members have kept since their start, merged by time: the last 1,000 of each level. "
-        "It needs no majority, and says which members do not answer."
+        "Prints the log records of all members, merged by time. Each member keeps its last 1,000 records "
+        "of each level in memory. The command needs no majority, and names the members that do not "
+        "answer."
     )
+    add_notes(command, _NOTES)
     add_cluster(command, timeout=2.0)
     command.add_argument("--since", metavar="SPAN|TIME", help="90s, 10m, 2h, 1d; or 23:59, 2020-12-31T23:59")
     command.add_argument(
@@ -33,7 +43,7 @@ def declare(command: argparse.ArgumentParser) -> None:
         type=str.lower,
         choices=LEVELS,
         default="info",
-        help="the least level; debug adds the connections of clients (default %(default)s)",
+        help="the lowest level to print (default %(default)s)",
     )
     command.add_argument(
         "--grep", metavar="PATTERN", help="a regular expression to look for in 'member: text'"
@@ -41,9 +51,7 @@ def declare(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--count", action="store_true", help="print how many records each member has of each level"
     )
-    command.add_argument(
-        "-f", "--follow", action="store_true", help="go on printing new records until Ctrl-C"
-    )
+    command.add_argument("-f", "--follow", action="store_true", help="keep printing new records until Ctrl-C")
     add_trust(command)
 
 
@@ -63,7 +71,7 @@ def _filter(args: argparse.Namespace) -> Callable[[Record], bool]:
     try:
         pattern = re.compile(args.grep or "")
     except re.error as error:
-        raise ConfigError(f"--grep is {args.grep!r}, which is no regular expression: {error}") from None
+        raise ConfigError(f"--grep is {args.grep!r}, which is not a regular expression: {error}") from None
     since, levels = _since(args.since), LEVELS[LEVELS.index(args.level) :]
     return lambda record: (
         record.time >= since

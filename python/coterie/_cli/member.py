@@ -13,7 +13,15 @@ import sys
 import time
 from typing import Any
 
-from coterie._cli._shared import add_settings, add_trust, log_to_stderr, peers_of, settings_of, trust
+from coterie._cli._shared import (
+    add_notes,
+    add_settings,
+    add_trust,
+    log_to_stderr,
+    peers_of,
+    settings_of,
+    trust,
+)
 from coterie._cluster.connect.environment import secret_in
 from coterie._cluster.member import measurements, reports
 from coterie._cluster.member.member import Member
@@ -25,25 +33,39 @@ _log = logging.getLogger("coterie.node")
 _POLL_INTERVAL = 0.1
 # Seconds for which a notice may wait for room in systemd's socket.
 _NOTIFY_TIMEOUT = 1.0
-# The values of the variable of an option that takes none.
+# The values that the environment variable of a flag may have.
 _SWITCH: dict[str, Any] = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
+
+_NOTES = """
+Each missing argument comes from the environment. Empty variables are ignored.
+- COTERIE_NAME is the member's name.
+- Each option has a variable, such as COTERIE_DATA_DIR for --data-dir.
+- COTERIE_INSECURE accepts true, yes, 1, false, no and 0.
+- COTERIE_SECRET and COTERIE_NEXT_SECRET contain the secrets themselves. Set either a secret or its file. Only
+  a file can change while the member runs.
+
+The member prints one line when it is listening. With Type=notify, it notifies systemd as soon as /readyz
+would succeed. On SIGHUP, it reloads its secrets and certificates, and logs whether it can use them.
+
+On SIGTERM, it hands over its leadership and its clients, and exits within four seconds. With many hundreds of
+clients, it waits until the last one has moved. The exit status is 0 after SIGTERM or Ctrl-C, and 1 after a
+failure.
+"""
 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.description = (
-        "Runs one member until SIGTERM or Ctrl-C. SIGHUP reloads its secrets and certificates."
+        "Runs one member until SIGTERM or Ctrl-C. The reference of coterie.Member has the details of each "
+        "setting."
     )
-    command.epilog = (
-        "What is left out comes from the environment: COTERIE_NAME, COTERIE_DATA_DIR for --data-dir, and so on. "
-        "COTERIE_SECRET and COTERIE_NEXT_SECRET have the secrets themselves."
-    )
+    add_notes(command, _NOTES)
     command.add_argument("name", nargs="?", help="the member's name, unique in the cluster")
     add_settings(
         command, Member, without=("name", "client_listen", "timeout", "secret", "next_secret", "tls")
     )
     add_trust(command)
-    text = "file with a secret that is enough to connect, too, while the cluster moves to it"
+    text = "file with an additional secret to accept while the cluster moves to that secret"
     command.add_argument("--next-secret-file", dest="next_secret", metavar="FILE", help=text)
     text = "serve /metrics for Prometheus, /health, /livez and /readyz"
     command.add_argument("--metrics", metavar="HOST:PORT", help=text)
@@ -57,7 +79,7 @@ def declare(command: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """One member, until SIGTERM, Ctrl-C or a failure."""
+    """Run one member until SIGTERM, Ctrl-C or a failure."""
     if args.from_parent:
         return _serve_parent(args.name)
     for action, default in args.defaults.items():
@@ -66,7 +88,7 @@ def run(args: argparse.Namespace) -> int:
     if args.name is None:
         raise ConfigError("the member's name is missing: give it as the first argument, or in COTERIE_NAME")
     if args.data_dir is None:
-        raise ConfigError("--data-dir is missing: name a folder for the data of this member")
+        raise ConfigError("--data-dir is missing: name a directory for the data of this member")
     log_to_stderr()
     settings: dict[str, Any] = settings_of(args, Member) | {"peers": peers_of(args.peers or "")}
     with Member(**settings, **trust(args)) as member, contextlib.ExitStack() as stack:

@@ -6,10 +6,11 @@ import argparse
 import json
 
 from coterie._cli._keys import add_client, client_of
+from coterie._cli._shared import add_notes
 from coterie._cli.status import fields_of, role_of
 from coterie.exceptions import ConfigError
 
-# Each change, and what is printed after it.
+# Each change, and the message that follows it.
 _CHANGES = {
     "add": "was added as an observer; `coterie members promote` gives it a vote",
     "remove": "was removed",
@@ -18,13 +19,27 @@ _CHANGES = {
     "transfer": "is the leader",
 }
 
+_NOTES = """
+Actions:
+- add: Adds a running member as an observer. Start that member first, with an empty directory, and with the
+  cluster's members and itself in --peers.
+- promote: Turns an observer into a voter, once it has caught up.
+- demote: Turns a voter into an observer.
+- transfer: Makes a voter the leader, for example before maintenance.
+- remove: Removes a member, even a stopped one. A leader is demoted first, so it may be an observer after an
+  error.
+
+Stop a removed member's process, because the member may never learn of its removal. It then fails /health but
+passes /livez and /readyz, and `coterie doctor` reports it as removed.
+"""
+
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.description = (
-        "Lists the members, or changes one. add: a running member with an empty directory becomes an observer. promote: it gets "
-        "a vote once it has caught up. demote: it loses the vote. transfer: it becomes the leader. remove: it leaves the cluster."
+        "Lists the members, or changes the membership. With --json, each member or change is one line."
     )
+    add_notes(command, _NOTES)
     command.add_argument("action", nargs="?", default="list", choices=("list", *_CHANGES))
     command.add_argument("name", nargs="?", help="the member's name")
     command.add_argument("address", nargs="?", help="for add: host:port where the new member listens")

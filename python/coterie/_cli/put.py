@@ -12,9 +12,11 @@ from coterie._cli._keys import add_client, client_of
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = "Sets a key. It prints nothing, or with --json the revision of the change."
+    command.description = (
+        "Sets a key. It prints nothing by default. With --json, it prints the revision of the change."
+    )
     command.add_argument("key", type=os.fsencode)
-    command.add_argument("value", type=os.fsencode, help="the value; - for all bytes of the standard input")
+    command.add_argument("value", type=os.fsencode, help="the value, or - to read it from standard input")
     add_client(command)
 
 

@@ -6,7 +6,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from coterie._cli._shared import peers_of, whole_number
+from coterie._cli._shared import add_notes, peers_of, whole_number
 from coterie._cluster.operations import archive_reader, backups
 from coterie._cluster.operations.archive_files import encode_state
 from coterie.exceptions import ConfigError
@@ -16,40 +16,76 @@ _ABOVE_MAX = 1 << 62
 # Warn above this fraction of the quota, because each key takes more bytes in the store than in the backup.
 _QUOTA_WARNING = 2 / 3
 
+_NOTES = """
+The members check that they were restored with the same backup, --at, --above, --quota and names in --peers.
+If they differ, they log an error and wait, and `coterie doctor` reports separate clusters. A restored member
+never joins an existing cluster, even one from the same backup.
+
+All keys are restored, even if they exceed --quota. If the command warns that the store may be full, start the
+members with a larger --quota. The history before the restored revision and the archiver's own keys are not
+restored.
+
+The command records each restore next to the backup (.NAME.restores) or in the archive (.restores), if it may
+write there. It uses that record to suggest --above for a later restore.
+
+Archives:
+- Restoring a revision gives the same keys as restoring a backup of that revision.
+- The archiver samples the cluster's revision four times a second. --at TIME therefore usually misses at most
+  a quarter of a second of changes, and never more than two seconds. If the archiver was away at that time,
+  the audit trail has the time of each revision.
+- If a full copy is damaged, the command warns and uses an earlier copy, provided that the archive has all
+  changes since then. --keep preserves those changes.
+
+You can restore and continue archives of releases before 0.4.0. Their files are less precise in two ways:
+- A key's create revision and version are derived from its changes. A key that was attached to a lease and
+  then set without one counts as created by that write. No recipe does this.
+- --at TIME relies on the times at which the files were written. It refuses a time at which the archiver was
+  restarting or reconnecting, but it cannot detect a slow object store.
+"""
+
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.description = (
-        "Creates the data folder of a member that starts with the keys of a backup. For a cluster of several members, "
-        "run this once for each member, with the same file and the same --peers; then start all of them. A single member "
-        "that has lost its folder is not restored: remove it from its cluster, and add it again with an empty folder."
+        "Creates the data directory of one member of a new cluster, from a backup or an archive. Run it "
+        "once for each member, with the same source and the same --peers, and then start all members. Do "
+        "not restore a single member that has lost its directory. Start it with an empty directory and "
+        "--join instead."
     )
+    add_notes(command, _NOTES)
     command.add_argument(
-        "file", help="a file written by `coterie backup`, or the place of a `coterie archive`"
+        "file", help="a file written by `coterie backup`, or the location of a `coterie archive`"
     )
     command.add_argument(
         "--at",
         metavar="TIME|REVISION",
-        help="which state of an archive: 2030-12-31T23:59, in local time, or a revision (default the latest)",
+        help="the state of an archive to restore: a local time such as 2030-12-31T23:59, or a revision (default: the latest)",
     )
     command.add_argument(
-        "--base", metavar="FILE", help="for a differential backup: the full one of its --since"
+        "--base", metavar="FILE", help="the full backup on which a differential backup is based"
     )
     command.add_argument(
         "--above",
         metavar="TOKEN",
         type=whole_number,
-        help="a fencing token or revision of a cluster that was restored before: the new cluster's tokens begin far above it",
+        help="a fencing token or revision of an earlier restored cluster; the new cluster's tokens start far above it",
     )
     command.add_argument(
-        "--data-dir", required=True, help="the member's data folder, which must not exist yet or be empty"
+        "--data-dir",
+        required=True,
+        help="the member's data directory, which must be new or empty, except for lost+found",
     )
     command.add_argument("--name", required=True, help="the member's name")
     command.add_argument(
         "--peers", default="", help="all members that are restored: a=host:port,b=host:port,…"
     )
     command.add_argument("--cluster", default="coterie", help="the cluster's name (default %(default)s)")
-    command.add_argument("--quota", type=whole_number, default=2 << 30, help="bytes (default %(default)s)")
+    command.add_argument(
+        "--quota",
+        type=whole_number,
+        default=2 << 30,
+        help="the new cluster's quota in bytes (default %(default)s)",
+    )
 
 
 def run(args: argparse.Namespace) -> int:
@@ -69,7 +105,7 @@ def run(args: argparse.Namespace) -> int:
     )
     if len(peers) > 1:
         print(
-            "The new cluster serves once all its members are restored and run. This folder cannot join an existing cluster."
+            "The new cluster serves once all its members are restored and run. This directory cannot join an existing cluster."
         )
     if size > _QUOTA_WARNING * args.quota:
         print(
@@ -96,7 +132,7 @@ def _warn_of_tokens(args: argparse.Namespace, earlier: int | None) -> None:
     if earlier is not None:
         print(
             f"coterie restore: warning: {args.file} was restored before, to begin at revision {earlier}. If that cluster has "
-            f"served, this one may issue the same fencing tokens again: then restore all members anew, with --above {earlier}",
+            f"served, this one may issue the same fencing tokens again: then restore all members again, with --above {earlier}",
             file=sys.stderr,
         )
     elif args.above is None:

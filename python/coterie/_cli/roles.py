@@ -1,4 +1,4 @@
-"""`coterie roles`: shows and changes the rights of users."""
+"""`coterie roles`: shows and changes the permissions of users."""
 
 from __future__ import annotations
 
@@ -8,20 +8,71 @@ import os
 from typing import Any
 
 from coterie import _coterie
-from coterie._cli._shared import DEFAULT_URL, add_cluster_name, add_trust, default_url, positive, trust
+from coterie._cli._shared import (
+    DEFAULT_URL,
+    add_cluster_name,
+    add_notes,
+    add_trust,
+    default_url,
+    positive,
+    trust,
+)
 from coterie._cluster.client.rules import user_name
 from coterie._cluster.connect.synchronous import Client
 from coterie._cluster.connect.urls import open_core
 from coterie._cluster.member.reports import report
 from coterie.exceptions import ConfigError
 
-# With the number of names that each takes.
+# Each action, and the number of names that it takes.
 _ACTIONS = {"list": 0, "grant": 1, "revoke": 1, "enable": 0, "disable": 0, "secret": 1, "whoami": 0}
 _RIGHTS = {
     "read": "keys to read and watch",
     "write": "keys to set and delete",
     "lock": "names of locks, semaphores and elections",
 }
+
+_NOTES = """
+Actions:
+- list: Prints the rules.
+- grant, revoke: Add or remove permissions. Without options, revoke removes all of them.
+- enable, disable: Turn all rules on or off.
+- secret: Prints a named secret. It is derived from the cluster's secret and the name, so members store
+  nothing about it.
+- whoami: Prints how the members identify this client.
+
+Rules:
+- Deleting a prefix needs one granted prefix that covers all of it. compare_and_swap needs read and write. A
+  transaction is refused if any step in either branch is forbidden.
+- A range, count or watch is refused if the user may read none of its keys. If the readable part of a watched
+  prefix changes, the watch ends with CompactedError, and the client must read the keys again. A mirror does
+  that automatically.
+- Only the user who created a lease can attach keys to it, renew it or end it. A user who loses the permission
+  for a held lock keeps the lock until releasing it.
+- Every client may read the status, list the members and run `coterie doctor`. Backups, archives, logs,
+  compact and disarm need administer.
+- A member that has just started may have outdated rules. Until it reaches a majority, restricted users get no
+  keys or logs from it, and their calls time out with UnavailableError. Use the members' own credentials to
+  read its logs.
+- A cluster holds about 20,000 rules. Deleting all keys does not delete them. A cluster with neither a secret
+  nor TLS cannot tell clients apart, and memory: restricts nobody.
+
+Certificates:
+- A certificate counts as a member's if its common name is the name of a current member, or the common name in
+  a current member's certificate. While roles are enabled, a new member needs a certificate with its own name,
+  or the certificate that all members share.
+- A client with a certificate of its own is identified by that certificate, even if it also has a named
+  secret.
+- A certificate without a common name has no user name. It counts as a member's only if its subject and
+  alternative names match a member's certificate. To tell such clients apart, give the members a secret as
+  well, and give each client a named secret.
+- Certificates that `coterie certs` created before release 0.3.0 have no name. If the members use them, roles
+  restrict no client that has one, so replace the members' certificates first. The user '' then stands for all
+  clients without a name.
+- A removed member's certificate becomes an ordinary user's, unless another member shares it. While roles are
+  enabled, its open connections are closed.
+- A member that has just started or has no leader may have missed a removal. Until it catches up, it gives
+  clients with another member's certificate only its status and health.
+"""
 
 
 def declare(command: argparse.ArgumentParser) -> None:
@@ -30,24 +81,30 @@ def declare(command: argparse.ArgumentParser) -> None:
         "%(prog)s [URL] {list | grant NAME | revoke NAME | enable | disable | secret NAME | whoami} [options]"
     )
     command.description = (
-        "A user is the name in a client's certificate or in its named secret, which `secret NAME` prints. `grant` adds "
-        "rights, `revoke` takes them back (without options: all), and `enable` puts them in force. Members, and clients with a "
-        "member's certificate or with the cluster's own secret, may always do everything."
+        "Shows and changes the permissions of users. A user is the name in a client's certificate or "
+        "named secret. Roles never restrict members, or clients that have a member's certificate or the "
+        "cluster's own secret."
     )
+    add_notes(command, _NOTES)
     command.add_argument(
         "words",
         nargs="*",
         metavar="[URL] ACTION [NAME]",
-        help=f"by default $COTERIE_URL or {DEFAULT_URL}, and list",
+        help=f"the default URL is $COTERIE_URL or {DEFAULT_URL}, and the default action is list",
     )
     command.add_argument("--url", help="the address, as an option")
     for right, what in _RIGHTS.items():
-        text = f"{what}; '' stands for all; may be given several times"
+        text = f"{what}; '' matches all; may be repeated"
         command.add_argument(f"--{right}", action="append", metavar="PREFIX", help=text)
-    command.add_argument("--administer", action="store_true", default=None, help="everything")
+    command.add_argument("--administer", action="store_true", default=None, help="allow everything")
     add_cluster_name(command)
-    command.add_argument("--json", action="store_true", help="print the rights as JSON")
-    command.add_argument("--timeout", type=positive, default=5.0, help="seconds (default %(default)s)")
+    command.add_argument("--json", action="store_true", help="print the permissions as JSON")
+    command.add_argument(
+        "--timeout",
+        type=positive,
+        default=5.0,
+        help="seconds to wait for each request; COTERIE_TIMEOUT is ignored (default %(default)s)",
+    )
     add_trust(command)
 
 

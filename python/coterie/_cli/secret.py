@@ -12,10 +12,11 @@ from coterie.exceptions import ConfigError
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.description = (
-        "Prints a new secret of 256 random bits. Give it to all members and clients of a cluster, in COTERIE_SECRET "
-        "or with --secret-file: it authenticates them, and encrypts their connections between machines."
+        "Prints a new secret of 256 random bits. Give it to all members and clients of a cluster, in "
+        "COTERIE_SECRET or with --secret-file. The secret authenticates them and encrypts their "
+        "connections between machines."
     )
-    command.add_argument("file", nargs="?", help="write it to this new file, which only this user can read")
+    command.add_argument("file", nargs="?", help="write the secret to this new file, which only you can read")
 
 
 def run(args: argparse.Namespace) -> int:

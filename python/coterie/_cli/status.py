@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, NamedTuple
 
-from coterie._cli._shared import add_cluster, add_trust, counted, trust
+from coterie._cli._shared import add_cluster, add_notes, add_trust, counted, trust
 from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.client.values import MemberInfo, Status
 from coterie._cluster.connect.synchronous import Client
@@ -21,9 +21,18 @@ from coterie.exceptions import AuthError, CoterieError, UnavailableError
 # The fields that are ids. JSON has them also as text, because JavaScript and jq round numbers above 2**53.
 _IDS = ("id", "cluster", "member", "leader")
 
+_NOTES = """
+The list of members comes from the leader, or else from the member with the most recent log. Below the table,
+the command reports a full store, and running members that were removed, are waiting for their peers, or
+belong to another cluster. Users who are restricted by roles do not see the number of keys.
+
+With --json, each id appears both as a number and as text (id_hex), because JavaScript and jq round numbers
+above 2**53.
+"""
+
 
 class _Answer(NamedTuple):
-    """What a member says about itself, its log and the others."""
+    """A member's report about itself, its log and the other members."""
 
     id: int
     name: str
@@ -39,6 +48,11 @@ class _Answer(NamedTuple):
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
+    command.description = (
+        "Prints the members, how far each one lags, and the size of the store. Without a majority, it "
+        "still shows which members answer, and exits with status 1."
+    )
+    add_notes(command, _NOTES)
     add_cluster(command, timeout=5.0)
     command.add_argument(
         "--check",
@@ -58,7 +72,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _show(args: argparse.Namespace) -> list[str]:
-    """Print the members of a cluster as a table or as JSON. Return what `--check` complains of.
+    """Print the members of a cluster as a table or as JSON. Return the problems that `--check` reports.
 
     Without a majority, the exception about the missing leader is raised after that.
     """
@@ -103,7 +117,7 @@ def _show(args: argparse.Namespace) -> list[str]:
     if status is None:
         if members and 2 * len(silent) >= len(members):
             print(
-                "If these members are lost for good, `coterie backup --help` says how to go on without them."
+                "If these members are lost for good, `coterie backup --help` says how to continue without them."
             )
         raise trouble or UnavailableError("no leader answers")
     print(f"term {status.term}, revision {status.revision}: {keys}{status.bytes:,} bytes")
@@ -121,7 +135,7 @@ def _store_status(client: Client) -> tuple[Status | None, str, UnavailableError 
 
 
 def _print_others(members: list[MemberInfo], answers: dict[str, _Answer]) -> None:
-    """Name those that answer, but are no members."""
+    """Print the processes that answer but are not members of this cluster."""
     ids = {member.id for member in members}
     for address, answer in answers.items():
         if answer.id in ids:
@@ -160,7 +174,7 @@ def _hex(id: int) -> str:
 def _keys(client: Client) -> str:
     """Return the number of keys for the last line; nothing if roles may hide some from this user."""
     try:
-        client.kv.entry(ROLES_KEY)  # which only administrators may
+        client.kv.entry(ROLES_KEY)  # only administrators may read this key
         return f"{counted(client.kv.count(), 'key')}, "
     except AuthError:
         return ""
@@ -207,7 +221,7 @@ def _progress(status: Status | None, log: tuple[int, int] | None) -> str:
 
 
 def role_of(member: MemberInfo) -> str:
-    """Return what a member is in its cluster."""
+    """Return a member's role in its cluster."""
     if member.leads:
         return "leader"
     return "observer" if member.vote is None else "voter"

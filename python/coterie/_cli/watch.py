@@ -7,22 +7,24 @@ import itertools
 import os
 import sys
 
-from coterie._cli._keys import add_client, client_of, print_entry
-from coterie._cli._shared import whole_number
+from coterie._cli._keys import ENTRY_NOTES, add_client, client_of, print_entry
+from coterie._cli._shared import add_notes, whole_number
 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.description = (
-        "Prints a line for each change until Ctrl-C: the revision, put or delete, the key and the value."
+        "Prints one line for each change until Ctrl-C. A line has the revision, the word put or delete, "
+        "the key and the value. With --json, that word is in the field kind."
     )
+    add_notes(command, ENTRY_NOTES)
     keys = command.add_mutually_exclusive_group()
-    keys.add_argument("prefix", nargs="?", type=os.fsencode, help="only keys that begin with this")
+    keys.add_argument("prefix", nargs="?", type=os.fsencode, help="only keys with this prefix")
     keys.add_argument("--key", type=os.fsencode, help="only this key")
     command.add_argument(
-        "--start-revision", type=whole_number, help="begin with this revision instead of the next one"
+        "--start-revision", type=whole_number, help="start at this revision instead of the next one"
     )
-    command.add_argument("--limit", type=whole_number, help="end after this many changes")
+    command.add_argument("--limit", type=whole_number, help="exit after this many changes")
     add_client(command)
 
 

@@ -23,7 +23,7 @@ class Member(Client):
     """One member of a cluster, in this process, which starts and stops without blocking the event loop.
 
     It takes the arguments of `coterie.Member`, and starts with ``async with`` or ``await``. From then on it is also a
-    `Client`. A start or a `close` that is cancelled leaves no member running.
+    `Client`. If you cancel the start or `close`, no member is left running.
 
     Examples
     --------
@@ -47,7 +47,7 @@ class Member(Client):
         self._changing = asyncio.Lock()
 
     async def start(self) -> Self:
-        """Read the data directory and begin to listen, unless that is done. It raises what `coterie.Member` raises."""
+        """Start the member, unless it is already running. Raises the same errors as `coterie.Member`."""
 
         def start() -> None:
             member = self._running = blocking.Member(self._name, **self._options)
@@ -87,7 +87,7 @@ class Member(Client):
 
     @property
     def role(self) -> str:
-        """The member's present role; see `coterie.Member.role`."""
+        """The member's current role; see `coterie.Member.role`."""
         return self._started().role
 
     async def wait_for_leader(self, timeout: float = 10.0) -> str:
@@ -102,14 +102,14 @@ class Member(Client):
             await asyncio.sleep(POLL_INTERVAL)
 
     async def wait_closed(self) -> None:
-        """Wait until the member has ended. If it has stopped by itself, as after a disk failure, raise the cause."""
+        """Wait until the member has stopped. If a failure stopped it, such as a disk error, raise that error."""
         member = self._started()
         while not member._member.has_ended():  # noqa: ASYNC110 - the member's threads never call Python
             await asyncio.sleep(10 * POLL_INTERVAL)
         member._raise_if_failed()
 
     async def close(self) -> None:
-        """Shut the member down in order, as `coterie.Member.close` does. Closing twice is allowed."""
+        """Shut the member down cleanly, as `coterie.Member.close` does. Closing twice is allowed."""
         async with self._changing:
             await self._close()
 

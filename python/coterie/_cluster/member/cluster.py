@@ -37,22 +37,24 @@ _ANSWER_TIMEOUT = 30.0
 
 @public("coterie")
 class Cluster:
-    """A cluster of several members on this machine, each with its own write-ahead log and port.
+    """A cluster of several members on this machine, for tests and experiments.
+
+    Each member has its own write-ahead log and port. The environment variables of ``coterie member`` have no effect.
 
     Parameters
     ----------
     members : int, default 3
         The number of members. They are named ``n0``, ``n1`` and so on.
     data_dir : path-like, optional
-        The directory that contains a directory for each member. By default a temporary directory, which `close`
-        deletes.
+        The directory that contains a directory for each member. It keeps the data for the next start. The default is a
+        temporary directory, which `close` deletes.
     processes : bool, default False
-        Whether each member runs in a child process (an interpreter that runs ``coterie member``, and ends
-        with this process) or in threads of this process.
+        Run each member in a child process, which exits with this process. By default, the members run in threads
+        of this process.
     timeout : float, default 10.0
         Seconds within which a leader must be elected.
     **settings
-        Settings of each member; see `Member`. `audit` names a directory here, which gets a file for each member.
+        Settings of each member; see `Member`. Here, `audit` names a directory, which gets one file for each member.
 
     Attributes
     ----------
@@ -66,15 +68,15 @@ class Cluster:
     Raises
     ------
     ConfigError
-        A setting is wrong; nothing was started.
+        A setting is invalid. Nothing was started.
     UnavailableError
-        No leader was elected in time; all members were stopped.
+        No leader was elected in time. All members were stopped.
 
     Notes
     -----
-    A member is given by its number, which counts from 0, by its name, or as a `MemberInfo` from
-    `Client.members`. `kill`, `pause` and `partition` simulate the failures of machines and networks, so that
-    a program can be tested against them. A notebook displays a cluster as a table of its members.
+    Methods take a member's number, which counts from 0, its name, or a `MemberInfo` from `Client.members`. `kill`,
+    `pause` and `partition` simulate failures of machines and networks, so that you can test a program against them.
+    A notebook displays a cluster as a table with each member's name, address, role, term and applied entries.
 
     Examples
     --------
@@ -149,7 +151,7 @@ class Cluster:
 
     @property
     def leader(self) -> int | None:
-        """The number of the leader; None while there is none."""
+        """The leader's number, or None while there is no leader."""
         # A leader that is cut off may not know yet that it was replaced, so the latest term decides.
         terms = {
             status["term"]: number
@@ -218,22 +220,23 @@ class Cluster:
     # Failures and restarts of members
 
     def kill(self, number: MemberName | None) -> None:
-        """Kill a member without warning: with SIGKILL, or with the same effect if it runs in threads.
+        """Kill a member without warning.
 
+        A child process gets SIGKILL, and a member in threads stops with the same effect.
         Data that the member had not made durable is lost, and the member notifies neither members nor
         clients.
 
         Parameters
         ----------
         number : int or None
-            The member. `leader` can be passed as it is, even though it may be None.
+            The member. You can pass `leader` directly, even though it may be None.
 
         Raises
         ------
         UnavailableError
             `number` is None, because no member leads.
         StoppedError
-            The member does not run.
+            The member is not running.
         """
         number = self._number(number)
         self._running(number).kill()
@@ -241,7 +244,7 @@ class Cluster:
         self._paused.discard(number)
 
     def stop(self, number: MemberName | None) -> None:
-        """Shut a member down in order: it transfers its leadership, and notifies members and clients."""
+        """Shut a member down cleanly. It transfers its leadership and notifies members and clients."""
         number = self._number(number)
         self._running(number).close()
         self._members[number] = None
@@ -292,7 +295,7 @@ class Cluster:
                 member.heal()
 
     def close(self) -> None:
-        """Shut all members down in order, and delete the directory if it is temporary."""
+        """Shut all members down cleanly, and delete the directory if it is temporary."""
         # A suspended process does not handle SIGTERM, and would have to be killed.
         for number in tuple(self._paused):
             self.resume(number)
@@ -396,7 +399,7 @@ class _Thread:
         self.member.close()
 
     def signal(self, number: signal.Signals) -> None:  # noqa: ARG002 - a process could
-        raise ConfigError("members that are threads cannot be paused; make the cluster with processes=True")
+        raise ConfigError("members that are threads cannot be paused; create the cluster with processes=True")
 
     def partition(self, name: str) -> None:
         self.member._member.partition(name)

@@ -1,4 +1,4 @@
-"""Where a member listens, and which secret it has, if its caller does not say."""
+"""The defaults for a member's listen address and secret."""
 
 from __future__ import annotations
 

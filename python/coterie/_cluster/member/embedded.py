@@ -31,25 +31,25 @@ _hosts: set[Host] = set()
 
 
 def embed(name: str, *, data_dir: str | os.PathLike[str], **options: Any) -> Client:
-    """Return a client of a cluster whose member on this machine runs inside the processes that call this function.
+    """Run this machine's member inside your program's processes, and return a client of its cluster.
 
-    Call it once, when the program is imported. Of all processes with the same `data_dir`, one runs the member, and
-    another takes over when that one exits or closes its client. The call does not wait for a majority.
+    Call it once, when your program is imported. One of the processes that share `data_dir` runs the member. Another
+    process takes over when the first exits or closes its client. The call does not wait for a majority.
 
     Parameters
     ----------
     name
-        The member's name: the same in all processes of this machine, and unique in the cluster.
+        The member's name. It must be the same in all processes on this machine, and unique in the cluster.
     data_dir
         The member's directory.
     **options
-        The other arguments of `Member`. `join` and those that `connect` has, too, come from the environment if they
-        are left out.
+        The other arguments of `Member`. If you omit `join` or an argument that `connect` also has, its value comes
+        from the environment.
 
     Raises
     ------
     ConfigError, StorageError
-        As for `Member`, in the process that starts the member. A process that takes over logs them, and tries again.
+        The member could not start; see `Member`. A process that takes over later logs these errors and retries.
 
     Examples
     --------
@@ -114,7 +114,7 @@ class Host:
         self.reset()
 
     def reset(self) -> None:
-        """Have no lock, member or thread."""
+        """Forget the lock, the member and the thread."""
         self._lock: int | None = None
         self._member: Member | None = None
         self._thread: threading.Thread | None = None

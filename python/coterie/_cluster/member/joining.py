@@ -29,7 +29,7 @@ _ANSWER_TIMEOUT = 2.0
 def must_join(known: Sequence[MemberInfo], url: str, data_dir: Path, trust: dict[str, Any]) -> bool:
     """Return whether a member has yet to join the cluster at `url`. Its log names the members `known`."""
     if not known and (data_dir / "restored").exists():
-        raise ConfigError("a restored folder begins a new cluster: start it without `join`")
+        raise ConfigError("a restored directory starts a new cluster: start it without `join`")
     if not known or (data_dir / MARKER).exists():
         return True
     # A member that was first started without `join` has formed a cluster, of which the others would get no write.
@@ -38,7 +38,7 @@ def must_join(known: Sequence[MemberInfo], url: str, data_dir: Path, trust: dict
         others = [] if answer is None else members_of(answer)
         if others and all(each.id != known[0].id for each in others):
             raise ConfigError(
-                f"{data_dir} has a cluster of its own, and {address} has another: start it without `join`, or join with an empty folder"
+                f"{data_dir} has a cluster of its own, and {address} has another: start it without `join`, or join with an empty directory"
             )
     return False
 
@@ -53,9 +53,9 @@ def _ask(address: str, trust: dict[str, Any], question: str) -> Any:
 
 
 class Joining:
-    """A thread that removes the member's namesake, adds the member and promotes it.
+    """A thread that removes an old member with the same name, adds the member and promotes it.
 
-    Each attempt begins with what the cluster has, so a restart or an unknown outcome at any step does no harm.
+    Each attempt starts from the cluster's current membership, so a restart or an unknown outcome at any step does no harm.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class Joining:
         self._thread.start()
 
     def close(self) -> None:
-        """End the thread. The next start of the member goes on from here."""
+        """End the thread. The next start of the member continues from here."""
         self._stopping.set()
         self._client.close()
         self._thread.join()

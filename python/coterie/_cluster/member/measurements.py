@@ -56,7 +56,7 @@ def why_not_alive(member: Member) -> str:
 
 
 def why_not_ready(member: Member) -> str:
-    """Return why a supervisor should not go on to the next member yet; an empty text if it may."""
+    """Return why a supervisor should not continue with the next member yet; an empty text if it may."""
     try:
         member._core.store_status(_TIMEOUT)
     except CoterieError:

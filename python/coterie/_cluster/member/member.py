@@ -35,93 +35,114 @@ from coterie.exceptions import AuthError, ConfigError, NotLeaderError, StoppedEr
 
 @public("coterie")
 class Member(Client):
-    """One member of a cluster, in this process: a Raft node with a journal on the disk and a TCP port.
+    """One member of a cluster: a Raft node in this process, with a write-ahead log on disk and a TCP port.
 
-    A member is also a client of its cluster: `kv`, `lock`, `election`, `watch` and the other methods work as
-    on the client that `connect` returns, but the requests reach this member without the network.
+    A member is also a client of its cluster. `kv`, `lock`, `election`, `watch` and the other methods work as they
+    do on the client that `connect` returns, but requests reach this member without using the network.
 
     Parameters
     ----------
     name : str
-        The member's name, unique in the cluster.
+        The member's name, which must be unique in the cluster.
     listen : str, optional
-        ``host:port`` for other members and clients; by default this member's entry in `peers`. Without that entry, or
-        with `advertise`, the default is port 7433 of 127.0.0.1 or, with `join`, of the address from which this machine
-        reaches the cluster. Port 0 picks a free port at the first start, and the same port at each later start.
+        The ``host:port`` on which the member listens. The default is this member's entry in `peers`. Set `listen` if
+        that entry is not an address of this machine, or is a name that ``/etc/hosts`` maps to loopback. If there is
+        no such entry, or if you set `advertise`, the default is ``127.0.0.1:7433``. With `join`, the default host is
+        instead the address from which this machine reaches the cluster. Port 0 picks a free port at the first start,
+        and later starts reuse that port.
     advertise : str, optional
-        ``host:port`` at which other members and clients reach this member, if that differs from `listen`.
+        The ``host:port`` at which other members and clients reach this member, if it differs from `listen`. When a
+        member's address changes, the member tells the others.
     peers : mapping of str to str, optional
-        Names and ``host:port`` of all initial members, including this one. Used only at the first start;
-        later the replicated log determines the members. Without `peers`, the member forms a cluster of its
-        own.
+        The names and addresses of all initial members, including this one. The cluster forms when all of them reach
+        each other. After that, the replicated log holds the membership, and `peers` only helps to find members whose
+        addresses have changed. If all addresses change, restart the members with the new addresses in `peers`.
+        Without `peers` or `join`, a new member forms a cluster of its own.
     join : str, optional
-        The address of a running cluster, ``coterie://host:port,…``, to which a member without data adds itself. It
-        takes the place of a member of its name that does not run, catches up, and gets its `role`; `wait_for_leader`
-        waits for that. Such a member never forms a cluster, not even with `peers`. One that has joined ignores `join`.
+        The URL of a running cluster, ``coterie://host:port,…``, to which a new member adds itself. The member catches
+        up and takes its `role`, and `wait_for_leader` waits for that. See the notes below.
     data_dir : path-like
-        The member's folder, which is created if it does not exist. No other process may use it.
+        The member's data directory, which is created if it does not exist. No other process may use it.
     client_listen : None
-        Reserved for an interface that is compatible with etcd.
+        Reserved for an etcd-compatible interface.
     cluster : str, default "coterie"
         The cluster's name. The member refuses members and clients that use another name.
     secret : bytes, path-like or False, optional
-        The shared secret with which members and clients authenticate, or the path of a file that contains it;
-        False: no secret. By default, on loopback, the secret comes from a file of this user below
-        ``~/.local/state/coterie``, which is created if it does not exist. A given file is read again for each
-        connection, and a line ``also-accept: SECRET`` in it names a further secret to accept. Off loopback, without
-        `tls` and `insecure`, the member needs a secret, by default that of ``COTERIE_SECRET`` or
-        ``COTERIE_SECRET_FILE``, and encrypts all connections with TLS 1.3. ``coterie secret`` makes one.
+        The shared secret with which members and clients authenticate, or the path of a file that contains it. It must
+        have at least 16 bytes, and ``coterie secret`` creates one. False disables the secret. A file is reread for each
+        connection, and a line ``also-accept: SECRET`` in the file names another secret to accept.
+
+        On loopback, the default is the file ``~/.local/state/coterie/CLUSTER.secret``, or the same file under
+        ``$XDG_STATE_HOME``. The first member or client creates that file, and only the current user can read it.
+
+        On other addresses, a member without `tls` and `insecure` requires a secret and encrypts all connections with
+        TLS 1.3. The default then comes from ``COTERIE_SECRET`` or ``COTERIE_SECRET_FILE``. A member reads no other
+        variables of ``coterie member``.
     next_secret : bytes or path-like, optional
-        A secret that is enough to connect, over TLS, beside what the other settings accept. It lets a cluster with
-        certificates, or without any protection, move to a secret while it serves.
+        An additional secret that is sufficient to connect over TLS. It lets a cluster with certificates, or without any
+        protection, move to a secret without downtime.
     tls : tuple of three path-likes or bytes, optional
-        Certificate, private key, and certificate of the authority that signed all certificates, in PEM; see
-        ``coterie certs``. The authority's certificate may be followed by its revocation list.
+        The member's certificate, its private key, and the certificate of the certificate authority, in PEM. If you
+        also set `secret`, the member checks both.
+
+        The authority's file may also contain one version 2 revocation list for each issuer. Revocation works with or
+        without roles, and a list stays in force after its renewal date. A new authority needs a different name than an
+        authority that has a list. A client whose file contains the list refuses to connect to a revoked member.
     insecure : bool, default False
-        Allow plain text, and no secret, on other addresses than loopback.
+        Allow plain text on non-loopback addresses, with or without a secret. An attacker on the network can then read
+        connections and send commands on them.
     role : {"voter", "observer"}, default "voter"
-        The member's role when the cluster is formed or joined; an observer replicates all data but has no vote.
+        The member's role when it forms or joins the cluster; an observer replicates all data but does not vote.
     timeout : float, default 5.0
         Seconds that each request waits for a quorum.
     election_timeout : float, default 0.3
-        Seconds after which a follower that receives nothing from a leader starts an election.
+        Seconds that a follower waits for a silent leader before it starts an election. Each wait is randomly extended
+        to up to twice this time. A leader that hears nothing from a majority for this time steps down.
     heartbeat_interval : float, optional
-        Seconds between a leader's heartbeats; by default 0.05, or a third of `read_lease` if that is given.
+        Seconds between a leader's heartbeats; by default 0.05, or a third of `read_lease` if that is set.
     read_lease : float, optional
-        Seconds for which followers promise not to elect another leader. With such a lease, reads in the
-        leader's process need no answer from other members. All members must have the same value, and the
-        speeds of their clocks must not differ by more than a tenth.
+        Seconds for which followers promise not to elect another leader. Reads in the leader's process then need no
+        response from other members. All members must have the same value. Their clocks need not show the same time,
+        but must run at the same speed to within a tenth.
     grace : float or None, default 0.03
-        Seconds after the end of a client's connection until its locks and leaderships are released, or longer if
-        the client needs more time to connect again; None: when their time to live has passed.
+        Seconds that a client keeps its locks and leaderships after its connection closes. For a distant client or a
+        busy machine, it grows to 16 round trips, but to at most 3 seconds. With None, locks are released only when
+        their time to live has passed.
     history : float or None, default 3600.0
-        Seconds for which old revisions can be read, unless they take more than an eighth of `quota`; None:
-        until a client compacts them.
+        Seconds for which old revisions stay readable. If the history exceeds an eighth of `quota`, its older half is
+        discarded until the rest fits. The last 64 revisions stay for three more seconds, unless the store is three
+        quarters full. A burst of writes can still fill the store first. With None, revisions stay until a client
+        compacts them.
     quota : int, optional
-        The greatest size of the store, in bytes; by default the cluster keeps its quota, and a new one has 2 GiB.
-        The leader's value counts for the whole cluster, so give all members the same. To change the quota,
-        restart them one by one with the new value.
+        The maximum size of the store, in bytes; by default the cluster keeps its quota, and a new cluster has 2 GiB.
+        The leader's value applies to the whole cluster, so give all members the same value. While the values differ,
+        the quota changes with the leader, and a member whose value is not in effect logs a warning. A change does not
+        affect writes that were already acknowledged or refused. The quota can change only after all members support
+        format 5. Until then, give new members the cluster's current quota.
     segment_bytes : int, default 64 MiB
-        The size of the journal's files, in bytes. Disk space for one file is reserved ahead, so choose a
-        small value for a small disk. The same amount, but at most 16 MiB, is kept in reserve, so that the
-        member can shut down in order when the disk is full.
+        The size of each file of the write-ahead log, in bytes. Files are preallocated, so choose a small value for a
+        small disk. The same amount, but at most 16 MiB, is set aside in the file ``reserve``. When the disk is full,
+        the member uses that space to finish its writes, transfers its leadership, and stops. It starts again only if
+        it can reserve that space.
     snapshot_entries : int, default 100,000
-        The number of writes after which the member takes a snapshot and begins a new journal. It does so
-        earlier if the writes reach 32 MiB.
+        The number of writes after which the member takes a snapshot and deletes the older log. It takes the snapshot
+        earlier if the writes reach 32 MiB. After a larger snapshot, it waits until the log is as large as that snapshot.
     format_version : int, optional
-        The newest version of the network and file formats that this member uses; by default the version of
-        this release. While members are upgraded one by one, use the version of the previous release, so that
-        a downgrade stays possible.
+        The newest version of the network and file formats that this member writes; by default the version of this
+        release. During a rolling upgrade, set it to the version of the old release to keep a downgrade possible.
     audit : path-like, optional
-        A file to which the member appends who has changed what, or was refused it. Each member needs its own, and
-        all write the same lines of JSON; ``coterie audit verify`` checks them.
+        A file to which the member appends each change and each refused change, with the user's name. Each member needs
+        its own file, and all members write the same lines of JSON. ``coterie audit verify`` checks the files.
     clients_max : int, default 4,096
-        The greatest number of clients that are connected to this member. The member raises the soft limit of open
-        files of its process to make room for them.
+        The maximum number of clients that are connected to this member. If all members are full, a new client
+        immediately gets an error that is both an `OverloadedError` and an `UnavailableError`. A client that was
+        connected before waits instead. The member raises its soft limit of open files to this number plus 1,024, as
+        far as the hard limit allows. Clients cannot use the last 64 file descriptors, or the last quarter if that is
+        fewer.
     watches_max : int, default 65,536
-        The greatest number of watches of one connected client.
+        The maximum number of watches of one connected client.
     leases_max : int, default 65,536
-        The greatest number of leases of one connected client. Locks with different names and the same time to live
+        The maximum number of leases of one connected client. Locks with different names and the same time to live
         share a lease.
 
     Attributes
@@ -134,15 +155,56 @@ class Member(Client):
     Raises
     ------
     ConfigError
-        A setting is wrong, the port is taken, or another process uses the folder; nothing was started.
+        A setting is invalid, the port is taken, or another process uses the directory. Nothing was started.
     StorageError
-        The disk failed, or the data on it is damaged.
+        The disk failed, or the data on it is damaged. The error's ``path`` and ``offset`` locate the damage, and the
+        member repairs nothing.
 
     Notes
     -----
-    All work is done by threads that never hold the GIL. The consensus protocol is Raft [1]_; a write is
-    acknowledged when a majority of the members has it on the disk. A member whose disk fails stops, and each
-    further request to it raises `StoppedError`.
+    All work is done by threads that never hold the GIL. The consensus protocol is Raft [1]_. A write is acknowledged
+    when a majority of the voters has it on disk, and writes that arrive during a sync share the next sync.
+
+    **Lifetime.** The member shuts down cleanly when the interpreter exits normally. A forked child process cannot use
+    its parent's `Member`, but other clients reconnect in the child.
+
+    **Failures.** A member whose disk fails logs the reason and stops. Each later request to it raises a `StoppedError`
+    with that reason. It never retries a failed sync, because the kernel may have dropped the unwritten data. A member
+    also stops if a leader would overwrite writes that it has already applied, which can happen after
+    ``coterie accept-loss``. Its error then explains how to save those writes.
+
+    **Elections.** When a leader's process exits, the others see its connections close and start an election without
+    waiting for `election_timeout`. The kernel frees the process's memory first, so a large store delays this slightly.
+    If only the connection broke, the election is needless but harmless. On a slow network, a receiver reports its
+    progress on a large value, and heartbeats and lease renewals overtake waiting values.
+
+    **Leases.** Renewing a lease needs no disk write. A new leader gives every lease its full time again, and so does a
+    leader that was suspended for longer than `election_timeout`. Members use a clock that keeps running while the
+    machine sleeps. After an outage, the holder of a lease with ``outlasts_outages=True`` has two seconds to reconnect
+    instead of `grace`, but no longer than the lease's time to live.
+
+    **Joining.** A member with `join` never forms a cluster, even if it has `peers`.
+
+    - If the cluster has a member with the same name, the new member removes it first. If that member answers within
+      two seconds, the new member stops with `ConfigError` instead.
+    - If the cluster has no majority, the member logs the reason and keeps trying. After a restart, it continues an
+      unfinished join.
+    - If the cluster refuses its secret or certificate, it stops with `AuthError`. With certificates and roles, the name
+      in its certificate needs the permission ``administer``, unless all members share that certificate.
+    - It raises `ConfigError` if its directory was just restored, or holds a different single-member cluster.
+    - A member that has joined, or was an initial member, ignores `join`. A demotion or a removal therefore stays in
+      effect.
+
+    **Formats.** Each connection uses the newest format that both ends support. Snapshots use the newest format that
+    all members support, and a member that has not connected yet counts as the oldest release. After a downgrade, a
+    member may need a snapshot that it cannot read. The leader then logs that a snapshot is waiting, and takes a new one
+    after the next write.
+
+    **Buffers.** The log in memory takes a sixteenth of the last snapshot's size, but at least 8 MiB. It grows to
+    64 MiB while a member lags, to 128 MiB while a snapshot is written, and to four times as much after a large
+    snapshot. A client's reads pause while 8 MiB of responses wait for it, and its watches pause at 4 MiB. The events of
+    one revision have no size limit, except for clients of releases before 0.4.0. Their watches end with `RequestError`
+    above 64 MiB.
 
     References
     ----------
@@ -152,11 +214,11 @@ class Member(Client):
     --------
     >>> import tempfile
     >>> import coterie
-    >>> with tempfile.TemporaryDirectory() as folder:
-    ...     with coterie.Member("a", listen="127.0.0.1:0", data_dir=folder) as member:
-    ...         member.kv["colour"] = "green"
-    ...     with coterie.Member("a", listen="127.0.0.1:0", data_dir=folder) as member:
-    ...         member.kv["colour"]
+    >>> with tempfile.TemporaryDirectory() as directory:
+    ...     with coterie.Member("a", listen="127.0.0.1:0", data_dir=directory) as member:
+    ...         member.kv["color"] = "green"
+    ...     with coterie.Member("a", listen="127.0.0.1:0", data_dir=directory) as member:
+    ...         member.kv["color"]
     b'green'
     """
 
@@ -285,7 +347,7 @@ class Member(Client):
         return role
 
     def wait_for_leader(self, timeout: float = 10.0) -> str:
-        """Wait until this member knows of a leader, and has joined if it is to. Return the leader's name.
+        """Wait until this member knows a leader and has finished joining. Return the leader's name.
 
         Parameters
         ----------
@@ -297,7 +359,7 @@ class Member(Client):
         UnavailableError
             This member has found no leader, or has not joined, after that time.
         AuthError, ConfigError
-            It cannot join, because the cluster refuses it or a member of its name runs. It has stopped.
+            The member cannot join and has stopped. The cluster refused it, or a member with the same name is running.
         """
         until = time.monotonic() + seconds("timeout", timeout, or_zero=True)
         while True:
@@ -344,9 +406,9 @@ class Member(Client):
         ...     first = cluster.member(0)
         ...     known = {first.name: first.address, "late": "127.0.0.1:0"}
         ...     with (
-        ...         tempfile.TemporaryDirectory() as folder,
+        ...         tempfile.TemporaryDirectory() as directory,
         ...         coterie.Member(
-        ...             "late", listen="127.0.0.1:0", peers=known, data_dir=folder, secret=cluster.secret
+        ...             "late", listen="127.0.0.1:0", peers=known, data_dir=directory, secret=cluster.secret
         ...         ) as late,
         ...     ):
         ...         first.add("late", late.address)
@@ -365,7 +427,7 @@ class Member(Client):
         self.members.demote(name, timeout=timeout)
 
     def remove(self, name: str, *, timeout: float | None = None) -> None:
-        """Remove a member from the cluster: this one or another one, whether it runs or not.
+        """Remove this or another member from the cluster, even if that member is stopped.
 
         Parameters
         ----------
@@ -395,7 +457,7 @@ class Member(Client):
             raise failure
 
     def close(self) -> None:
-        """Shut the member down in order: transfer its leadership, release its locks, and write all data.
+        """Shut the member down cleanly. It transfers its leadership, releases its locks, and writes all data.
 
         It waits for its clients to move to the leader, at most two seconds for each. Closing twice is allowed.
         """

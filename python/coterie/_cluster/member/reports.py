@@ -1,4 +1,4 @@
-"""What a member says about its own health, for `coterie doctor`, `coterie logs` and the metrics."""
+"""A member's report on its own health, for `coterie doctor`, `coterie logs` and the metrics."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ ARCHIVE = "coterie/archive/"
 
 
 class ArchiveState(NamedTuple):
-    """What `coterie archive` has noted in the cluster."""
+    """The state that `coterie archive` has stored in the cluster."""
 
     location: str
     runs: bool

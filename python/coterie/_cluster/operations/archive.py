@@ -57,7 +57,7 @@ _READING = 0.25
 _READINGS_MAX = 100_000
 # Seconds between two notes of how far an idle archive goes.
 _NOTING = 30.0
-# Seconds after which a location that does not answer counts as away, and the same after SIGTERM or Ctrl-C.
+# Seconds after which a location that does not answer counts as unavailable, and the same after SIGTERM or Ctrl-C.
 _LOCATION_TIMEOUT, _LOCATION_TIMEOUT_FINISHING = 20.0, 10.0
 # How many of the latest writes, and of the latest deletions, are compared with the cluster's history.
 _SAMPLES = 4
@@ -69,7 +69,7 @@ _PAUSE, _PAUSE_MAX = 1.0, 10.0
 _TIMEOUT = 30.0
 # The file that notes a refusal, because the cluster discards the history that shows its loss.
 _DIVERGED = ".diverged"
-# What passes by itself. A compaction may overtake a full copy.
+# Transient errors. A compaction may overtake a full copy.
 _OUTAGES = (CompactedError, LockLostError, OverloadedError, UnavailableError, UnknownOutcomeError)
 
 
@@ -284,7 +284,7 @@ class Archiver:
                     ):
                         raise  # at the start, this is a wrong argument
                     if not self._pause:
-                        _log.warning("nothing is archived until the place works again: %s", outage)
+                        _log.warning("nothing is archived until the location works again: %s", outage)
                     self._pause = min(2 * self._pause or _PAUSE, _PAUSE_MAX)
                     time.sleep(self._pause)
 
@@ -301,7 +301,7 @@ class Archiver:
                 with contextlib.suppress(QuotaError):
                     if not lock.acquire(timeout=_PAUSE):
                         _log.info(
-                            "waits for the archive's lock, which another process has, or an earlier connection for some seconds"
+                            "waits for the archive's lock, which another process holds. After a reconnect, the old connection holds it for a few seconds"
                         )
                         lock.acquire()
                     # Its `__exit__` releases it without hiding an exception of the block.
@@ -321,7 +321,7 @@ class Archiver:
         # An object store has no locks. Two processes then write the same changes twice, which restoring allows for.
         while self._is_locked() or not self._location.claim(held):
             if not has_waited:
-                _log.info("waits for another process, which archives")
+                _log.info("waits for another process that is archiving")
             has_waited = True
             time.sleep(_PAUSE)
             if not self._client.status().alarm:
@@ -346,7 +346,7 @@ class Archiver:
             return stored.decode()
         if not (self._had_identity(noted) if stored is None else stored.decode() == noted.cluster):
             raise ConfigError(
-                f"{self._location.address} has the archive of another cluster, or of this one before it was restored: use a new place"
+                f"{self._location.address} has the archive of another cluster, or of this one before it was restored: use a new location"
             )
         return noted.cluster
 
@@ -381,7 +381,7 @@ class Archiver:
             stored = None if changes else self._location.read_copy(copies[0]).get(IDENTITY_KEY)
             if stored is None or stored.value != cluster.encode():
                 raise ConfigError(
-                    f"{self._location.address} has files of an archive, but not its file `identity`: bring that back, or use a new place"
+                    f"{self._location.address} has files of an archive, but not its file `identity`: bring that back, or use a new location"
                 )
             self._samples = _Samples.of(self._location, copies)
             self._check_history(copies[-1].revision)
@@ -389,7 +389,7 @@ class Archiver:
             self._note(copies[0].revision)
 
     def _check_history(self, revision: int) -> None:
-        """Refuse to go on if the cluster has lost writes that the archive has, which ends with this revision."""
+        """Refuse to continue if the cluster has lost writes that the archive has, which ends with this revision."""
         if self._readings.take(_TIMEOUT) < revision or not self._samples.are_in(self._client):
             self._refuse()
 
@@ -409,7 +409,7 @@ class Archiver:
             self._location.write(_DIVERGED, b"%d" % self._location.identity().revision)
         raise ConfigError(
             f"{self._location.address} has writes that the cluster has lost, by `coterie accept-loss` or because older copies "
-            "of its folders were put back. Keep that archive, from which they can be restored, and use a new place"
+            "of its directories were put back. Keep that archive, from which they can be restored, and use a new location"
         )
 
     # Following
@@ -490,7 +490,7 @@ class Archiver:
     def _skip_gap(self, cause: CompactedError) -> None:
         after, revision = self._noted.revision, self._copy(follows_gap=True)
         _log.error(
-            "the changes after revision %d are lost for the archive, which goes on with a new full copy: %s",
+            "the changes after revision %d are lost for the archive, which continues with a new full copy: %s",
             after,
             cause,
         )
@@ -582,14 +582,14 @@ class Archiver:
             self._pause = 0.0
 
     def _check_location(self) -> None:
-        """Refuse to go on if the archive has vanished: changes alone restore nothing."""
+        """Refuse to continue if the archive has vanished: changes alone restore nothing."""
         if self._noted.revision and self._location.read("identity") is None:
             raise ConfigError(
-                f"the archive at {self._location.address} is gone: bring it back, or start this command again to begin a new one"
+                f"the archive at {self._location.address} is gone: bring it back, or start this command again to create a new one"
             )
 
     def _discard(self) -> None:
-        """Delete what is older than `keep`, except for what restoring a later time needs."""
+        """Delete the files that are older than `keep`, unless restoring a later time needs them."""
         if self._keep is None:
             return
         limit = (time.time() - self._keep) * 1000

@@ -117,7 +117,7 @@ def milliseconds() -> int:
 class Location:
     """The directory or the object store of an archive. A file is there as a whole, or not at all.
 
-    What the disk or the store refuses raises `StorageError`, and content that is missing or damaged `ConfigError`.
+    An error of the disk or the object store raises `StorageError`. Missing or damaged content raises `ConfigError`.
     """
 
     def __init__(self, address: str) -> None:
@@ -341,7 +341,7 @@ class Location:
             raise ConfigError(f"{self.address}/identity is missing: {_REMEDY}")
         if identity is None:
             raise ConfigError(
-                f"{self.address} is no archive: `coterie archive URL {self.address}` begins one"
+                f"{self.address} is not an archive: `coterie archive URL {self.address}` creates one"
             )
         return identity
 

@@ -44,7 +44,7 @@ class _File:
 
 @dataclass
 class Verdict:
-    """What `verify` has found."""
+    """The result of `verify`."""
 
     problems: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
@@ -80,7 +80,7 @@ def verify(paths: list[str]) -> Verdict:
     for file in files:
         if file.head.line < last.line and file.head.line not in continued:
             verdict.complain(
-                f"{file.path} ends with line {file.head.line} of the trail, but another file goes on to line {last.line}: its end "
+                f"{file.path} ends with line {file.head.line} of the trail, but another file continues to line {last.line}: its end "
                 "was cut off, unless its member was stopped or behind"
             )
     if not last.line:
@@ -89,7 +89,9 @@ def verify(paths: list[str]) -> Verdict:
         )
     if len(files) == 1:
         # No later line has the hash of the last one.
-        verdict.notes.append("a changed last line or a cut end shows only beside the file of another member")
+        verdict.notes.append(
+            "to detect a changed last line or a truncated file, also pass the file of another member"
+        )
     verdict.summary = (
         f"{count:,} lines up to revision {last.revision}; line {last.line} has the hash {last.hash}"
     )
@@ -103,7 +105,7 @@ def _read(file: _File, verdict: Verdict) -> Iterator[tuple[_Head, _File, bool]]:
         head, previous = _parse(text)
         is_gap = previous is None
         if head is None:
-            verdict.complain(f"{where} is no line of an audit trail")
+            verdict.complain(f"{where} is not a line of an audit trail")
             continue
         if not text.endswith(b"\n"):
             verdict.complain(f"{where} is incomplete")
@@ -155,7 +157,7 @@ def _check_gap(where: str, text: bytes, before: _Head, head: _Head, verdict: Ver
     else:
         verdict.notes.append(
             f"{where} stands for the lines {lines[0]} to {lines[1]}, up to revision {head.revision}: the member has caught up "
-            "by a snapshot, or has begun this file later"
+            "by a snapshot, or started this file later"
         )
 
 

@@ -66,7 +66,7 @@ def _check_cluster(url: str, serving: set[int], members_at: Callable[[str], set[
     if has_stranger:
         raise ConfigError(
             f"no backup was written: {url} has no majority, and another cluster answers at the addresses of its peers. To save "
-            "this member's keys, stop it, and name its folder in place of the address"
+            "this member's keys, stop it, and name its directory in place of the address"
         )
 
 

@@ -57,7 +57,9 @@ def _kept_authority(directory: Path) -> tuple[Path, Path]:
     # A new authority would silently make all certificates of the old one useless.
     if certificate.exists() != key.exists():
         there, missing = (certificate, key) if certificate.exists() else (key, certificate)
-        raise ConfigError(f"{there} exists, but {missing.name} is missing: restore it, or use another folder")
+        raise ConfigError(
+            f"{there} exists, but {missing.name} is missing: restore it, or use another directory"
+        )
     if not certificate.exists():
         public, secret = _coterie.make_authority()
         _write(key, secret, 0o600)

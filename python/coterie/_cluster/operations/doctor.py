@@ -1,4 +1,4 @@
-"""Finds what is wrong with a cluster, the cause first, each with a command to type."""
+"""Diagnoses a cluster. Each finding has a suggested command, and the root cause comes first."""
 
 from __future__ import annotations
 
@@ -19,21 +19,19 @@ from coterie._cluster.operations.examination import REFUSALS, Facts, Silence, ga
 
 #: Seconds for which members may run different releases, by default.
 UPGRADE_TIME = 3600.0
-# Days before it expires from which on a certificate is a finding.
+# A certificate is reported this many days before it expires.
 _WARNED_DAYS = 30
 # A disk is nearly full if less is free than this many times what the member's next files need.
 _SPARE = 4
-# The part of a limit from which on it is nearly reached.
+# The fraction of a limit above which it counts as nearly reached.
 _NEARLY = 0.8
 # Seconds for each of several syncs in a row, and for one that has not ended.
 _SLOW_SYNC, _HANGING_SYNC = 0.2, 2.0
 # Seconds by which a clock may differ from the others.
 _SKEW = 1.0
-# The format from which on the quota can change: `LOGGED_QUOTA_FROM` in `src/cluster/store`.
+# The first format in which the quota can change: `LOGGED_QUOTA_FROM` in `src/cluster/store`.
 _LOGGED_QUOTA_FROM = 5
-_RENEW = (
-    "coterie certs FOLDER NAME=HOST  # or your own authority; then replace the files, which needs no restart"
-)
+_RENEW = "coterie certs DIRECTORY NAME=HOST  # or your own authority; then replace the files, which needs no restart"
 
 
 class Finding(NamedTuple):
@@ -108,7 +106,7 @@ def diagnose(facts: Facts) -> list[Finding]:
     return findings
 
 
-# Rules. Each yields what it finds; the first ones name the causes of the later ones.
+# Rules. Each yields its findings. Earlier rules name the causes of later findings.
 
 
 def _access(facts: Facts) -> Iterator[Finding]:
@@ -127,7 +125,7 @@ def _access(facts: Facts) -> Iterator[Finding]:
             text, command = f"the certificate of {whose} has expired, by the clock of the other end", _RENEW
         elif facts.answers:
             text += ". Other members accept this client, so this one was started with other settings"
-            command = f"coterie member {name} … {option}  # restart it with what the other members have"
+            command = f"coterie member {name} … {option}  # restart it with the settings of the other members"
         yield Finding(silence.fault, name, text, command)
 
 
@@ -263,7 +261,7 @@ def _unformed(facts: Facts) -> Iterator[Finding]:
             None,
             f"the members form no cluster, because they begin with different data ({groups}): some were restored from another "
             "backup, with another --at, --above, --quota or --peers, or not at all",
-            "coterie restore FILE --name NAME --data-dir NEW_FOLDER --peers …  # for each member, with the same file and options",
+            "coterie restore FILE --name NAME --data-dir NEW_DIRECTORY --peers …  # for each member, with the same file and options",
         )
         return
     for address, answer in facts.answers.items():
@@ -272,7 +270,7 @@ def _unformed(facts: Facts) -> Iterator[Finding]:
                 "not formed",
                 answer.name,
                 f"{answer.name} ({address}) waits for the other members in its --peers: at the first start, all of them must run",
-                "coterie member NAME --data-dir FOLDER --peers …  # for each of the others",
+                "coterie member NAME --data-dir DIRECTORY --peers …  # for each of the others",
             )
 
 
@@ -287,7 +285,7 @@ def _strangers(facts: Facts) -> Iterator[Finding]:
                 "removed",
                 answer.name,
                 f"{answer.name} ({address}) still runs, but was removed from the cluster: it serves no requests",
-                "kill PID  # on its machine; to add it again, start it with a new folder",
+                "kill PID  # on its machine; to add it again, start it with a new directory",
             )
             continue
         names = [member.name for member in facts.members]
@@ -296,7 +294,7 @@ def _strangers(facts: Facts) -> Iterator[Finding]:
             len(answer.members) > 1 and any(member.name in names for member in answer.members)
         )
         cause = (
-            "one of the two was made by a restore"
+            "one of the two was created by a restore"
             if is_restored
             else "they were first started without each other in their --peers"
         )
@@ -305,10 +303,10 @@ def _strangers(facts: Facts) -> Iterator[Finding]:
             "separate clusters",
             answer.name,
             f"{answer.name} ({address}) does not belong to the cluster of {', '.join(names)}, but to another one, which {state}: "
-            f"{cause}. Its folder may have the only copy of some writes, so do not delete or empty it. Save its keys, and decide "
-            f"which cluster to keep. To add {answer.name} to the other one, move its folder aside, and start it with a new one",
+            f"{cause}. Its directory may have the only copy of some writes, so do not delete or empty it. Save its keys, and decide "
+            f"which cluster to keep. To add {answer.name} to the other one, move its directory aside, and start it with a new one",
             # Not by its address: a member without a majority serves no backup.
-            f"coterie backup FOLDER FILE --accept-loss  # on its machine, after you have stopped {answer.name}; the folder keeps its data",
+            f"coterie backup DIRECTORY FILE --accept-loss  # on its machine, after you have stopped {answer.name}; the directory keeps its data",
         )
 
 
@@ -333,7 +331,7 @@ def _late(facts: Facts) -> Iterator[Finding]:
                 "behind",
                 answer.name,
                 f"{answer.name} is {facts.committed - answer.applied:,} entries behind, and does not catch up within a second: "
-                "its disk, its processors or its network are slow, or it has just started",
+                "its disk, its CPU or its network is slow, or it has just started",
                 "coterie status  # again, to see whether it catches up",
             )
 
@@ -415,7 +413,7 @@ def _slow_disk(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             fault,
             name,
-            f"the disk of {name} ({report['folder']}) {what}, where some milliseconds are usual. Writes wait for it unless a majority "
+            f"the disk of {name} ({report['folder']}) {what}, where a few milliseconds are normal. Writes wait for it unless a majority "
             "has faster disks",
             f"iostat -x 1  # on the machine of {name}, to see whether the disk is busy or failing",
         )
@@ -447,8 +445,8 @@ def _settings(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 "different settings",
                 report["name"],
-                f"{report['name']} has --quota {wanted}, and the cluster's quota is {report['quota']}. The leader's option counts, once "
-                "all members use format 5. Give all members the same, or the quota changes with the leader",
+                f"{report['name']} has --quota {wanted}, and the cluster's quota is {report['quota']}. The leader's option applies once "
+                "all members use format 5. Give all members the same value, or the quota changes with the leader",
                 f"coterie member {report['name']} … --quota {report['quota']}  # or restart the others with --quota {wanted}",
             )
     for setting in ("quota", "read_lease"):
@@ -460,7 +458,11 @@ def _settings(facts: Facts) -> Iterator[Finding]:
                     "different settings",
                     report["name"],
                     f"{report['name']} has {option} {report[setting]}, and other members have {usual}. All must have the same, or "
-                    + ("their stores part when one is full" if setting == "quota" else "reads may be stale"),
+                    + (
+                        "their stores diverge when one is full"
+                        if setting == "quota"
+                        else "reads may be stale"
+                    ),
                     f"coterie member {report['name']} … {option} {str(usual).lower()}",
                 )
 
@@ -481,8 +483,8 @@ def _versions(facts: Facts) -> Iterator[Finding]:
             "mixed versions",
             member.name,
             f"{member.name} has used format {version} for {seconds / 60:,.0f} minutes, while other members have format {newest}. "
-            "What the new format brings does not work until all have it",
-            f"pip install --upgrade coterie  # on the machine of {member.name}; then restart it, without --format-version",
+            "The new format's features do not work until all members have it",
+            f"coterie --version  # on the machine of {member.name}; install the new release there, and restart it without --format-version",
         )
 
 
@@ -494,7 +496,7 @@ def _archive(facts: Facts) -> Iterator[Finding]:
         yield Finding(
             "archive stopped",
             None,
-            f"nothing is archived to {location}: the archiver has ended, or waits for that place to work again, as its log then says. "
+            f"nothing is archived to {location}: the archiver has ended, or is waiting for that location to work again, as its log then says. "
             "Changes are lost for the archive when the cluster discards its history. If the archive is no longer wanted, delete "
             f"the key {ARCHIVE}place",
             f"coterie archive URL {shlex.quote(location)}  # unless it runs",
@@ -529,7 +531,7 @@ def _certificates(facts: Facts) -> Iterator[Finding]:
             yield Finding(
                 "certificate unusable",
                 name,
-                f"{name} cannot use the files of its certificate ({trouble}). It goes on for now, but would not start again"
+                f"{name} cannot use the files of its certificate ({trouble}). It keeps running for now, but would not start again"
                 + (", and ignores all changes in that file, revocations too" if is_of_authority else ""),
                 f"coterie doctor URL  # again, after you have corrected the file of {name}"
                 if is_of_authority
@@ -558,13 +560,13 @@ def _expiries(facts: Facts) -> Iterator[Finding]:
                 authorities.add(when)
                 continue
             what = "an intermediate certificate in the chain" if number else "the certificate"
-            text = f"{what} of {name or 'this client'} {when}. Then nobody accepts it"
+            text = f"{what} of {name or 'this client'} {when}. After that, no member or client accepts it"
             yield Finding("certificate expires", name, text, _RENEW)
     for when in sorted(authorities):
         yield Finding(
             "certificate expires",
             None,
-            f"the certificate of the authority {when}. Members do not check its date, but other programs refuse all that it has signed",
+            f"the certificate of the authority {when}. Members do not check its date, but other programs refuse every certificate that it has signed",
             "cat NEW_AUTHORITY >> AUTHORITY_FILE  # on all machines; then replace the certificates, which needs no restart",
         )
 
@@ -604,7 +606,7 @@ def _remedy(silence: Silence, address: str, name: str = "NAME") -> str:
     host, _, port = address.rpartition(":")
     match silence.fault:
         case "stopped":
-            return f"coterie member {name} --data-dir FOLDER --listen {address}  # on its machine, with the same options as before; with an empty folder, never without --peers or --join"
+            return f"coterie member {name} --data-dir DIRECTORY --listen {address}  # on its machine, with the same options as before; with an empty directory, never without --peers or --join"
         case "silent":
             return f"ss -ltnp 'sport = :{port}'  # on its machine, to see which process listens there"
         case _:

@@ -123,7 +123,7 @@ def test_a_directory_of_another_cluster_joins_none(
     backup, peers = str(tmp_path / "backup"), "d=127.0.0.1:1,e=127.0.0.1:2"
     assert main(["backup", three.url, backup, "--secret-file", str(tmp_path / "secret")]) == 0
     assert main(["restore", backup, "--data-dir", str(tmp_path / "d"), "--name", "d", "--peers", peers]) == 0
-    with pytest.raises(ConfigError, match="a restored folder begins a new cluster"):
+    with pytest.raises(ConfigError, match="a restored directory starts a new cluster"):
         joiner(three, tmp_path)
     with joiner(three, tmp_path, "alone", join=None) as member:
         member.kv.put("colour", "green", timeout=TIMEOUT)

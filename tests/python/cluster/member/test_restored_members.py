@@ -165,7 +165,7 @@ def test_the_doctors_advice_saves_the_writes_of_an_old_member_that_returns(
     assert not file.exists()
     assert restores.ask("backup", "abc", str(file)) == 0
     returned.close()
-    values = {"FOLDER": str(restores.directory / "a"), "FILE": str(file)}
+    values = {"DIRECTORY": str(restores.directory / "a"), "FILE": str(file)}
     assert main([values.get(word, word) for word in finding["command"].partition("#")[0].split()[1:]]) == 0
     assert b"only on a" in file.read_bytes()
 

@@ -410,7 +410,7 @@ def test_a_place_that_refuses_writes_is_waited_for_and_the_doctor_says_so(
     eventually(lambda: archived.trouble(capsys)[0] == ["archive stopped"])
     obstacle.rmdir()
     archived.catch_up()
-    assert archived.log().count("until the place works again") == 1
+    assert archived.log().count("until the location works again") == 1
     assert archive_reader.verify(str(archived.location))[0] == []
     assert archived.restored(tmp_path / "new")[b"key"] == b"meanwhile"
 
@@ -515,7 +515,7 @@ def test_an_archive_is_not_continued_by_a_cluster_that_has_lost_its_last_writes(
     [journal] = (tmp_path / "a" / "wal").iterdir()
     journal.write_bytes(journal.read_bytes().replace(b"value 010", b"is damage"))
     assert main(["accept-loss", str(tmp_path / "a")]) == 0
-    assert re.search(r"fencing tokens again.*new place", capsys.readouterr().out, re.DOTALL)
+    assert re.search(r"fencing tokens again.*new location", capsys.readouterr().out, re.DOTALL)
     location = Location(str(archived.location))
     files = location.pieces()
     with start() as member:
@@ -592,7 +592,7 @@ def test_a_place_that_does_not_answer_is_reported_and_does_not_delay_the_end(
         with pytest.raises(KeyboardInterrupt):
             archiver.run()
         assert locks == [False], "by which the doctor knows"
-        assert re.search("until the place works again: .* has not answered", caplog.text)
+        assert re.search("until the location works again: .* has not answered", caplog.text)
         archiver._finish()
         assert re.search("not archived before the next start: .* has not answered", caplog.text)
     finally:
