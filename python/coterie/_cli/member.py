@@ -37,6 +37,8 @@ _NOTIFY_TIMEOUT = 1.0
 _SWITCH: dict[str, Any] = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 
 _NOTES = """
+--grace, --history and --read-lease also accept the value none.
+
 Each missing argument comes from the environment. Empty variables are ignored.
 - COTERIE_NAME is the member's name.
 - Each option has a variable, such as COTERIE_DATA_DIR for --data-dir.
