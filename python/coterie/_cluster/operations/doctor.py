@@ -294,7 +294,7 @@ def _strangers(facts: Facts) -> Iterator[Finding]:
             len(answer.members) > 1 and any(member.name in names for member in answer.members)
         )
         cause = (
-            "one of the two was created by a restore"
+            "one of the two was made by a restore"
             if is_restored
             else "they were first started without each other in their --peers"
         )
