@@ -64,7 +64,7 @@ class Members:
     def url(self) -> str:
         return "coterie://" + ",".join(self.addresses.values())
 
-    def start(self, *names: str, options: Sequence[str] = ()) -> None:
+    def start(self, *names: str, options: Sequence[str] = (), files: Sequence[int] = ()) -> None:
         peers = ",".join(f"{name}={address}" for name, address in self.addresses.items())
         for name in names:
             settings = {
@@ -85,6 +85,7 @@ class Members:
                     },
                     stdout=subprocess.DEVNULL,
                     stderr=log,
+                    pass_fds=files,
                 )
             self.processes[name] = process
             self.proxy.own(process.pid, name)
@@ -105,10 +106,10 @@ class Members:
             file.unlink()
 
     @contextlib.contextmanager
-    def restarted(self, name: str, *options: str) -> Iterator[None]:
+    def restarted(self, name: str, *options: str, files: Sequence[int] = ()) -> Iterator[None]:
         """Run a member with other options."""
         self.kill(name)
-        self.start(name, options=options)
+        self.start(name, options=options, files=files)
         try:
             until = time.monotonic() + TIMEOUT
             # While the member starts, the proxy closes connections.
@@ -413,16 +414,16 @@ def test_the_doctor_names_the_store_that_is_full(shared: Members) -> None:
 
 
 def test_the_doctor_names_the_member_with_few_file_descriptors(shared: Members) -> None:
-    await_health(shared)
-    process = shared.processes["b"].pid
-    limits = resource.prlimit(process, resource.RLIMIT_NOFILE)
-    time.sleep(1)  # until the connections of clients that have ended are closed
-    used = len(list(Path(f"/proc/{process}/fd").iterdir()))
-    resource.prlimit(process, resource.RLIMIT_NOFILE, (used + 3, limits[1]))
-    try:
+    # With so many open files, the member can be near its limit and still have room for the doctor's connections.
+    with ExitStack() as stack:
+        files = [stack.enter_context(Path(os.devnull).open("rb")).fileno() for _ in range(600)]
+        stack.enter_context(shared.restarted("b", files=files))
+        await_health(shared)
+        process = shared.processes["b"].pid
+        used = len(list(Path(f"/proc/{process}/fd").iterdir()))
+        _, hard_limit = resource.prlimit(process, resource.RLIMIT_NOFILE)
+        resource.prlimit(process, resource.RLIMIT_NOFILE, (used + 110, hard_limit))
         diagnosis = ask(shared)
-    finally:
-        resource.prlimit(process, resource.RLIMIT_NOFILE, limits)
     assert faults(diagnosis) == [("few file descriptors", "b")]
     assert f"prlimit --pid {process} --nofile=" in diagnosis["text"]
 
