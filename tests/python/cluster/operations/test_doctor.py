@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import refusing_address
+from waiting import eventually, refusing_address
 
 import coterie
 from coterie import _coterie
@@ -447,8 +447,8 @@ def test_the_doctor_names_the_disk_that_is_full_and_members_that_are_gone(shared
     assert "coterie member b --data-dir" in diagnosis["text"]
     assert "Writes need 2 of 3 voters, and 1 of them answered" in diagnosis["text"]
     shared.start("b", "c")
-    shared.leader()
-    # Without its process, only the folder can tell.
+    eventually(lambda: shared.leader() and faults(ask(shared)) == [("disk nearly full", "a")])
+    # Without its process, only the directory can tell.
     shared.kill("a")
     assert faults(ask(shared, "--data-dir", str(directory))) == [("disk full", "a")]
     (directory / "ballast").unlink()
