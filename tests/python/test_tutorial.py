@@ -63,5 +63,5 @@ def test_three_members_and_a_worker():
 def test_the_simulator_finds_the_flaw_of_a_running_total():
     report = python("-m", "pytest", "-q", "test_total.py").stdout
     assert "FAILED test_total.py::test_running_total" in report
-    assert "assert 15 <= 10" in report
+    assert "assert 15 == 10" in report
     assert "1 failed, 1 passed" in report

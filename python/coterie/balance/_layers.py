@@ -91,8 +91,8 @@ class Healthy(_Layer[Backend]):
     A request with an unknown outcome (a cancelled task, a lease that was never closed) does not count as a
     failure.
 
-    The rules are those of Envoy's outlier detection, without its pitfalls: a limit below one backend does not
-    disable ejection (envoyproxy/envoy#12076), and both the limit and the panic are reported (#2671, #40697).
+    The rules are those of Envoy's outlier detection, with two differences. A limit below one backend does not
+    disable ejection, and the statistics show when the limit or the panic threshold was reached.
 
     Examples
     --------

@@ -17,6 +17,8 @@ from coterie.exceptions import ConfigError, RequestError
 
 #: The content of a file, or its path.
 File = str | os.PathLike[str] | bytes
+#: The core checks this, too, but cannot name the source of a secret.
+SECRET_BYTES_MIN = 16
 
 
 def refused(name: str, value: object, expected: str) -> ConfigError:
@@ -143,8 +145,17 @@ def certificates(tls: Iterable[File] | None) -> tuple[File, File, File] | None:
     )
 
 
+def _may_be_secret(name: str) -> bool:
+    """Return whether a supposed path is more likely the secret itself, which no error may show."""
+    if len(name) < SECRET_BYTES_MIN or name.startswith(("/", ".", "~")):
+        return False
+    return not os.path.exists(name.partition("/")[0])  # noqa: PTH110 - `Path.exists` raises for a long name
+
+
 def secret_source(secret: File | Literal[False] | None) -> Any:
     """Return the argument for the shared secret. Errors never show a secret."""
+    if isinstance(secret, str) and _may_be_secret(secret):
+        raise ConfigError("secret is a str, but no file has that path; pass the secret itself as bytes")
     if secret is None or isinstance(secret, (bool, str, bytes, os.PathLike)):
         return secret
     raise ConfigError(

@@ -5,11 +5,10 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from coterie._cluster.client.arguments import SECRET_BYTES_MIN
 from coterie.exceptions import ConfigError
 
 _TLS = ("TLS_CERTIFICATE", "TLS_KEY", "TLS_AUTHORITY")
-# The core checks this, too, but cannot name the variable.
-_SECRET_BYTES_MIN = 16
 
 
 class DefaultSeconds(float):
@@ -79,9 +78,9 @@ def secret_in(name: str) -> bytes | str | None:
     if not secret:
         return path or None
     value = os.fsencode(secret).strip()  # as in a file
-    if len(value) < _SECRET_BYTES_MIN:
+    if len(value) < SECRET_BYTES_MIN:
         raise ConfigError(
-            f"{name} must have at least {_SECRET_BYTES_MIN} bytes; `coterie secret` creates a secret"
+            f"{name} must have at least {SECRET_BYTES_MIN} bytes; `coterie secret` creates a secret"
         )
     return value
 

@@ -97,3 +97,11 @@ def test_a_wrong_variable_is_named(
     with pytest.raises(coterie.ConfigError, match=message) as caught:
         connect()
     assert "hidden" not in str(caught.value)
+
+
+def test_a_secret_that_is_passed_as_text_is_not_shown() -> None:
+    secret = "5d1e" * 16
+    for use in (coterie.connect, lambda _, secret: coterie.Member("a", data_dir="none", secret=secret)):
+        with pytest.raises(coterie.ConfigError, match="pass the secret itself as bytes") as caught:
+            use("coterie://127.0.0.1:1", secret=secret)
+        assert secret not in str(caught.value)

@@ -329,8 +329,8 @@ class Client:
         the process was paused.
 
         Each client that holds or waits for a lock has a key in the store. Reads and deletions by prefix skip
-        these keys. A release grants the lock to the next client in the same step, so waiting clients do not
-        poll.
+        these keys, unless the prefix names them. A release grants the lock to the next client in the same step,
+        so waiting clients do not poll.
         """
         return Lock(self._core, name, ttl, timeout, self._timeout)
 

@@ -158,7 +158,9 @@ class _Cache:
     def _client(self) -> Client:
         client = _usable(self._origin)
         if self._is_closed or client._core.is_closed():
-            raise StoppedError("this cached function or its client is closed, or belongs to another process")
+            raise StoppedError(
+                "this cached function or its client is closed, or belongs to another process; a client also closes when its cluster is restored"
+            )
         return client
 
     def _key(self, args: tuple[Any, ...], named: dict[str, Any]) -> tuple[str, list[Any]]:
