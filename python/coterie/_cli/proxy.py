@@ -10,12 +10,15 @@ import resource
 import signal
 import time
 from collections.abc import Callable, Iterable
+from typing import cast
 
 from coterie import balance
-from coterie._cli._shared import add_settings, add_trust, log_to_stderr, settings_of, trust
+from coterie._cli._shared import add_settings, add_trust, counted, log_to_stderr, settings_of, trust
 from coterie._cluster.connect.synchronous import connect
 from coterie.balance._proxy import hashed
 from coterie.exceptions import ConfigError
+
+_log = logging.getLogger("coterie.proxy")
 
 _POLICIES: dict[str, Callable[[Iterable[str]], balance.Balancer[str]]] = {
     "round-robin": balance.RoundRobin,
@@ -25,13 +28,16 @@ _POLICIES: dict[str, Callable[[Iterable[str]], balance.Balancer[str]]] = {
     "peak-ewma": balance.PeakEwma,
     "client": hashed,
 }
+# Seconds that open requests get after a signal.
+_GRACE = 30
 _SERVICE = re.compile(r"(coterie://[^/]+)/(.+)")
 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.description = (
-        "Passes requests on to backends until SIGTERM or Ctrl-C, and then lets the open ones end."
+        "Forwards requests to backends. After SIGTERM or Ctrl-C, it waits up to "
+        f"{_GRACE} seconds for the open requests. A second signal ends the wait."
     )
     command.add_argument(
         "--to",
@@ -46,7 +52,8 @@ def declare(command: argparse.ArgumentParser) -> None:
         action="append",
         dest="routes",
         metavar="[HOST][/PREFIX]=BACKENDS",
-        help="other backends, as in --to, for the requests to a host or below a path; may be repeated",
+        help="other backends, as in --to, for the requests to a host or below a path; may be repeated. "
+        "/static matches /static and /static/a, while /static/ does not match /static",
     )
     command.add_argument(
         "--policy",
@@ -63,7 +70,11 @@ def declare(command: argparse.ArgumentParser) -> None:
         help="addresses or networks whose X-Forwarded-* fields are passed on, or none; those of other clients are removed",
     )
     command.add_argument("--metrics", metavar="HOST:PORT", help="serve /metrics for Prometheus")
-    add_trust(command)
+    cluster = command.add_argument_group(
+        "connection to a cluster",
+        "Only for coterie:// in --to or --route. For TLS with clients and backends, see --certificate and --authorities.",
+    )
+    add_trust(cast("argparse.ArgumentParser", cluster))
 
 
 def run(args: argparse.Namespace) -> int:
@@ -115,6 +126,21 @@ def _serve_until_signal(proxy: balance.Proxy) -> None:
     print(f"listens on {proxy.address}", flush=True)
     while not signals:
         time.sleep(0.05)
+    # If nobody reads stderr, logging blocks this thread or the exit forever. SIGALRM then ends the process.
+    signal.alarm(_GRACE + 15)
+    proxy._refuse_more()  # not `close`, whose wait a second signal could not end
+    until = time.monotonic() + _GRACE
+    if count := proxy.stats().requests_open:
+        _log.info(
+            "waiting up to %d seconds for %s; press Ctrl-C or send SIGTERM again to exit now",
+            _GRACE,
+            counted(count, "open request"),
+        )
+    while (count := proxy.stats().requests_open) and len(signals) < 2 and time.monotonic() < until:
+        time.sleep(0.01)
+    proxy.close(0)
+    if count:
+        _log.warning("closed the connections of %s", counted(count, "unfinished request"))
 
 
 def _split(texts: list[str]) -> list[str]:
@@ -131,8 +157,11 @@ def _check(args: argparse.Namespace, backends: list[str]) -> None:
         raise ConfigError(
             "--secret-file and --tls-… are for a cluster, as in --to coterie://HOST:PORT/NAME; clients get --certificate"
         )
-    if args.authorities and not any(each.startswith("https://") for each in _split(backends)):
-        raise ConfigError("authorities: they are for backends with https:// addresses, and there is none")
+    if not any(each.startswith("https://") for each in _split(backends)):
+        if args.authorities:
+            raise ConfigError("authorities: they are for backends with https:// addresses, and there is none")
+        if args.backend_alpn:
+            raise ConfigError("backend_alpn: it is for backends with https:// addresses, and there is none")
 
 
 def _raise_descriptor_limit(connections: int) -> None:
@@ -148,7 +177,7 @@ def _raise_descriptor_limit(connections: int) -> None:
             soft = max(soft, limit)
             break
     if soft < 2 * connections:
-        logging.getLogger("coterie.proxy").warning(
+        _log.warning(
             "the limit of %d open files is too low for %d connections; raise it (ulimit -Hn), or lower --connections",
             soft,
             connections,

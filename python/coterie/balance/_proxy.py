@@ -34,21 +34,21 @@ _BUFFER_MAX = 100 * 2**20
 @public("coterie.balance")
 @dataclass(frozen=True, slots=True)
 class ProxyStats:
-    """What a proxy has done so far, from :meth:`Proxy.stats`.
+    """The counters of a proxy, from :meth:`Proxy.stats`.
 
     Attributes
     ----------
     connections, connections_open : int
-        Numbers of connections of clients since the start, and now.
+        Number of client connections since the start, and number of open ones.
     requests, requests_open : int
-        Numbers of requests since the start, and now.
+        Number of requests since the start, and number of open ones.
     repeated : int
-        Number of requests that another backend got, too, because the first one did not answer.
+        Number of retries after a backend did not answer.
     refused : int
-        Number of requests that the proxy has answered itself, because they were malformed or no backend answered.
+        Number of requests that the proxy answered itself, because they were malformed or no backend answered.
     backends : dict
-        The :class:`BackendStats` of each backend, also of those of the routes. A backend of several balancers has that of the
-        first; ``proxy.routes[route].stats()`` has the others.
+        The :class:`BackendStats` of each backend, including the backends of routes. If several balancers share a backend,
+        this has the statistics of the first balancer, and ``proxy.routes[route].stats()`` has the others.
 
     Examples
     --------
@@ -84,6 +84,7 @@ class _Settings:
     certificate: tuple[str, str] | None
     authorities: str
     needs_authorities: bool
+    backend_alpn: str | None
     proxy_protocol: bool
     send_proxy_protocol: int | None
     access_log: str | None
@@ -107,6 +108,7 @@ class _Settings:
         for name, pattern, form in (
             ("check", r"/[!-~]*", "a path that begins with /"),
             ("check_host", r"[!-~]+", "a host, such as example.com"),
+            ("backend_alpn", r"[!-+\--~]{1,255}", "the name of one protocol, such as h2"),
             ("sticky", r"(cookie|header):[\w!#$%&'*+.^`|~-]+", "cookie:NAME or header:NAME"),
         ):
             text = getattr(self, name)
@@ -118,87 +120,133 @@ class _Settings:
             raise ConfigError(f"check_status: {self.check_status!r} must be a status from 200 to 599")
         if self.check is None and (self.check_host or self.check_status):
             raise ConfigError("`check_host` and `check_status` need `check`")
+        if self.backend_alpn is not None and not self.tcp:
+            raise ConfigError("backend_alpn: it needs `tcp`")
         if self.send_proxy_protocol is not None and not (self.send_proxy_protocol in (1, 2) and self.tcp):
             raise ConfigError("send_proxy_protocol: it must be 1 or 2, and needs `tcp`")
 
 
 @public("coterie.balance")
 class Proxy(_coterie.Proxy):
-    """Passes requests on to the backends that a balancer chooses, over HTTP/1.1 or TCP.
+    """A reverse proxy that forwards HTTP/1.1 requests or TCP connections to the backends of a balancer.
 
-    It runs in a thread of its own, without the interpreter. Backends may be added and removed at any time.
+    The proxy runs in its own thread and does not need the GIL. You can add and remove backends at any time.
 
     Parameters
     ----------
     listen : str
         The address for clients, ``host:port``. With port 0 the system chooses a port: see :attr:`address`.
     balancer : Balancer, or iterable of str
-        Any balancer whose backends are addresses, ``host:port``, ``https://host:port`` or ``unix:/path``. A list of
-        addresses gets a :class:`LeastConnections` balancer, or with `sticky` a :class:`Hashed` one.
+        Any balancer whose backends are addresses: ``host:port``, ``https://host:port`` or ``unix:/path``. A list of
+        addresses gets a :class:`LeastConnections` balancer, or a :class:`Hashed` balancer with `sticky`.
     routes : mapping, optional
-        Other balancers or lists for some requests, by ``/prefix``, ``host`` or ``host/prefix``. A host may begin with ``*.``.
-        The most specific host counts, and then the longest prefix.
+        Other balancers or lists for some requests, by ``/prefix``, ``host`` or ``host/prefix``. A host may start with ``*.``.
+        The most specific host wins, and then the longest prefix. ``/static`` matches ``/static`` and the paths below it,
+        while ``/static/`` matches only the paths below it. Paths are compared after decoding and resolving ``..``, and are
+        forwarded unchanged.
     tcp : bool, default False
-        Pass all bytes on as they are, for other protocols than HTTP.
+        Forward the bytes of each connection unchanged, for protocols other than HTTP/1.1.
     timeout : float, optional
-        Seconds after which a client or backend that says nothing is given up. By default 60, and 3600 with `tcp`.
+        Seconds that a client or backend may be silent (default 60, or 3600 with `tcp`). The whole head of a request must
+        also arrive within this time after its first byte.
     connect_timeout : float, default 1.0
-        Seconds that a backend may take to accept a connection. Then another one gets the request.
+        Seconds that a backend may take to accept a connection. Then another backend gets the request.
     connections : int, default 10000
-        Number of clients' connections at a time. Further clients wait until one ends.
+        Maximum number of open client connections. At the limit, a new client replaces the HTTP connection that has been
+        idle longest, if that is at least a second. Otherwise the new client waits, and the next response closes its connection.
     requests : int, optional
-        Number of requests that each backend may have at a time. By default there is no limit.
+        Maximum number of open requests for each backend. By default there is no limit.
     queue_timeout : float, default 5.0
-        Seconds that a request waits if all backends have that many. Then it is answered with status 503.
+        Seconds that a request waits if all healthy backends have reached `requests`. Then it gets status 503.
     check : str, optional
-        Path that healthy backends answer with a status below 400, such as ``/health``. Each second every backend is asked
-        for it, and gets no requests while it answers otherwise, unless no backend is healthy.
+        Path that healthy backends answer with a status below 400, such as ``/health``. The proxy requests it from every
+        backend each second. A backend that is new or has failed gets no requests until it passes, unless no backend is healthy.
     check_host : str, optional
-        The ``Host`` of the request for `check`. By default the backend's address.
+        The ``Host`` header for `check`. By default it is the backend's address.
     check_status : int, optional
-        The only status with which healthy backends answer `check`.
+        The only status that passes `check`.
     buffer_requests : bool, default False
         Read a request's whole body before a backend gets it, as gunicorn and Django need. A slow client then holds no
-        worker, and a body in chunks gets a length. Bodies above 64 KiB wait in the directory for temporary files.
+        worker. A chunked body gets a ``Content-Length`` and loses its trailers. Bodies above 64 KiB wait in unnamed files in
+        ``TMPDIR``, which together can reach `connections` times `buffer_max`.
     buffer_max : int, optional
-        Bytes that a body may have with `buffer_requests`, by default 100 MiB. Larger ones are answered with status 413.
+        Maximum size of a body in bytes with `buffer_requests` (default 100 MiB). A larger body gets status 413.
     trusted_proxies : iterable of str, optional
-        Addresses or networks, such as ``10.0.0.0/8``, whose ``X-Forwarded-*``, ``Forwarded`` and ``X-Real-IP`` are passed on.
-        Those of all other clients are removed. By default the client's address is appended to ``X-Forwarded-For``,
-        ``X-Forwarded-Proto`` is replaced, and the others pass unchecked.
+        Addresses or networks, such as ``10.0.0.0/8``, whose ``X-Forwarded-*``, ``Forwarded`` and ``X-Real-IP`` headers are
+        forwarded. These headers are removed from the requests of all other clients. By default the client's address is
+        appended to ``X-Forwarded-For``, ``X-Forwarded-Proto`` is replaced, and the other headers pass unchecked.
     sticky : str, optional
-        ``cookie:NAME`` or ``header:NAME``: requests with the same value go to the same backend. Requests without one are
-        placed by the client's address. Only :class:`Hashed` balancers use it.
+        ``cookie:NAME`` or ``header:NAME``: requests with the same value go to the same backend. The value is hashed, so
+        several proxies with the same backends agree. The proxy sets no cookie. A request without the value is placed by the
+        client's address, so the next request, with the value, may go to another backend. Only :class:`Hashed` balancers use it.
     certificate : str, optional
-        PEM file with the certificate for clients. It is read again when it changes. By default connections are not
+        PEM file with the TLS certificate that clients see. It is read again when it changes. By default connections are not
         encrypted.
     key : str, optional
         PEM file with the key of `certificate`.
     authorities : str, optional
-        PEM file of the authorities that have signed the certificates of ``https://`` backends. By default those that the
-        system trusts.
+        PEM file with the certificate authorities of ``https://`` backends. By default the system's authorities are used.
+        Certificates are always verified.
+    backend_alpn : str, optional
+        With `tcp`, the protocol to offer ``https://`` backends if the client offers none, such as ``h2`` for gRPC. A client
+        without TLS never offers one.
     proxy_protocol : bool, default False
-        Expect the PROXY protocol from clients, version 1 or 2. Only for clients that are proxies themselves: others could
+        Expect the PROXY protocol from clients, version 1 or 2. Use it only if all clients are proxies, because a client can
         claim any address.
     send_proxy_protocol : {1, 2}, optional
-        Tell backends the client's address by this version of the PROXY protocol. Needs `tcp`; over HTTP they are told by
-        ``X-Forwarded-For``.
+        With `tcp`, send backends the client's address in this version of the PROXY protocol. Both addresses are sent ahead
+        of TLS, without further fields (TLVs). HTTP backends get ``X-Forwarded-For`` instead.
     access_log : str, optional
-        File to which a line is added for each request, or with `tcp` for each connection.
+        File that gets a line for each request, or with `tcp` for each connection. Requests never wait for it. If it cannot be
+        written, or is 4 MiB behind, the proxy drops lines and logs a warning once a minute.
 
     Attributes
     ----------
     balancer : Balancer
-        The balancer of the requests that belong to no route. :meth:`add`, :meth:`drain` and :meth:`remove` change it.
+        The balancer of the requests that match no route. :meth:`add`, :meth:`drain` and :meth:`remove` change it.
     routes : mapping
         The balancer of each route.
 
     Raises
     ------
     ConfigError
-        An argument makes no sense, or a balancer overrides `pick`, which a proxy cannot call.
+        An argument is invalid, or a balancer overrides `pick`, which a proxy cannot call.
     OSError
         The address is in use, or a file cannot be read.
+
+    Notes
+    -----
+    **Backends.** A host name is one backend for the balancer, for `requests` and in the statistics. An address of the name
+    that fails is left out for ten seconds, or until it passes `check`. If a lookup fails, the last addresses stay. A backend
+    that refuses connections or fails `check` is tried again every 0.2 seconds.
+
+    **Retries.** The idempotent methods are GET, HEAD, PUT, DELETE, OPTIONS and TRACE. The proxy retries such a request only
+    if it has the whole body: with `buffer_requests`, or for a ``Content-Length`` of up to 64 KiB without ``Expect``. If a
+    backend closes an idle connection just as such a request arrives, the retry counts toward no limit. All other requests
+    get a new connection, or one that was idle for less than half a second.
+
+    **Failures.** The balancer learns of a failure if a backend refuses a connection, times out, closes a new connection
+    without an answer, sends a malformed response, answers a complete request with 5xx, or cuts its response. It learns of
+    none if the client stalls or leaves, if the backend gives up while the client still owes it bytes or has stalled the
+    response for a second, or if the proxy has too many open files (status 503). When a client leaves, the proxy closes the
+    backend's connection. The latency for :class:`PeakEwma` runs from the end of the request to the head of the response.
+    With `tcp` it is the time to connect.
+
+    **Incomplete responses.** A response without a length is sent in chunks, and lacks the last chunk if it was cut. An
+    HTTP/1.0 client gets a reset instead, as does the other end of a TCP connection or WebSocket that fails. No proxy can
+    detect a missing end if a backend sends neither a length nor chunks and then closes its connection normally, with or
+    without TLS's ``close_notify``.
+
+    **HTTP.** Requests that two servers could parse differently get status 400: two lengths, a length together with chunks,
+    lines that do not end in CR LF, folded lines, and malformed hosts, chunk lengths and trailers. So do requests with more
+    than 100 elements in ``Connection``, and plain HTTP requests to a proxy with a `certificate`. If a backend answers before
+    the end of an upload, the proxy discards the rest for up to 30 seconds, so that the client can read the response.
+
+    **ALPN.** With `tcp` and a `certificate`, an ``https://`` backend chooses among the protocols that the client offers. For
+    a backend without TLS, the proxy accepts ``http/1.1`` if the client offers it, else ``h2``, else the client's first choice.
+
+    **Resources.** Unlike the command, this class does not raise the process's limit of open files. Idle connections hold no
+    buffers, except those of TLS.
 
     Examples
     --------
@@ -236,6 +284,7 @@ class Proxy(_coterie.Proxy):
         certificate: str | os.PathLike[str] | None = None,
         key: str | os.PathLike[str] | None = None,
         authorities: str | os.PathLike[str] | None = None,
+        backend_alpn: str | None = None,
         proxy_protocol: bool = False,
         send_proxy_protocol: int | None = None,
         access_log: str | os.PathLike[str] | None = None,
@@ -279,6 +328,7 @@ class Proxy(_coterie.Proxy):
             (system.cafile or system.openssl_cafile) if authorities is None else os.fspath(authorities),
             authorities is not None
             or any(backend.startswith("https://") for each in balancers for backend in each.backends),
+            backend_alpn,
             bool(proxy_protocol),
             send_proxy_protocol,
             None if access_log is None else os.fspath(access_log),
@@ -306,7 +356,7 @@ class Proxy(_coterie.Proxy):
         self.balancer.remove(backend, drain=False)
 
     def stats(self) -> ProxyStats:
-        """Return what the proxy has done so far."""
+        """Return the proxy's counters."""
         # A closed proxy has no counters any more, and shows the last ones that were read.
         self._last = self._counters() or self._last
         backends: dict[str, BackendStats] = {}

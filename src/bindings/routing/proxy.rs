@@ -40,6 +40,7 @@ struct ProxyArguments {
     certificate: Option<(PathBuf, PathBuf)>,
     authorities: PathBuf,
     needs_authorities: bool,
+    backend_alpn: Option<String>,
     proxy_protocol: bool,
     send_proxy_protocol: Option<u8>,
     access_log: Option<PathBuf>,
@@ -75,6 +76,7 @@ impl From<ProxyArguments> for ProxySettings {
                 .certificate
                 .map(|(certificate, key)| CertificateFiles { certificate, key }),
             authorities: arguments.authorities,
+            backend_protocols: arguments.backend_alpn.map(String::into_bytes).into_iter().collect(),
             reads_preface: arguments.proxy_protocol,
             writes_preface: arguments.send_proxy_protocol,
             access_log: arguments.access_log,

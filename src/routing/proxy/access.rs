@@ -1,16 +1,44 @@
 //! The access log: a line for each request, in the format that most tools read.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, BufWriter, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use super::{ROUND, Throttle, locked};
+
+/// How many bytes of lines make the writer begin before its next round.
+const BATCH: usize = 64 * 1024;
+/// How many bytes of lines may wait for the writer. Further lines are dropped.
+const PENDING_MAX: usize = 4 * 1024 * 1024;
+/// How long a proxy that closes waits for its last lines to be written. The reader of a pipe may never come back.
+const CLOSE_FILE: Duration = Duration::from_secs(10);
+const CLOSE_PIPE: Duration = Duration::from_secs(1);
+
 /// A file to which lines are added. It is opened anew when somebody has moved it away, as `logrotate` does.
+///
+/// A thread of its own writes the file, so that no request waits for a slow disk or a full pipe.
 pub(super) struct AccessLog {
+    shared: Arc<SharedLog>,
+    close_timeout: Duration,
+    warnings: Throttle,
+}
+
+struct SharedLog {
     path: PathBuf,
-    file: Mutex<BufWriter<File>>,
+    pending: Mutex<PendingLines>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct PendingLines {
+    bytes: Vec<u8>,
+    /// The number of lines that were dropped since the start.
+    dropped: u64,
+    is_closing: bool,
+    is_closed: bool,
 }
 
 /// What is told about a request.
@@ -26,7 +54,7 @@ pub(super) struct AccessRecord<'a> {
     pub(super) duration: Duration,
 }
 
-fn open(path: &PathBuf) -> io::Result<File> {
+fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).open(path)
 }
 
@@ -34,13 +62,26 @@ impl AccessLog {
     pub(super) fn new(path: PathBuf) -> io::Result<Self> {
         let file = open(&path)
             .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))?;
-        Ok(Self { path, file: Mutex::new(BufWriter::new(file)) })
+        let close_timeout = if file.metadata()?.is_file() { CLOSE_FILE } else { CLOSE_PIPE };
+        let shared = Arc::new(SharedLog { path, pending: Mutex::default(), changed: Condvar::new() });
+        let writer = Arc::clone(&shared);
+        std::thread::Builder::new().name("coterie-access-log".to_owned()).spawn(move || writer.run(file))?;
+        Ok(Self { shared, close_timeout, warnings: Throttle::default() })
     }
 
     #[expect(clippy::disallowed_methods, reason = "a log tells the time of the day")]
     pub(super) fn write(&self, record: &AccessRecord<'_>) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-        let mut line = Vec::with_capacity(160);
+        let PendingLines { bytes: line, dropped, .. } = &mut *locked(&self.shared.pending);
+        let before = line.len();
+        if before >= PENDING_MAX {
+            *dropped += 1;
+            if self.warnings.allows() {
+                let path = self.shared.path.display();
+                tracing::warn!(target: "coterie::proxy", "the access log {path} is blocked or too slow, so lines are dropped ({dropped} so far)");
+            }
+            return;
+        }
         let _ = write!(line, "{} - - [{}] \"", record.client, timestamp(now));
         for &byte in record.line {
             match byte {
@@ -52,22 +93,85 @@ impl AccessLog {
         let backend = if record.backend.is_empty() { "-" } else { record.backend };
         let seconds = record.duration.as_secs_f64();
         let _ = writeln!(line, "\" {} {} {backend} {seconds:.6}", record.status, record.bytes);
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
-        let _ = file.write_all(&line); // a full disk must not stop the service
-    }
-
-    /// Writes what is still in memory.
-    pub(super) fn flush(&self) {
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
-        let _ = file.flush();
-        let is_there = file.get_ref().metadata().is_ok_and(|ours| {
-            std::fs::metadata(&self.path)
-                .is_ok_and(|there| (there.dev(), there.ino()) == (ours.dev(), ours.ino()))
-        });
-        if !is_there && let Ok(new) = open(&self.path) {
-            *file = BufWriter::new(new);
+        if before < BATCH && line.len() >= BATCH {
+            self.shared.changed.notify_all();
         }
     }
+}
+
+impl Drop for AccessLog {
+    fn drop(&mut self) {
+        let SharedLog { path, pending, changed } = &*self.shared;
+        let mut pending = locked(pending);
+        pending.is_closing = true;
+        changed.notify_all();
+        let (pending, _) = changed
+            .wait_timeout_while(pending, self.close_timeout, |pending| !pending.is_closed)
+            .unwrap_or_else(PoisonError::into_inner);
+        if !pending.is_closed {
+            tracing::warn!(target: "coterie::proxy", "the access log {} is blocked, so its last lines may be lost", path.display());
+        }
+    }
+}
+
+impl SharedLog {
+    /// Writes the pending lines until the log is closed.
+    fn run(&self, mut file: File) {
+        let (mut batch, mut is_torn, warnings) = (Vec::new(), false, Throttle::default());
+        let mut is_last = false;
+        while !is_last {
+            let (mut pending, _) = self
+                .changed
+                .wait_timeout_while(locked(&self.pending), ROUND, |pending| {
+                    pending.bytes.len() < BATCH && !pending.is_closing
+                })
+                .unwrap_or_else(PoisonError::into_inner);
+            batch.clear();
+            std::mem::swap(&mut batch, &mut pending.bytes);
+            is_last = pending.is_closing;
+            drop(pending);
+            let (written, followed) = (append(&mut file, &batch, &mut is_torn), self.follow(&mut file));
+            let problem = match (written, followed) {
+                (Err(error), _) => format!("cannot be written, so lines are lost: {error}"),
+                (_, Err(error)) => {
+                    format!("was moved and cannot be created again, so lines go to the old file: {error}")
+                }
+                _ => continue,
+            };
+            if warnings.allows() {
+                tracing::warn!(target: "coterie::proxy", "the access log {} {problem}", self.path.display());
+            }
+        }
+        drop(file);
+        locked(&self.pending).is_closed = true;
+        self.changed.notify_all();
+    }
+
+    /// Opens the path again if `file` has been moved away from it.
+    fn follow(&self, file: &mut File) -> io::Result<()> {
+        let identity = |data: std::fs::Metadata| (data.dev(), data.ino());
+        if std::fs::metadata(&self.path).ok().map(identity) != Some(identity(file.metadata()?)) {
+            *file = open(&self.path)?;
+        }
+        Ok(())
+    }
+}
+
+/// Appends lines. `is_torn` says whether a failed write has left half a line, which must not swallow the next one.
+fn append(file: &mut File, mut lines: &[u8], is_torn: &mut bool) -> io::Result<()> {
+    if *is_torn && !lines.is_empty() {
+        file.write_all(b"\n")?;
+        *is_torn = false;
+    }
+    while !lines.is_empty() {
+        match file.write(lines) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(count) => (*is_torn, lines) = (lines[count - 1] != b'\n', &lines[count..]),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 /// Writes seconds since 1970 as `24/Dec/2026:23:59:01 +0000`.

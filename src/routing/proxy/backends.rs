@@ -40,7 +40,7 @@ pub(super) struct Backends {
     dialer: Arc<Dialer>,
     /// The backends that have been used, by slot.
     table: Mutex<Vec<Option<Arc<Backend>>>>,
-    /// The backends that could not be connected to, until they can.
+    /// The backends that could not be connected to, until they can, and those that have yet to pass the health check.
     silent: Mutex<BTreeMap<BackendIndex, Arc<str>>>,
     /// The number of these, so that most requests need not look.
     silent_count: AtomicUsize,
@@ -102,16 +102,22 @@ impl Backends {
                     Failure::new(502, errors.join("; "))
                 }
             })?;
+            let (backend, is_on_probation) = self.backend(slot, address);
             let mut open = OpenRequest {
                 backends: self,
                 slot,
-                backend: self.backend(slot, address),
+                backend,
                 target: None,
                 began: Instant::now(),
                 latency: None,
                 is_open: true,
                 is_reused: false,
             };
+            // The balancer has chosen a backend that the proxy did not know yet. The next choice avoids it.
+            if is_on_probation {
+                open.excuse();
+                continue;
+            }
             let idle = open.backend.next_idle(open.began, demand.age_max);
             open.is_reused = idle.is_some();
             let connection = match idle {
@@ -150,10 +156,14 @@ impl Backends {
         let in_service: BTreeMap<_, _> = self.chooser.addresses().into_iter().collect();
         for (slot, entry) in (0..).zip(locked(&self.table).iter_mut()) {
             match entry {
-                Some(backend) if in_service.get(&slot) == Some(&backend.address) => backend.tidy(),
+                Some(backend) if in_service.get(&slot) == Some(&backend.address) => {
+                    backend.tidy(self.dialer.settings.check.is_some())
+                }
                 _ => *entry = None,
             }
         }
+        // The slot of a removed backend may go to another one, which must not be avoided in its place.
+        self.update_silent(|silent| silent.retain(|slot, address| in_service.get(slot) == Some(address)));
         // A backend may have been added, or have come back, which ends no request.
         self.freed.notify_waiters();
     }
@@ -162,8 +172,9 @@ impl Backends {
     pub(super) async fn check_all(self: &Arc<Self>) {
         let mut checks = JoinSet::new(); // at once, so that one that hangs holds up no other
         for (slot, address) in self.chooser.addresses() {
+            let (backend, _) = self.backend(slot, address);
             if !locked(&self.silent).contains_key(&slot) {
-                let (backends, backend) = (Arc::clone(self), self.backend(slot, address));
+                let backends = Arc::clone(self);
                 checks.spawn(async move {
                     if let Err(error) = backend.check(&backends.dialer).await
                         && !is_blameless(&error)
@@ -176,12 +187,19 @@ impl Backends {
         checks.join_all().await;
     }
 
-    fn backend(&self, slot: BackendIndex, address: Arc<str>) -> Arc<Backend> {
-        match cell(&mut locked(&self.table), slot) {
+    /// Returns a backend, and whether this call has put it on probation: a new backend is avoided until it has passed the
+    /// health check, if there is one.
+    fn backend(self: &Arc<Self>, slot: BackendIndex, address: Arc<str>) -> (Arc<Backend>, bool) {
+        let backend = match cell(&mut locked(&self.table), slot) {
             // The slot of a removed backend may have gone to another one.
-            Some(backend) if backend.address == address => Arc::clone(backend),
+            Some(backend) if backend.address == address => return (Arc::clone(backend), false),
             entry => Arc::clone(entry.insert(Arc::new(Backend::new(address)))),
+        };
+        let is_on_probation = self.dialer.settings.check.is_some() && self.silence(slot, &backend.address);
+        if is_on_probation {
+            tokio::spawn(Arc::clone(self).readmit(slot, Arc::clone(&backend.address), None));
         }
+        (backend, is_on_probation)
     }
 
     /// Chooses a backend. Those that do not answer are chosen only if there is no other one, not even a full one.
@@ -253,37 +271,66 @@ impl Backends {
 
     /// Keeps requests away from a backend for `pause`, and then until it can be connected to.
     fn avoid(self: &Arc<Self>, slot: BackendIndex, backend: &Backend, error: &io::Error, pause: Duration) {
-        let (backends, address) = (Arc::clone(self), Arc::clone(&backend.address));
-        let mut silent = locked(&self.silent);
-        // A task checks this backend already. A slot may have got another backend, so the address counts,
-        // too.
-        if silent.insert(slot, Arc::clone(&address)).is_some_and(|other| other == address) {
-            return;
+        if self.silence(slot, &backend.address) {
+            warn_of_silence(&backend.address, error);
+            tokio::spawn(Arc::clone(self).readmit(slot, Arc::clone(&backend.address), Some(pause)));
         }
+    }
+
+    /// Keeps requests away from a backend. Returns false if they are kept away already, so that a task checks it.
+    fn silence(&self, slot: BackendIndex, address: &Arc<str>) -> bool {
+        // A slot may have got another backend, so the address counts, too.
+        self.update_silent(|silent| silent.insert(slot, Arc::clone(address)).as_ref() != Some(address))
+    }
+
+    fn update_silent<T>(&self, update: impl FnOnce(&mut BTreeMap<BackendIndex, Arc<str>>) -> T) -> T {
+        let mut silent = locked(&self.silent);
+        let result = update(&mut silent);
         self.silent_count.store(silent.len(), Ordering::Relaxed);
-        drop(silent);
-        tracing::warn!(target: "coterie::proxy", "{address} does not answer ({error}); it gets no requests until it does");
-        tokio::spawn(async move {
-            sleep(pause).await;
-            loop {
-                sleep(CHECK_INTERVAL).await;
-                // The task also ends when the backend was removed, which may never answer again.
-                if !backends.chooser.addresses().contains(&(slot, Arc::clone(&address))) {
-                    break;
-                }
-                if backends.backend(slot, Arc::clone(&address)).check(&backends.dialer).await.is_ok() {
-                    tracing::info!(target: "coterie::proxy", "{address} answers again");
-                    break;
-                }
+        result
+    }
+
+    /// Checks a silent backend until it passes, and lets it have requests. `pause` is `None` for a new backend, which has
+    /// not failed yet.
+    async fn readmit(self: Arc<Self>, slot: BackendIndex, address: Arc<str>, pause: Option<Duration>) {
+        let (address, mut has_failed) = (&address, pause.is_some());
+        if let Some(pause) = pause {
+            sleep(pause + CHECK_INTERVAL).await;
+        }
+        loop {
+            // The task also ends when the backend was removed, which may never answer again. If it is added again, it
+            // is a new one.
+            if !self.chooser.addresses().contains(&(slot, Arc::clone(address))) {
+                cell(&mut locked(&self.table), slot).take_if(|known| known.address == *address);
+                break;
             }
-            let mut silent = locked(&backends.silent);
+            match self.backend(slot, Arc::clone(address)).0.check(&self.dialer).await {
+                Ok(()) => {
+                    if has_failed {
+                        tracing::info!(target: "coterie::proxy", "{address} answers again");
+                    }
+                    break;
+                }
+                Err(error) if !has_failed && !is_blameless(&error) => {
+                    warn_of_silence(address, &error);
+                    has_failed = true;
+                }
+                Err(_) => {}
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+        self.update_silent(|silent| {
             // The entry may be that of a later backend in the same slot, which has its own task.
-            if silent.get(&slot) == Some(&address) {
+            if silent.get(&slot) == Some(address) {
                 silent.remove(&slot);
             }
-            backends.silent_count.store(silent.len(), Ordering::Relaxed);
         });
+        self.freed.notify_waiters();
     }
+}
+
+fn warn_of_silence(address: &str, error: &io::Error) {
+    tracing::warn!(target: "coterie::proxy", "{address} does not answer ({error}); it gets no requests until it does");
 }
 
 /// A request that a backend has. If it is dropped, the balancer learns that nobody knows how it ended.

@@ -68,27 +68,32 @@ impl Body {
 
     /// Takes the bytes at the start of `bytes` that belong to the body, and returns their number.
     pub fn take(&mut self, bytes: &[u8]) -> Result<usize, MalformedBody> {
+        self.measure(bytes).map(|(taken, _)| taken)
+    }
+
+    /// Like [`Body::take`], but also returns how many of the bytes are data, and not the framing of chunks.
+    fn measure(&mut self, bytes: &[u8]) -> Result<(usize, usize), MalformedBody> {
         match self {
             Self::Known(left) => {
                 let taken = usize::try_from(*left).map_or(bytes.len(), |left| left.min(bytes.len()));
                 *left -= taken as u64;
-                Ok(taken)
+                Ok((taken, taken))
             }
             Self::Chunked(chunks) => {
-                let mut at = 0;
+                let (mut at, mut length) = (0, 0);
                 while let Some(data) = chunks.next_data(bytes, &mut at)? {
-                    at = data.end;
+                    (at, length) = (data.end, length + data.len());
                 }
-                Ok(at)
+                Ok((at, length))
             }
-            Self::UntilClose => Ok(bytes.len()),
+            Self::UntilClose => Ok((bytes.len(), bytes.len())),
         }
     }
 
     /// Like [`Body::take`], but also moves the data of chunks to the start of `bytes`, without their framing. Returns the
     /// number of bytes that were taken, and that of the data.
     pub fn decode(&mut self, bytes: &mut [u8]) -> Result<(usize, usize), MalformedBody> {
-        let Self::Chunked(chunks) = self else { return self.take(bytes).map(|taken| (taken, taken)) };
+        let Self::Chunked(chunks) = self else { return self.measure(bytes) };
         let (mut at, mut length) = (0, 0);
         while let Some(data) = chunks.next_data(bytes, &mut at)? {
             at = data.end;
@@ -112,17 +117,19 @@ pub enum Recoding {
 
 impl Recoding {
     /// Recodes the next bytes of `body`, which are those of `bytes` from `start` on. Bytes behind the body move to `surplus`.
+    /// Returns the number of bytes of data, without the framing of chunks.
     pub fn apply(
         self,
         body: &mut Body,
         bytes: &mut Vec<u8>,
         start: usize,
         surplus: &mut Vec<u8>,
-    ) -> Result<(), MalformedBody> {
-        let (taken, kept) = match self {
+    ) -> Result<usize, MalformedBody> {
+        let (taken, data) = match self {
             Self::OutOfChunks => body.decode(&mut bytes[start..])?,
-            _ => body.take(&bytes[start..]).map(|taken| (taken, taken))?,
+            _ => body.measure(&bytes[start..])?,
         };
+        let kept = if self == Self::OutOfChunks { data } else { taken };
         surplus.extend_from_slice(&bytes[start + taken..]);
         bytes.truncate(start + kept);
         // An empty chunk would end the body.
@@ -130,7 +137,7 @@ impl Recoding {
             bytes.splice(start..start, format!("{kept:x}\r\n").into_bytes());
             bytes.extend_from_slice(b"\r\n");
         }
-        Ok(())
+        Ok(data)
     }
 
     /// Returns what the receiver gets when a body without a length has ended.

@@ -183,7 +183,7 @@ impl Backend {
     }
 
     /// Closes the connections that the backend has closed or that were not used for long, and looks its name up when due.
-    pub(super) fn tidy(self: &Arc<Self>) {
+    pub(super) fn tidy(self: &Arc<Self>, has_check: bool) {
         let (mut endpoints, now) = (locked(&self.endpoints), Instant::now());
         for endpoint in &mut endpoints.list {
             endpoint.idle.retain(|(stream, used)| now - *used < IDLE_MAX && stream.is_quiet());
@@ -192,14 +192,14 @@ impl Backend {
             endpoints.lookup_due = Some(now + LOOKUP_INTERVAL);
             let backend = Arc::clone(self);
             // If the lookup fails, the last addresses stay.
-            tokio::spawn(async move { backend.look_up(LOOKUP_INTERVAL).await });
+            tokio::spawn(async move { backend.look_up(LOOKUP_INTERVAL, has_check).await });
         }
     }
 
     /// Returns the addresses in the order in which they are tried.
     async fn targets(&self, dialer: &Dialer) -> io::Result<Vec<Target>> {
         if locked(&self.endpoints).list.is_empty() {
-            self.look_up(dialer.settings.connect_timeout).await?;
+            self.look_up(dialer.settings.connect_timeout, false).await?;
         }
         let (endpoints, now) = (locked(&self.endpoints), Instant::now());
         let mut order: Vec<&Endpoint> =
@@ -208,7 +208,8 @@ impl Backend {
         Ok(order.iter().map(|endpoint| endpoint.target).collect())
     }
 
-    async fn look_up(&self, limit: Duration) -> io::Result<()> {
+    /// Looks the name up. With `awaits_check`, a new address is paused until it passes the health check.
+    async fn look_up(&self, limit: Duration, awaits_check: bool) -> io::Result<()> {
         let addresses =
             within(limit, "the name was not resolved in time", lookup_host(authority(&self.address))).await?;
         let targets: Vec<Target> = addresses.map(Some).collect();
@@ -216,7 +217,10 @@ impl Backend {
         list.retain(|endpoint| targets.contains(&endpoint.target));
         for target in targets {
             if !list.iter().any(|endpoint| endpoint.target == target) {
-                list.push(Endpoint::new(target));
+                list.push(Endpoint {
+                    paused_until: awaits_check.then(|| Instant::now() + PAUSE),
+                    ..Endpoint::new(target)
+                });
             }
         }
         Ok(())
@@ -244,7 +248,8 @@ impl Backend {
         let settings = &dialer.settings;
         let preface =
             settings.writes_preface.map(|version| preface::write(version, None)).unwrap_or_default();
-        let greeting = Greeting { preface: &preface, protocols: settings.is_tcp.then_some(&[]) };
+        let greeting =
+            Greeting { preface: &preface, protocols: settings.is_tcp.then_some(&settings.backend_protocols) };
         let mut stream = self.dial(target, dialer, greeting).await?;
         let Some(HealthCheck { path, host, status: expected }) = &settings.check else { return Ok(()) };
         let host =

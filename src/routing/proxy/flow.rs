@@ -35,14 +35,27 @@ impl Alarm {
 
     /// Returns ready when nothing has restarted the alarm for its whole time.
     pub(super) fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Error> {
+        self.poll_until(self.until, context).map(|()| io::ErrorKind::TimedOut.into())
+    }
+
+    /// Returns ready when nothing has restarted the alarm for `pause`, or for its whole time if that is shorter.
+    pub(super) fn poll_pause(&mut self, pause: Duration, context: &mut Context<'_>) -> Poll<()> {
+        let until = self.until - self.span.saturating_sub(pause);
+        if self.sleep.deadline() > until {
+            self.sleep.as_mut().reset(until);
+        }
+        self.poll_until(until, context)
+    }
+
+    fn poll_until(&mut self, until: Instant, context: &mut Context<'_>) -> Poll<()> {
         loop {
             ready!(self.sleep.as_mut().poll(context));
-            if Instant::now() >= self.until {
-                return Poll::Ready(io::ErrorKind::TimedOut.into());
+            if Instant::now() >= until {
+                return Poll::Ready(());
             }
             // The alarm was restarted meanwhile. The next round polls the timer again, which registers the
             // waker.
-            self.sleep.as_mut().reset(self.until);
+            self.sleep.as_mut().reset(until);
         }
     }
 }
@@ -86,6 +99,8 @@ pub(super) struct Flow {
     spool: Option<Arc<Spool>>,
     outcome: Option<Result<(), FlowError>>,
     passed: u64,
+    /// The number of bytes of the body that were read, without the framing of chunks.
+    data: u64,
     /// Since when the receiver has taken nothing.
     blocked: Option<Instant>,
     has_stalled: bool,
@@ -103,13 +118,15 @@ impl Flow {
             spool,
             outcome: None,
             passed: 0,
+            data: 0,
             blocked: None,
             has_stalled: false,
         }
     }
 
-    pub(super) fn recoded(self, recoding: Recoding) -> Self {
-        Self { recoding, ..self }
+    /// `data` is the number of bytes of the body's data that wait already.
+    pub(super) fn recoded(self, recoding: Recoding, data: usize) -> Self {
+        Self { recoding, data: data as u64, ..self }
     }
 
     pub(super) fn spooled(self, spool: Arc<Spool>) -> Self {
@@ -149,6 +166,11 @@ impl Flow {
     /// Returns how many bytes have been written.
     pub(super) fn passed(&self) -> u64 {
         self.passed
+    }
+
+    /// Returns how many bytes of the body's data have been written. If chunks were cut, it may be a little less.
+    pub(super) fn data_passed(&self) -> u64 {
+        self.data.saturating_sub((self.waiting.len() - self.written) as u64)
     }
 
     /// Moves bytes until an end waits, or the body is over. Bytes behind the body go to `surplus`. Once it is ready, it
@@ -231,27 +253,30 @@ impl Flow {
             Ok(0) | Err(_) => Err(FlowError::From),
             Ok(_) => {
                 alarm.restart();
-                self.recoding
-                    .apply(&mut self.body, &mut self.waiting, 0, surplus)
-                    .map_err(|_| FlowError::Malformed)
+                let Ok(data) = self.recoding.apply(&mut self.body, &mut self.waiting, 0, surplus) else {
+                    self.waiting.clear();
+                    return Poll::Ready(Err(FlowError::Malformed));
+                };
+                self.data += data as u64;
+                Ok(())
             }
         })
     }
 }
 
 /// Passes bytes in both directions until both ends have closed, beginning with `to_backend` and `to_client`. Returns how
-/// many the client got.
+/// many the client got, and whether the backend has ended before the client.
 pub(super) async fn tunnel(
     client: &mut Stream,
     backend: &mut Stream,
     (to_backend, to_client): (StreamBuffer, StreamBuffer),
     alarm: &mut Alarm,
-) -> u64 {
+) -> (u64, bool) {
     let (mut up, mut down) =
         (Flow::new(to_backend, Body::UntilClose), Flow::new(to_client, Body::UntilClose));
     // Each end gets a reset, unless the other one has closed its direction in the regular way.
     (client.resets, backend.resets) = (true, true);
-    let mut none = StreamBuffer::default();
+    let (mut none, mut backend_ended_first) = (StreamBuffer::default(), false);
     alarm.restart();
     poll_fn(|context| {
         if backend.resets {
@@ -269,6 +294,7 @@ pub(super) async fn tunnel(
         if client.resets
             && let Poll::Ready(outcome) = down.poll(backend, client, &mut none, alarm, context)
         {
+            backend_ended_first |= !up.is_over();
             // The system reports a reset once: if a write has got it, reading finds a regular end.
             if outcome.is_err() || up.is_broken() {
                 return Poll::Ready(());
@@ -282,5 +308,5 @@ pub(super) async fn tunnel(
         }
     })
     .await;
-    down.passed()
+    (down.passed(), backend_ended_first)
 }

@@ -14,8 +14,10 @@ use super::body::{Body, Recoding};
 
 /// Maximum size of a head in bytes.
 pub const HEAD_MAX: usize = 64 * 1024;
-/// Maximum number of header fields.
-const FIELDS_MAX: usize = 100;
+/// Maximum number of header fields. The room for them is 32 KiB of stack, so the functions that have it are not inlined.
+const FIELDS_MAX: usize = 1000;
+/// Maximum number of elements in `Connection`. Each is compared with each field.
+const OPTIONS_MAX: usize = 100;
 
 /// Why a request is not passed on: the status, and the reason in words.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,6 +86,8 @@ pub struct ResponseHead {
 struct Framing {
     length: Option<u64>,
     chunked: bool,
+    /// The number of elements in `Connection`.
+    options: usize,
     close: bool,
     keep_alive: bool,
     upgrade: bool,
@@ -107,6 +111,10 @@ impl Framing {
             }
             10 if is("connection") => {
                 for word in words(value) {
+                    self.options += 1;
+                    if self.options > OPTIONS_MAX {
+                        return Err("Connection has more than 100 elements");
+                    }
                     if word.eq_ignore_ascii_case(b"close") {
                         self.close = true;
                     } else if word.eq_ignore_ascii_case(b"keep-alive") {
@@ -184,6 +192,7 @@ fn has_whole_line_ends(head: &[u8]) -> bool {
 }
 
 /// Reads the head of a request at the start of `bytes`, at least one; `None` if it is not complete yet.
+#[inline(never)]
 pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
     // The parser would skip empty lines, and what is passed on begins with the first line.
     if bytes[0] == b'\n' || bytes.starts_with(b"\r\n") {
@@ -194,10 +203,12 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
     let length = match head.parse_with_uninit_headers(&bytes[..bytes.len().min(HEAD_MAX)], &mut fields) {
         Ok(httparse::Status::Complete(length)) => length,
         Ok(httparse::Status::Partial) if bytes.len() >= HEAD_MAX => {
-            return Err(refuse(431, "the head of the request is too long"));
+            return Err(refuse(431, "the head of the request is longer than 64 KiB"));
         }
         Ok(httparse::Status::Partial) => return Ok(None),
-        Err(httparse::Error::TooManyHeaders) => return Err(refuse(431, "the request has too many fields")),
+        Err(httparse::Error::TooManyHeaders) => {
+            return Err(refuse(431, "the request has more than 1000 header fields"));
+        }
         Err(httparse::Error::Version) => return Err(refuse(505, "the proxy speaks HTTP/1.1 and HTTP/1.0")),
         Err(_) => return Err(refuse(400, "the head of the request is malformed")),
     };
@@ -265,6 +276,7 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
 
 /// Reads the head of a response at the start of `bytes`; `None` if it is not complete yet. `to_head` says whether it
 /// answers a request for the head alone.
+#[inline(never)]
 pub fn response(bytes: &[u8], to_head: bool) -> Result<Option<ResponseHead>, &'static str> {
     let mut fields = [const { MaybeUninit::uninit() }; FIELDS_MAX];
     let mut head = httparse::Response::new(&mut []);
@@ -275,9 +287,8 @@ pub fn response(bytes: &[u8], to_head: bool) -> Result<Option<ResponseHead>, &'s
     ) {
         Ok(httparse::Status::Complete(length)) => length,
         Ok(httparse::Status::Partial) if bytes.len() < HEAD_MAX => return Ok(None),
-        Ok(httparse::Status::Partial) | Err(httparse::Error::TooManyHeaders) => {
-            return Err("the head of the response is too long");
-        }
+        Ok(httparse::Status::Partial) => return Err("the head of the response is longer than 64 KiB"),
+        Err(httparse::Error::TooManyHeaders) => return Err("the response has more than 1000 header fields"),
         Err(_) => return Err("the head of the response is malformed"),
     };
     let mut framing = Framing { plain: true, ..Framing::default() };
@@ -332,14 +343,6 @@ fn is_for_one_hop(name: &str, named: &[&[u8]]) -> bool {
 
 /// What describes the request itself. No client may have it removed by naming it in `Connection`.
 const KEPT: [&str; 4] = ["host", "content-length", "transfer-encoding", "authorization"];
-
-/// Returns the fields of a head without its first line.
-fn parse_fields<'a, 'r>(head: &'a [u8], room: &'r mut [Header<'a>]) -> &'r [Header<'a>] {
-    match httparse::parse_headers(head, room) {
-        Ok(httparse::Status::Complete((_, fields))) => fields,
-        _ => &[],
-    }
-}
 
 /// Copies the fields that are not meant for one hop alone, and that `keep` accepts.
 fn copy_fields(fields: &[Header<'_>], out: &mut Vec<u8>, mut keep: impl FnMut(&str, &[u8]) -> bool) {
@@ -435,6 +438,11 @@ impl RequestHead {
             out.extend_from_slice(&head[..self.length - 2]);
             return peer.end_head(b"", false, out);
         }
+        self.rewrite(head, peer, collected, out);
+    }
+
+    #[inline(never)]
+    fn rewrite(&self, head: &[u8], peer: &Peer, collected: Option<u64>, out: &mut Vec<u8>) {
         let line = head.iter().position(|&byte| byte == b'\n').map_or(0, |end| end + 1);
         if self.path == 0 {
             out.extend_from_slice(&head[..line]);
@@ -452,8 +460,11 @@ impl RequestHead {
             // kept.
             out.extend_from_slice(b"Connection: close\r\n");
         }
-        let mut room = [httparse::EMPTY_HEADER; FIELDS_MAX];
-        let fields = parse_fields(&head[line..self.length], &mut room);
+        let mut room = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+        let mut parsed = httparse::Request::new(&mut []);
+        // These bytes have been accepted before.
+        let _ = parsed.parse_with_uninit_headers(&head[..self.length], &mut room);
+        let fields = &*parsed.headers;
         let (mut before, mut has_protocol) = (Vec::new(), false);
         copy_fields(fields, out, |name, value| {
             if !is_from_proxy(name) {
@@ -493,14 +504,22 @@ impl ResponseHead {
     }
 
     /// Writes the head as the client gets it. `keeps` says whether the client's connection stays open.
+    #[inline(never)]
     pub fn pass_on(&self, head: &[u8], keeps: bool, recoding: Recoding, out: &mut Vec<u8>) {
         let head = &head[self.start..self.length];
         let line = head.iter().position(|&byte| byte == b'\n').map_or(0, |end| end + 1);
         // The version is that of the proxy, not of the backend. The space behind the status stays, even without a reason.
         let (status, reason) = head[b"HTTP/1.1".len()..line].split_at(b" 200".len());
         append(out, &[b"HTTP/1.1", status, b" ", reason.trim_ascii(), b"\r\n"]);
-        let mut room = [httparse::EMPTY_HEADER; FIELDS_MAX];
-        let fields = parse_fields(&head[line..], &mut room);
+        let mut room = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+        let mut parsed = httparse::Response::new(&mut []);
+        // These bytes have been accepted before.
+        let _ = httparse::ParserConfig::default().parse_response_with_uninit_headers(
+            &mut parsed,
+            head,
+            &mut room,
+        );
+        let fields = &*parsed.headers;
         copy_fields(fields, out, |name, _| {
             recoding != Recoding::OutOfChunks || !is_any(name, &["transfer-encoding", "trailer"])
         });
@@ -563,7 +582,7 @@ mod tests {
         assert_eq!(read("GET / HTTP/2.0\r\nHost: a\r\n\r\n").err(), Some(505));
         assert_eq!(read("CONNECT a:1 HTTP/1.1\r\nHost: a\r\n\r\n").err(), Some(405));
         assert_eq!(read(&format!("GET /{} HTTP/1.1", "a".repeat(HEAD_MAX))).err(), Some(431));
-        assert_eq!(read(&head(&"X: 1\r\n".repeat(200))).err(), Some(431));
+        assert_eq!(read(&head(&"X: 1\r\n".repeat(FIELDS_MAX))).err(), Some(431));
         assert!(read("GET / HTTP/1.1\r\nHost: a\r\n").unwrap().is_none());
     }
 

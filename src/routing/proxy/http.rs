@@ -14,6 +14,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout};
 
 use super::access::AccessRecord;
+use super::admission::IDLE_MIN;
 use super::backends::{BackendDemand, Backends, OpenRequest};
 use super::body::{Body, Recoding};
 use super::endpoints::{FRESH, Greeting, IDLE_MAX};
@@ -27,6 +28,10 @@ use crate::routing::balance::RequestOutcome;
 /// How long a client may go on sending after its last response, and how long it may pause meanwhile: as in nginx.
 const LINGER: Duration = Duration::from_secs(30);
 const LINGER_PAUSE: Duration = Duration::from_secs(5);
+/// How often a request is retried after a backend has accepted it and not answered. The request itself may be the cause,
+/// and must not bring down all backends in turn.
+const RETRIES_MAX: u8 = 2;
+const RETRIES_AFTER_TIMEOUT: u8 = 1;
 /// How many bytes of the first line of a request stand in the access log.
 const LOGGED_MAX: usize = 8 * 1024;
 
@@ -123,6 +128,9 @@ impl<'a> Conversation<'a> {
                 .collect();
         }
         let Some(request) = request? else { return Ok(Next::Close) };
+        if self.state.identity.is_some() && !self.client.is_secure() {
+            return Err(Failure::new(400, "this port expects HTTPS, but the request is plain HTTP"));
+        }
         let (state, head) = (self.state, &self.input[..request.length]);
         let _open = state.begin_request();
         let backends = state.backends_for(&request, head);
@@ -154,7 +162,8 @@ impl<'a> Conversation<'a> {
             let blank = self.input.chunks_exact(2).take_while(|pair| pair == b"\r\n").count();
             self.input.drain(..2 * blank);
             if !self.input.is_empty() {
-                if self.state.log.is_some() && !std::mem::replace(&mut has_begun, true) {
+                let is_first = !std::mem::replace(&mut has_begun, true);
+                if is_first && self.state.log.is_some() {
                     self.began = Instant::now();
                 }
                 let head = head::request(&self.input)
@@ -162,16 +171,40 @@ impl<'a> Conversation<'a> {
                 if head.is_some() {
                     return Ok(head);
                 }
+                // Only once, so a client cannot keep the connection by sending its head byte by byte.
+                if is_first {
+                    self.alarm.restart();
+                }
             }
-            // The alarm is not restarted here, so a client cannot keep the connection by sending its head
-            // byte by byte.
-            match fill(&mut self.client, &mut self.input, SMALL, &mut self.alarm).await {
+            let read = poll_fn(|context| match self.client.poll_fill(&mut self.input, SMALL, context) {
+                Poll::Ready(read) => Poll::Ready(Some(read)),
+                Poll::Pending if self.input.is_empty() => {
+                    self.alarm.poll_pause(IDLE_MIN, context).map(|()| None)
+                }
+                Poll::Pending => self.alarm.poll(context).map(|error| Some(Err(error))),
+            });
+            let read = match read.await {
+                Some(read) => read,
+                // Only now the connection counts as idle, so that a busy one pays nothing for the list of these.
+                None => Box::pin(self.idle()).await,
+            };
+            match read {
                 Ok(1..) => {}
                 Err(error) if error.kind() == io::ErrorKind::TimedOut && !self.input.is_empty() => {
                     return Err(Failure::new(408, "the head of the request did not arrive in time"));
                 }
                 _ => return Ok(None),
             }
+        }
+    }
+
+    /// Waits for the first bytes of a request. Reads none if a new client needs the place of this connection.
+    async fn idle(&mut self) -> io::Result<usize> {
+        let state = self.state;
+        tokio::select! {
+            biased;
+            read = fill(&mut self.client, &mut self.input, SMALL, &mut self.alarm) => read,
+            () = state.admission.evicted() => Ok(0),
         }
     }
 
@@ -245,7 +278,7 @@ impl<'a> Conversation<'a> {
         let repeats = is_whole && request.is_idempotent;
         let age_max = if repeats { IDLE_MAX } else { FRESH };
         let mut demand = BackendDemand { key, greeting: Greeting::HTTP, age_max, failed: Vec::new() };
-        let mut last = None;
+        let (mut last, mut retries) = (None, RETRIES_MAX);
         loop {
             let connected = backends.connect(&mut demand, |context| is_whole && self.has_left(context)).await;
             // The failure of the backend that had the request says more than that no other one is left.
@@ -291,9 +324,13 @@ impl<'a> Conversation<'a> {
                 open.fail(&error, &mut demand);
             }
             // Sent once more only if that changes nothing, and only as long as few requests need it.
-            if !(repeats && (is_stale || backends.may_repeat())) {
+            if !(repeats && (is_stale || retries > 0 && backends.may_repeat())) {
                 return Err(failure);
             }
+            if is_late {
+                retries = retries.min(RETRIES_AFTER_TIMEOUT);
+            }
+            retries -= u8::from(!is_stale);
             self.state.counters.repeated.fetch_add(u64::from(!is_stale), Ordering::Relaxed);
             last = Some(failure);
         }
@@ -408,7 +445,7 @@ impl<'a> Conversation<'a> {
         reply.drain(..response.start);
         // What either end has sent behind its head belongs to the new protocol already.
         let early = (std::mem::take(&mut self.input), reply);
-        let passed = tunnel(&mut self.client, &mut backend, early, &mut self.alarm).await;
+        let (passed, _) = tunnel(&mut self.client, &mut backend, early, &mut self.alarm).await;
         open.end(RequestOutcome::Answered);
         self.log(101, passed.saturating_sub((response.length - response.start) as u64), open.address());
         Next::Drop
@@ -429,18 +466,19 @@ impl<'a> Conversation<'a> {
         // Bytes behind the response would be taken for the response to the next request, maybe of another
         // client. Such a connection is not used again.
         let mut surplus = StreamBuffer::default();
-        if recoding.apply(&mut body, &mut reply, response.length, &mut surplus).is_err() {
+        let Ok(data) = recoding.apply(&mut body, &mut reply, response.length, &mut surplus) else {
             open.end(RequestOutcome::Failed);
             let reason = format!("{}: the body of the response is malformed", open.address());
             return Err(Failure::new(502, reason).at(open.address()));
-        }
+        };
         // If the response comes before the whole request was passed on, the client's next request cannot be found.
-        let keeps = request.keeps && up.is_over() && !self.state.is_closing.load(Ordering::Relaxed);
-        let mut head_length = response.length;
+        let keeps = request.keeps
+            && up.is_over()
+            && !self.state.is_closing.load(Ordering::Relaxed)
+            && !self.state.admission.should_yield();
         if !(keeps && response.is_plain && recoding == Recoding::Unchanged) {
             let mut passed = StreamBuffer::new(if reply.len() > SMALL / 2 { LARGE } else { SMALL });
             response.pass_on(&reply, keeps, recoding, &mut passed);
-            head_length = passed.len();
             passed.extend_from_slice(&reply[response.length..]);
             reply = passed;
         }
@@ -449,7 +487,7 @@ impl<'a> Conversation<'a> {
         self.client.is_ending = !keeps && body.is_over();
         // A backend may answer with an error because it has waited too long for the body.
         let is_failure = response.status >= 500 && !up.is_starved();
-        let mut down = Flow::new(reply, body).recoded(recoding);
+        let mut down = Flow::new(reply, body).recoded(recoding, data);
         let outcome =
             poll_fn(|context| self.poll_body((&mut up, &mut down), &mut backend, &mut surplus, context))
                 .await;
@@ -462,8 +500,7 @@ impl<'a> Conversation<'a> {
             }
             _ => open.excuse(),
         }
-        // The access log counts only the bytes of the body.
-        self.log(response.status, down.passed().saturating_sub(head_length as u64), open.address());
+        self.log(response.status, down.data_passed(), open.address());
         if let Err(cut) = outcome {
             if let Cut::Backend(reason) = cut {
                 tracing::warn!(target: "coterie::proxy", "the response to {} is cut: {} {reason}", self.client(), open.address());
@@ -563,7 +600,12 @@ impl<'a> Conversation<'a> {
              Connection: close\r\n\r\n{body}",
             text.len()
         );
-        if self.send(&answer).await.is_ok() { Next::Linger } else { Next::Drop }
+        match self.send(&answer).await {
+            // A client that was too slow must not keep its connection by sending on.
+            Ok(()) if status == 408 => Next::Close,
+            Ok(()) => Next::Linger,
+            Err(_) => Next::Drop,
+        }
     }
 
     /// Ends the connection, with `close_notify` if it is encrypted, and with `lingers` discards what the client still sends.

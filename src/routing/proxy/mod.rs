@@ -22,10 +22,11 @@ use std::time::Duration;
 
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::{Semaphore, watch};
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use self::access::AccessLog;
+use self::admission::Admission;
 use self::backends::Backends;
 use self::endpoints::Dialer;
 use self::head::{Peer, RequestHead};
@@ -33,10 +34,11 @@ pub use self::routes::{ProxyRoute, Stickiness, TrustedProxies, normalized};
 use self::stream::Stream;
 pub use self::tls::CertificateFiles;
 use self::tls::{Connector, Identity};
-use crate::base::descriptors::OwnedSocket;
+use crate::base::descriptors::{MarkedDescriptor, OwnedSocket};
 use crate::routing::balance::{BackendIndex, RequestOutcome};
 
 mod access;
+mod admission;
 mod backends;
 pub mod body;
 mod endpoints;
@@ -72,7 +74,7 @@ pub struct ProxySettings {
     pub timeout: Duration,
     /// How long a backend may take to accept a connection.
     pub connect_timeout: Duration,
-    /// The number of connections of clients at once. Further ones wait to be accepted.
+    /// The number of connections of clients at once. A further one replaces an idle one, or waits.
     pub connections_max: usize,
     /// The number of requests that a backend may have at once.
     pub requests_max: Option<u32>,
@@ -92,6 +94,8 @@ pub struct ProxySettings {
     pub authorities: PathBuf,
     /// Whether that file is read at the start, and not only when a backend needs it.
     pub needs_authorities: bool,
+    /// The protocols that such backends are offered (ALPN) if the client offers none. Only for TCP.
+    pub backend_protocols: Vec<Vec<u8>>,
     /// Whether connections of clients begin with the PROXY protocol.
     pub reads_preface: bool,
     /// The version of the PROXY protocol that backends get. Only for TCP.
@@ -209,7 +213,9 @@ struct ProxyState {
     backends: Arc<Backends>,
     /// In the order of their precedence.
     routes: Vec<(ProxyRoute, Arc<Backends>)>,
+    admission: Admission,
     is_closing: AtomicBool,
+    alpn_warnings: Throttle,
     has_warned_of_chunks: AtomicBool,
     identity: Option<Identity>,
     log: Option<AccessLog>,
@@ -234,7 +240,9 @@ impl ProxyState {
                 .into_iter()
                 .map(|(route, chooser)| (route, Backends::new(chooser, &dialer)))
                 .collect(),
+            admission: Admission::new(dialer.settings.connections_max),
             is_closing: AtomicBool::new(false),
+            alpn_warnings: Throttle::default(),
             has_warned_of_chunks: AtomicBool::new(false),
             identity: dialer.settings.certificate.clone().map(Identity::new).transpose()?,
             log: dialer.settings.access_log.clone().map(AccessLog::new).transpose()?,
@@ -310,6 +318,21 @@ impl Drop for Counted<'_> {
     }
 }
 
+/// Limits a warning whose cause may last to one a minute.
+#[derive(Default)]
+struct Throttle(Mutex<Option<Instant>>);
+
+impl Throttle {
+    fn allows(&self) -> bool {
+        let (mut last, now) = (locked(&self.0), Instant::now());
+        let is_due = last.is_none_or(|last| now - last >= Duration::from_secs(60));
+        if is_due {
+            *last = Some(now);
+        }
+        is_due
+    }
+}
+
 /// Why a request gets no response of a backend.
 struct Failure {
     status: u16,
@@ -361,9 +384,6 @@ async fn maintain(state: Arc<ProxyState>) {
     let mut rounds = interval(ROUND);
     loop {
         rounds.tick().await;
-        if let Some(log) = &state.log {
-            log.flush();
-        }
         if let Some(identity) = &state.identity {
             identity.refresh();
         }
@@ -387,12 +407,16 @@ async fn accept(listener: OwnedSocket<TcpListener>, state: Arc<ProxyState>) {
             tokio::spawn(check(Arc::clone(backends)));
         }
     }
-    let permits = Arc::new(Semaphore::new(state.settings().connections_max));
+    let warnings = Throttle::default();
     loop {
-        // The permit is taken before the connection is accepted, so further clients wait in the backlog.
-        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         match listener.accept().await {
             Ok((stream, peer)) => {
+                let mut permit = state.admission.try_admit();
+                if permit.is_none() {
+                    // This client waits here, and further ones in the backlog.
+                    let _mark = MarkedDescriptor::of(&stream);
+                    permit = state.admission.make_room().await;
+                }
                 let state = Arc::clone(&state);
                 tokio::spawn(async move {
                     let _open = Counted::new(&state.counters.connections, &state.counters.connections_open);
@@ -404,7 +428,9 @@ async fn accept(listener: OwnedSocket<TcpListener>, state: Arc<ProxyState>) {
             }
             Err(error) => {
                 // Most often there are too many open files, which passes.
-                tracing::warn!(target: "coterie::proxy", "cannot accept a connection: {error}");
+                if warnings.allows() {
+                    tracing::warn!(target: "coterie::proxy", "cannot accept a connection: {error}; this is logged at most once a minute");
+                }
                 sleep(Duration::from_millis(50)).await;
             }
         }

@@ -1,6 +1,6 @@
 //! What a request says about where it should go: its route, its key, and the client behind trusted proxies.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::head::{values, words};
 
@@ -107,7 +107,7 @@ impl TrustedProxies {
     pub(super) fn client(&self, head: &[u8]) -> Option<String> {
         let hops: Vec<&[u8]> = values(head, "x-forwarded-for").flat_map(words).collect();
         let mut client = None;
-        for hop in hops.iter().rev().map_while(|hop| std::str::from_utf8(hop).ok()?.parse::<IpAddr>().ok()) {
+        for hop in hops.iter().rev().copied().map_while(hop_address) {
             client = Some(hop);
             if !self.contains(hop) {
                 break;
@@ -115,4 +115,11 @@ impl TrustedProxies {
         }
         client.map(|client| client.to_canonical().to_string())
     }
+}
+
+/// Returns the address in an element of `X-Forwarded-For`. Some load balancers add the port, or brackets.
+fn hop_address(hop: &[u8]) -> Option<IpAddr> {
+    let text = std::str::from_utf8(hop).ok()?;
+    let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
+    bare.parse().or_else(|_| text.parse::<SocketAddr>().map(|address| address.ip())).ok()
 }

@@ -48,7 +48,8 @@ pub(super) async fn serve(
     let _open = state.begin_request();
     let preface =
         settings.writes_preface.map(|version| preface::write(version, Some(ends))).unwrap_or_default();
-    let greeting = Greeting { preface: &preface, protocols: Some(&offered) };
+    let protocols = if offered.is_empty() { &settings.backend_protocols } else { &offered };
+    let greeting = Greeting { preface: &preface, protocols: Some(protocols) };
     let mut demand = BackendDemand { key: &client, greeting, age_max: Duration::ZERO, failed: Vec::new() };
     let (mut open, mut backend) = match state.backends.connect(&mut demand, |_| false).await {
         Ok(connected) => connected,
@@ -67,7 +68,20 @@ pub(super) async fn serve(
         }
     };
     let nothing = (StreamBuffer::default(), StreamBuffer::default());
-    let bytes = tunnel(&mut stream, &mut backend, nothing, &mut Alarm::new(settings.timeout)).await;
+    let (bytes, backend_ended_first) =
+        tunnel(&mut stream, &mut backend, nothing, &mut Alarm::new(settings.timeout)).await;
+    if bytes == 0
+        && backend_ended_first
+        && backend.is_secure()
+        && protocols.is_empty()
+        && state.alpn_warnings.allows()
+    {
+        tracing::warn!(
+            target: "coterie::proxy",
+            "{} has closed a connection without an answer. It was offered no protocol (ALPN); for gRPC, set backend_alpn (--backend-alpn) to h2",
+            open.address()
+        );
+    }
     open.end(RequestOutcome::Answered);
     log(200, bytes, open.address());
     Ok(())

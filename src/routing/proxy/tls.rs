@@ -114,7 +114,14 @@ impl Identity {
         }
     }
 
+    /// Shakes hands with a client of HTTP. One that begins with a request instead gets a plain stream, so that it can be
+    /// refused in words.
     pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
+        let mut first = [0];
+        stream.peek(&mut first).await?;
+        if first[0].is_ascii_uppercase() {
+            return Ok(Stream::plain(stream));
+        }
         let acceptor = TlsAcceptor::from(Arc::clone(&locked(&self.current).1));
         acceptor.accept(stream).await.map(Stream::secure)
     }

@@ -494,6 +494,8 @@ def test_a_proxy_that_closes_lets_requests_end(backends: Callable[[str], Backend
         ({"certificate": "web.pem"}, "key"),
         ({"check": "health"}, "check"),
         ({"send_proxy_protocol": 1}, "tcp"),
+        ({"backend_alpn": "h2"}, "tcp"),
+        ({"backend_alpn": "h2,http/1.1", "tcp": True}, "one protocol"),
     ],
 )
 def test_arguments_that_make_no_sense_are_refused(arguments: dict[str, Any], message: str) -> None:
@@ -531,6 +533,7 @@ def test_the_command_serves_until_it_is_told_to_stop(backends: Callable[[str], B
         (["--to", "a:1", "--secret-file", "x"], "--certificate"),
         (["--to", "a:1", "--authorities", "x"], "--authorities: they are for backends with https"),
         (["--to", "a:1", "--certificate", "/nowhere", "--key", "/nowhere"], "/nowhere"),
+        (["--to", "a:1", "--tcp", "--backend-alpn", "h2"], "--backend-alpn: it is for backends with https"),
     ],
 )
 def test_the_command_refuses_options_without_effect(

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import refusing_address
+from waiting import eventually, refusing_address
 from wire import GET, OK, Wire, rest, until, wire_fixture  # noqa: F401 - a fixture
 
 from coterie.__main__ import main
@@ -219,3 +219,25 @@ def test_a_malformed_preface_ends_the_connection(wire: Wire, preface: bytes) -> 
     with pytest.raises(ConnectionResetError):
         rest(wire.client(preface))
     assert proxy.stats().requests == 0
+
+
+def test_plain_http_to_an_encrypted_port_is_refused_in_words(wire: Wire, files: dict[str, Any]) -> None:
+    proxy = wire.start(**files)
+    response = rest(wire.client(GET))
+    assert response.startswith(b"HTTP/1.1 400 ")
+    assert b"expects HTTPS" in response
+    assert proxy.stats().backends[wire.address].picks == 0
+
+
+@pytest.mark.parametrize("protocol", ["h2", None])
+def test_an_encrypted_backend_of_a_plain_client_is_offered_the_given_protocol(
+    wire: Wire, files: dict[str, Any], protocol: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    authority = files["key"].with_name("authority.pem")
+    wire.start(lambda _: [f"https://{wire.address}"], tcp=True, authorities=authority, backend_alpn=protocol)
+    with wire.client() as client:
+        with handshake(wire, wire.accept(), files, "h2") as backend:
+            assert backend.selected_alpn_protocol() == protocol
+        assert rest(client) == b""
+    if protocol is None:
+        eventually(lambda: "offered no protocol (ALPN)" in caplog.text)

@@ -1,0 +1,69 @@
+//! The limit on the connections of clients, and which connection ends when a new client waits at that limit.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+use super::Throttle;
+
+/// How long a connection must be idle before it is closed for a new client. Earlier, its next request is too likely to be
+/// on its way.
+pub(super) const IDLE_MIN: Duration = Duration::from_secs(1);
+
+pub(super) struct Admission {
+    limit: usize,
+    permits: Arc<Semaphore>,
+    /// The idle connections wait for this. It wakes them in the order in which they began to wait.
+    eviction: Notify,
+    is_crowded: AtomicBool,
+    warnings: Throttle,
+}
+
+impl Admission {
+    pub(super) fn new(limit: usize) -> Self {
+        Self {
+            limit,
+            permits: Arc::new(Semaphore::new(limit)),
+            eviction: Notify::new(),
+            is_crowded: AtomicBool::new(false),
+            warnings: Throttle::default(),
+        }
+    }
+
+    /// Returns the permit for one more connection, unless the limit is reached.
+    pub(super) fn try_admit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.permits).try_acquire_owned().ok()
+    }
+
+    /// Asks for the end of a connection that is between two requests, and waits for a permit.
+    pub(super) async fn make_room(&self) -> Option<OwnedSemaphorePermit> {
+        if self.warnings.allows() {
+            tracing::warn!(
+                target: "coterie::proxy",
+                "all {} connections are in use, so idle ones are closed and new clients may wait; raise connections (--connections)",
+                self.limit
+            );
+        }
+        self.is_crowded.store(true, Ordering::Relaxed);
+        self.eviction.notify_one();
+        let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
+        self.is_crowded.store(false, Ordering::Relaxed);
+        // If no connection was idle, the notification is still stored, and would close a later one for nothing.
+        pin!(self.eviction.notified()).enable();
+        permit
+    }
+
+    /// Returns when the calling connection, which is idle, should end.
+    pub(super) async fn evicted(&self) {
+        self.eviction.notified().await;
+    }
+
+    /// Returns whether the calling connection should end after its response. Otherwise clients that are never idle could
+    /// keep all others out.
+    pub(super) fn should_yield(&self) -> bool {
+        self.is_crowded.load(Ordering::Relaxed) && self.is_crowded.swap(false, Ordering::Relaxed)
+    }
+}
