@@ -157,7 +157,7 @@ impl Backends {
         for (slot, entry) in (0..).zip(locked(&self.table).iter_mut()) {
             match entry {
                 Some(backend) if in_service.get(&slot) == Some(&backend.address) => {
-                    backend.tidy(self.dialer.settings.check.is_some())
+                    backend.tidy(self.dialer.settings.check.is_some());
                 }
                 _ => *entry = None,
             }

@@ -2,6 +2,10 @@
 //!
 //! Two servers that understand the same bytes differently let a client hide one request in another. So whatever is
 //! ambiguous is refused, and not repaired: two lengths, a length beside chunks, bare line feeds, folded lines.
+#![expect(
+    clippy::large_stack_arrays,
+    reason = "the room for fields is not initialized, so it costs less than an allocation"
+)]
 
 use std::io::Write;
 use std::mem::MaybeUninit;
