@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import logging
 import re
 import resource
 import signal
 import time
 from collections.abc import Callable, Iterable
-from typing import cast
+from typing import TYPE_CHECKING, cast
 
 from coterie import balance
 from coterie._cli._shared import add_settings, add_trust, counted, log_to_stderr, settings_of, trust
 from coterie._cluster.connect.synchronous import connect
 from coterie.balance._proxy import hashed
-from coterie.exceptions import ConfigError
+from coterie.exceptions import ConfigError, CoterieError
+
+if TYPE_CHECKING:
+    from coterie.client import Service
 
 _log = logging.getLogger("coterie.proxy")
 
@@ -89,6 +93,7 @@ def run(args: argparse.Namespace) -> int:
         routes.setdefault(route, []).append(backends)
     _check(args, [*args.to, *(each for texts in routes.values() for each in texts)])
     _raise_descriptor_limit(args.connections)
+    sources: list[_Source] = []
     with contextlib.ExitStack() as stack:
 
         def balancer(option: str, texts: list[str]) -> balance.Balancer[str]:
@@ -98,7 +103,9 @@ def run(args: argparse.Namespace) -> int:
                     raise ConfigError(
                         f"{option}: the service {url[0]} cannot be combined with other backends"
                     )
-                return policy(stack.enter_context(connect(url[1], **trust(args))).service(url[2]))
+                source = stack.enter_context(contextlib.closing(_Source(url[1], url[2], args, policy)))
+                sources.append(source)
+                return source.balancer
             if not _split(texts):
                 raise ConfigError(f"{option}: it names no backend")
             return policy(_split(texts))
@@ -111,11 +118,46 @@ def run(args: argparse.Namespace) -> int:
             from coterie import metrics  # noqa: PLC0415 - slow to import, and few runs need it
 
             stack.enter_context(metrics.serve(args.metrics, proxy))
-        _serve_until_signal(proxy)
+        _serve_until_signal(proxy, sources)
     return 0
 
 
-def _serve_until_signal(proxy: balance.Proxy) -> None:
+class _Source:
+    """A service and its balancer. A restore of the cluster closes every client, so this one connects again."""
+
+    def __init__(
+        self,
+        url: str,
+        name: str,
+        args: argparse.Namespace,
+        policy: Callable[[Iterable[str]], balance.Balancer[str]],
+    ) -> None:
+        self._connect, self._name = functools.partial(connect, url, **trust(args)), name
+        self._client = self._connect()
+        self._next: Service | None = None
+        with contextlib.ExitStack() as on_error:
+            on_error.callback(self.close)
+            self.balancer = policy(self._client.service(name))
+            on_error.pop_all()
+
+    def renew(self) -> None:
+        """Follow the service in a restored cluster. The old backends stay until a server has registered there."""
+        with contextlib.suppress(CoterieError):  # the next call tries again
+            if self._client._core.is_closed():
+                self._client, self._next = self._connect(), None
+            elif self.balancer._source._core is self._client._core:
+                return
+            if self._next is None:
+                self._next = self._client.service(self._name)
+            if len(self._next):
+                self.balancer._follow(self._next)
+                _log.info("follows the service %r again", self._name)
+
+    def close(self) -> None:
+        self._client.close()
+
+
+def _serve_until_signal(proxy: balance.Proxy, sources: list[_Source]) -> None:
     # A list, because a handler that sets an `Event` would wait for the lock that its own thread holds.
     signals: list[int] = []
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -126,6 +168,8 @@ def _serve_until_signal(proxy: balance.Proxy) -> None:
     print(f"listens on {proxy.address}", flush=True)
     while not signals:
         time.sleep(0.05)
+        for source in sources:
+            source.renew()
     # If nobody reads stderr, logging blocks this thread or the exit forever. SIGALRM then ends the process.
     signal.alarm(_GRACE + 15)
     proxy._refuse_more()  # not `close`, whose wait a second signal could not end

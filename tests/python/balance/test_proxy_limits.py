@@ -15,10 +15,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from waiting import TIMEOUT, eventually
+from waiting import TIMEOUT, eventually, refusing_address
 from wire import GET, OK, Wire, rest, until, wire_fixture  # noqa: F401 - a fixture
 
+import coterie
 from coterie.__main__ import main
+from coterie._base.ports import free_ports
 from coterie.balance import RoundRobin
 
 
@@ -33,8 +35,8 @@ def connect(wire: Wire, address: str) -> socket.socket:
 
 
 @contextlib.contextmanager
-def command(wire: Wire) -> Iterator[tuple[subprocess.Popen[str], str]]:
-    words = [sys.executable, "-m", "coterie", "proxy", "--listen", "127.0.0.1:0", "--to", wire.address]
+def command(wire: Wire, to: str = "") -> Iterator[tuple[subprocess.Popen[str], str]]:
+    words = [sys.executable, "-m", "coterie", "proxy", "--listen", "127.0.0.1:0", "--to", to or wire.address]
     words += ["--timeout", "3600", "--connect-timeout", "3600"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -252,3 +254,18 @@ def test_the_help_has_the_default_timeout_and_sets_the_options_for_a_cluster_apa
     text = " ".join(capsys.readouterr().out.split())
     assert "(default 60, or 3600 with --tcp)" in text
     assert re.search(r"connection to a cluster:.* --tls-certificate", text)
+
+
+def test_the_command_follows_its_service_into_a_new_cluster(wire: Wire, tmp_path: Path) -> None:
+    listen = f"127.0.0.1:{free_ports(1)[0]}"
+    with coterie.Member("a", listen=listen, data_dir=tmp_path / "lost") as member:
+        for number in range(100):
+            member.kv["key"] = str(number)
+        member.service("web").register(wire.stack.enter_context(refusing_address()))
+        process, address = wire.stack.enter_context(command(wire, f"{member.url}/web"))
+    with coterie.Member("a", listen=listen, data_dir=tmp_path / "new") as member:
+        member.service("web").register(wire.address)
+        assert any("follows the service 'web' again" in line for line in process.stderr)
+        client = connect(wire, address)
+        client.sendall(GET)
+        assert answer(client, wire.accept()) == OK

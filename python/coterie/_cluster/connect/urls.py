@@ -86,7 +86,10 @@ def anchored(options: dict[str, Any]) -> dict[str, Any]:
         return str(Path(file).absolute()) if isinstance(file, (str, os.PathLike)) else file
 
     tls = certificates(options["tls"])
-    return options | {"secret": anchor(options["secret"]), "tls": tls and tuple(map(anchor, tls))}
+    return options | {
+        "secret": anchor(secret_source(options["secret"])),
+        "tls": tls and tuple(map(anchor, tls)),
+    }
 
 
 def member_addresses(url: str) -> list[str]:

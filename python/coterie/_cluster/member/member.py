@@ -263,6 +263,7 @@ class Member(Client):
             raise ConfigError(
                 f"next_secret must be bytes or the path of a file, not {type(next_secret).__name__}"
             )
+        secret_source(next_secret)  # refuses a secret that was passed as text
         name, peers, timeout = text("name", name), peer_addresses(peers), seconds("timeout", timeout)
         directory = Path(directory_path("data_dir", data_dir)).absolute()
         listen = _listen(name, listen, advertise, peers, join, directory)
