@@ -45,6 +45,7 @@ RULES = [
     (r"client\.tasks", "client.threads"),
     (r'@public\("coterie\.aio"\)\n(?=class KeyValue\b)', ""),
     (r'@public\("coterie\.aio"\)(?!\nclass DatabaseTransaction\b)', '@public("coterie.client")'),
+    (r"`coterie\.aio\.Client\b", "`coterie.client.Client"),
     (r"coterie\.aio", "coterie"),
     (r"\basync (def|with|for) ", r"\1 "),
     (r"`async with`", "`with`"),

@@ -408,7 +408,7 @@ class _Test:
         lines = [f"seed {seed}, {whole}, step {small.steps}"]
         if minimal:
             lines.append(
-                f"shrunk from {len(plan)} faults and {length:.3f} s to {len(least)} and {until:.6g} s"
+                f"shrunk (faults: {len(plan)} -> {len(least)}; seconds: {length:.3f} -> {until:.6g})"
                 f" in {minimal.trials} runs{'' if minimal.exhausted else ', until it was stopped'}"
             )
         if counts["sent"]:

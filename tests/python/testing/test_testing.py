@@ -108,7 +108,7 @@ def test_a_failure_explains_itself(project: Project) -> None:
     report = done.stdout
     assert "assert len(numbers) == len(set(numbers))" in report, "the test's own line is shown"
     assert "seed 6, simulation 7 of 50, step " in report
-    assert "shrunk from 26 faults and 20.000 s to 1 and " in report
+    assert "shrunk (faults: 26 -> 1; seconds: 20.000 -> " in report
     assert "n1 crash" in report, "the last events are shown"
     assert "sim.Crash(" in report
     assert "--coterie-seed 6" in report
@@ -204,7 +204,7 @@ def test_the_register_of_the_guide_is_found_too_hasty_and_its_careful_form_holds
     assert hasty.returncode == 1, hasty.stdout
     assert "Not linearizable (register)" in hasty.stdout
     assert "seed 0, simulation 1 of 3" in hasty.stdout
-    shrunk = re.search(r"shrunk from (\d+) faults and 600.000 s to (\d+) and (\S+) s", hasty.stdout)
+    shrunk = re.search(r"shrunk \(faults: (\d+) -> (\d+); seconds: 600.000 -> (\S+)\)", hasty.stdout)
     assert shrunk is not None
     assert int(shrunk[2]) <= 10 < int(shrunk[1])
     assert float(shrunk[3]) < 60
@@ -361,7 +361,7 @@ def test_a_test_that_runs_its_world_in_pieces_shrinks_to_a_shorter_time() -> Non
     with pytest.raises(AssertionError) as raised:
         test()
     report = "".join(raised.value.__notes__)
-    assert "shrunk from 1 faults and 30.000 s to 1 and " in report
+    assert "shrunk (faults: 1 -> 1; seconds: 30.000 -> " in report
     shorter = re.search(r"to 1 and (\S+) s in", report)
     assert shorter is not None
     assert float(shorter[1]) < 2.0
@@ -378,7 +378,7 @@ def test_a_test_that_never_looks_at_the_end_shrinks_all_the_same() -> None:
 
     with pytest.raises(AssertionError) as raised:
         test()
-    assert "shrunk from 3 faults and 10.000 s to 1 and 10 s" in "".join(raised.value.__notes__)
+    assert "shrunk (faults: 3 -> 1; seconds: 10.000 -> 10)" in "".join(raised.value.__notes__)
 
 
 class Copies(sim.Process):

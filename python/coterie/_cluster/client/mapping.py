@@ -15,7 +15,7 @@ _MISSING: Any = object()
 
 @public("coterie.client")
 class KeyValue(keyvalue.KeyValue):
-    """The key-value store of a cluster, ordered by key: the attribute `kv` of `coterie.Client`.
+    """The key-value store of a cluster, ordered by key: the attribute `kv` of `coterie.client.Client`.
 
     It is also a mutable mapping: ``dict(kv)`` and ``kv.pop("key")`` work.
 

@@ -16,7 +16,7 @@ _T = TypeVar("_T")
 
 
 class KeyValue:
-    """The key-value store of a cluster, ordered by key. It is the attribute `kv` of `coterie.Client`.
+    """The key-value store of a cluster, ordered by key. It is the attribute `kv` of `coterie.client.Client`.
 
     Keys and values may be str or bytes; the store returns bytes. All operations are linearizable: a read sees
     every write that was acknowledged before the read began.

@@ -19,7 +19,7 @@ NO_LEASES = "keys that vanish with their owner exist only in Coterie's members a
 
 @public("coterie.client")
 class KeyLease:
-    """Sets keys that vanish with this process, as ZooKeeper's ephemeral nodes do. Made by `coterie.Client.lease`.
+    """Sets keys that vanish with this process, as ZooKeeper's ephemeral nodes do. Made by `coterie.client.Client.lease`.
 
     The keys are deleted when the lease is released, when the client is closed, or when the process dies: the
     cluster notices that within milliseconds, or after `ttl` if the machine has lost its power or its network.

@@ -17,7 +17,7 @@ _ROLES_FROM = 4
 
 @public("coterie.client")
 class Roles:
-    """Who may read, write and lock under which prefixes, and who may administer: `coterie.Client.roles`.
+    """Who may read, write and lock under which prefixes, and who may administer: `coterie.client.Client.roles`.
 
     A user is the name in a client's certificate or in its named secret. The rules take effect with `enable`; from
     then on, whatever they do not allow raises `AuthError`, and only administrators may use this object. Members,

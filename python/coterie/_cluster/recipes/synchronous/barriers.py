@@ -27,7 +27,7 @@ _PARTIES_MAX = 127
 
 @public("coterie.client")
 class ClusterBarrier(Follower):
-    """A barrier at which processes wait for each other. Created by `coterie.Client.barrier`.
+    """A barrier at which processes wait for each other. Created by `coterie.client.Client.barrier`.
 
     Like a `threading.Barrier`, it is reusable. A process that dies while it waits does not count.
 

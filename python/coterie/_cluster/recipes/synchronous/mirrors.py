@@ -334,7 +334,7 @@ if hasattr(os, "register_at_fork"):
 
 @public("coterie.client")
 class Mirror(Follower, Mapping[Any, bytes]):
-    """A read-only local copy of all keys that have a given prefix. Created by `coterie.Client.mirror`.
+    """A read-only local copy of all keys that have a given prefix. Created by `coterie.client.Client.mirror`.
 
     Reads do not contact the cluster, and are about as fast as those of a dict. The copy follows the cluster
     within milliseconds, and does not change during an outage. `revision` shows how current the copy is, and

@@ -23,7 +23,7 @@ from coterie.exceptions import AuthError, ConfigError, StoppedError
 
 @public("coterie.client")
 class SharedObject:
-    """An object that several processes share. Created by `coterie.Client.object`.
+    """An object that several processes share. Created by `coterie.client.Client.object`.
 
     It has the methods and operators of its class. A call that changes the object takes effect in all
     processes in the same order, and returns when it has taken effect in this process. A call that only reads

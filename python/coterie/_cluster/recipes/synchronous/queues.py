@@ -218,7 +218,7 @@ def _is_unwritable(item: StoredItem, error: RequestError) -> bool:
 
 @public("coterie.client")
 class WorkQueue(Follower):
-    """A work queue for consumers in several processes. Created by `coterie.Client.queue`.
+    """A work queue for consumers in several processes. Created by `coterie.client.Client.queue`.
 
     Each item goes to one consumer at a time, until a consumer finishes it. Delivery is at least once: an item
     is delivered again if its consumer fails or is disconnected. A single consumer gets items by priority, and

@@ -60,7 +60,7 @@ class _Registration(NamedTuple):
 class Service(Follower):
     """A collection of the addresses that offer a service, which stays up to date.
 
-    Created by `coterie.Client.service`. You can pass it as the `backends` of any balancer in
+    Created by `coterie.client.Client.service`. You can pass it as the `backends` of any balancer in
     `coterie.balance`, including ``Hashed(Maglev(service))``. The balancer then follows its changes. As a
     context manager, the service is closed at the end of the block.
 
