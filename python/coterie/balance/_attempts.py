@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 from collections.abc import Callable, Iterable
 from typing import Any, Self
 
 from coterie._base.types import Key
-from coterie.balance._balancer import Balancer, checked_whole
+from coterie.balance._balancer import Balancer, Lease, checked_whole
 from coterie.balance._layers import Healthy
 from coterie.balance._policies import Hashed, LeastConnections
 from coterie.exceptions import ConfigError, NoBackendError
 
-_ADDRESS = re.compile(r"(?:(https?)://)?((?:\[[0-9a-fA-F:.]+\]|[^\s:/@?#\[\]]+)(?::\d{1,5})?)/?")
+_log = logging.getLogger("coterie.balance")
+
+_ADDRESS = re.compile(r"(?:(https?)://)?((?:\[[0-9a-fA-F:.]+\]|[^\s:/@?#\[\]]+)(?::(\d{1,5}))?)/?")
 # RFC 9110, section 9.2.2.
 _IDEMPOTENT = frozenset({"GET", "HEAD", "PUT", "DELETE", "OPTIONS", "TRACE"})
 # Another backend may do better after these. A 500 is more likely caused by the request.
@@ -31,7 +34,10 @@ class Settings:
         self.balancer = backends if isinstance(backends, Balancer) else Healthy(LeastConnections(backends))
         self.attempts, self.key = attempts, key
         self._pid = os.getpid()
-        for backend in self.balancer.backends:
+        # Other processes fill a service, so one wrong address in it must not stop this one.
+        self._follows_service = self.balancer._source is not None  # noqa: SLF001 - the same package
+        self._unusable: set[str] = set()
+        for backend in () if self._follows_service else self.balancer.backends:
             _parse(backend)
         policy = self.balancer
         while hasattr(policy, "below"):
@@ -40,6 +46,20 @@ class Settings:
             raise ConfigError(
                 f"key is {key!r}; a Hashed balancer needs a function from a request to its key, and others take none"
             )
+
+    def lease(self, key: Key | None, tried: Iterable[str] = ()) -> Lease[str]:
+        """Choose a backend that has not been tried, and skip the addresses of a service that HTTP cannot use."""
+        while True:
+            lease = self.balancer.lease(key, exclude=[*tried, *self._unusable])
+            try:
+                if self._follows_service:
+                    _parse(lease.backend)
+            except ConfigError as error:
+                lease.close(ok=None)
+                self._unusable.add(lease.backend)
+                _log.warning("skipping an address of the service: %s", error)
+            else:
+                return lease
 
     def after_fork(self, reset: Callable[[], None]) -> None:
         """Call `reset` if this is the first request of a forked child, which must not use inherited connections."""
@@ -59,7 +79,7 @@ class Attempts:
         self._is_repeatable = has_whole_body and request.method in _IDEMPOTENT
         self._key = None if settings.key is None else settings.key(request)
         self._tried: list[str] = []
-        self._lease = settings.balancer.lease(self._key)
+        self._lease = settings.lease(self._key)
 
     def __enter__(self) -> Self:
         return self
@@ -87,7 +107,7 @@ class Attempts:
         if len(self._tried) >= self._settings.attempts:
             return False
         try:
-            self._lease = self._settings.balancer.lease(self._key, exclude=self._tried)
+            self._lease = self._settings.lease(self._key, self._tried)
         except NoBackendError:
             return False
         return True
@@ -95,6 +115,6 @@ class Attempts:
 
 def _parse(backend: object) -> tuple[str | None, str]:
     parts = _ADDRESS.fullmatch(backend) if isinstance(backend, str) else None
-    if parts is None:
+    if parts is None or int(parts[3] or 0) > 65535:
         raise ConfigError(f"backend {backend!r} is no address: it must be host:port or https://host:port")
     return parts[1], parts[2]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import operator
 import os
+import sys
 import warnings
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
@@ -424,7 +425,9 @@ class Balancer(_coterie.Balancer, Generic[Backend]):
             if getattr(vars(self).get(name), "func", None) is _first_use:
                 vars(self).pop(name, None)
         if self._source is not None:
-            self._source._resume()  # noqa: SLF001 - the other half of `Service.feed`
+            asyncio = sys.modules.get("asyncio")
+            is_in_loop = asyncio is not None and asyncio._get_running_loop() is not None  # noqa: SLF001 - no error without one
+            self._source._resume(waits=not is_in_loop)  # noqa: SLF001 - the other half of `Service.feed`
 
 
 _following: weakref.WeakSet[Balancer[Any]] = weakref.WeakSet()

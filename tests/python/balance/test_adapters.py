@@ -340,3 +340,18 @@ def test_pymemcache_keeps_the_weights_of_servers_in_any_spelling(servers) -> Non
     client = HashClient(servers, hasher=partial(MemcacheHasher, ring))
     owners = [client.hasher.get_node(f"key {number}") for number in range(3000)]
     assert 0.65 < owners.count(list(client.clients)[1]) / 3000 < 0.85
+
+
+@pytest.mark.parametrize("kind", [Adapter, Transport, AsyncTransport])
+def test_unusable_addresses_of_a_service_are_skipped(serve, caplog, kind) -> None:
+    server = serve()
+    with coterie.connect("memory:") as cluster, contextlib.ExitStack() as stack:
+        service = cluster.service("web")
+        for address in ("unix:/run/web.sock", "127.0.0.1:99999", server.address):
+            service.register(address)
+        client = Client(kind, stack, RoundRobin(service))
+        assert [client.request("POST").text for _ in range(4)] == [server.address] * 4
+        service.unregister(server.address)
+        with pytest.raises(ERRORS):
+            client.request()
+    assert caplog.text.count("skipping an address") == 2

@@ -353,3 +353,33 @@ def test_balancers_follow_their_service_in_a_forked_child(cluster: coterie.Clust
         in_child(lambda: in_child(child))
     """
     assert run(cluster, tmp_path, program).count("no longer follows the service") == 1
+
+
+def test_a_child_that_is_forked_after_a_restore_follows_the_new_cluster(cluster, tmp_path: Path) -> None:
+    program = """
+        import logging, tempfile, time
+        from coterie._base.ports import free_ports
+        from coterie.balance import RoundRobin
+
+        logging.disable()
+        listen, secret = f"127.0.0.1:{free_ports(1)[0]}", settings["secret"]
+        with tempfile.TemporaryDirectory() as directory:
+            with coterie.Member("a", listen=listen, data_dir=directory + "/lost", secret=secret) as member:
+                client = coterie.connect(member.url, secret=secret, timeout=60)
+                for number in range(100):
+                    client.kv["key"] = str(number)
+                member.service(name).register("old:1")
+                balancer = RoundRobin(service := client.service(name))
+            with coterie.Member("a", listen=listen, data_dir=directory + "/new", secret=secret) as member:
+                member.service(name).register("new:1")
+                while not fails(lambda: list(service)):
+                    time.sleep(0.01)
+
+                def child():
+                    while balancer.pick() != "new:1":
+                        time.sleep(0.01)
+                    print("follows", flush=True)
+
+                in_child(child)
+    """
+    assert run(cluster, tmp_path, program) == "follows\n"

@@ -384,7 +384,7 @@ class Service(Follower):
             self._balancers.insert(0, weakref.ref(balancer))
             self._update(balancer, {*(balancer.backends if taken is None else taken)})
 
-    def _resume(self) -> None:
+    def _resume(self, *, waits: bool) -> None:
         """In a forked child, hand the balancers over to a new object, which follows the service there."""
         if self._pid == os.getpid():
             return
@@ -411,7 +411,8 @@ class Service(Follower):
             is_current.set()
 
         run_beside(follow, end=lambda: successor._fail(StoppedError("the program is exiting")))
-        is_current.wait(_RESUME_TIMEOUT)
+        if waits:
+            is_current.wait(_RESUME_TIMEOUT)
 
     def _fail(self, failure: CoterieError) -> None:
         # Balancers and registrations have no caller who would get this error.
@@ -421,7 +422,7 @@ class Service(Follower):
         )
         if is_news and (self._own or any(each() is not None for each in self._balancers)):
             _log.error("the service %r is no longer followed or registered: %s", self._name, failure)
-        if not self._is_forked:  # else they wait for `_resume`
+        if not (self._is_forked or is_news):  # else a forked child may resume them
             self._balancers = []
         super()._fail(failure)
 
