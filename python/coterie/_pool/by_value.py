@@ -13,7 +13,6 @@ that a notebook can change a setting between two calls. A copy is wrong for some
 from __future__ import annotations
 
 import functools
-import mmap
 import os
 import pickle
 import re
@@ -23,6 +22,7 @@ from collections.abc import Callable, Iterator, Mapping
 from types import CodeType, FunctionType
 from typing import Any, Protocol
 
+from coterie._pool.copies import is_shared
 from coterie._pool.initialized import addresses, closure_of, record
 from coterie._pool.reach import Namespace, contents, globals_of, module_name, names_in, reached
 
@@ -96,17 +96,6 @@ class Reductions:
             elif is_shared(value) and (names_in(code, "STORE_SUBSCR") or names_in(code, "STORE_SLICE")):
                 # What the function writes to a copy would be lost without an error.
                 copies[name] = _Call(_read_only, value)
-
-
-def is_shared(value: Any) -> bool:
-    """Return whether this is a NumPy array whose memory a forked process shares."""
-    array: Any = getattr(sys.modules.get("numpy"), "ndarray", ())
-    if not issubclass(type(value), array):
-        return False
-    while isinstance(value, array | memoryview):
-        value = value.obj if isinstance(value, memoryview) else value.base
-    # The objects of `multiprocessing.sharedctypes` have a wrapper.
-    return "ACCESS_COPY" not in repr(value) if type(value) is mmap.mmap else hasattr(value, "_wrapper")
 
 
 def inherited(name: str) -> Any:

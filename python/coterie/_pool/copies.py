@@ -168,6 +168,17 @@ class SharedCopies:
         return None if core is None else core.place(view)
 
 
+def is_shared(value: Any) -> bool:
+    """Return whether this is a NumPy array whose memory a forked process shares."""
+    array: Any = getattr(sys.modules.get("numpy"), "ndarray", ())
+    if not issubclass(type(value), array):
+        return False
+    while isinstance(value, array | memoryview):
+        value = value.obj if isinstance(value, memoryview) else value.base
+    # The objects of `multiprocessing.sharedctypes` have a wrapper.
+    return "ACCESS_COPY" not in repr(value) if type(value) is mmap.mmap else hasattr(value, "_wrapper")
+
+
 def _is_same(view: memoryview, copy: memoryview) -> bool:
     """Return whether a copy has the same bytes as the buffer."""
     import ctypes  # noqa: PLC0415 - who has loaded NumPy has loaded this

@@ -21,8 +21,8 @@ from types import BuiltinFunctionType, CodeType, FunctionType, WrapperDescriptor
 from typing import Any, Literal, cast
 
 from coterie._coterie import PoolCore
-from coterie._pool import by_value, reach
-from coterie._pool.copies import SharedCopies
+from coterie._pool import reach
+from coterie._pool.copies import SharedCopies, is_shared
 
 loads = pickle.loads
 # Bytes from which a buffer is placed in shared memory; smaller buffers are copied faster than that.
@@ -80,7 +80,7 @@ class InheritedMain(Main):
         self.inherited = {
             id(thing): (name, thing) for name, thing in there.items() if type(thing).__module__ in _INHERITED
         }
-        self.shared = {id(thing): (name, thing) for name, thing in there.items() if by_value.is_shared(thing)}
+        self.shared = {id(thing): (name, thing) for name, thing in there.items() if is_shared(thing)}
         if initializer is not None:
             own = (
                 each
@@ -177,6 +177,8 @@ def flat(chain: Any) -> Reducers:
 def _pickler() -> Any:
     """Return the class that pickles by value, made on first use: importing cloudpickle is slow."""
     import cloudpickle  # type: ignore[import-untyped,unused-ignore]  # noqa: PLC0415
+
+    from coterie._pool import by_value  # noqa: PLC0415
 
     def reduce_code(code: CodeType) -> tuple[Any, ...]:
         """Reduce code as cloudpickle does, but keep the source's file name: tracebacks then show the line."""

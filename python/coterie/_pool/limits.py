@@ -48,28 +48,46 @@ def announce(threads: int) -> None:
 
 
 def limit(threads: int, libraries: Iterable[str] | None) -> None:
-    """Limit the threads of each of the loaded `libraries`; 0 sets no limit. None searches for the libraries.
+    """Limit the threads of each of the loaded `libraries`; 0 sets no limit. None searches for the libraries."""
+    limit_openblas(threads, libraries)
+    limit_others(threads, libraries)
 
-    Workers call this after the fork, not the process that forks them: some libraries restart their threads
-    when the limit changes, and join them at each fork.
+
+def limit_openblas(threads: int, libraries: Iterable[str] | None) -> None:
+    """Do the same for OpenBLAS only.
+
+    A template calls this once for all its workers. OpenBLAS may start all of its threads then, which spin for a tenth
+    of a second; but it ends them at the next fork, and the workers inherit only the limit.
+    """
+    if threads:
+        for path in filter(_is_openblas, loaded() if libraries is None else libraries):
+            _limit_openblas(path, threads)
+
+
+def limit_others(threads: int, libraries: Iterable[str] | None) -> None:
+    """Do the same for the other libraries.
+
+    Workers call this after the fork, not the process that forks them: these libraries may start threads that no
+    fork survives.
     """
     if threads == 0:
         return
-    paths = set(loaded() if libraries is None else libraries)
-    openblas = {path for path in paths if "openblas" in path.rsplit("/", 1)[1]}
-    for path in openblas:
-        _limit_openblas(path, threads)
+    paths = set(itertools.filterfalse(_is_openblas, loaded() if libraries is None else libraries))
     # An OpenBLAS that was built with OpenMP takes its number of threads from OpenMP.
     openmp = {path for path in paths if path.rsplit("/", 1)[1].startswith(OPENMP)}
     for path in openmp:
         _limit_openmp(path, threads)
-    if paths <= openblas | openmp:
+    if paths == openmp:
         return
     try:
         import threadpoolctl  # type: ignore[import-not-found,import-untyped,unused-ignore]  # noqa: PLC0415 - optional, and seldom needed
     except ImportError:
         return
     threadpoolctl.threadpool_limits(threads)
+
+
+def _is_openblas(path: str) -> bool:
+    return "openblas" in path.rsplit("/", 1)[1]
 
 
 def loaded() -> tuple[str, ...]:
@@ -86,9 +104,14 @@ def loaded() -> tuple[str, ...]:
 
 
 def _mapped() -> set[str]:
-    """Return the paths of the files that are mapped into this process, on Linux."""
-    with open("/proc/self/maps", encoding="utf-8", errors="replace") as maps:  # noqa: PTH123 - pathlib loads slowly
-        return {line[line.index("/") :].rstrip() for line in maps if "/" in line}
+    """Return the paths of the files whose code is mapped into this process, on Linux."""
+    return {line[line.index("/") :] for line in code_mappings() if "/" in line}
+
+
+def code_mappings() -> list[str]:
+    """Return the lines of ``/proc/self/maps`` that describe executable memory."""
+    with open("/proc/self/maps", "rb", buffering=0) as maps:  # noqa: PTH123 - pathlib loads slowly
+        return [line for line in maps.read().decode(errors="replace").split("\n") if "xp " in line]
 
 
 def _images() -> set[str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import multiprocessing
 import sys
 from multiprocessing import context as contexts
@@ -12,10 +11,10 @@ if TYPE_CHECKING:
     from multiprocessing.context import BaseContext
 
 # Creating a lock or a queue (as tqdm does) fixes the default start method, and sets `_actual_context` to the
-# same object as a call of `set_start_method` with that method would. With a copy as the default context, the
+# same object as a call of `set_start_method` with that method would. With a new object as the default context, the
 # two differ from now on.
 _state: Any = contexts._default_context
-_default = _state._default_context = copy.copy(_state._default_context)
+_default = _state._default_context = type(_state._default_context)()
 # The context that may have been fixed by default before this module was loaded. That is only possible if
 # `multiprocessing.synchronize` is loaded, which contains the locks; otherwise the user has chosen the method.
 _before = _state._actual_context if "multiprocessing.synchronize" in sys.modules else None

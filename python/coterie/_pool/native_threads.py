@@ -11,9 +11,8 @@ import os
 import sys
 import threading
 import time
-from typing import NamedTuple
 
-from coterie._pool.limits import OPENMP
+from coterie._pool.limits import OPENMP, code_mappings
 
 # How the names of harmless threads begin: this package's, jemalloc's (in pyarrow), ZeroMQ's (in Jupyter), and the one
 # that `import polars` starts to delete spill files.
@@ -29,14 +28,15 @@ _STACK_BYTES = 4096
 _NAME_LENGTH = 15
 
 
-class Status(NamedTuple):
+class Status:
     """What Linux reports about a thread or a process."""
 
-    name: str
-    #: "S" while it sleeps, "Z" when it has ended.
-    state: str
-    #: The CPU time that it has used.
-    ticks: int
+    def __init__(self, name: str, state: str, ticks: int) -> None:
+        self.name = name
+        #: "S" while it sleeps, "Z" when it has ended.
+        self.state = state
+        #: The CPU time that it has used.
+        self.ticks = ticks
 
 
 def status(task: str) -> Status | None:
@@ -61,8 +61,10 @@ def blocking_fork() -> list[str]:
     while suspects := _suspects():
         # A thread counts once it was asleep twice in a row, or has been busy for a while.
         is_settled = all(
-            task in asleep if state == "S" else ticks >= first_ticks.setdefault(task, ticks) + _BUSY_TICKS
-            for task, (_, state, ticks) in suspects.items()
+            task in asleep
+            if each.state == "S"
+            else each.ticks >= first_ticks.setdefault(task, each.ticks) + _BUSY_TICKS
+            for task, each in suspects.items()
         )
         if is_settled or time.monotonic() > deadline:
             return sorted({suspect.name for suspect in suspects.values()})
@@ -102,7 +104,7 @@ def _suspects() -> dict[int, Status]:
         # A thread whose stack cannot be read may belong to OpenMP.
         in_use = openmp if libraries is None else openmp & libraries
         if in_use and (is_unnamed or libraries):
-            suspects[task] = thread._replace(name=min(in_use))
+            suspects[task] = Status(min(in_use), thread.state, thread.ticks)
         elif not is_unnamed and not libraries:  # OpenBLAS may have the name of a Python thread that has ended
             suspects[task] = thread
     return suspects
@@ -110,11 +112,9 @@ def _suspects() -> dict[int, Status]:
 
 def _library_code() -> list[tuple[str, range]]:
     """Return the file names of the loaded OpenMP and OpenBLAS libraries, with the addresses of their code."""
-    with open("/proc/self/maps", encoding="utf-8", errors="replace") as maps:  # noqa: PTH123 - pathlib loads slowly
-        executable = [line for line in maps if " r-xp " in line]
     code = []
-    for line in executable:
-        library = line.rpartition("/")[2].rstrip()
+    for line in code_mappings():
+        library = line.rpartition("/")[2]
         if library.startswith(OPENMP) or "openblas" in library:
             start, end = line.partition(" ")[0].split("-")
             code.append((library, range(int(start, 16), int(end, 16))))

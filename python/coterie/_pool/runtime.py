@@ -23,7 +23,6 @@ from coterie._pool.relay import Begin, Relay
 from coterie._pool.results import Calls, IMapIterator
 from coterie._pool.starters import Late, Starter
 from coterie._pool.starters.choice import choose_starter
-from coterie._pool.starters.threads import Threads
 from coterie._pool.worker import WorkerEnvironment, rebuild_error
 from coterie.exceptions import ConfigError, StoppedError, TaskError, WorkerDiedError
 
@@ -96,15 +95,16 @@ class Runtime:
         if self.cluster is not None:
             starter: Starter | Late = cast("Any", self.cluster)
         elif threads:
-            workers = Threads(initializer, initargs, name or "CoteriePoolThread")
-            workers.core = self.core
+            from coterie._pool.starters.threads import Threads  # noqa: PLC0415 - processes start sooner without it
+
+            workers = Threads(self.core, initializer, initargs, name or "CoteriePoolThread")
             starter = Late(lambda: workers, None) if is_late else workers
         else:
             relay = self.relay = Relay() if options.logs else None
             files = [tuple(self.core.files(worker)) for worker in range(processes)]
 
             def choose(*, is_reserve: bool = False) -> Starter:
-                environment = WorkerEnvironment.of_children(processes, options.blas_threads)
+                environment = WorkerEnvironment(processes, options.blas_threads)
                 begin = Begin(relay, initializer)
                 return choose_starter(
                     options.context, files, environment, begin, initargs, name, is_reserve=is_reserve

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 from coterie._coterie import PoolCore
 from coterie._pool.relay import Relay
 from coterie._pool.starters import Late, Starter
-from coterie._pool.starters.threads import Threads
 
 if TYPE_CHECKING:
     from coterie._pool.runtime import Runtime
@@ -64,7 +63,7 @@ def release(core: PoolCore, starter: Starter | Late, relay: Relay | None, *, wai
     core.wait_stopped()
     core.join_threads()
     chosen = starter.chosen if isinstance(starter, Late) else starter
-    if isinstance(chosen, Threads) and not waits_for_tasks:
+    if chosen is not None and hasattr(chosen, "dismiss_idle") and not waits_for_tasks:
         # A thread cannot be killed, and `stop` would wait for its task.
         chosen.dismiss_idle()
     else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import pickle
 import signal
@@ -11,8 +12,9 @@ import struct
 import sys
 import warnings
 from multiprocessing import process as processes
-from typing import Any, NamedTuple
+from typing import Any
 
+from coterie._pool import limits
 from coterie._pool.relay import Begin
 from coterie._pool.worker import WorkerEnvironment, work
 
@@ -23,28 +25,35 @@ START, REAP, LEAVE = b"S", b"R", b"L"
 UNKNOWN = -(1 << 31)
 
 
-class Settings(NamedTuple):
+# No named tuples here: each takes as long to define as a module takes to load.
+class Settings:
     """The settings of a pool that a template needs to start its workers."""
 
-    # The descriptors that each worker inherits.
-    files: list[tuple[int, ...]]
-    environment: WorkerEnvironment
-    initializer: Begin
-    initargs: tuple[Any, ...]
-    names: str  # the format of the workers' names
-    process: type[processes.BaseProcess]
+    def __init__(
+        self,
+        files: list[tuple[int, ...]],
+        environment: WorkerEnvironment,
+        initializer: Begin,
+        initargs: tuple[Any, ...],
+        names: str,
+        process: type[processes.BaseProcess],
+    ) -> None:
+        self.files = files  # the descriptors that each worker inherits
+        self.environment, self.initializer, self.initargs = environment, initializer, initargs
+        self.names = names  # the format of the workers' names
+        self.process = process
 
 
-class Plan(NamedTuple):
+class Plan:
     """All that one template needs: the pool's settings, and what it must know of the pool's process."""
 
-    settings: Settings
-    # The process numbers (for names and identities) of the first workers, which the template starts at once.
-    numbers: tuple[int, ...]
-    sentinel: int
-    identity: tuple[int, ...]
-    parent_id: int
-    parent_name: str
+    def __init__(self, settings: Settings, numbers: tuple[int, ...], sentinel: int) -> None:
+        self.settings, self.sentinel = settings, sentinel
+        # The process numbers (for names and identities) of the first workers, which the template starts at once.
+        self.numbers = numbers
+        current: Any = processes.current_process()
+        self.identity: tuple[int, ...] = tuple(current._identity)
+        self.parent_id, self.parent_name = os.getpid(), current.name
 
 
 def serve(channel: socket.socket, plan: Plan) -> None:
@@ -54,10 +63,14 @@ def serve(channel: socket.socket, plan: Plan) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # see `FreshTemplate`
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # it ends with the pool's process
-    plan.settings.environment.apply()  # once for all workers
+    environment = plan.settings.environment
+    environment.apply()  # once for all workers
     workers: set[int] = set()
+    # Once, and only just before a fork, which ends the threads that this starts.
+    limit_openblas = functools.cache(limits.limit_openblas)
 
     def start(worker: int, number: int) -> None:
+        limit_openblas(environment.threads, environment.libraries)
         child = _start(channel, plan, worker, number)
         if child > 0:
             workers.add(child)
@@ -115,16 +128,16 @@ def _start(channel: socket.socket, plan: Plan, worker: int, number: int) -> int:
 
 
 def _process(plan: Plan, worker: int, number: int) -> Any:
-    files, environment, initializer, initargs, names, process_class = plan.settings
-    arguments = (files[worker], len(files), worker, plan.sentinel, True, environment, initializer, initargs)
-    process: Any = process_class(target=work, args=arguments)
+    settings, files = plan.settings, plan.settings.files
+    arguments = (files[worker], len(files), worker, plan.sentinel, True, settings.environment)
+    process: Any = settings.process(target=work, args=(*arguments, settings.initializer, settings.initargs))
     # Workers appear as children of the pool's process, not of the template.
     process._identity = (*plan.identity, number)
     process._parent_pid = plan.parent_id
     process._parent_name = plan.parent_name
     # multiprocessing lets no daemonic process have children, and tasks may start some.
     process._config["daemon"] = False
-    process.name = names.format(":".join(map(str, process._identity)))
+    process.name = settings.names.format(":".join(map(str, process._identity)))
     return process
 
 

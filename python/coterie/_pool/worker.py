@@ -10,7 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from multiprocessing import util
 from types import CodeType, FrameType, TracebackType
-from typing import Any, NamedTuple
+from typing import Any
 
 from coterie._coterie import PoolWorkerChannel, pool_follow
 from coterie._pool import copies, cpus, limits
@@ -171,36 +171,31 @@ def _unencodable(why: BaseException, thing: object) -> BaseException:
     return error
 
 
-class WorkerEnvironment(NamedTuple):
+class WorkerEnvironment:
     """A worker's nesting depth and share of the CPUs, which a new interpreter could not find out."""
 
-    # How deeply pools are nested: 1 for a worker of the main program's pool, 2 for a worker of that worker's
-    # pool.
-    depth: int
-    # How many workers share the CPUs.
-    sharers: int
-    # How many threads each numeric library may use; 0 leaves the libraries' own settings.
-    threads: int
-    # Paths of the numeric libraries that a forked worker has loaded from the start; None if unknown.
-    libraries: tuple[str, ...] | None
-    # Whether the program handles SIGTERM itself. Then one that is sent to all of its processes, as when systemd stops a
-    # service, does not end the workers: the program may want to finish their tasks.
-    outlives_sigterm: bool
-
-    @classmethod
-    def of_children(cls, workers: int, threads: int | None) -> WorkerEnvironment:
-        """Return the environment of each of `workers` workers that this process starts."""
-        sharers = cpus.sharers * workers
+    def __init__(self, workers: int, threads: int | None) -> None:
+        """Describe each of `workers` workers that this process starts."""
+        # How deeply pools are nested: 1 for a worker of the main program's pool, 2 for a worker of that worker's
+        # pool.
+        self.depth = cpus.depth + 1
+        # How many workers share the CPUs.
+        self.sharers = cpus.sharers * workers
         if threads is None:
             # A single worker may use as many threads as this process.
             leaves = workers == 1 or limits.is_decided()
             threads = 0 if leaves else max(1, cpus.available() // workers)
-        outlives_sigterm = signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
-        return cls(cpus.depth + 1, sharers, threads, limits.loaded() if threads else (), outlives_sigterm)
+        # How many threads each numeric library may use; 0 leaves the libraries' own settings.
+        self.threads = threads
+        # Paths of the numeric libraries that a forked worker has loaded from the start; None if unknown.
+        self.libraries: tuple[str, ...] | None = limits.loaded() if threads else ()
+        # Whether the program handles SIGTERM itself. Then one that is sent to all of its processes, as when systemd
+        # stops a service, does not end the workers: the program may want to finish their tasks.
+        self.outlives_sigterm = signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
 
-    def without_libraries(self) -> WorkerEnvironment:
-        """Return the same environment for a worker in a new interpreter: its loaded libraries are unknown."""
-        return self._replace(libraries=None)
+    def forget_libraries(self) -> None:
+        """Let workers search for the loaded libraries: a new interpreter has others than this process."""
+        self.libraries = None
 
     def apply(self) -> None:
         """Apply the depth, the share of CPUs and the thread limit to this process."""
@@ -229,7 +224,7 @@ def work(
     copies.memory_file = files[0]
     if channel.is_superfluous() and getattr(initializer, "is_bare", False):
         return  # the pool was closed before this worker started, and there is no user's initializer to run
-    limits.limit(environment.threads, environment.libraries)
+    (limits.limit_others if is_forked else limits.limit)(environment.threads, environment.libraries)
     # A native thread ends this process when the pool's process dies, even while a task holds the GIL.
     pool_follow(sentinel, False)
 

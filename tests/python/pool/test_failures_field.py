@@ -453,7 +453,7 @@ def nested(depth: int) -> list[int]:
 
 
 @pytest.mark.parametrize("method", [None, *METHODS])
-def test_a_worker_may_make_a_pool_which_has_its_share_of_the_processors(method: str | None) -> None:
+def test_a_worker_may_make_a_pool_which_has_its_share_of_the_cpus(method: str | None) -> None:
     context = multiprocessing.get_context(method) if method else None
     available = cpus.available()
     with Pool(2, context=context) as pool:
@@ -470,10 +470,10 @@ def test_pools_in_workers_go_three_deep_and_no_deeper() -> None:
 
 
 def test_the_pool_of_a_worker_that_is_killed_leaves_nobody(tmp_path: Path) -> None:
-    def holds(folder: Path) -> None:
+    def holds(directory: Path) -> None:
         inner = Pool(2)
-        (folder / "pids").write_text(" ".join(str(worker.pid) for worker in inner._pool))
-        (folder / "pids").rename(folder / "known")
+        (directory / "pids").write_text(" ".join(str(worker.pid) for worker in inner._pool))
+        (directory / "pids").rename(directory / "known")
         inner.map(time.sleep, [120] * 4)
 
     with Pool(1) as pool:

@@ -85,7 +85,7 @@ def blas_threads(_: int) -> set[int]:
 
 
 @pytest.mark.parametrize("method", METHODS)
-def test_numeric_libraries_share_the_processors_among_the_workers(
+def test_numeric_libraries_share_the_cpus_among_the_workers(
     method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in [name for name in os.environ if name.endswith(("_NUM_THREADS", "_MAXIMUM_THREADS"))]:
@@ -107,6 +107,14 @@ def test_numeric_libraries_share_the_processors_among_the_workers(
     assert blas_threads(0) == before, "this process is left alone"
     with pytest.raises(ConfigError, match="blas_threads"):
         Pool(1, blas_threads=-1)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_the_limit_of_openblas_starts_no_threads_in_forked_workers() -> None:
+    with Pool(1, context=multiprocessing.get_context("fork"), blas_threads=1) as pool:
+        # The worker's own thread, and the one that follows the pool's process.
+        assert len(pool.apply(os.listdir, ("/proc/self/task",))) == 2
+        assert pool.apply(blas_threads, (0,)) == {1}
 
 
 def test_threads_see_the_context_of_the_caller_and_change_only_a_copy() -> None:
@@ -176,7 +184,7 @@ if __name__ == "__main__":
     with Pool(1, threading.Lock().acquire) as pool:
         print(pool.map(abs, [-1]))
 """,
-    "a folder with a __main__.py, and workers that begin anew": """
+    "a directory with a __main__.py, and workers that begin anew": """
 import multiprocessing
 from coterie import Pool
 def one(x):
@@ -202,7 +210,7 @@ def test_programs_work_as_with_multiprocessing(program: str, tmp_path: Path) -> 
     ("variable", "flags", "expected"),
     [("7", [], "7"), ("7", ["-X", "cpu_count=5"], "5"), ("7", ["-E"], None), ("default", [], None)],
 )
-def test_python_may_be_told_how_many_processors_there_are(
+def test_python_may_be_told_how_many_cpus_there_are(
     variable: str, flags: list[str], expected: str | None
 ) -> None:
     program = "import os; from coterie._pool import cpus; print(cpus.available())"

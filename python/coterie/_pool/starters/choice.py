@@ -11,7 +11,6 @@ from coterie._pool import forks
 from coterie._pool.method import chosen_method
 from coterie._pool.relay import Begin
 from coterie._pool.starters import Starter
-from coterie._pool.starters.contexts import ByContext
 from coterie._pool.starters.templates import ForkedTemplate, FreshTemplate
 from coterie._pool.template import Settings
 from coterie._pool.worker import WorkerEnvironment
@@ -35,6 +34,8 @@ def choose_starter(
         method = "spawn"
     context = context or multiprocessing.get_context(method or "fork")
     if method in ("spawn", "forkserver"):
+        from coterie._pool.starters.contexts import ByContext  # noqa: PLC0415 - a pool that forks does not need it
+
         return ByContext(context, files, environment, initializer, initargs)
     process = context.Process
     names = f"{name}-{{}}" if name else f"{process.__name__.replace('Process', 'PoolWorker')}-{{}}"

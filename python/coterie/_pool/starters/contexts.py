@@ -100,7 +100,8 @@ class ByContext:
     ) -> None:
         self.main: Main = ImportedMain()
         self._context: Any = context
-        self._files, self._place = files, environment.without_libraries()
+        environment.forget_libraries()
+        self._files, self._place = files, environment
         # Blocking no signal only reads this thread's mask, which workers are to inherit.
         self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
         self._begun = _PickledInitializer(initializer, initargs, self.main)

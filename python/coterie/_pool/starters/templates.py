@@ -145,14 +145,11 @@ class _Template(abc.ABC):
             self._launch()
 
     def _plan(self) -> Plan:
-        current: Any = processes.current_process()
         numbers = tuple(_next_number() for _ in self._settings.files) if self.starts_early else ()
         if numbers:
             self._list(_FirstWorkers(self))
         self._numbers.extend(enumerate(numbers))
-        return Plan(
-            self._settings, numbers, self._sentinel, tuple(current._identity), os.getpid(), current.name
-        )
+        return Plan(self._settings, numbers, self._sentinel)
 
     def start(self, worker: int) -> int:
         with self._lock:
@@ -347,7 +344,8 @@ class FreshTemplate(_Template):
     """Workers are forked from a new interpreter, which has only what this process sends to it."""
 
     def __init__(self, settings: Settings) -> None:
-        super().__init__(settings._replace(environment=settings.environment.without_libraries()))
+        settings.environment.forget_libraries()
+        super().__init__(settings)
         self.main = Main()
         self._lent: list[int] = []
         self._launch()

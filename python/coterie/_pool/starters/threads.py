@@ -6,7 +6,7 @@ import threading
 import time
 from typing import Any
 
-from coterie._coterie import PoolWorkerChannel
+from coterie._coterie import PoolCore, PoolWorkerChannel
 from coterie._pool.functions import Main
 from coterie._pool.starters import Initializer
 
@@ -20,12 +20,14 @@ class Threads:
     main = Main()
     starts_early = False
 
-    def __init__(self, initializer: Initializer, initargs: tuple[Any, ...], name: str) -> None:
+    def __init__(
+        self, core: PoolCore, initializer: Initializer, initargs: tuple[Any, ...], name: str
+    ) -> None:
         self._initializer, self._initargs, self._name = initializer, initargs, name
         self._workers: dict[int, threading.Thread] = {}
         self._count = 0
         self._lock = threading.RLock()
-        self.core: Any = None
+        self.core = core
 
     def start(self, worker: int) -> int:
         with self._lock:
