@@ -89,6 +89,16 @@ class Calls:
 
     def _notify(self, runtime: Runtime) -> None:
         """Pass on the results that have arrived; if the pool has ended, fail all other calls."""
+        self._pass_on(runtime)
+        if not runtime.is_alive():
+            # While a callback ran, a closing pool may have finished its other calls and stopped.
+            self._pass_on(runtime)
+            with self._lock:
+                left, self._receivers = self._receivers, {}
+            for receiver in left.values():
+                receiver._receive(True, self._termination_error(runtime))
+
+    def _pass_on(self, runtime: Runtime) -> None:
         outcomes = self.job.outcomes()
         received = []
         with self._lock:
@@ -111,11 +121,6 @@ class Calls:
             receiver._receive(failed, value)
             del receiver, value
         runtime.copies.release()
-        if not runtime.is_alive():
-            with self._lock:
-                left, self._receivers = self._receivers, {}
-            for receiver in left.values():
-                receiver._receive(True, self._termination_error(runtime))
 
     def _termination_error(self, runtime: Runtime) -> BaseException:
         return runtime.termination_error()
