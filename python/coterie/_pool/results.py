@@ -497,6 +497,7 @@ class IMapIterator(Iterator[R]):
         self._sealed = False
         self._error: BaseException | None = None
         self._ready: deque[R | _Raised] = deque()
+        # When no more results than this are ready, the input is drawn on.
         self._low = 0
         self._window = window or (2 * runtime.expected_size + 2) * (
             chunksize if self._chunks or runtime.cluster else 1
@@ -512,23 +513,17 @@ class IMapIterator(Iterator[R]):
 
     def __next__(self) -> R:
         """Return the next result, or raise its exception."""
-        # The same as `next`, inlined for speed: there may be millions of results.
-        with self._lock:
+        # There may be millions of results, and most of them need only `popleft`, which needs no lock.
+        if len(self._ready) > self._low:
             try:
-                ready = self._ready
-                if not ready:
-                    self._fill(None)
-                value = ready.popleft()
-                # Once for each fetch, when half of it is read: workers go on while the reader takes the other
-                # half.
-                if len(ready) == self._low and not self._sealed:
-                    self._feed()
-            except KeyboardInterrupt:
-                self._cancel(interrupt=True)
-                raise
-        if isinstance(value, _Raised):
-            raise value.error
-        return value
+                value = self._ready.popleft()
+            except IndexError:
+                pass  # other threads were faster
+            else:
+                if type(value) is _Raised:
+                    raise value.error
+                return value  # type: ignore[return-value]  # `isinstance` would tell mypy, and is slower
+        return self.next()
 
     def next(self, timeout: float | None = None) -> R:
         """Return the next result, or raise its exception, waiting at most `timeout` seconds.
@@ -537,9 +532,13 @@ class IMapIterator(Iterator[R]):
         """
         with self._lock:
             try:
-                if not self._ready:
+                while True:
                     self._fill(timeout)
-                value = self._pop()
+                    try:
+                        value = self._pop()
+                        break
+                    except IndexError:
+                        continue  # `__next__` has taken it in another thread
             except KeyboardInterrupt:
                 self._cancel(interrupt=True)
                 raise
@@ -547,11 +546,11 @@ class IMapIterator(Iterator[R]):
         return result
 
     def _pop(self) -> Any:
-        ready = self._ready
-        value = ready.popleft()
-        if len(ready) == self._low and not self._sealed:
+        # Once for each fetch, when half of it is read: workers go on while the reader takes the other half.
+        if len(self._ready) <= self._low:
+            self._low = 0
             self._feed()
-        return value
+        return self._ready.popleft()
 
     @staticmethod
     def _opened(value: Any) -> Any:
@@ -613,7 +612,7 @@ class IMapIterator(Iterator[R]):
         if values:
             runtime.catch_up()
             self._ready.extend(values)
-            self._low = len(values) // 2
+            self._low = len(values) // 2 + 1
             if self._bar is not None:
                 self._count += len(values)
                 self._bar.to(self._count)

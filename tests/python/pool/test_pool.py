@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import gc
 import itertools
 import multiprocessing
 import os
@@ -11,6 +12,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.pool import RemoteTraceback
@@ -202,6 +204,29 @@ def test_many_single_calls_are_answered_each_by_its_own_result(pool: Pool) -> No
     others = [pool.apply_async(str, (number,)) for number in range(2_000)]
     assert [result.get() for result in reversed(results)] == [number**2 for number in reversed(range(2_000))]
     assert [other.get() for other in others] == [str(number) for number in range(2_000)]
+
+
+def test_threads_that_read_one_lazy_map_get_each_result_once(pool: Pool) -> None:
+    results, shares = pool.imap(abs, range(30_000)), [list[int]() for _ in range(3)]
+    threads = [threading.Thread(target=share.extend, args=(results,)) for share in shares]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert sorted(itertools.chain(*shares)) == list(range(30_000))
+
+
+def test_a_cycle_through_a_returned_tuple_is_collected(pool: Pool) -> None:
+    class Node:
+        pass
+
+    (result,) = pool.map(lambda number: (([number],), "text"), [1])
+    node = Node()
+    result[0][0].extend([result, node])
+    reference = weakref.ref(node)
+    del result, node
+    gc.collect()
+    assert reference() is None
 
 
 def test_callbacks_are_called_before_the_result_is_ready(pool: Pool) -> None:
@@ -498,8 +523,8 @@ if __name__ == "__main__":
 """
 
 
-def leave_a_file(folder: Path) -> None:
-    (folder / str(os.getpid())).touch()
+def leave_a_file(directory: Path) -> None:
+    (directory / str(os.getpid())).touch()
 
 
 def test_a_pool_that_is_closed_at_once_runs_the_initializer_of_each_worker(tmp_path: Path) -> None:
