@@ -199,10 +199,15 @@ impl PoolMemory {
 
     /// Returns whether a SIGINT that has arrived is meant for the item that the worker runs.
     pub fn is_interrupted(&self, worker: usize) -> bool {
+        self.interrupted_claim(worker).is_some()
+    }
+
+    /// Returns the worker's count of claims, if a SIGINT is meant for its last one.
+    pub fn interrupted_claim(&self, worker: usize) -> Option<u32> {
         let words = self.words(worker);
         let (claimed, _) = halves(words.worker.claim.load(Ordering::SeqCst));
         // A signal that arrives after the worker has claimed its next item no longer matches, and is ignored.
-        words.pool.interrupt.load(Ordering::SeqCst) == u64::from(claimed) && claimed != 0
+        (words.pool.interrupt.load(Ordering::SeqCst) == u64::from(claimed) && claimed != 0).then_some(claimed)
     }
 
     /// Returns whether the worker was told to leave and has no item left.
@@ -606,6 +611,11 @@ impl WorkerChannel {
             self.ring_for_new_results();
         }
         NextTask::Item
+    }
+
+    /// Returns how many items the worker has claimed, modulo 2^32.
+    pub fn claims(&self) -> u32 {
+        halves(self.words().worker.claim.load(Ordering::Relaxed)).0
     }
 
     fn ring_for_new_results(&mut self) {

@@ -1,6 +1,7 @@
 //! The loop of a worker: claim an item, decode it, call, write the result, claim the next.
 #![forbid(unsafe_code)]
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
 use coterie_macros::shielded;
@@ -38,13 +39,15 @@ pub(in super::super) struct PoolWorkerChannel {
     objects: Option<Arc<Objects>>,
     /// Taken out while it is used, so that a signal handler finds no lock taken.
     channel: Mutex<Option<WorkerChannel>>,
+    /// The last claim that was interrupted, or for which that is too late.
+    interrupted: AtomicU32,
 }
 
 impl PoolWorkerChannel {
     pub(super) fn new(memory: Arc<PoolMemory>, worker: usize, objects: Option<Arc<Objects>>) -> Self {
         let channel = Mutex::new(Some(WorkerChannel::new(Arc::clone(&memory), worker)));
         let arena = memory.arena(ArenaParty::Worker(worker));
-        Self { memory, arena, worker, objects, channel }
+        Self { memory, arena, worker, objects, channel, interrupted: AtomicU32::new(0) }
     }
 }
 
@@ -56,9 +59,11 @@ impl PoolWorkerChannel {
         Ok(Self::new(Arc::new(PoolMemory::open(&files, workers, worker)?), worker, None))
     }
 
-    /// Whether a SIGINT that came is meant for the item that runs.
+    /// Whether a SIGINT that came is the first for the item that runs. A terminal's Ctrl-C comes twice: from the
+    /// terminal, and from the pool.
     fn is_interrupted(&self) -> bool {
-        self.memory.is_interrupted(self.worker)
+        let claim = self.memory.interrupted_claim(self.worker);
+        claim.is_some_and(|claim| self.interrupted.swap(claim, Ordering::Relaxed) != claim)
     }
 
     /// Returns whether the worker was told to leave and has no item left.
@@ -79,6 +84,7 @@ impl PoolWorkerChannel {
         channel.ready();
         let worker = WorkerLoop {
             py,
+            interrupted: &self.interrupted,
             codec: codec.clone(),
             receiver: Receiver::new(codec.getattr("loads")?, self.objects.as_deref()),
             sender: Sender::new(codec.getattr("dumps")?, self.arena.as_ref(), PartMode::Owned),
@@ -112,6 +118,7 @@ pub(in super::super) fn pool_follow(file: i32, group: bool) -> PyResult<()> {
 
 struct WorkerLoop<'a, 'py> {
     py: Python<'py>,
+    interrupted: &'a AtomicU32,
     codec: Bound<'py, PyAny>,
     receiver: Receiver<'a, 'py>,
     sender: Sender<'a, 'py>,
@@ -143,6 +150,8 @@ impl<'py> WorkerLoop<'_, 'py> {
                 }
                 NextTask::Nothing => {
                     self.watch.pause(|spent| channel.spend(spent));
+                    // A SIGINT for an item that has ended meanwhile would end the worker.
+                    self.interrupted.store(channel.claims(), Ordering::Relaxed);
                     wait(self.py, channel, WorkerChannel::has_next)?;
                     self.watch.resume();
                 }
