@@ -34,8 +34,10 @@ use super::outgoing::RingLanes;
 use super::scheduler::{JobId, PoolSettings, Scheduler};
 use super::system::{self, SleepBell};
 use crate::base::time::Instant;
+pub use direct::DirectWait;
 use jobs::JobState;
 pub use statistics::PoolStatistics;
+pub use waiting::SIGNAL_CHECK_INTERVAL;
 
 /// The calls into Python that a pool makes. The core's lock is never held during a call.
 pub trait PoolHost: Send + Sync {

@@ -192,16 +192,21 @@ pub const fn span(length: usize) -> usize {
 }
 
 /// Appends a whole message to `bytes`.
+#[inline]
 pub fn append(bytes: &mut Vec<u8>, kind: BodyKind, function: u32, body: &[u8]) {
     let header = Header::new(kind, function, body.len());
-    bytes.reserve(header.span());
+    let end = bytes.len() + header.span();
+    bytes.reserve(header.span() + HEADER);
     bytes.extend_from_slice(&header.encode().to_le_bytes());
     bytes.extend_from_slice(body);
-    bytes.resize(bytes.len().next_multiple_of(HEADER), 0);
+    // A whole word of padding is one instruction; its exact length would be a call of `memset`.
+    bytes.extend_from_slice(&[0; HEADER]);
+    bytes.truncate(end);
 }
 
 /// Splits off the first message of `bytes`, which [`append`] wrote: returns its header, its body, and the
 /// rest.
+#[inline]
 pub fn split(bytes: &[u8]) -> Option<(Header, &[u8], &[u8])> {
     let word = bytes.first_chunk::<HEADER>()?;
     let header = Header::decode(u64::from_le_bytes(*word))?;

@@ -69,6 +69,7 @@ impl ByteRing {
 
     /// Writes a message at a position that [`ByteRing::reserve`] returned; returns the position after the
     /// message.
+    #[inline]
     pub fn put_message(&self, at: u64, header: Header, body: &[u8]) -> u64 {
         self.put_header(at, header);
         self.put(at + HEADER as u64, body);
@@ -108,6 +109,7 @@ impl ByteRing {
 
     /// Returns the header and the body of the message at `at`, of which the writer has published all bytes.
     /// Returns `None` if the words there are not what a pool writes.
+    #[inline]
     pub fn message(&self, at: u64) -> Option<(Header, &[u8])> {
         let header = Header::decode(self.load(at))?;
         // The length comes from another process, which may have overwritten the ring.
@@ -238,6 +240,7 @@ impl FragmentReader {
     }
 
     /// Reads the next message before `tail`, and moves the reader past it.
+    #[inline]
     pub fn next<'a>(&'a mut self, ring: &'a ByteRing, tail: u64) -> ReaderResult<'a> {
         if self.is_whole {
             self.is_whole = false;

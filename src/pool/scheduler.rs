@@ -142,6 +142,13 @@ impl Scheduler {
         self.make_ready(job);
     }
 
+    /// Registers whether more items of a map will follow those that it has.
+    pub fn expect_more(&mut self, job: JobId, expects_more: bool) {
+        if let Some(state) = self.jobs.get_mut(&job) {
+            state.expects_more = expects_more;
+        }
+    }
+
     /// Keeps the chunks together that are added to the job from now on: one worker runs all items of a chunk,
     /// in order, because they share objects. All items of such a chunk must be added at once.
     pub fn keep_together(&mut self, job: JobId) {
@@ -487,9 +494,13 @@ impl Scheduler {
         }
         let workers = self.settings.workers as u64;
         // At most half an even share of what is left: the last runs get shorter, so that all workers finish
-        // together.
-        let share =
-            (job.pending() + open).div_ceil(2 * workers).saturating_sub(open).max(u64::from(open == 0));
+        // together. While more items are to come, that would only cost wake-ups.
+        let share = if job.expects_more {
+            (job.offered - job.finished).div_ceil(workers)
+        } else {
+            (job.pending() + open).div_ceil(2 * workers)
+        };
+        let share = share.saturating_sub(open).max(u64::from(open == 0));
         let mut most = (wanted - open.min(wanted)).clamp(1, RUN_MAX).min(share);
         let is_together = job.is_next_together();
         if state.counts_tasks() || is_together {

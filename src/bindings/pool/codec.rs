@@ -113,19 +113,17 @@ impl PlainObject<'_> {
 }
 
 /// Returns the value of the object, if it can be sent by its value.
-#[inline]
+#[inline(always)]
+#[expect(clippy::inline_always, reason = "a call for each element slows a map of small containers")]
 pub(super) fn plain<'a>(object: &'a Bound<'_, PyAny>) -> Option<PlainObject<'a>> {
     if let Some(number) = number(object) {
         return Some(PlainObject::Number(number));
     }
-    if object.is_exact_instance_of::<PyString>() {
+    if let Ok(text) = object.cast_exact::<PyString>() {
         // Text with lone surrogates is not valid UTF-8, but pickle can encode it.
-        return object.cast::<PyString>().ok()?.to_str().ok().map(PlainObject::Str);
+        return text.to_str().ok().map(PlainObject::Str);
     }
-    if object.is_exact_instance_of::<PyBytes>() {
-        return object.cast::<PyBytes>().ok().map(|bytes| PlainObject::Bytes(bytes.as_bytes()));
-    }
-    None
+    object.cast_exact::<PyBytes>().ok().map(|bytes| PlainObject::Bytes(bytes.as_bytes()))
 }
 
 /// Returns the object as a number if it is exactly an int of 64 bits, a float, or `None`.

@@ -14,9 +14,10 @@ use super::super::{errors, guard};
 use super::offer::{ItemSource, Offering};
 use super::{PoolCore, PoolFunction, PoolJob, check_signals, is_in_time};
 use crate::base::time::Instant;
-use crate::pool::driver::WaitEnd;
+use crate::pool::driver::{SIGNAL_CHECK_INTERVAL, WaitEnd};
 use crate::pool::message::handles;
 use crate::pool::store::ResultRun;
+use crate::pool::system;
 
 type MapValues<'py> = (Bound<'py, PyList>, Option<Bound<'py, PyAny>>);
 
@@ -106,6 +107,7 @@ impl PoolMap {
     fn work(&self, py: Python<'_>, state: &mut MapState, deadline: Instant) -> PyResult<bool> {
         let (core, job) = (self.job.get().core.get(), self.job.get().id);
         let pool = core.ours()?;
+        let mut checked = system::now();
         loop {
             let Some((runs, is_over, wanted)) = pool.turn(job) else { return Ok(true) };
             let mut is_hungry = false;
@@ -128,9 +130,12 @@ impl PoolMap {
                 state.is_over = true;
                 return Ok(true);
             }
-            // Even if results arrive so fast that this thread never sleeps, signals and other threads get
-            // their turn.
-            py.check_signals()?;
+            // Even if results arrive so fast that this thread never sleeps, signals get their turn. Not in each
+            // round: the garbage collector runs then, too, and after a hundred runs it visits all objects.
+            if system::now() - checked >= SIGNAL_CHECK_INTERVAL {
+                checked = system::now();
+                py.check_signals()?;
+            }
             if is_hungry {
                 continue; // a chunk that stays together feeds one worker, and the others want more
             }

@@ -80,6 +80,8 @@ fn append(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8>, depth: u32) -> Option<
 /// Appends an element of a container. The element arrives as a new object, so an element that has other
 /// references (perhaps in the same item) is encoded only if the difference cannot be noticed: a bool, or a
 /// tuple of plain values.
+#[inline(always)]
+#[expect(clippy::inline_always, reason = "a call for each element slows a map of small containers")]
 fn append_element(element: &Bound<'_, PyAny>, bytes: &mut Vec<u8>, depth: u32) -> Option<()> {
     if let Some(plain) = codec::plain(element) {
         return append_plain(&plain, bytes);
@@ -97,6 +99,8 @@ fn append_element(element: &Bound<'_, PyAny>, bytes: &mut Vec<u8>, depth: u32) -
     append(element, bytes, depth)
 }
 
+#[inline(always)]
+#[expect(clippy::inline_always, reason = "a call for each element slows a map of small containers")]
 fn append_plain(plain: &PlainObject<'_>, bytes: &mut Vec<u8>) -> Option<()> {
     match plain {
         PlainObject::Number(Number { kind: BodyKind::Int, bits }) => append_word(INT, *bits, bytes),
@@ -151,14 +155,14 @@ const KEYS: usize = 64;
 
 impl Decoder {
     pub(super) fn decode<'py>(&mut self, py: Python<'py>, bytes: &[u8]) -> PyResult<Bound<'py, PyAny>> {
-        NestedReader { py, bytes, keys: &mut self.keys }.object(DEEPEST + 1)
+        NestedReader { py, bytes, keys: &mut self.keys }.next()
     }
 
     /// Appends the objects whose encodings follow each other to a list.
     pub(in super::super) fn decode_all(&mut self, bytes: &[u8], list: &Bound<'_, PyList>) -> PyResult<()> {
         let mut reader = NestedReader { py: list.py(), bytes, keys: &mut self.keys };
         while !reader.bytes.is_empty() {
-            list.append(reader.object(DEEPEST + 1)?)?;
+            list.append(reader.next()?)?;
         }
         Ok(())
     }
@@ -170,54 +174,68 @@ struct NestedReader<'a, 'py> {
     keys: &'a mut Vec<Option<RecentKey>>,
 }
 
+/// The readers of elements return `None` after a failure, which fits into a register as a `PyResult` does not.
+/// Python's exception is set then, unless the bytes are corrupt.
 impl<'a, 'py> NestedReader<'a, 'py> {
-    fn object(&mut self, depth: u32) -> PyResult<Bound<'py, PyAny>> {
+    fn next(&mut self) -> PyResult<Bound<'py, PyAny>> {
+        self.object(DEEPEST + 1).ok_or_else(|| PyErr::take(self.py).unwrap_or_else(corrupt))
+    }
+
+    #[inline(always)]
+    #[expect(clippy::inline_always, reason = "a call for each element slows a map of small containers")]
+    fn object(&mut self, depth: u32) -> Option<Bound<'py, PyAny>> {
         let py = self.py;
         let tag = self.take(1)?[0];
-        Ok(match tag {
-            NONE => py.None().into_bound(py),
-            FALSE | TRUE => PyBool::new(py, tag == TRUE).to_owned().into_any(),
-            INT => (self.word()? as i64).into_pyobject(py)?.into_any(),
-            FLOAT => PyFloat::new(py, f64::from_bits(self.word()?)).into_any(),
-            STR => PyString::from_bytes(py, self.body()?)?.into_any(),
-            BYTES => PyBytes::new(py, self.body()?).into_any(),
-            TUPLE | LIST => self.sequence(depth, tag == TUPLE)?,
-            DICT => {
-                let depth = depth.checked_sub(1).ok_or_else(corrupt)?;
-                let dict = PyDict::new(py);
-                for _ in 0..self.length()? {
-                    let key =
-                        if self.bytes.first() == Some(&STR) { self.key()? } else { self.object(depth)? };
-                    dict.set_item(key, self.object(depth)?)?;
-                }
-                dict.into_any()
-            }
-            _ => return Err(corrupt()),
-        })
+        match tag {
+            NONE => Some(py.None().into_bound(py)),
+            FALSE | TRUE => Some(PyBool::new(py, tag == TRUE).to_owned().into_any()),
+            INT => (self.word()? as i64).into_pyobject(py).ok().map(Bound::into_any),
+            FLOAT => Some(PyFloat::new(py, f64::from_bits(self.word()?)).into_any()),
+            STR => text(py, self.body()?),
+            BYTES => Some(PyBytes::new(py, self.body()?).into_any()),
+            TUPLE | LIST => self.sequence(depth.checked_sub(1)?, tag == TUPLE),
+            DICT => self.dict(depth.checked_sub(1)?),
+            _ => None,
+        }
     }
 
     /// Reads a tuple or a list. PyO3 would need all elements first, in a vector.
-    fn sequence(&mut self, depth: u32, is_tuple: bool) -> PyResult<Bound<'py, PyAny>> {
+    fn sequence(&mut self, depth: u32, is_tuple: bool) -> Option<Bound<'py, PyAny>> {
         let new = if is_tuple { ffi::PyTuple_New } else { ffi::PyList_New };
         let set = if is_tuple { ffi::PyTuple_SetItem } else { ffi::PyList_SetItem };
-        let depth = depth.checked_sub(1).ok_or_else(corrupt)?;
         let length = self.length()? as Py_ssize_t;
         // SAFETY: attached. Nobody sees the sequence before all its slots are filled, or it is dropped.
-        let sequence = unsafe { Bound::from_owned_ptr_or_err(self.py, new(length))? };
+        let sequence = unsafe { Bound::from_owned_ptr_or_opt(self.py, new(length))? };
+        let mut has_containers = false;
         for at in 0..length {
+            has_containers |= matches!(self.bytes.first(), Some(&(TUPLE | LIST | DICT)));
             let element = self.object(depth)?.into_ptr();
             // SAFETY: the index is within the sequence, which takes over the reference.
             unsafe { set(sequence.as_ptr(), at, element) };
         }
-        Ok(sequence)
+        if is_tuple && length > 0 && !has_containers {
+            // SAFETY: a new tuple. One of plain values is in no cycle: the garbage collector would find that out
+            // and do the same.
+            unsafe { ffi::PyObject_GC_UnTrack(sequence.as_ptr().cast()) };
+        }
+        Some(sequence)
+    }
+
+    fn dict(&mut self, depth: u32) -> Option<Bound<'py, PyAny>> {
+        let dict = PyDict::new(self.py);
+        for _ in 0..self.length()? {
+            let key = if self.bytes.first() == Some(&STR) { self.key()? } else { self.object(depth)? };
+            dict.set_item(key, self.object(depth)?).map_err(|error| error.restore(self.py)).ok()?;
+        }
+        Some(dict.into_any())
     }
 
     /// Reads the key of a dict, which is a str.
-    fn key(&mut self) -> PyResult<Bound<'py, PyAny>> {
+    fn key(&mut self) -> Option<Bound<'py, PyAny>> {
         self.take(1)?;
         let body = self.body()?;
         if body.len() > SHORT {
-            return Ok(PyString::from_bytes(self.py, body)?.into_any());
+            return text(self.py, body);
         }
         // Allocated on first use: most decoders never see a dict.
         if self.keys.is_empty() {
@@ -232,34 +250,38 @@ impl<'a, 'py> NestedReader<'a, 'py> {
         if let Some(key) = slot
             && key.bytes[..usize::from(key.length)] == *body
         {
-            return Ok(key.object.bind(self.py).clone());
+            return Some(key.object.bind(self.py).clone());
         }
-        let object = PyString::from_bytes(self.py, body)?.into_any();
+        let object = text(self.py, body)?;
         let mut bytes = [0; SHORT];
         bytes[..body.len()].copy_from_slice(body);
         *slot = Some(RecentKey { length: body.len() as u8, bytes, object: object.clone().unbind() });
-        Ok(object)
+        Some(object)
     }
 
-    fn body(&mut self) -> PyResult<&'a [u8]> {
+    fn body(&mut self) -> Option<&'a [u8]> {
         let length = self.length()?;
         self.take(length)
     }
 
-    fn length(&mut self) -> PyResult<usize> {
-        let two = self.take(2)?;
-        Ok(usize::from(u16::from_le_bytes([two[0], two[1]])))
+    fn length(&mut self) -> Option<usize> {
+        self.take(2)?.first_chunk().map(|two| usize::from(u16::from_le_bytes(*two)))
     }
 
-    fn word(&mut self) -> PyResult<u64> {
-        self.take(8)?.first_chunk().map(|eight| u64::from_le_bytes(*eight)).ok_or_else(corrupt)
+    fn word(&mut self) -> Option<u64> {
+        self.take(8)?.first_chunk().map(|eight| u64::from_le_bytes(*eight))
     }
 
-    fn take(&mut self, length: usize) -> PyResult<&'a [u8]> {
-        let (taken, rest) = self.bytes.split_at_checked(length).ok_or_else(corrupt)?;
+    fn take(&mut self, length: usize) -> Option<&'a [u8]> {
+        let (taken, rest) = self.bytes.split_at_checked(length)?;
         self.bytes = rest;
-        Ok(taken)
+        Some(taken)
     }
+}
+
+#[inline]
+fn text<'py>(py: Python<'py>, bytes: &[u8]) -> Option<Bound<'py, PyAny>> {
+    PyString::from_bytes(py, bytes).map(Bound::into_any).map_err(|error| error.restore(py)).ok()
 }
 
 #[cold]

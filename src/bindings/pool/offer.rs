@@ -9,13 +9,14 @@ use pyo3::types::{PyIterator, PyList, PyRange, PyRangeMethods, PyTuple};
 use super::codec::{self, Encoded, Sender};
 use super::stopwatch::Spent;
 use super::{PoolCore, PoolFunction};
+use crate::pool::channel::RING;
 use crate::pool::driver::{ItemOffer, Pool};
 use crate::pool::message::{BodyKind, Number};
 use crate::pool::scheduler::JobId;
 
 /// Items are encoded and handed out in slices of this many bytes, so that workers begin while others are
-/// encoded.
-const SLICE: usize = 1 << 15;
+/// encoded. Half of a ring: smaller slices wake the workers more often.
+const SLICE: usize = RING / 2;
 
 /// Where items come from.
 pub(super) struct ItemSource {

@@ -82,6 +82,8 @@ impl Pool {
             core.scheduler.offer(job, count);
             core.entered(job);
         }
+        let is_map = core.jobs.get(&job).is_some_and(|state| !state.results.is_single());
+        core.scheduler.expect_more(job, is_map && !sealed);
         if sealed {
             core.seal(job);
         }

@@ -232,8 +232,10 @@ impl HelperRole<'_> {
 }
 
 /// How often a waiting thread checks for a signal that did not wake it.
-const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+pub const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Iterations of the helper's spin before it sleeps: at most about 10 µs.
 static SPIN: AtomicU32 = AtomicU32::new(SPIN_MAX);
+/// How often the spin was in vain.
+static SLEEPS: AtomicU32 = AtomicU32::new(1);
 const SPIN_MAX: u32 = 1000;
 const SPIN_MIN: u32 = 32;

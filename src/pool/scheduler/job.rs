@@ -9,6 +9,8 @@ pub(super) struct PoolJob {
     pub(super) chunk: u64,
     pub(super) offered: u64,
     pub(super) finished: u64,
+    /// Whether more items will be offered, so that those that wait are not the last ones.
+    pub(super) expects_more: bool,
     /// How often the worker of an item has died, for items that are retried.
     pub(super) tries: BTreeMap<u64, u32>,
     /// Items to hand out, in order. Items that were taken back return to their old position.

@@ -280,6 +280,15 @@ fn the_last_runs_are_shared_among_the_workers() {
 }
 
 #[test]
+fn items_are_divided_evenly_at_once_while_more_are_to_come() {
+    let mut pool = TestPool::new(settings(2));
+    pool.submit(1, 41);
+    pool.scheduler.expect_more(1, true);
+    pool.run(0, Duration::from_micros(1));
+    assert_eq!([0, 1].map(|worker| pool.rings.waiting(worker).len()), [20, 20]);
+}
+
+#[test]
 fn a_workers_death_costs_the_item_that_it_ran_and_no_other() {
     let mut pool = TestPool::new(settings(1));
     pool.submit(1, 20);
