@@ -540,6 +540,8 @@ pub struct WorkerChannel {
     announced_tail: u64,
     /// Iterations of the next spin before the worker sleeps.
     spins: u32,
+    /// How often the spin was in vain, modulo `LONG_SPIN_PERIOD`.
+    sleeps: u32,
 }
 
 /// What a worker does next.
@@ -567,6 +569,7 @@ impl WorkerChannel {
             seen_head: 0,
             announced_tail: 0,
             spins: SPINS_MAX,
+            sleeps: 0,
         }
     }
 
@@ -722,7 +725,8 @@ impl WorkerChannel {
             }
             std::hint::spin_loop();
         }
-        self.spins = (self.spins / 2).max(SPINS_MIN);
+        self.sleeps = (self.sleeps + 1) % LONG_SPIN_PERIOD;
+        self.spins = if self.sleeps == 0 { SPINS_MAX } else { (self.spins / 2).max(SPINS_MIN) };
         let words = self.words();
         // The pool publishes something and then looks at `asleep`; this thread sets `asleep` and then looks whether
         // something is there. So at least one of them sees the other, and no wake-up is lost.
@@ -764,6 +768,9 @@ impl WorkerChannel {
 /// next one.
 const SPINS_MAX: u32 = 1000;
 const SPINS_MIN: u32 = 32;
+/// After this many spins in vain, the longest one is tried again. The shortest ends before the other side can
+/// answer, so it would never grow by itself.
+pub const LONG_SPIN_PERIOD: u32 = 64;
 
 const fn halves(word: u64) -> (u32, u32) {
     ((word >> 32) as u32, word as u32)

@@ -11,10 +11,12 @@
 //! - `jobs`: items enter, and results are fetched.
 //! - `pump`: results are read from the rings, and items are handed out.
 //! - `waiting`: threads sleep and are woken.
+//! - `direct`: a thread that waits for an observed call gets its result without the dispatcher.
 //! - `workers`, `supervisor`: workers start, are signalled, and end.
 //! - `statistics`: counts and times.
 #![forbid(unsafe_code)]
 
+mod direct;
 mod jobs;
 mod pump;
 mod statistics;
@@ -280,6 +282,10 @@ impl Pool {
         let mut core = self.lock();
         if core.state == PoolState::Running {
             core.state = PoolState::Closing;
+            // The host must learn of all results before the dispatcher ends.
+            for job in core.jobs.keys().copied().collect::<Vec<_>>() {
+                core.end_direct_wait(job);
+            }
         }
         self.pump(&mut core);
         self.bell.ring();

@@ -239,6 +239,11 @@ impl PendingResults {
             || self.order == ResultOrder::Sorted && self.sorted.contains_key(&self.next)
     }
 
+    /// Returns the run that begins with the result of `call`, if no other run has arrived.
+    pub fn only(&self, call: u64) -> Option<&ResultRun> {
+        self.arrived.front().filter(|run| run.first == call && self.arrived.len() == 1)
+    }
+
     /// Returns the messages of all runs that were not fetched.
     pub fn messages(&self) -> impl Iterator<Item = &[u8]> {
         self.arrived.iter().chain(self.sorted.values()).map(|run| &run.bytes[..])

@@ -30,7 +30,7 @@ from coterie._pool import cpus, stats as statistics
 from coterie._pool.functions import ONE, STAR
 from coterie._pool.pool import Pool
 from coterie._pool.progress import Watcher
-from coterie._pool.results import Calls, IMapIterator
+from coterie._pool.results import DIRECT_WAIT, Calls, IMapIterator
 from coterie._pool.runtime import Runtime
 from coterie.exceptions import ConfigError, StoppedError, WorkerDiedError
 
@@ -40,6 +40,16 @@ R = TypeVar("R")
 
 class BrokenWorkerError(WorkerDiedError, BrokenProcessPool):
     """A worker died while it ran a call. Unlike in `concurrent.futures`, only that call's future fails."""
+
+
+class _Condition(_thread.RLock):  # type: ignore[name-defined,misc,unused-ignore]
+    """A `threading.Condition` that is its own lock: two objects in place of eight, and ``with`` runs no Python code."""
+
+    __slots__ = ("_waiters",)
+    _waiters: list[Any]
+
+    wait, wait_for = threading.Condition.wait, threading.Condition.wait_for
+    notify, notify_all = threading.Condition.notify, threading.Condition.notify_all
 
 
 @public("coterie")
@@ -58,8 +68,47 @@ class Future(concurrent.futures.Future[R]):
     False True
     """
 
-    _works: _Works | None = None
-    _index: int | None = None
+    def __init__(self) -> None:
+        # The attributes of the base class, whose own condition would cost as much as the rest of `submit`.
+        condition = _Condition()
+        condition._waiters = []
+        self._condition: Any = condition
+        self._state = _base.PENDING
+        self._result = self._exception = None
+        self._waiters = []
+        self._done_callbacks: list[Any] = []
+        self._works: _Works | None = None
+        self._index: int | None = None
+
+    def result(self, timeout: float | None = None) -> R:
+        """Return the call's value, or raise its exception; raise `TimeoutError` after `timeout` seconds."""
+        try:
+            works = self._works
+            if works is not None and (timeout is None or timeout > DIRECT_WAIT):
+                began = time.monotonic()
+                works.wait_directly(works.runtime, self, self._accept)
+                timeout = timeout and timeout - (time.monotonic() - began)
+            del works
+            return super().result(timeout)
+        finally:
+            # The exception's traceback refers to this frame, and the future to the exception.
+            del self
+
+    def _accept(self, value: Any) -> bool:
+        """Finish the future in the thread that waits for it, unless others must be told.
+
+        That is left to the pool's thread, which runs all callbacks, and which no Ctrl-C stops half-way.
+        """
+        with self._condition:
+            if (
+                self._state != _base.PENDING
+                or self._done_callbacks
+                or self._waiters
+                or self._condition._waiters
+            ):
+                return False
+            self._result, self._state, self._works = value, _base.FINISHED, None
+        return True
 
     def cancel(self, *, force: bool = False) -> bool:
         """Cancel the call, if no worker has started it.
@@ -97,11 +146,13 @@ class Future(concurrent.futures.Future[R]):
 
     def _receive(self, failed: bool, value: Any) -> None:
         self._works = None
-        with contextlib.suppress(concurrent.futures.InvalidStateError):  # it was cancelled meanwhile
+        try:
             if failed:
                 self.set_exception(_as_expected(value))
             else:
                 self.set_result(value)
+        except concurrent.futures.InvalidStateError:
+            pass  # it was cancelled meanwhile, or `_accept` was faster
 
 
 class _Works(Calls):

@@ -111,6 +111,22 @@ impl PoolJob {
         Ok(is_in_time(&end))
     }
 
+    /// Waits for the only unfinished call of an observed job, and calls `accept` with its value, if that is
+    /// a small plain one. Returns true if `accept` did, and the host will not be notified of the result.
+    fn wait_directly(&self, call: u64, timeout: f64, accept: &Bound<'_, PyAny>) -> PyResult<bool> {
+        let Some(wait) = self.pool().and_then(|pool| pool.wait_directly(self.id, call)) else {
+            return Ok(false);
+        };
+        let (py, deadline) = (accept.py(), super::deadline(Some(timeout)));
+        let Some(run) = py.detach(|| wait.result(deadline, super::check_signals))? else { return Ok(false) };
+        let mut is_accepted = false;
+        self.core.get().decode(py, run, |value, is_failure| {
+            is_accepted = !is_failure && accept.call1((value,))?.is_truthy()?;
+            Ok(true)
+        })?;
+        Ok(is_accepted && wait.remove())
+    }
+
     /// Returns the results that may be fetched now, and the positions of those that are failures.
     fn fetch<'py>(&self, py: Python<'py>) -> PyResult<(Bound<'py, PyList>, Vec<usize>)> {
         let (core, list, mut failures) = (self.core.get(), PyList::empty(py), Vec::new());

@@ -1,5 +1,6 @@
 //! The jobs of a pool: their items enter, wait for room, finish or are dropped, and their results are fetched.
 
+use super::direct::is_plain;
 use super::{ItemOffer, LockedPool, Pool, PoolNotice, PoolState};
 use crate::pool::arena::ExtentKeeper;
 use crate::pool::backlog::Backlog;
@@ -16,6 +17,8 @@ pub(super) struct JobState {
     /// For a job that the host observes: whether it was told that results may be fetched, and has not fetched any
     /// since. Then it is not told again.
     is_notified: Option<bool>,
+    /// The call for which a thread waits directly: the host is not told of its result if that is plain.
+    pub(super) awaited: Option<u64>,
     backlog: Backlog,
 }
 
@@ -51,6 +54,7 @@ impl Pool {
             sealed: false,
             abandoned: false,
             is_notified: is_observed.then_some(false),
+            awaited: None,
             backlog: Backlog::default(),
         };
         core.jobs.insert(job, state);
@@ -353,13 +357,14 @@ impl LockedPool {
         self.finish_items(job, run.first, run.count);
         self.past.done += run.count;
         let Some(state) = self.jobs.get_mut(&job) else { return };
+        let is_awaited = state.awaited == Some(run.first) && is_plain(&run);
         state.results.put(run, |message| {
             if self.has_handles {
                 self.notices.push(PoolNotice::Discarded(handles(message)));
             }
         });
         // A sorted job has nothing to fetch while an earlier result is missing.
-        if state.results.has(None) {
+        if state.results.has(None) && !is_awaited {
             state.notify(job, &mut self.notices);
         }
         self.conclude(job);

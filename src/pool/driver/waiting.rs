@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use super::{LockedPool, Pool, PoolState, WaitEnd};
 use crate::base::time::Instant;
+use crate::pool::channel::LONG_SPIN_PERIOD;
 use crate::pool::scheduler::JobId;
 use crate::pool::system::{self, Sleeper, WaitResult};
 
@@ -70,7 +71,7 @@ impl Pool {
 
     /// Waits until `outcome` returns a result, and pumps meanwhile. `check` is called after a signal, and
     /// twenty times a second.
-    fn wait<E>(
+    pub(super) fn wait<E>(
         &self,
         outcome: impl Fn(&LockedPool) -> Option<WaitEnd>,
         deadline: Instant,
@@ -134,6 +135,9 @@ impl Pool {
             std::hint::spin_loop();
         }
         SPIN.store((SPIN.load(Ordering::Relaxed) / 2).max(SPIN_MIN), Ordering::Relaxed);
+        if SLEEPS.fetch_add(1, Ordering::Relaxed).is_multiple_of(LONG_SPIN_PERIOD) {
+            SPIN.store(SPIN_MAX, Ordering::Relaxed);
+        }
         // A worker that rang while this thread counted as awake has woken nobody. But it has changed the
         // bell, so the sleep ends at once.
         words.awake.fetch_sub(1, Ordering::SeqCst);
@@ -181,7 +185,7 @@ impl Pool {
 impl LockedPool {
     /// Returns how a wait for a result ends, or `None` if it goes on. `is_there`: whether the result has
     /// arrived.
-    fn outcome(&self, is_there: bool) -> Option<WaitEnd> {
+    pub(super) fn outcome(&self, is_there: bool) -> Option<WaitEnd> {
         if is_there {
             // A job that `terminate` dropped is "over" too; jobs that were finished before keep their
             // results.

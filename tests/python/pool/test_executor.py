@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 import gc
 import importlib
 import itertools
@@ -16,18 +17,18 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import BrokenExecutor, CancelledError, as_completed, wait
 from concurrent.futures.process import BrokenProcessPool
 from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import TIMEOUT, eventually, wait_for_file
+from waiting import TIMEOUT, eventually, state_of, wait_for_file
 
 import coterie
 from coterie import Executor, StoppedError, TaskTimeoutError, WorkerDiedError
-from coterie._pool import cpus
+from coterie._pool import cpus, results as pool_results, runtime
 
 METHODS = ["fork", "spawn", "forkserver"]
 BACKENDS: list[Any] = ["process", "thread"]
@@ -83,6 +84,136 @@ def test_callbacks_run_and_one_that_raises_harms_nobody(
     assert heard.wait(TIMEOUT)
     assert executor.submit(abs, -1).result(TIMEOUT) == 1
     assert "ZeroDivisionError" in caplog.text
+
+
+def test_a_call_that_ends_during_a_slow_callback_and_a_shutdown_has_its_result(tmp_path: Path) -> None:
+    executor = Executor(1)
+    core = executor._works.runtime.core
+
+    def outlast_the_pool(_: object) -> None:
+        (tmp_path / "second").touch()
+        eventually(core.is_stopped)
+
+    executor.submit(wait_for_file, tmp_path / "first").add_done_callback(outlast_the_pool)
+    second = executor.submit(wait_for_file, tmp_path / "second")
+    (tmp_path / "first").touch()
+    executor.shutdown()
+    assert second.exception(0) is None
+
+
+def sleep_after_touching(path: Path) -> None:
+    path.touch()
+    time.sleep(2 * TIMEOUT)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_a_second_sigint_does_not_end_the_worker_whose_call_was_interrupted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(runtime, "_GRACE", TIMEOUT)
+    with Executor(1) as executor:
+        pid = executor.submit(os.getpid).result(TIMEOUT)
+        future = executor.submit(sleep_after_touching, tmp_path / "begun")
+        wait_for_file(tmp_path / "begun")
+        eventually(lambda: state_of(pid) == "S")
+        executor._works.interrupt()
+        assert isinstance(future.exception(TIMEOUT), KeyboardInterrupt)
+        eventually(lambda: state_of(pid) == "S")
+        os.kill(pid, signal.SIGINT)
+        # The signal has woken the worker, so it sleeps again only after the handler.
+        eventually(lambda: state_of(pid) not in ("R", "D"))
+        assert executor.submit(os.getpid).result(TIMEOUT) == pid
+
+
+def test_a_future_has_the_attributes_of_the_standard_one() -> None:
+    ours, standard = vars(coterie.Future()), vars(concurrent.futures.Future())
+    del standard["_condition"]
+    assert {name: ours[name] for name in standard} == standard
+
+
+@pytest.fixture
+def patient(monkeypatch: pytest.MonkeyPatch) -> Iterator[Executor]:
+    """An executor for whose calls `result` waits directly until they end, and not for a millisecond."""
+    monkeypatch.setattr(pool_results, "DIRECT_WAIT", TIMEOUT)
+    with Executor(1) as executor:
+        yield executor
+
+
+def echo_later(value: Any) -> Any:
+    time.sleep(0.02)
+    return value
+
+
+def accept_directly(executor: Executor, accept: Callable[[Any, Any], bool]) -> Any:
+    """Return the future of a call whose value was offered to `accept`, with the future."""
+    offered: list[Any] = []
+
+    def is_offered() -> bool:
+        # If the call ends before this thread waits for it, the pool's thread gets the result.
+        future, works = executor.submit(echo_later, 7), executor._works
+        with contextlib.suppress(KeyboardInterrupt):
+            works.wait_directly(
+                works.runtime, future, lambda value: offered.append(future) or accept(future, value)
+            )
+        return bool(offered) or not future.result(TIMEOUT)
+
+    eventually(is_offered)
+    return offered[0]
+
+
+@pytest.mark.parametrize(
+    "value", [None, 3, "text", (1, [2.5], {"a": b"b"}), {1, 2}, bytes(1 << 20)], ids=type
+)
+def test_a_thread_that_waits_directly_gets_results_of_each_kind(patient: Executor, value: Any) -> None:
+    assert patient.submit(echo_later, value).result() == value
+    with pytest.raises(ZeroDivisionError):
+        patient.submit(lambda: 1 / echo_later(0)).result()
+
+
+def test_a_result_that_was_accepted_directly_leaves_nothing_behind(patient: Executor) -> None:
+    future = accept_directly(patient, lambda future, value: future._accept(value))
+    assert (future.done(), future.result(0)) == (True, 7)
+    assert patient.submit(set, [1]).result() == {1}
+    assert (patient._works._receivers, patient._works._early) == ({}, {})
+
+
+def test_ctrl_c_while_a_result_is_accepted_does_not_lose_it(patient: Executor) -> None:
+    def interrupted(*_: object) -> bool:
+        raise KeyboardInterrupt
+
+    assert accept_directly(patient, interrupted).result(TIMEOUT) == 7
+
+
+def test_a_shutdown_finishes_the_future_whose_result_is_being_accepted(patient: Executor) -> None:
+    def shut_down(future: Any, value: Any) -> bool:
+        patient.shutdown()
+        assert future.result(0) == value
+        return future._accept(value)
+
+    assert accept_directly(patient, shut_down).result(0) == 7
+
+
+def test_callbacks_run_in_the_pools_thread_although_another_waits_directly(patient: Executor) -> None:
+    threads: list[int] = []
+
+    def with_callback(future: Any, value: Any) -> bool:
+        future.add_done_callback(lambda _: threads.append(threading.get_ident()))
+        return future._accept(value)
+
+    assert accept_directly(patient, with_callback).result(TIMEOUT) == 7
+    eventually(lambda: threads)
+    assert threads != [threading.get_ident()]
+
+
+def test_threads_that_wait_for_their_own_and_for_the_same_calls_get_all_results(processes: Executor) -> None:
+    def ask(first: int) -> list[int]:
+        return [processes.submit(abs, -number).result(TIMEOUT) for number in range(first, first + 300)]
+
+    with concurrent.futures.ThreadPoolExecutor(3) as threads:
+        assert [*itertools.chain(*threads.map(ask, [0, 300, 600]))] == list(range(900))
+        for number in range(100):
+            future = processes.submit(abs, -number)
+            assert list(threads.map(future.result, [TIMEOUT] * 3)) == [number] * 3
 
 
 def test_callbacks_may_submit(executor: Executor) -> None:

@@ -1,0 +1,95 @@
+//! Hands the result of an observed call directly to a thread that waits for it. That saves two wake-ups: the
+//! dispatcher's, and that of the waiting thread.
+//!
+//! The result stays among those of its job until the thread has accepted a copy. So whatever interrupts the
+//! thread, the host still gets the result in the usual way.
+
+use super::{LockedPool, Pool, PoolState};
+use crate::base::time::Instant;
+use crate::pool::message::{BodyKind, split};
+use crate::pool::scheduler::JobId;
+use crate::pool::store::ResultRun;
+
+/// A thread's wait for the only unfinished call of a job. When it is dropped, the host is told of the result,
+/// unless that was removed.
+pub struct DirectWait<'a> {
+    pool: &'a Pool,
+    job: JobId,
+    call: u64,
+}
+
+impl Pool {
+    /// Begins to wait for a call. Returns `None` if no worker has the call, if the job has other unfinished
+    /// calls, or if another thread waits in this way.
+    pub fn wait_directly(&self, job: JobId, call: u64) -> Option<DirectWait<'_>> {
+        let mut core = self.lock();
+        if core.state != PoolState::Running || core.scheduler.unfinished(job) != 1 || !core.is_next(job, call)
+        {
+            return None;
+        }
+        let state = core.jobs.get_mut(&job).filter(|state| state.awaited.is_none())?;
+        state.awaited = Some(call);
+        Some(DirectWait { pool: self, job, call })
+    }
+}
+
+impl DirectWait<'_> {
+    /// Returns a copy of the call's result, if that arrives in time and is plain. `check` is called after a
+    /// signal.
+    pub fn result<E>(
+        &self,
+        deadline: Instant,
+        check: impl FnMut() -> Result<(), E>,
+    ) -> Result<Option<ResultRun>, E> {
+        self.pool.wait(|core| core.outcome(!core.is_next(self.job, self.call)), deadline, check)?;
+        let core = self.pool.lock();
+        let run = core.jobs.get(&self.job).and_then(|state| state.results.only(self.call));
+        Ok(run.filter(|run| is_plain(run)).map(|run| ResultRun {
+            bytes: run.bytes.clone(),
+            extents: [].into(),
+            ..*run
+        }))
+    }
+
+    /// Removes the result. Returns false if the host has fetched it meanwhile, or will with other results.
+    pub fn remove(self) -> bool {
+        let mut core = self.pool.lock();
+        let state = core.jobs.get_mut(&self.job).filter(|state| state.results.only(self.call).is_some());
+        state.map(|state| state.results.fetch(None)).is_some()
+    }
+}
+
+impl Drop for DirectWait<'_> {
+    fn drop(&mut self) {
+        let core = &mut *self.pool.lock();
+        core.end_direct_wait(self.job);
+        self.pool.wake_waiters(core);
+    }
+}
+
+impl LockedPool {
+    /// Returns whether the next result of some worker is that of the call.
+    fn is_next(&self, job: JobId, call: u64) -> bool {
+        (0..self.processes.len())
+            .filter_map(|worker| self.scheduler.front(worker))
+            .any(|piece| piece.job == job && piece.first == call)
+    }
+
+    /// Tells the host of a result that was kept from it.
+    pub(super) fn end_direct_wait(&mut self, job: JobId) {
+        if let Some(state) = self.jobs.get_mut(&job)
+            && state.awaited.take().is_some()
+            && state.results.has(None)
+        {
+            state.notify(job, &mut self.notices);
+        }
+    }
+}
+
+/// Returns whether this is a single result that owns nothing and is decoded without any code of the user, so
+/// that decoding it twice does no harm.
+pub(super) fn is_plain(run: &ResultRun) -> bool {
+    use BodyKind::{Bytes, Float, Int, Nested, None, Str};
+    let is_by_value = |kind| matches!(kind, None | Int | Float | Str | Bytes | Nested);
+    run.count == 1 && split(&run.bytes).is_some_and(|(header, ..)| is_by_value(header.kind))
+}
