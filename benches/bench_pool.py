@@ -1,6 +1,6 @@
 """Compares pools with multiprocessing and loky (and Ray, with --ray), and executors with concurrent.futures.
 
-    python benches/bench_pool.py [--rounds 3] [--only WORD] [--workers 2] [--ray]
+    python benches/bench_pool.py [--rounds 3] [--only "WORDS;WORDS"] [--workers 2] [--ray] [--quick]
 
 Each measurement runs in a process of its own, and the contestants take turns, so that other load on the
 machine affects all of them. The figures are medians over the rounds, of which slow workloads have fewer, and
@@ -8,10 +8,11 @@ rates are per second of wall time. All of it takes less than a quarter of an hou
 percentage compares the pool with what the machine can do at all: two serial loops, one round trip between two
 processes, or a copy into cached or into new memory.
 
-Targets with 2 workers, as multiples of multiprocessing: 2.5 for `map` (or 65 % of the limit), 20 for single
-items, 10 for arrays (and twice as fast as Ray), 2 for arrays that are kept; start and stop are no slower. A
-call takes at most 20 µs. Skewed work reaches 0.95 of the ideal speed (0.72 with one long item at the end,
-where 0.75 is the bound). Lazy input needs constant memory.
+Targets with 2 workers, as multiples of multiprocessing: 3, 2.5 and 2 for `map` of small ints, tuples and dicts,
+20 for single items, 10 for arrays (and twice as fast as Ray), 2 for arrays that are kept; start and stop are no
+slower. `Executor.submit` and `result` are 5 times as fast as in concurrent.futures. A call takes at most 20 µs.
+Skewed work reaches 0.95 of the ideal speed (0.72 with one long item at the end, where 0.75 is the bound). Lazy
+input needs constant memory.
 
 Where many tasks use a large object, and for scikit-learn, the memory of all processes together is shown in MiB, too.
 
@@ -375,7 +376,7 @@ def with_threads(pool: Contestant) -> float:
 
 START = """
 import time; start = time.perf_counter()
-import sys; sys.path.insert(0, {folder!r})
+import sys; sys.path.insert(0, {directory!r})
 import pool_tasks, bench_pool
 began = time.perf_counter()
 if __name__ == "__main__":
@@ -388,9 +389,9 @@ if __name__ == "__main__":
 
 def start_and_stop(name: str, workers: int) -> float:
     """Milliseconds to import and start a pool, get a first result and stop, when NumPy is loaded already."""
-    folder = str(Path(__file__).resolve().parent)
-    code = START.format(folder=folder, name=name, workers=workers)
-    # Without PYTHONDONTWRITEBYTECODE, a pool in a folder of sources is compiled to bytecode once, as
+    directory = str(Path(__file__).resolve().parent)
+    code = START.format(directory=directory, name=name, workers=workers)
+    # Without PYTHONDONTWRITEBYTECODE, a pool in a directory of sources is compiled to bytecode once, as
     # installed packages are, and not at each start.
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 
@@ -455,7 +456,7 @@ EXECUTORS = ("executor", "futures", "loky")
 BACKENDS = ("coterie", "multiprocessing", "loky")
 # For each workload: its function, its unit, whether less is better, its limit, and the contestants.
 WORK: dict[str, tuple[Callable[[Contestant], float] | None, str, bool, str | None, tuple[str, ...]]] = {
-    "map, default chunks": (map_default, "/s", False, "two serial loops", POOLS),
+    "map of small ints": (map_default, "/s", False, "two serial loops", POOLS),
     "map of small tuples": (
         records(lambda number: (number, str(number))),
         "/s",
@@ -482,7 +483,7 @@ WORK: dict[str, tuple[Callable[[Contestant], float] | None, str, bool, str | Non
     **{name: (run, "ms", True, None, POOLS) for name, run in SHARED.items()},
     **{f"scikit-learn: {name}": (learn(name), "ms", True, None, BACKENDS) for name in LEARNING},
     "lazy input of 300,000 items": (lazily, "MiB", True, None, POOLS),
-    "Executor: submit, p50": (call, "µs", True, "a round trip", EXECUTORS),
+    "Executor: submit and result, p50": (call, "µs", True, "a round trip", EXECUTORS),
     "Executor: submit all, then all results": (submitted, "/s", False, "two serial loops", EXECUTORS),
     "Executor: map": (map_single, "/s", False, "two serial loops", EXECUTORS),
 }
@@ -567,11 +568,12 @@ def show(figure: float, unit: str) -> str:
 def main() -> None:
     arguments = argparse.ArgumentParser(description=__doc__.splitlines()[0] if __doc__ else None)
     arguments.add_argument("--rounds", type=int, default=3)
-    arguments.add_argument("--only", default="", help="only workloads with this in their name")
+    arguments.add_argument("--only", default="", help="parts of the names of workloads, with semicolons")
     arguments.add_argument("--workers", type=int, default=2)
     arguments.add_argument(
         "--ray", action="store_true", help="measure Ray, too, which takes three times as long"
     )
+    arguments.add_argument("--quick", action="store_true", help="compare with the standard library only")
     arguments.add_argument("--measure", nargs=2, help=argparse.SUPPRESS)
     arguments.add_argument("--limit", help=argparse.SUPPRESS)
     options = arguments.parse_args()
@@ -582,17 +584,18 @@ def main() -> None:
         print(json.dumps(LIMITS[options.limit]()))
         return
     print(f"{options.workers} workers, Python {sys.version.split()[0]}, load {os.getloadavg()[0]:.1f}")
+    left_out = ({"loky", "limit"} if options.quick else set()) | (set() if options.ray else {"ray"})
     for work in WORK:
-        if options.only in work:
-            print(line(work, contest(work, options.rounds, options.workers, options.ray)), flush=True)
+        if any(part in work for part in options.only.split(";")):
+            print(line(work, contest(work, options.rounds, options.workers, left_out)), flush=True)
     print(f"load {os.getloadavg()[0]:.1f}")
 
 
-def contest(work: str, rounds: int, workers: int, ray: bool) -> dict[str, float]:
+def contest(work: str, rounds: int, workers: int, left_out: set[str]) -> dict[str, float]:
     """Medians of the contestants, which take turns, and of the machine's limit."""
     figures: dict[str, list[float]] = {}
     *_, limit, names = WORK[work]
-    names = tuple(name for name in names if name != "ray" or ray)
+    names = tuple(name for name in names if name not in left_out)
     has_memory = work in SHARED or work.startswith("scikit-learn")
     began = time.perf_counter()
     for done in range(rounds):
@@ -602,7 +605,7 @@ def contest(work: str, rounds: int, workers: int, ray: bool) -> dict[str, float]
             peaks = figures.setdefault(f"{name}, memory", []) if has_memory else None
             found = apart("--measure", work, name, "--workers", str(workers), peaks=peaks)
             figures.setdefault(name, []).extend([] if found is None else [found])
-        if limit:
+        if limit and "limit" not in left_out:
             found = apart("--limit", limit)
             figures.setdefault("limit", []).extend([] if found is None else [found])
     return {name: statistics.median(found) for name, found in figures.items() if found}
