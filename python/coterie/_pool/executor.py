@@ -30,12 +30,15 @@ from coterie._pool import cpus, stats as statistics
 from coterie._pool.functions import ONE, STAR
 from coterie._pool.pool import Pool
 from coterie._pool.progress import Watcher
-from coterie._pool.results import DIRECT_WAIT, Calls, IMapIterator
+from coterie._pool.results import Calls, IMapIterator
 from coterie._pool.runtime import Runtime
 from coterie.exceptions import ConfigError, StoppedError, WorkerDiedError
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+# Seconds for which a thread waits directly for a call. After a longer call, two more wake-ups do not matter.
+_DIRECT_WAIT = 0.001
 
 
 class BrokenWorkerError(WorkerDiedError, BrokenProcessPool):
@@ -84,9 +87,9 @@ class Future(concurrent.futures.Future[R]):
         """Return the call's value, or raise its exception; raise `TimeoutError` after `timeout` seconds."""
         try:
             works = self._works
-            if works is not None and (timeout is None or timeout > DIRECT_WAIT):
+            if works is not None and (timeout is None or timeout > _DIRECT_WAIT):
                 began = time.monotonic()
-                works.wait_directly(works.runtime, self, self._accept)
+                works.wait_directly(self, self._accept)
                 timeout = timeout and timeout - (time.monotonic() - began)
             del works
             return super().result(timeout)
@@ -167,6 +170,27 @@ class _Works(Calls):
 
     def _termination_error(self, runtime: Runtime) -> BaseException:
         return self.broken() or super()._termination_error(runtime)
+
+    def wait_directly(self, future: Future[Any], accept: Callable[[Any], bool]) -> None:
+        """Wait briefly for a call, and pass its value to `accept` in this thread, which is faster than the pool's.
+
+        Only small plain values come this way. The pool's thread passes on all others, and those that `accept` refuses.
+        """
+        runtime, index = self.runtime, future._index
+        if index is None or len(self._receivers) != 1 or runtime.threads or runtime.cluster is not None:
+            return
+        try:
+            if not self.job.wait_directly(index, _DIRECT_WAIT, accept):
+                return
+            # Without the lock, which a Ctrl-C could leave taken.
+            self._receivers.pop(index, None)
+        except BaseException:
+            # A future that stayed registered would keep all later calls from this shortcut.
+            if future._state == _base.FINISHED:
+                self._receivers.pop(index, None)
+            raise
+        runtime.catch_up()
+        runtime.copies.release()
 
     def broken(self) -> BaseException | None:
         """Return the error that says why the executor accepts no more calls, or None while it works."""

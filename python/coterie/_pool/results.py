@@ -26,8 +26,6 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 # Maximum number of items of a lazy map that are drawn from the input and have no result yet.
 _WINDOW_MAX = 1 << 15
-# Seconds for which a thread waits directly for a call. After a longer call, two more wake-ups do not matter.
-DIRECT_WAIT = 0.001
 
 
 class Receiver(Protocol):
@@ -75,20 +73,6 @@ class Calls:
         elif not runtime.is_alive():
             self._notify(runtime)  # the pool ended before this call was registered: fail it here
 
-    def wait_directly(self, runtime: Runtime, receiver: Receiver, accept: Callable[[Any], bool]) -> None:
-        """Wait briefly for a call, and pass its value to `accept` in this thread, which is faster than the pool's.
-
-        Only small plain values come this way. The receiver gets all others, and those that `accept` refuses.
-        """
-        if len(self._receivers) != 1 or runtime.threads or runtime.cluster is not None:
-            return
-        index = cast("int", receiver._index)
-        if self.job.wait_directly(index, DIRECT_WAIT, accept):
-            with self._lock:
-                self._receivers.pop(index, None)
-            runtime.catch_up()
-            runtime.copies.release()
-
     def withdraw(self, receiver: Receiver, *, force: bool = False) -> bool:
         """Cancel a call, by killing its worker if `force`; return whether the call was cancelled in time."""
         index = cast("int", receiver._index)
@@ -100,7 +84,7 @@ class Calls:
                 if not force or not self.job.kill_runners(index):
                     return False
                 self._ended.add(index)
-            del self._receivers[index]
+            self._receivers.pop(index, None)
         return True
 
     def _notify(self, runtime: Runtime) -> None:
@@ -111,7 +95,7 @@ class Calls:
             self._pass_on(runtime)
             with self._lock:
                 left, self._receivers = self._receivers, {}
-            for receiver in left.values():
+            for receiver in list(left.values()):
                 receiver._receive(True, self._termination_error(runtime))
 
     def _pass_on(self, runtime: Runtime) -> None:

@@ -28,7 +28,7 @@ from waiting import TIMEOUT, eventually, state_of, wait_for_file
 
 import coterie
 from coterie import Executor, StoppedError, TaskTimeoutError, WorkerDiedError
-from coterie._pool import cpus, results as pool_results, runtime
+from coterie._pool import cpus, executor as executors, runtime
 
 METHODS = ["fork", "spawn", "forkserver"]
 BACKENDS: list[Any] = ["process", "thread"]
@@ -134,7 +134,7 @@ def test_a_future_has_the_attributes_of_the_standard_one() -> None:
 @pytest.fixture
 def patient(monkeypatch: pytest.MonkeyPatch) -> Iterator[Executor]:
     """An executor for whose calls `result` waits directly until they end, and not for a millisecond."""
-    monkeypatch.setattr(pool_results, "DIRECT_WAIT", TIMEOUT)
+    monkeypatch.setattr(executors, "_DIRECT_WAIT", TIMEOUT)
     with Executor(1) as executor:
         yield executor
 
@@ -152,9 +152,7 @@ def accept_directly(executor: Executor, accept: Callable[[Any, Any], bool]) -> A
         # If the call ends before this thread waits for it, the pool's thread gets the result.
         future, works = executor.submit(echo_later, 7), executor._works
         with contextlib.suppress(KeyboardInterrupt):
-            works.wait_directly(
-                works.runtime, future, lambda value: offered.append(future) or accept(future, value)
-            )
+            works.wait_directly(future, lambda value: offered.append(future) or accept(future, value))
         return bool(offered) or not future.result(TIMEOUT)
 
     eventually(is_offered)
