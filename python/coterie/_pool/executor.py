@@ -37,9 +37,22 @@ from coterie.exceptions import ConfigError, StoppedError, WorkerDiedError
 P = ParamSpec("P")
 R = TypeVar("R")
 
+# Seconds for which a thread waits directly for a call. After a longer call, two more wake-ups do not matter.
+_DIRECT_WAIT = 0.001
+
 
 class BrokenWorkerError(WorkerDiedError, BrokenProcessPool):
     """A worker died while it ran a call. Unlike in `concurrent.futures`, only that call's future fails."""
+
+
+class _Condition(_thread.RLock):  # type: ignore[name-defined,misc,unused-ignore]
+    """A `threading.Condition` that is its own lock: two objects in place of eight, and ``with`` runs no Python code."""
+
+    __slots__ = ("_waiters",)
+    _waiters: list[Any]
+
+    wait, wait_for = threading.Condition.wait, threading.Condition.wait_for
+    notify, notify_all = threading.Condition.notify, threading.Condition.notify_all
 
 
 @public("coterie")
@@ -58,8 +71,47 @@ class Future(concurrent.futures.Future[R]):
     False True
     """
 
-    _works: _Works | None = None
-    _index: int | None = None
+    def __init__(self) -> None:
+        # The attributes of the base class, whose own condition would cost as much as the rest of `submit`.
+        condition = _Condition()
+        condition._waiters = []
+        self._condition: Any = condition
+        self._state = _base.PENDING
+        self._result = self._exception = None
+        self._waiters = []
+        self._done_callbacks: list[Any] = []
+        self._works: _Works | None = None
+        self._index: int | None = None
+
+    def result(self, timeout: float | None = None) -> R:
+        """Return the call's value, or raise its exception; raise `TimeoutError` after `timeout` seconds."""
+        try:
+            works = self._works
+            if works is not None and (timeout is None or timeout > _DIRECT_WAIT):
+                began = time.monotonic()
+                works.wait_directly(self, self._accept)
+                timeout = timeout and timeout - (time.monotonic() - began)
+            del works
+            return super().result(timeout)
+        finally:
+            # The exception's traceback refers to this frame, and the future to the exception.
+            del self
+
+    def _accept(self, value: Any) -> bool:
+        """Finish the future in the thread that waits for it, unless others must be told.
+
+        That is left to the pool's thread, which runs all callbacks, and which no Ctrl-C stops half-way.
+        """
+        with self._condition:
+            if (
+                self._state != _base.PENDING
+                or self._done_callbacks
+                or self._waiters
+                or self._condition._waiters
+            ):
+                return False
+            self._result, self._state, self._works = value, _base.FINISHED, None
+        return True
 
     def cancel(self, *, force: bool = False) -> bool:
         """Cancel the call, if no worker has started it.
@@ -97,11 +149,13 @@ class Future(concurrent.futures.Future[R]):
 
     def _receive(self, failed: bool, value: Any) -> None:
         self._works = None
-        with contextlib.suppress(concurrent.futures.InvalidStateError):  # it was cancelled meanwhile
+        try:
             if failed:
                 self.set_exception(_as_expected(value))
             else:
                 self.set_result(value)
+        except concurrent.futures.InvalidStateError:
+            pass  # it was cancelled meanwhile, or `_accept` was faster
 
 
 class _Works(Calls):
@@ -116,6 +170,27 @@ class _Works(Calls):
 
     def _termination_error(self, runtime: Runtime) -> BaseException:
         return self.broken() or super()._termination_error(runtime)
+
+    def wait_directly(self, future: Future[Any], accept: Callable[[Any], bool]) -> None:
+        """Wait briefly for a call, and pass its value to `accept` in this thread, which is faster than the pool's.
+
+        Only small plain values come this way. The pool's thread passes on all others, and those that `accept` refuses.
+        """
+        runtime, index = self.runtime, future._index
+        if index is None or len(self._receivers) != 1 or runtime.threads or runtime.cluster is not None:
+            return
+        try:
+            if not self.job.wait_directly(index, _DIRECT_WAIT, accept):
+                return
+            # Without the lock, which a Ctrl-C could leave taken.
+            self._receivers.pop(index, None)
+        except BaseException:
+            # A future that stayed registered would keep all later calls from this shortcut.
+            if future._state == _base.FINISHED:
+                self._receivers.pop(index, None)
+            raise
+        runtime.catch_up()
+        runtime.copies.release()
 
     def broken(self) -> BaseException | None:
         """Return the error that says why the executor accepts no more calls, or None while it works."""

@@ -84,11 +84,21 @@ class Calls:
                 if not force or not self.job.kill_runners(index):
                     return False
                 self._ended.add(index)
-            del self._receivers[index]
+            self._receivers.pop(index, None)
         return True
 
     def _notify(self, runtime: Runtime) -> None:
         """Pass on the results that have arrived; if the pool has ended, fail all other calls."""
+        self._pass_on(runtime)
+        if not runtime.is_alive():
+            # While a callback ran, a closing pool may have finished its other calls and stopped.
+            self._pass_on(runtime)
+            with self._lock:
+                left, self._receivers = self._receivers, {}
+            for receiver in list(left.values()):
+                receiver._receive(True, self._termination_error(runtime))
+
+    def _pass_on(self, runtime: Runtime) -> None:
         outcomes = self.job.outcomes()
         received = []
         with self._lock:
@@ -111,11 +121,6 @@ class Calls:
             receiver._receive(failed, value)
             del receiver, value
         runtime.copies.release()
-        if not runtime.is_alive():
-            with self._lock:
-                left, self._receivers = self._receivers, {}
-            for receiver in left.values():
-                receiver._receive(True, self._termination_error(runtime))
 
     def _termination_error(self, runtime: Runtime) -> BaseException:
         return runtime.termination_error()
@@ -492,6 +497,7 @@ class IMapIterator(Iterator[R]):
         self._sealed = False
         self._error: BaseException | None = None
         self._ready: deque[R | _Raised] = deque()
+        # When no more results than this are ready, the input is drawn on.
         self._low = 0
         self._window = window or (2 * runtime.expected_size + 2) * (
             chunksize if self._chunks or runtime.cluster else 1
@@ -507,23 +513,17 @@ class IMapIterator(Iterator[R]):
 
     def __next__(self) -> R:
         """Return the next result, or raise its exception."""
-        # The same as `next`, inlined for speed: there may be millions of results.
-        with self._lock:
+        # There may be millions of results, and most of them need only `popleft`, which needs no lock.
+        if len(self._ready) > self._low:
             try:
-                ready = self._ready
-                if not ready:
-                    self._fill(None)
-                value = ready.popleft()
-                # Once for each fetch, when half of it is read: workers go on while the reader takes the other
-                # half.
-                if len(ready) == self._low and not self._sealed:
-                    self._feed()
-            except KeyboardInterrupt:
-                self._cancel(interrupt=True)
-                raise
-        if isinstance(value, _Raised):
-            raise value.error
-        return value
+                value = self._ready.popleft()
+            except IndexError:
+                pass  # other threads were faster
+            else:
+                if type(value) is _Raised:
+                    raise value.error
+                return value  # type: ignore[return-value]  # `isinstance` would tell mypy, and is slower
+        return self.next()
 
     def next(self, timeout: float | None = None) -> R:
         """Return the next result, or raise its exception, waiting at most `timeout` seconds.
@@ -532,9 +532,13 @@ class IMapIterator(Iterator[R]):
         """
         with self._lock:
             try:
-                if not self._ready:
+                while True:
                     self._fill(timeout)
-                value = self._pop()
+                    try:
+                        value = self._pop()
+                        break
+                    except IndexError:
+                        continue  # `__next__` has taken it in another thread
             except KeyboardInterrupt:
                 self._cancel(interrupt=True)
                 raise
@@ -542,11 +546,11 @@ class IMapIterator(Iterator[R]):
         return result
 
     def _pop(self) -> Any:
-        ready = self._ready
-        value = ready.popleft()
-        if len(ready) == self._low and not self._sealed:
+        # Once for each fetch, when half of it is read: workers go on while the reader takes the other half.
+        if len(self._ready) <= self._low:
+            self._low = 0
             self._feed()
-        return value
+        return self._ready.popleft()
 
     @staticmethod
     def _opened(value: Any) -> Any:
@@ -608,7 +612,7 @@ class IMapIterator(Iterator[R]):
         if values:
             runtime.catch_up()
             self._ready.extend(values)
-            self._low = len(values) // 2
+            self._low = len(values) // 2 + 1
             if self._bar is not None:
                 self._count += len(values)
                 self._bar.to(self._count)
