@@ -21,11 +21,12 @@ Event = tuple[bool, RawEntry, RawEntry | None]
 STOP_EVERY = 0.5
 # Seconds between two polls for the leader of a watched election.
 _POLL_INTERVAL = 0.1
+_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def now() -> float:
     """Return the time in seconds, by a clock that also counts while the machine is suspended."""
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+    return time.clock_gettime(_CLOCK)
 
 
 def should_stop(until: float, stop: threading.Event | None) -> bool:

@@ -7,12 +7,13 @@ after the release of the lock, so that tokens keep growing.
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
+import functools
 import os
 import sys
 import threading
 import time
-import weakref
 from hashlib import sha256
 from math import inf
 from pathlib import Path
@@ -20,7 +21,7 @@ from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
 from coterie._base.durable import make_directories, sync, sync_directory
-from coterie._cluster.backends.core import Backend, Hold, RawEntry, key_bytes, now, should_stop, value_bytes
+from coterie._cluster.backends.core import Backend, RawEntry, key_bytes, now, should_stop, value_bytes
 from coterie._coterie import Bell
 from coterie.exceptions import ConfigError, StoppedError, StorageError, UnavailableError
 
@@ -39,19 +40,27 @@ _SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - the name is the point
 _POLL_INTERVAL = 0.5
 # File systems allow names of 255 bytes. This leaves room for the ending.
 _NAME_MAX = 200
+# Seconds after its opening during which a file in shared memory serves further acquisitions. Opening takes most of an
+# acquisition's time, but that pause is also the chance of waiting processes against one that locks again and again.
+_REUSE_FOR = 0.005
+# The greatest number of unlocked files that a process keeps open.
+_IDLE_MAX = 16
 
 
 class _File:
     """The open file of a lock."""
 
-    def __init__(self, path: Path) -> None:
-        self.path = path
+    def __init__(self, path: Path, reuse_for: float) -> None:
+        self.path, self.key = path, os.fsencode(path)
+        self.reusable_until, self.process = now() + reuse_for, os.getpid()
         self.descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
         try:
             if _size(self.descriptor) < _HEAD:
                 # Extend the file by writing a byte that is never read. `ftruncate` could cut off data that
                 # another process has written since.
                 os.pwrite(self.descriptor, b"\0", _HEAD - 1)
+            # No other file gets this inode while the descriptor is open.
+            self._status = os.fstat(self.descriptor)
             self.bell = self._hang_bell()
         except BaseException:
             os.close(self.descriptor)
@@ -98,60 +107,75 @@ class _File:
         fcntl.flock(self.descriptor, fcntl.LOCK_UN)
         return True
 
-    def is_there(self) -> bool:
-        """Return whether the path still leads to this file."""
+    def size(self) -> int | None:
+        """Return the file's size; None if the path no longer leads to this file."""
         try:
-            return os.path.samestat(self.path.stat(), os.fstat(self.descriptor))
+            status = os.stat(self.key)  # noqa: PTH116 - `Path.stat` is slower
         except OSError:
-            return False
+            return None
+        return status.st_size if os.path.samestat(status, self._status) else None
 
-    def stamp(self, said: bytes) -> int:
-        """Write the next token and the holder's value, and return the token."""
-        token = _read(self.descriptor)[0] + 1
-        written = b"%d " % token + said
+    def stamp(self, value: bytes, size: int) -> int:
+        """Write the next token and the holder's value to the locked file of this size, and return the token."""
+        token = _read(self.descriptor, size)[0] + 1
+        written = b"%d %b" % (token, value)
         # A single write before the file is shortened, so that readers always see a token and a value.
         os.pwrite(self.descriptor, written, _HEAD)
-        os.ftruncate(self.descriptor, _HEAD + len(written))
+        if size > _HEAD + len(written):
+            os.ftruncate(self.descriptor, _HEAD + len(written))
         # Tokens must keep growing even after a power loss.
         sync(self.descriptor)
         if token == 1:  # the file is new, and so is its name
             sync_directory(self.path.parent)
         return token
 
+    def set_aside(self) -> None:
+        """Keep the unlocked file for the next acquisition, or close it."""
+        if len(_IDLE) >= _IDLE_MAX:
+            _close_idle()
+        if now() >= self.reusable_until or _IDLE.setdefault(self.path, self) is not self:
+            self.close()
+
     def close(self) -> None:
         """Close the file. A forked child process closes its own copy."""
         os.close(self.descriptor)
 
 
-class _FileHold(Hold):
-    """One acquisition of a lock, held by a locked open file."""
+class _FileHold:
+    """One acquisition of a lock, held by a locked open file. Like `coterie._coterie.ClientHold`, but it never expires."""
 
-    def __init__(self, file: _File, token: int) -> None:
-        super().__init__(os.fsencode(file.path), token, inf)
-        self._file = file
-        _OPEN.add(self)
+    lease = 0
+
+    def __init__(self, file: _File, token: int, client: object) -> None:
+        self.key, self.token, self._file = file.key, token, file
+        # Locked until the release. A `threading.Event` would take a fifth of an acquisition's time.
+        self._latch = threading.Lock()
+        self._latch.acquire()
+        _HELD[self] = client
 
     def is_lost(self) -> bool:
         """Return whether the lock is lost. If its file was deleted, others may lock a new file."""
-        return super().is_lost() or not self._file.is_there()
+        return self not in _HELD or self._file.process != os.getpid() or self._file.size() is None
 
     def wait_lost(self, timeout: float | None) -> bool:
+        """Wait until the lock is lost, for at most `timeout` seconds, and return whether it is lost."""
         end = inf if timeout is None else now() + timeout
         while not self.is_lost() and (left := end - now()) > 0:
-            super().wait_lost(min(left, _POLL_INTERVAL))
+            if self._latch.acquire(timeout=min(left, _POLL_INTERVAL)):
+                self._latch.release()
         return self.is_lost()
 
     def release(self, _timeout: float) -> bool | None:
         """Release the lock, and return whether it was held until then; None if it was released already."""
-        if self not in _OPEN:
-            return None
         was_held = not self.is_lost()
-        _OPEN.discard(self)
+        # In one step, so that only one of two threads goes on: the file may soon serve another acquisition.
+        if _HELD.pop(self, None) is None:
+            return None
         # Closing alone would not unlock the file while a forked child process still has its copy open.
         fcntl.flock(self._file.descriptor, fcntl.LOCK_UN)
         self._file.bell.ring()
-        self._file.close()
-        self.holds_until(0.0)
+        self._latch.release()
+        self._file.set_aside()
         return was_held
 
     def close_copy(self) -> None:
@@ -159,14 +183,39 @@ class _FileHold(Hold):
         self._file.close()
 
 
-_OPEN: set[_FileHold] = set()
+# The acquisitions of this process, each with its client.
+_HELD: dict[_FileHold, object] = {}
+# Open files that are not locked. A thread takes a file out before it uses it.
+_IDLE: dict[Path, _File] = {}
+
+
+def _take_idle(path: Path) -> _File | None:
+    """Return the open file of a lock that was released a moment ago, if there is one."""
+    file = _IDLE.pop(path, None)
+    # A server may fork in C, which calls no hook. Through the same open file, parent and child would both get the lock.
+    if file is None or file.process != os.getpid():
+        return None
+    if now() < file.reusable_until:
+        return file
+    file.close()
+    return None
+
+
+def _close_idle() -> None:
+    with contextlib.suppress(KeyError):
+        while True:
+            if (file := _IDLE.popitem()[1]).process == os.getpid():
+                file.close()
 
 
 def _close_in_child() -> None:
-    for hold in _OPEN:
+    for file in _IDLE.values():
+        file.close()
+    _IDLE.clear()
+    for hold in _HELD:
         # Without unlocking: parent and child share the lock, so that would take it from the parent.
         hold.close_copy()
-    _OPEN.clear()
+    _HELD.clear()
 
 
 os.register_at_fork(after_in_child=_close_in_child)
@@ -188,10 +237,11 @@ class FilesCore(Backend):
             self._directory = Path(unquote(parts.path))
         else:
             raise ConfigError(f"{url!r} must name a folder on this machine, such as file:///run/lock/app")
+        # On a disk, the sync takes much longer than the opening, and an open file would keep its file system busy.
+        self._reuse_for = _REUSE_FOR if parts.scheme == "shm" else 0.0
         self._closed = False
         # For each election that had no leader when it was last probed: `_state` of its file then.
         self._vacant: dict[Path, tuple[int, ...]] = {}
-        self._held: weakref.WeakSet[_FileHold] = weakref.WeakSet()
 
     def acquire(
         self,
@@ -206,37 +256,50 @@ class FilesCore(Backend):
     ) -> Any:
         """Acquire a lock; return None if it was held elsewhere for `wait` seconds, or if `stop` was set."""
         elects = self.elects(purpose)
-        path, said = self._directory / _file_name(name, elects=elects), value_bytes(value)
-        until = inf if wait is None else now() + wait
+        path, value = _path(self._directory, key_bytes(name), elects), value_bytes(value)
         try:
+            if (hold := self._lock_again(path, value)) is not None:
+                return hold
+            until = inf if wait is None else now() + wait
             make_directories(self._directory)
-            hold = self._wait(path, said, until, stop, timeout if elects else None)
+            return self._wait(path, value, until, stop, timeout if elects else None)
         except UnavailableError:  # which is an OSError, too
             raise
         except OSError as error:
             raise StorageError(f"{path}: {error.strerror}", path=str(path)) from error
-        if hold is not None:
-            self._held.add(hold)
-        return hold
+
+    def _lock_again(self, path: Path, value: bytes) -> _FileHold | None:
+        """Lock a file that is still open from the last acquisition; return None if that is not possible at once."""
+        if self._closed or (file := _take_idle(path)) is None:
+            return None
+        try:
+            # The bell of a file that somebody has emptied is no longer in memory, and ringing it would end the process.
+            if file.lock() and (size := file.size()) is not None and size >= _HEAD:
+                return _FileHold(file, file.stamp(value, size), self)
+        except BaseException:
+            file.close()
+            raise
+        file.close()
+        return None
 
     def _wait(
-        self, path: Path, said: bytes, until: float, stop: threading.Event | None, probes: float | None
+        self, path: Path, value: bytes, until: float, stop: threading.Event | None, probes: float | None
     ) -> _FileHold | None:
         """Lock a file. `probes` is how many seconds after `until` questions for the leader are waited out; None for locks."""
-        file, is_probed = _File(path), False
+        file, is_probed = _File(path, self._reuse_for), False
         try:
             while not self._closed:
                 # Read the count before trying the lock, so that the wait below cannot miss a release.
                 rung = file.bell.count()
                 is_locked = file.lock()
                 # After the attempt, because the file may be deleted at any moment before it.
-                if not file.is_there():  # it was deleted, and others lock a new file
+                if (size := file.size()) is None:  # it was deleted, and others lock a new file
                     # Open first: if that fails, the handler below must not close the old file twice.
-                    stale, file = file, _File(path)
+                    stale, file = file, _File(path, self._reuse_for)
                     stale.close()
                     continue
                 if is_locked:
-                    return _FileHold(file, file.stamp(said))
+                    return _FileHold(file, file.stamp(value, size), self)
                 if not should_stop(until, stop):
                     file.nap(rung, min(_NAP, max(0.0, until - now())))
                     continue
@@ -259,7 +322,7 @@ class FilesCore(Backend):
 
     def holder(self, name: str | bytes, _timeout: float) -> RawEntry | None:
         """Return an election's leader as an entry with the file's path as its key; None without a leader."""
-        path = self._directory / _file_name(name, elects=True)
+        path = _path(self._directory, key_bytes(name), True)
         try:
             with path.open("rb") as file:
                 # A probe keeps candidates out for a moment, and those of earlier releases then give up. Each new leader
@@ -270,7 +333,7 @@ class FilesCore(Backend):
                     # A shared lock is granted only if there is no leader. Closing the file ends it.
                     fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 except BlockingIOError:
-                    token, value = _read(file.fileno())
+                    token, value = _read(file.fileno(), _size(file.fileno()))
                     # Without a token, the first candidate has not finished its campaign.
                     return (os.fsencode(path), value, token, token, 1, 0) if token else None
                 if len(self._vacant) >= _VACANT_MAX:
@@ -287,8 +350,10 @@ class FilesCore(Backend):
     def close(self) -> None:
         """Release all locks, and close the client."""
         self._closed = True
-        for hold in list(self._held):
-            hold.release(0.0)
+        for hold, client in _HELD.copy().items():
+            if client is self:
+                hold.release(0.0)
+        _close_idle()
 
 
 def _size(descriptor: int) -> int:
@@ -298,20 +363,21 @@ def _size(descriptor: int) -> int:
 def _state(descriptor: int) -> tuple[int, ...]:
     """Return what differs after each acquisition, also if the file was deleted and its inode used again."""
     status = os.fstat(descriptor)
-    return status.st_ino, status.st_ctime_ns, _read(descriptor)[0]
+    return status.st_ino, status.st_ctime_ns, _read(descriptor, status.st_size)[0]
 
 
-def _read(descriptor: int) -> tuple[int, bytes]:
+def _read(descriptor: int, size: int) -> tuple[int, bytes]:
     """Return the latest token, and the value of its holder."""
-    token, _, value = os.pread(descriptor, os.fstat(descriptor).st_size, _HEAD).partition(b" ")
+    token, _, value = os.pread(descriptor, size, _HEAD).partition(b" ")
     return int(token or b"0"), value
 
 
-def _file_name(name: str | bytes, *, elects: bool) -> str:
-    """Return the file name for a lock: the quoted name, or for a long name its beginning and a hash."""
-    quoted, ending = quote(key_bytes(name), safe=""), "election" if elects else "lock"
+@functools.lru_cache(maxsize=128)
+def _path(directory: Path, name: bytes, elects: bool) -> Path:
+    """Return the file of a lock, which has the quoted name, or for a long name its beginning and a hash."""
+    quoted, ending = quote(name, safe=""), "election" if elects else "lock"
     if len(quoted) <= _NAME_MAX:
-        return f"{quoted}.{ending}"
-    digest = sha256(key_bytes(name)).hexdigest()
+        return directory / f"{quoted}.{ending}"
+    digest = sha256(name).hexdigest()
     # The hyphen and the hash take 65 characters.
-    return f"{quoted[: _NAME_MAX - 65]}-{digest}.{ending}"
+    return directory / f"{quoted[: _NAME_MAX - 65]}-{digest}.{ending}"

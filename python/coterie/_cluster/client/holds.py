@@ -42,8 +42,11 @@ class Holds(Generic[_H]):
         self._held[owner, hold.token] = self._latest = hold
 
     def _find(self, owner: object) -> tuple[object, int] | None:
-        latest = [*reversed([*self._held])]
-        return next((key for key in latest if key[0] == owner), latest[0] if latest else None)
+        keys = [*self._held]
+        for key in reversed(keys):
+            if key[0] == owner:
+                return key
+        return keys[-1] if keys else None
 
     def of(self, owner: object) -> _H | None:
         """Return the unreleased acquisition of `owner`, or else the last one, which anyone may release."""

@@ -1,0 +1,116 @@
+"""A lock on ``shm://`` keeps its promises although its file stays open between two acquisitions."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import coterie
+from coterie._cluster.backends import files
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="shm:// needs Linux")
+
+
+@pytest.fixture
+def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[coterie.client.Client]:
+    """A client that reuses its files for as long as a test may take, and whose lock "door" has had token 1."""
+    monkeypatch.setattr(files, "_SHARED_MEMORY", tmp_path)
+    monkeypatch.setattr(files, "_REUSE_FOR", 3600)
+    with coterie.connect("shm://app") as client:
+        assert next_token(client) == 1
+        yield client
+
+
+@pytest.fixture
+def door(tmp_path: Path) -> Path:
+    return tmp_path / "coterie-app" / "door.lock"
+
+
+def next_token(client: coterie.client.Client, name: str = "door") -> int:
+    with client.lock(name, timeout=60) as lock:
+        return lock.token
+
+
+def open_files(directory: Path) -> int:
+    return sum(directory in link.resolve().parents for link in Path("/proc/self/fd").iterdir())
+
+
+def test_another_process_keeps_the_lock_and_its_token_counts(
+    client: coterie.client.Client, door: Path
+) -> None:
+    with door.open("r+b", buffering=0) as file:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        assert not client.lock("door").acquire(blocking=False)
+    assert next_token(client) == 2
+    # As every release writes a token and a value.
+    with door.open("r+b", buffering=0) as file:
+        os.pwrite(file.fileno(), b"99 a long value", 8)
+    assert next_token(client) == 100
+    assert door.read_bytes()[8:] == b"100 "
+
+
+def test_a_file_that_was_deleted_or_emptied_since_the_release_is_opened_again(
+    client: coterie.client.Client, door: Path
+) -> None:
+    shutil.rmtree(door.parent)
+    with client.lock("door"), door.open("rb") as file, pytest.raises(BlockingIOError):
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    door.write_bytes(b"")
+    assert next_token(client) == 1
+
+
+def test_a_released_lock_stays_lost_when_its_file_is_locked_again(client: coterie.client.Client) -> None:
+    lock = client.lock("door")
+    with ThreadPoolExecutor(2) as threads:
+        with lock:
+            waits = [threads.submit(lock.lost.wait, 60) for _ in range(2)]
+        with client.lock("door") as later:
+            assert [wait.result() for wait in waits] == [True, True]
+            assert lock.lost.is_set()
+            assert not later.lost.is_set()
+
+
+def test_threads_get_each_token_once(client: coterie.client.Client) -> None:
+    with ThreadPoolExecutor(4) as threads:
+        assert sorted(threads.map(next_token, [client] * 400)) == list(range(2, 402))
+
+
+def test_few_files_stay_open_and_none_after_the_close(client: coterie.client.Client, door: Path) -> None:
+    for number in range(100):
+        next_token(client, f"door-{number}")
+    assert 0 < open_files(door.parent) <= files._IDLE_MAX
+    client.close()
+    assert open_files(door.parent) == 0
+
+
+FORKS = """
+import ctypes, os, pathlib, sys, coterie
+from coterie._cluster.backends import files
+
+files._SHARED_MEMORY, files._REUSE_FOR = pathlib.Path(sys.argv[1]), 3600
+lock = coterie.connect("shm://app").lock("door")
+with lock:
+    pass
+reads, writes = os.pipe()
+if {fork}():
+    lock.acquire()
+    os.write(writes, b"held")
+    os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
+os.read(reads, 4)
+os._exit(lock.acquire(blocking=False))
+"""
+
+
+@pytest.mark.parametrize("fork", ["os.fork", "ctypes.PyDLL(None).fork"])
+def test_a_forked_child_does_not_share_the_lock_that_its_parent_takes_later(
+    tmp_path: Path, fork: str
+) -> None:
+    subprocess.run([sys.executable, "-c", FORKS.format(fork=fork), tmp_path], check=True, timeout=60)
