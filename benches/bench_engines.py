@@ -100,14 +100,14 @@ def of_flock(path: Path) -> Callable[[], None]:
 
 @contextmanager
 def serving(program: str, *options: str) -> Iterator[None]:
-    """A server that runs and keeps its data in a temporary folder as long as the context lasts."""
+    """A server that runs and keeps its data in a temporary directory as long as the context lasts."""
     engines = Path(".venv/engines").resolve()
     path = shutil.which(program, path=f"{engines}/bin:{engines}/unpacked/usr/bin:{os.environ['PATH']}")
     if path is None:
         raise SystemExit(f"there is no {program}: `make engines` installs it")
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         server = subprocess.Popen(
-            [path, *options], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd=folder
+            [path, *options], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd=directory
         )
         try:
             time.sleep(2)
@@ -137,13 +137,15 @@ def main() -> None:
                 f"--initial-cluster=default={peers}",
             )
         )
-        folder = ends.enter_context(tempfile.TemporaryDirectory())
-        config = Path(folder, "zoo.cfg")
+        directory = ends.enter_context(tempfile.TemporaryDirectory())
+        config = Path(directory, "zoo.cfg")
         config.write_text(
-            f"dataDir={folder}/zookeeper\nclientPort={ports[3]}\nclientPortAddress=127.0.0.1\nadmin.enableServer=false\n"
+            f"dataDir={directory}/zookeeper\nclientPort={ports[3]}\nclientPortAddress=127.0.0.1\nadmin.enableServer=false\n"
         )
-        folders = map(Path.resolve, map(Path, (".venv/engines/unpacked/usr/share/java", "/usr/share/java")))
-        jars = next(each for each in folders if (each / "zookeeper.jar").exists())
+        directories = map(
+            Path.resolve, map(Path, (".venv/engines/unpacked/usr/share/java", "/usr/share/java"))
+        )
+        jars = next(each for each in directories if (each / "zookeeper.jar").exists())
         server = "org.apache.zookeeper.server.ZooKeeperServerMain"
         ends.enter_context(serving("java", "-cp", f"{jars}/*", server, str(config)))
         urls = (
@@ -151,7 +153,7 @@ def main() -> None:
             f"etcd://127.0.0.1:{ports[1]}",
             f"zookeeper://127.0.0.1:{ports[3]}",
             f"shm://bench-{os.getpid()}",
-            f"file://{folder}",
+            f"file://{directory}",
         )
         ours = [of_a_client(ends.enter_context(closing(coterie.connect(url)))) for url in urls]
         works = {
@@ -162,7 +164,7 @@ def main() -> None:
                 ours[3],
                 of_flock(Path("/dev/shm", f"native-{os.getpid()}")),
             ),
-            "a folder · flock, without tokens": (ours[4], of_flock(Path(folder, "native"))),
+            "a directory · flock, without tokens": (ours[4], of_flock(Path(directory, "native"))),
         }
         print(f"{'locked and freed, a second':38} {'coterie':>9} {'native':>9} {'ratio':>6}")
         for work, (one, other) in works.items():

@@ -1,10 +1,10 @@
 """Compares members with etcd and PySyncObj: the same work for three processes on loopback, on the same disk.
 
-    python benches/bench_members.py [--seconds 2] [--rounds 3] [--only put,lock] [--folder FOLDER] [--etcd
+    python benches/bench_members.py [--seconds 2] [--rounds 3] [--only put,lock] [--directory DIRECTORY] [--etcd
 PATH]
 
 The contestants take turns, so that other load on the machine affects all of them, and the figures are medians
-of the rounds. All clusters run all the time, but those that are not being measured do next to nothing. FOLDER
+of the rounds. All clusters run all the time, but those that are not being measured do next to nothing. DIRECTORY
 should not be in memory, because members and etcd sync each write (PySyncObj never does).
 
 etcd's client is `etcdload`, in Rust. Coterie's client is in Python, in a process beside the members
@@ -43,22 +43,22 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--kills", type=int, default=5, help="how often each leader is killed")
     parser.add_argument("--only", default="", help="parts of the names of contests, with commas")
-    parser.add_argument("--folder", type=Path, help="where all data go; a temporary one if not given")
+    parser.add_argument("--directory", type=Path, help="where all data go; a temporary one if not given")
     parser.add_argument("--etcd", help="the path of an etcd")
     chosen = parser.parse_args()
-    if chosen.folder:
-        chosen.folder.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=chosen.folder) as name:
-        folder = Path(name)
+    if chosen.directory:
+        chosen.directory.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=chosen.directory) as name:
+        directory = Path(name)
         load = build_load()
-        server = chosen.etcd or find_server(folder / "debian")
+        server = chosen.etcd or find_server(directory / "debian")
         alive = {
-            "etcd": Etcd(server, load, folder / "etcd"),
-            "outside": Ours(folder / "outside"),
-            "inside": Ours(folder / "inside", inside=True),
-            "lease": Ours(folder / "lease", inside=True, read_lease=0.1),
-            "PySyncObj": SyncObjs("default", free_ports(3), folder / "syncobj"),
-            "PySyncObj tuned": SyncObjs("tuned", free_ports(3), folder / "tuned"),
+            "etcd": Etcd(server, load, directory / "etcd"),
+            "outside": Ours(directory / "outside"),
+            "inside": Ours(directory / "inside", inside=True),
+            "lease": Ours(directory / "lease", inside=True, read_lease=0.1),
+            "PySyncObj": SyncObjs("default", free_ports(3), directory / "syncobj"),
+            "PySyncObj tuned": SyncObjs("tuned", free_ports(3), directory / "tuned"),
         }
         try:
             compete(alive, chosen)
@@ -159,7 +159,7 @@ def report(title: str, rounds: list[dict[str, Told]], syncs: int, seconds: float
         )
     if title.startswith("put") and "outside" in rounds[0]:
         done = sum(told["outside"]["rate"] for told in rounds) * seconds
-        print(f"  outside: {syncs:,} syncs of the leader's journal for {done:,.0f} puts")
+        print(f"  outside: {syncs:,} syncs of the leader's write-ahead log for {done:,.0f} puts")
 
 
 if __name__ == "__main__":

@@ -28,10 +28,10 @@ def build_load() -> Path:
     return Path(json.loads(told.stdout)["target_directory"]) / "release" / "etcdload"
 
 
-def find_server(folder: Path) -> str:
+def find_server(directory: Path) -> str:
     """The path of an etcd, from PATH or Debian."""
     found = subprocess.run(
-        [HERE.parent / "scripts" / "etcd.sh", folder], check=True, capture_output=True, text=True
+        [HERE.parent / "scripts" / "etcd.sh", directory], check=True, capture_output=True, text=True
     )
     return found.stdout.split()[-1]
 
@@ -39,12 +39,12 @@ def find_server(folder: Path) -> str:
 class Etcd:
     """A cluster of three etcd members; `load` is the path of `etcdload`."""
 
-    def __init__(self, server: str, load: Path, folder: Path) -> None:
-        self._server, self._load, self._folder = server, load, folder
+    def __init__(self, server: str, load: Path, directory: Path) -> None:
+        self._server, self._load, self._directory = server, load, directory
         ports = free_ports(6)
         self._clients, self._peers = ports[:3], ports[3:]
         self._processes: list[subprocess.Popen[bytes]] = []
-        folder.mkdir(parents=True)
+        directory.mkdir(parents=True)
         for number in range(3):
             self._processes.append(self._start(number, "new"))
         self.leader()
@@ -52,12 +52,12 @@ class Etcd:
     def _start(self, number: int, state: str) -> subprocess.Popen[bytes]:
         names = ",".join(f"n{i}=http://127.0.0.1:{port}" for i, port in enumerate(self._peers))
         client, peer = (f"http://127.0.0.1:{ports[number]}" for ports in (self._clients, self._peers))
-        command = [self._server, "--name", f"n{number}", "--data-dir", str(self._folder / f"n{number}")]
+        command = [self._server, "--name", f"n{number}", "--data-dir", str(self._directory / f"n{number}")]
         command += ["--listen-client-urls", client, "--advertise-client-urls", client]
         command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
         command += ["--initial-cluster", names, "--initial-cluster-state", state]
         command += ["--log-level", "error", "--quota-backend-bytes", str(8 << 30)]
-        with (self._folder / f"n{number}.log").open("ab") as log:
+        with (self._directory / f"n{number}.log").open("ab") as log:
             return subprocess.Popen(command, stdout=log, stderr=log)
 
     def _ask(self, number: int, path: str, body: dict[str, Any]) -> dict[str, Any]:

@@ -18,8 +18,8 @@ from members.syncobj import summary
 class Ours:
     """Three members. With `inside`, they are threads of this process, and the leader itself is the client."""
 
-    def __init__(self, folder: Path, *, inside: bool = False, read_lease: float | None = None) -> None:
-        self.cluster = coterie.Cluster(3, folder, processes=not inside, read_lease=read_lease)
+    def __init__(self, directory: Path, *, inside: bool = False, read_lease: float | None = None) -> None:
+        self.cluster = coterie.Cluster(3, directory, processes=not inside, read_lease=read_lease)
         self._inside = inside
         self._client = self.cluster.connect(timeout=30)
         self._client.kv["first"] = "x"
@@ -31,7 +31,7 @@ class Ours:
         return self.cluster.member(self.cluster.wait_for_leader()) if self._inside else self._client
 
     def syncs(self) -> int:
-        """How often the leader has synced its journal."""
+        """How often the leader has synced its write-ahead log."""
         leader = self.cluster.wait_for_leader()
         told = self.cluster._statuses()[leader]  # noqa: SLF001 - users have no need to know
         return 0 if told is None else int(told["syncs"])

@@ -1,4 +1,4 @@
-"""PySyncObj: three processes; its client is a thread in its leader's process. It never syncs its journal.
+"""PySyncObj: three processes; its client is a thread in its leader's process. It never syncs its write-ahead log.
 
 As a command, `python syncobj.py PROFILE ADDRESS OTHERS SIZE`, this is one member, which obeys the lines on
 its standard input.
@@ -114,9 +114,9 @@ def summary(took: list[float], seconds: float) -> dict[str, float]:
 class SyncObjs:
     """A cluster of three PySyncObj members."""
 
-    def __init__(self, profile: str, ports: list[int], folder: Path, size: int = 256) -> None:
-        folder.mkdir(parents=True)
-        self._profile, self._folder, self._size = profile, folder, size
+    def __init__(self, profile: str, ports: list[int], directory: Path, size: int = 256) -> None:
+        directory.mkdir(parents=True)
+        self._profile, self._directory, self._size = profile, directory, size
         self._addresses = [f"127.0.0.1:{port}" for port in ports]
         self._processes = [self._start(number) for number in range(len(ports))]
         self.leader()
@@ -124,7 +124,7 @@ class SyncObjs:
     def _start(self, number: int) -> subprocess.Popen[str]:
         others = ",".join(address for i, address in enumerate(self._addresses) if i != number)
         command = [sys.executable, __file__, self._profile, self._addresses[number], others, str(self._size)]
-        with (self._folder / f"n{number}.log").open("a") as log:
+        with (self._directory / f"n{number}.log").open("a") as log:
             return subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True, bufsize=1
             )

@@ -22,7 +22,7 @@ pub enum WalError {
     /// of the disk.
     #[error(
         "{segment} is damaged at byte {offset}, where there should be {what}; remove this member from the \
-         cluster and add it again with an empty folder, or restore the file"
+         cluster and add it again with an empty directory, or restore the file"
     )]
     Rotten {
         /// The file.
@@ -34,7 +34,7 @@ pub enum WalError {
     },
     /// A file of the write-ahead log is missing. Recover as from [`WalError::Rotten`].
     #[error(
-        "{segment} is missing; remove this member from the cluster and add it again with an empty folder, or \
+        "{segment} is missing; remove this member from the cluster and add it again with an empty directory, or \
          restore the file"
     )]
     Missing {
@@ -75,12 +75,12 @@ pub enum WalError {
     /// The greatest number of a segment or a batch is reached. No write-ahead log gets there by writing, so files
     /// were renamed. Recover as from [`WalError::Rotten`].
     #[error(
-        "the journal's files have numbers that are too large, probably because files were renamed; remove \
-         this member from the cluster and add it again with an empty folder, or restore the files"
+        "the write-ahead log's files have numbers that are too large, probably because files were renamed; remove \
+         this member from the cluster and add it again with an empty directory, or restore the files"
     )]
     Exhausted,
     /// An earlier write or sync has failed. It is not retried, because only a restart can find out what is on
     /// the disk.
-    #[error("the journal accepts no more records, because its disk has failed")]
+    #[error("the write-ahead log accepts no more records, because its disk has failed")]
     Poisoned,
 }

@@ -80,12 +80,12 @@ pub struct FileError {
 impl fmt::Display for FileAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::List => "list the folder",
+            Self::List => "list the directory",
             Self::Read => "read",
             Self::Create => "create",
             Self::Write => "write",
             Self::Sync => "sync",
-            Self::SyncDirectory => "sync the folder",
+            Self::SyncDirectory => "sync the directory",
             Self::Remove => "remove",
         })
     }

@@ -253,7 +253,7 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     });
     if !is_empty {
         let complaint =
-            format!("{} is not empty: a member is restored into a new folder", data_dir.display());
+            format!("{} is not empty: a member is restored into a new directory", data_dir.display());
         return Err(wrong("data_dir", complaint).into());
     }
     let backup = Bytes::from(fs::read(file).map_err(|error| unreadable(&error))?);

@@ -202,7 +202,7 @@ impl Config {
             check_address("advertise", advertise)?;
         }
         if self.data_dir.as_os_str().is_empty() {
-            return complain("data_dir", "must name a folder");
+            return complain("data_dir", "must name a directory");
         }
         let limits = [
             ("clients_max", self.clients_max),

@@ -55,7 +55,7 @@ pub(super) struct MemberIdentity {
     pub(super) members: Vec<KnownMember>,
 }
 
-const DAMAGED: &str = "is damaged; remove this member and add it again with an empty folder";
+const DAMAGED: &str = "is damaged; remove this member and add it again with an empty directory";
 const MAGIC: &[u8; 8] = b"coterimb";
 const IDENTITY: &str = "member";
 const RESTORED: &str = "restored";
@@ -101,7 +101,7 @@ impl DataDirectory {
             let reserve = fs::metadata(path.join("reserve")).map_or(0, |reserve| reserve.len());
             return Self::open(path, reserve.max(1));
         }
-        let complaint = format!("{} is not the folder of a member", path.display());
+        let complaint = format!("{} is not the directory of a member", path.display());
         Err(ConfigError { setting: "data_dir", complaint }.into())
     }
 
@@ -287,7 +287,7 @@ mod tests {
     fn one_opener_at_a_time_and_what_it_wrote_is_read_back() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("new");
-        let directory = DataDirectory::open(&path, 1 << 16).expect("a folder");
+        let directory = DataDirectory::open(&path, 1 << 16).expect("a directory");
         let Err(StartError::Config(refused)) = DataDirectory::open(&path, 1 << 16) else { panic!("in use") };
         assert!(refused.complaint.ends_with(&format!("in use by process {}", std::process::id())));
         assert_eq!(directory.read_identity().expect("readable"), None);

@@ -228,7 +228,7 @@ impl Driver {
                 let complaint = format!(
                     "{name:?} has committed writes that the leader lacks, as after `coterie accept-loss` on the others. \
                      Save them with `coterie backup {directory} FILE --accept-loss`. Then restore that file on all \
-                     members, or remove {name:?} from the cluster and add it again with an empty folder"
+                     members, or remove {name:?} from the cluster and add it again with an empty directory"
                 );
                 self.fail(MemberFailure::Refused { complaint });
             }
@@ -504,7 +504,7 @@ impl Driver {
                 self.write_identity();
             }
             RaftEvent::Halted(why) => {
-                let remedy = "remove this member from the cluster and add it again with an empty folder";
+                let remedy = "remove this member from the cluster and add it again with an empty directory";
                 let complaint = format!("cannot be used: {why}; {remedy}");
                 self.fail(MemberFailure::damaged(self.directory.path(), None, complaint));
             }

@@ -66,14 +66,14 @@ impl MemberFailure {
             WalError::Rotten { segment, offset, what } => {
                 let complaint = format!(
                     "is damaged at byte {offset}, where there should be {what}: while a majority of the other members \
-                     works, remove this member from the cluster and add it again with an empty folder. Otherwise restore all \
-                     members from a backup, best one of an intact member's folder, or accept the loss of all later writes: coterie accept-loss {}",
+                     works, remove this member from the cluster and add it again with an empty directory. Otherwise restore all \
+                     members from a backup, best one of an intact member's directory, or accept the loss of all later writes: coterie accept-loss {}",
                     directory.parent().unwrap_or(directory).display()
                 );
                 Self::damaged(directory.join(segment), Some(*offset), complaint)
             }
             WalError::Missing { segment } => {
-                let complaint = "is missing: remove this member from the cluster and add it again with an empty folder, or \
+                let complaint = "is missing: remove this member from the cluster and add it again with an empty directory, or \
                                  put this very file back; an older copy would lose acknowledged writes";
                 Self::damaged(directory.join(segment), None, complaint)
             }
@@ -85,7 +85,7 @@ impl MemberFailure {
             WalError::Malformed { segment, offset, malformed } => {
                 let complaint = format!(
                     "has a record at byte {offset} that cannot be read ({malformed}): remove this member \
-                     from the cluster and add it again with an empty folder"
+                     from the cluster and add it again with an empty directory"
                 );
                 Self::damaged(directory.join(segment), Some(*offset), complaint)
             }

@@ -225,11 +225,11 @@ mod tests {
     fn a_journal_on_disk_is_read_back_and_a_torn_end_is_cut_off() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("wal");
-        fs::create_dir_all(&path).expect("a folder");
+        fs::create_dir_all(&path).expect("a directory");
         let settings = WalSettings { segment_bytes: 1 << 16, ..WalSettings::default() };
         let reserve = Arc::new(Reserve::take(scratch.path(), 1 << 16).expect("room"));
         let mut files = WalFiles::new(path.clone(), Arc::clone(&reserve));
-        let (mut wal, recovery) = Wal::open(&mut files, settings).expect("a journal");
+        let (mut wal, recovery) = Wal::open(&mut files, settings).expect("a write-ahead log");
         assert!(recovery.records.is_empty());
         for number in 0..40u8 {
             wal.append(&[number; 4000]).expect("room");
@@ -246,7 +246,7 @@ mod tests {
             .expect("one");
         // The remains of a batch that a crash has cut off.
         let mut files = WalFiles::new(path.clone(), reserve);
-        let (wal, recovery) = Wal::open(&mut files, settings).expect("a journal");
+        let (wal, recovery) = Wal::open(&mut files, settings).expect("a write-ahead log");
         assert_eq!(recovery.records.len(), 40);
         assert_eq!(recovery.records[39].bytes, [39; 4000][..]);
         drop(wal);

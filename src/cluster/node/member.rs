@@ -338,7 +338,7 @@ impl OpenedDirectory {
                 member = config.name,
                 segment = torn.segment,
                 offset = torn.offset,
-                "removed an incomplete write from the end of the journal"
+                "removed an incomplete write from the end of the write-ahead log"
             );
         }
         let seed =
@@ -347,7 +347,7 @@ impl OpenedDirectory {
         let id = match (identity_in(&records), &identity) {
             (Some((cluster, _)), _) if cluster != cluster_id(&config.cluster) => {
                 let complaint = format!(
-                    "the folder {} belongs to another cluster, not to {:?}",
+                    "the directory {} belongs to another cluster, not to {:?}",
                     directory.path().display(),
                     config.cluster
                 );
@@ -359,8 +359,8 @@ impl OpenedDirectory {
             // The identity file is written after the first record of the write-ahead log. So that log was lost,
             // and with it the votes and entries that this member has promised to keep.
             (None, Some(_)) => {
-                let complaint = "has no journal any more, though the member had one: remove this member \
-                                 from the cluster and add it again with an empty folder";
+                let complaint = "has no write-ahead log any more, though the member had one: remove this member \
+                                 from the cluster and add it again with an empty directory";
                 return Err(MemberFailure::damaged(directory.wal(), None, complaint).into());
             }
             (None, None) => {
@@ -429,14 +429,14 @@ impl MemberIdentity {
         let of = config.data_dir.display();
         if self.cluster != config.cluster {
             let complaint = format!(
-                "the folder {of} belongs to the cluster {:?}, not to {:?}",
+                "the directory {of} belongs to the cluster {:?}, not to {:?}",
                 self.cluster, config.cluster
             );
             return Err(ConfigError { setting: "cluster", complaint });
         }
         if self.name != config.name {
             let complaint =
-                format!("the folder {of} belongs to the member {:?}, not to {:?}", self.name, config.name);
+                format!("the directory {of} belongs to the member {:?}, not to {:?}", self.name, config.name);
             return Err(ConfigError { setting: "name", complaint });
         }
         Ok(())

@@ -20,7 +20,7 @@ const BYTES: usize = 32;
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
     /// The user's directory for the secret cannot be determined.
-    #[error("neither XDG_STATE_HOME nor HOME is set, so there is no folder for the secret; give `secret`")]
+    #[error("neither XDG_STATE_HOME nor HOME is set, so there is no directory for the secret; give `secret`")]
     Homeless,
     /// Other users can read or write the file.
     #[error("{} can be read by other users; remove it, or set its mode to 0600", .0.display())]

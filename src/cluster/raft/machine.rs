@@ -722,15 +722,15 @@ impl Raft {
 
     const fn recall_identity(&self, cluster: u64, id: NodeId) -> Result<(), &'static str> {
         if cluster != self.settings.cluster {
-            return Err("the journal is another cluster's");
+            return Err("the write-ahead log is another cluster's");
         }
-        if id.0 == self.id.0 { Ok(()) } else { Err("the journal is another member's") }
+        if id.0 == self.id.0 { Ok(()) } else { Err("the write-ahead log is another member's") }
     }
 
     fn recall_entries(&mut self, entries: Entries) -> Result<(), &'static str> {
         let Some(first) = entries.first() else { return Ok(()) };
         if !entries.well_formed() || first <= self.log.base().index || first > self.log.last().index + 1 {
-            return Err("the journal has a gap");
+            return Err("the write-ahead log has a gap");
         }
         // The write-ahead log has no record for a truncation: an append replaces all entries from its first index on.
         self.truncate(first);

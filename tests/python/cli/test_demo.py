@@ -79,7 +79,7 @@ def test_tables_stand_in_columns() -> None:
 def test_commands_say_in_a_line_what_is_wrong(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     for arguments, message in [
-        (("certs", str(tmp_path / "file"), "a"), "is a file, not a folder"),
+        (("certs", str(tmp_path / "file"), "a"), "is a file, not a directory"),
         (
             ("member", "a", "--data-dir", str(tmp_path), "--history", "forever"),
             "neither a positive number of seconds nor none",

@@ -93,9 +93,9 @@ def test_a_machine_starts_from_what_it_persisted() -> None:
 def test_a_foreign_journal_halts_it() -> None:
     node = raft.Node(1)
     (effect,) = node.start(0.0, seed=1, records=[records.Identity(0, 2)])
-    assert effect == protocol.Notify(events.Halted("the journal is another member's"))
+    assert effect == protocol.Notify(events.Halted("the write-ahead log is another member's"))
     (answer,) = node.request(0.0, 1, requests.Campaign())
-    assert answer == protocol.Answer(1, None, errors.Halted("the journal is another member's"))
+    assert answer == protocol.Answer(1, None, errors.Halted("the write-ahead log is another member's"))
 
 
 @pytest.mark.parametrize(

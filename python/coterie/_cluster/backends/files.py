@@ -228,7 +228,7 @@ class FilesCore(Backend):
         parts = urlsplit(url)
         self.product = f"{parts.scheme}://"
         if parts.query or parts.fragment:
-            raise ConfigError(f"{url!r}: write ? as %3F and # as %23 in the name of a folder")
+            raise ConfigError(f"{url!r}: write ? as %3F and # as %23 in the name of a directory")
         if parts.scheme == "shm":
             if not parts.netloc or parts.path.strip("/") or not _SHARED_MEMORY.is_dir():
                 raise ConfigError(f"{url!r} must have the form shm://name, which works only on Linux")
@@ -236,7 +236,7 @@ class FilesCore(Backend):
         elif parts.netloc in ("", "localhost") and parts.path.startswith("/"):
             self._directory = Path(unquote(parts.path))
         else:
-            raise ConfigError(f"{url!r} must name a folder on this machine, such as file:///run/lock/app")
+            raise ConfigError(f"{url!r} must name a directory on this machine, such as file:///run/lock/app")
         # On a disk, the sync takes much longer than the opening, and an open file would keep its file system busy.
         self._reuse_for = _REUSE_FOR if parts.scheme == "shm" else 0.0
         self._closed = False

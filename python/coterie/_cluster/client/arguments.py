@@ -120,12 +120,12 @@ def checked_name(name: Key, kind: str = "name") -> Key:
 def directory_path(name: str, value: str | os.PathLike[str]) -> str:
     """Return the path of a directory, which need not exist."""
     if not isinstance(value, (str, os.PathLike)):
-        raise refused(name, value, "the path of a folder")
+        raise refused(name, value, "the path of a directory")
     path = os.fspath(value)
     # Otherwise the error would come only when the directory is created, without the argument's name.
     for each in (Path(path), *Path(path).parents):
         if os.path.isfile(each):  # noqa: PTH113 - `Path.is_file` raises exceptions for unreadable directories
-            raise ConfigError(f"{name}: {each} is a file, not a folder")
+            raise ConfigError(f"{name}: {each} is a file, not a directory")
     return path
 
 

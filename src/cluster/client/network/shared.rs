@@ -179,7 +179,7 @@ impl ConnectionTrouble {
         let each: Vec<String> =
             self.unreached.iter().map(|(address, why)| format!("{address}: {why}")).collect();
         Some(format!(
-            "no member could be reached ({}); if none runs, `coterie member NAME --data-dir FOLDER --listen {first}` starts one",
+            "no member could be reached ({}); if none runs, `coterie member NAME --data-dir DIRECTORY --listen {first}` starts one",
             each.join("; ")
         ))
     }

@@ -261,7 +261,7 @@ async fn find(network: &Rc<MemberNetwork>, name: &str, address: &str) -> Result<
     // Its log begins behind a snapshot, which the leader would take for a part of its own log.
     if !hello.formed && backup_of(hello.id).is_some() {
         return Err(format!(
-            "{name:?} has a restored folder, which begins a new cluster: start it with an empty one"
+            "{name:?} has a restored directory, which begins a new cluster: start it with an empty one"
         ));
     }
     // Roles would no longer limit the clients that have this certificate.

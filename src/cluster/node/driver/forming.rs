@@ -106,7 +106,7 @@ impl Driver {
                 let complaint = format!(
                     "{own:?} is a cluster of its own since it was first started without `peers`, and so is \
                      {name:?} at {address}. Choose the cluster whose data to keep, start each other member \
-                     with an empty folder (this member's is {directory}), and add it there: \
+                     with an empty directory (this member's is {directory}), and add it there: \
                      `client.members.add(name, address)`"
                 );
                 return Some(MemberFailure::Refused { complaint });
@@ -227,8 +227,8 @@ impl Driver {
             && !self.config.joins
         {
             let remedy = if self.backup().is_some() {
-                " with an empty folder. To restore the whole cluster again, first stop all members and restore each; \
-                 if you have done so, one of the others still runs on its folder from before"
+                " with an empty directory. To restore the whole cluster again, first stop all members and restore each; \
+                 if you have done so, one of the others still runs on its directory from before"
             } else {
                 ", as `join` does"
             };

@@ -156,7 +156,7 @@ def test_a_data_folder_that_is_a_file_is_named(tmp_path: Path) -> None:
     file.touch()
     for start in (coterie.Cluster, lambda **where: coterie.Member("a", listen="127.0.0.1:0", **where)):
         for wrong in (file, file / "data"):
-            with pytest.raises(ConfigError, match=r"^data_dir: .*program\.py is a file, not a folder"):
+            with pytest.raises(ConfigError, match=r"^data_dir: .*program\.py is a file, not a directory"):
                 start(data_dir=wrong)
 
 

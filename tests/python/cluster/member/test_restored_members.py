@@ -60,7 +60,7 @@ def restores(tmp_path: Path) -> Iterator[Restores]:
 
 
 def assert_refused(restores: Restores, name: str) -> None:
-    with pytest.raises(coterie.CoterieError, match=r"is a member of the cluster already.*empty folder"):
+    with pytest.raises(coterie.CoterieError, match=r"is a member of the cluster already.*empty directory"):
         eventually(restores.start(name)._raise_if_failed)
 
 
@@ -116,7 +116,7 @@ def test_a_restored_cluster_takes_a_new_member_only_with_an_empty_directory(rest
     a.members.remove("c")
     restores.restore("c")
     c = restores.start("c")
-    with pytest.raises(coterie.CoterieError, match="has a restored folder"):
+    with pytest.raises(coterie.CoterieError, match="has a restored directory"):
         a.members.add("c", c.address)
     c.close()
     shutil.rmtree(restores.directory / "c")

@@ -226,7 +226,7 @@ def test_a_backup_refuses_options_of_the_other_kind_of_source(
     for words, complaint in [
         (["coterie://127.0.0.1:1", file, "--accept-loss"], "running cluster loses nothing"),
         ([str(tmp_path), file, "--timeout", "3"], "--timeout is for a running cluster"),
-        ([str(tmp_path), file], "is not the folder of a member"),
+        ([str(tmp_path), file], "is not the directory of a member"),
         ([str(tmp_path / "missing"), file], "neither a folder nor an address"),
     ]:
         assert main(["backup", *words]) == 1

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from coterie._cluster.backends.zookeeper.session import Session
 
 
-_FORM = "zookeeper://user:password@a:2181,b:2181/folder"
+_FORM = "zookeeper://user:password@a:2181,b:2181/directory"
 #: The time to live of the session that is used for everything but locks, in seconds.
 SESSION_TTL = 10.0
 # Each session has a connection and some threads, so those of locks with almost the same time to live are shared.
@@ -53,7 +53,9 @@ class ZookeeperServer(Server):
             raise ConfigError(f"{url} needs kazoo: pip install 'coterie[zookeeper]'") from None
         address = Address.of(url, _FORM, 2181)
         if address.more or {"", ".", ".."} & set(address.path.split("/")[1:]):
-            raise wrong_address(url, _FORM, f"{address.path + address.more!r} is not a folder in ZooKeeper")
+            raise wrong_address(
+                url, _FORM, f"{address.path + address.more!r} is not a directory in ZooKeeper"
+            )
         hosts = ",".join(address.hosts)
         super().__init__(hosts, timeout, tls_files(tls))
         #: The parent of all nodes that Coterie creates, in the directory of the address.
