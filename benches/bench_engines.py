@@ -1,6 +1,6 @@
 """Compares locks of Coterie with those of each engine's own client: pairs of acquire and release a second.
 
-    python benches/bench_engines.py [--rounds 5]
+    python benches/bench_engines.py [--rounds 5] [--only Redis,shared]
 
 This starts a redis-server, an etcd and a ZooKeeper (`make engines` installs them). The figures are medians of
 the rounds.
@@ -117,60 +117,80 @@ def serving(program: str, *options: str) -> Iterator[None]:
             server.wait()
 
 
+#: Coterie's URL, and a pair of acquire and release with the native lock.
+Contest = tuple[str, Callable[[], None]]
+
+
+def on_redis(ends: ExitStack, _directory: str) -> Contest:
+    [port] = free_ports(1)
+    ends.enter_context(serving("redis-server", "--port", f"{port}", "--bind", "127.0.0.1", "--save", ""))
+    return f"redis://127.0.0.1:{port}", of_redis(port)
+
+
+def on_etcd(ends: ExitStack, _directory: str) -> Contest:
+    ports = free_ports(2)
+    clients, peers = (f"http://127.0.0.1:{port}" for port in ports)
+    ends.enter_context(
+        serving(
+            "etcd",
+            f"--listen-client-urls={clients}",
+            f"--advertise-client-urls={clients}",
+            f"--listen-peer-urls={peers}",
+            f"--initial-advertise-peer-urls={peers}",
+            f"--initial-cluster=default={peers}",
+        )
+    )
+    return f"etcd://127.0.0.1:{ports[0]}", of_etcd(ports[0])
+
+
+def on_zookeeper(ends: ExitStack, directory: str) -> Contest:
+    [port] = free_ports(1)
+    config = Path(directory, "zoo.cfg")
+    config.write_text(
+        f"dataDir={directory}/zookeeper\nclientPort={port}\nclientPortAddress=127.0.0.1\nadmin.enableServer=false\n"
+    )
+    directories = map(Path.resolve, map(Path, (".venv/engines/unpacked/usr/share/java", "/usr/share/java")))
+    jars = next(each for each in directories if (each / "zookeeper.jar").exists())
+    server = "org.apache.zookeeper.server.ZooKeeperServerMain"
+    ends.enter_context(serving("java", "-cp", f"{jars}/*", server, str(config)))
+    return f"zookeeper://127.0.0.1:{port}", of_zookeeper(port)
+
+
+def in_shared_memory(ends: ExitStack, _directory: str) -> Contest:
+    directory = ends.enter_context(tempfile.TemporaryDirectory(prefix="coterie-", dir="/dev/shm"))
+    return f"shm://{Path(directory).name.removeprefix('coterie-')}", of_flock(Path(directory, "native"))
+
+
+def in_a_directory(_ends: ExitStack, directory: str) -> Contest:
+    return f"file://{directory}", of_flock(Path(directory, "native"))
+
+
+CONTESTS = {
+    "Redis · redis-py's Lock": on_redis,
+    "etcd · its Lock service": on_etcd,
+    "ZooKeeper · kazoo's Lock": on_zookeeper,
+    "shared memory · flock, without tokens": in_shared_memory,
+    "a directory · flock, without tokens": in_a_directory,
+}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=5)
-    rounds = parser.parse_args().rounds
+    parser.add_argument("--only", default="", help="parts of the names of contests, with commas")
+    chosen = parser.parse_args()
+    print(f"{'locked and freed, a second':38} {'coterie':>9} {'native':>9} {'ratio':>6}")
     with ExitStack() as ends:
-        ports = free_ports(4)
-        clients, peers = (f"http://127.0.0.1:{port}" for port in ports[1:3])
-        ends.enter_context(
-            serving("redis-server", "--port", f"{ports[0]}", "--bind", "127.0.0.1", "--save", "")
-        )
-        ends.enter_context(
-            serving(
-                "etcd",
-                f"--listen-client-urls={clients}",
-                f"--advertise-client-urls={clients}",
-                f"--listen-peer-urls={peers}",
-                f"--initial-advertise-peer-urls={peers}",
-                f"--initial-cluster=default={peers}",
-            )
-        )
         directory = ends.enter_context(tempfile.TemporaryDirectory())
-        config = Path(directory, "zoo.cfg")
-        config.write_text(
-            f"dataDir={directory}/zookeeper\nclientPort={ports[3]}\nclientPortAddress=127.0.0.1\nadmin.enableServer=false\n"
-        )
-        directories = map(
-            Path.resolve, map(Path, (".venv/engines/unpacked/usr/share/java", "/usr/share/java"))
-        )
-        jars = next(each for each in directories if (each / "zookeeper.jar").exists())
-        server = "org.apache.zookeeper.server.ZooKeeperServerMain"
-        ends.enter_context(serving("java", "-cp", f"{jars}/*", server, str(config)))
-        urls = (
-            f"redis://127.0.0.1:{ports[0]}",
-            f"etcd://127.0.0.1:{ports[1]}",
-            f"zookeeper://127.0.0.1:{ports[3]}",
-            f"shm://bench-{os.getpid()}",
-            f"file://{directory}",
-        )
-        ours = [of_a_client(ends.enter_context(closing(coterie.connect(url)))) for url in urls]
-        works = {
-            "Redis · redis-py's Lock": (ours[0], of_redis(ports[0])),
-            "etcd · its Lock service": (ours[1], of_etcd(ports[1])),
-            "ZooKeeper · kazoo's Lock": (ours[2], of_zookeeper(ports[3])),
-            "shared memory · flock, without tokens": (
-                ours[3],
-                of_flock(Path("/dev/shm", f"native-{os.getpid()}")),
-            ),
-            "a directory · flock, without tokens": (ours[4], of_flock(Path(directory, "native"))),
-        }
-        print(f"{'locked and freed, a second':38} {'coterie':>9} {'native':>9} {'ratio':>6}")
-        for work, (one, other) in works.items():
-            pairs = [(rate(one), rate(other)) for _ in range(rounds)]
+        wanted = [title for title in CONTESTS if any(part in title for part in chosen.only.split(","))]
+        # All servers start first, so that none is measured while it warms up.
+        contests = {title: CONTESTS[title](ends, directory) for title in wanted}
+        for title, (url, native) in contests.items():
+            with closing(coterie.connect(url)) as client:
+                ours = of_a_client(client)
+                pairs = [(rate(ours), rate(native)) for _ in range(chosen.rounds)]
             here, there = (median(side) for side in zip(*pairs, strict=True))
-            print(f"{work:38} {here:9,.0f} {there:9,.0f} {median(a / b for a, b in pairs):6.2f}")
+            print(f"{title:38} {here:9,.0f} {there:9,.0f} {median(a / b for a, b in pairs):6.2f}")
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
 """Compares members with etcd and PySyncObj: the same work for three processes on loopback, on the same disk.
 
-    python benches/bench_members.py [--seconds 2] [--rounds 3] [--only put,lock] [--directory DIRECTORY] [--etcd
-PATH]
+    python benches/bench_members.py [--seconds 2] [--rounds 3] [--only put,lock] [--without tuned,inside]
+        [--directory DIRECTORY] [--etcd PATH]
 
 The contestants take turns, so that other load on the machine affects all of them, and the figures are medians
 of the rounds. All clusters run all the time, but those that are not being measured do next to nothing. DIRECTORY
@@ -43,6 +43,7 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--kills", type=int, default=5, help="how often each leader is killed")
     parser.add_argument("--only", default="", help="parts of the names of contests, with commas")
+    parser.add_argument("--without", default="", help="parts of the names of contestants, with commas")
     parser.add_argument("--directory", type=Path, help="where all data go; a temporary one if not given")
     parser.add_argument("--etcd", help="the path of an etcd")
     chosen = parser.parse_args()
@@ -118,11 +119,13 @@ def compete(alive: dict[str, object], chosen: argparse.Namespace) -> None:
         },
     }
     wanted = [part for part in chosen.only.split(",") if part]
+    skipped = [part for part in chosen.without.split(",") if part]
     for title, contest in contests.items():
         if wanted and not any(part in title for part in wanted):
             continue
         before = outside.syncs()
-        rounds = [{name: run() for name, run in contest.items()} for _ in range(chosen.rounds)]
+        runs = {name: run for name, run in contest.items() if not any(part in name for part in skipped)}
+        rounds = [{name: run() for name, run in runs.items()} for _ in range(chosen.rounds)]
         report(title, rounds, outside.syncs() - before, chosen.seconds)
     gaps: dict[str, dict[str, Callable[[], float]]] = {
         "leader killed: ms without a write": {
@@ -141,6 +144,8 @@ def compete(alive: dict[str, object], chosen: argparse.Namespace) -> None:
             continue
         print(f"\n{title}")
         for name, run in each.items():
+            if any(part in name for part in skipped):
+                continue
             found = sorted(run() for _ in range(chosen.kills))
             print(f"  {name:18} median {median(found):8.1f}   most {found[-1]:8.1f}")
 
