@@ -25,12 +25,24 @@ use crate::cluster::net::OwnedSocket;
 pub(super) struct WalFiles {
     path: PathBuf,
     /// The files that are open for writing, usually one or two.
-    open: BTreeMap<String, OwnedSocket<File>>,
+    open: BTreeMap<String, OpenSegment>,
     /// The thread that removes files, so that the write-ahead log does not wait for it.
     remover: Option<Sender<SnapshotJob>>,
     reserve: Arc<Reserve>,
 }
 
+/// A file that is open for writing.
+#[derive(Debug)]
+struct OpenSegment {
+    file: OwnedSocket<File>,
+    /// The offset from which on nothing was ever written.
+    unwritten: u64,
+}
+
+/// How many zeros are written behind a small batch that reaches unwritten space.
+const ZEROS_BYTES: u64 = 256 << 10;
+/// The size up to which a batch is small, in bytes. For larger ones, writing all space twice costs more than it saves.
+const SMALL_BYTES: usize = 64 << 10;
 /// The greatest number of open files. Older ones are closed, and opened again when they are needed.
 const OPEN_MAX: usize = 4;
 
@@ -44,20 +56,44 @@ impl WalFiles {
         self.remover = Some(jobs);
     }
 
-    fn file(&mut self, name: &str) -> io::Result<&File> {
+    fn segment(&mut self, name: &str) -> io::Result<&mut OpenSegment> {
         if !self.open.contains_key(name) {
             let file = OpenOptions::new().read(true).write(true).open(self.path.join(name))?;
-            self.keep(name, file);
+            self.keep(name, file)?;
         }
-        self.open.get(name).map(|file| &**file).ok_or_else(|| ErrorKind::NotFound.into())
+        self.open.get_mut(name).ok_or_else(|| ErrorKind::NotFound.into())
     }
 
-    fn keep(&mut self, name: &str, file: File) {
+    fn keep(&mut self, name: &str, file: File) -> io::Result<()> {
         if self.open.len() >= OPEN_MAX {
             // The names sort by age, so this is the oldest segment.
             self.open.pop_first();
         }
-        self.open.insert(name.to_owned(), OwnedSocket::new(file));
+        let unwritten = written(&file)?;
+        self.open.insert(name.to_owned(), OpenSegment { file: OwnedSocket::new(file), unwritten });
+        Ok(())
+    }
+}
+
+impl OpenSegment {
+    /// Writes bytes, and behind a small batch zeros. That changes no contents, because unwritten space reads as zeros.
+    /// But the first sync of a block must also record that the block is in use, which takes further writes to the disk.
+    /// With the zeros, one sync does that for many batches.
+    fn write(&mut self, offset: u64, bytes: &[u8], reserve: &Reserve) -> io::Result<()> {
+        let end = offset + bytes.len() as u64;
+        let is_new_space = end > self.unwritten;
+        self.unwritten = self.unwritten.max(end);
+        reserve.cover(|| self.file.write_all_at(bytes, offset))?;
+        if is_new_space && bytes.len() <= SMALL_BYTES && !reserve.is_given_up() {
+            // The length must stay, because recovery draws conclusions from it.
+            let count = self.file.metadata()?.len().saturating_sub(end).min(ZEROS_BYTES);
+            self.unwritten = end + count;
+            return match self.file.write_all_at(&vec![0; count as usize], end) {
+                Err(error) if is_full(&error) => Ok(()),
+                outcome => outcome,
+            };
+        }
+        Ok(())
     }
 }
 
@@ -105,20 +141,19 @@ impl DirectoryAccess for WalFiles {
             }
             Ok(created)
         });
-        let created = created.map_err(|error| refused(FileAction::Create, file, &error))?;
-        self.keep(file, created);
-        Ok(())
+        let kept = created.and_then(|created| self.keep(file, created));
+        kept.map_err(|error| refused(FileAction::Create, file, &error))
     }
 
     fn write(&mut self, file: &str, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
         let reserve = Arc::clone(&self.reserve);
-        let written = self.file(file).and_then(|open| reserve.cover(|| open.write_all_at(bytes, offset)));
+        let written = self.segment(file).and_then(|segment| segment.write(offset, bytes, &reserve));
         written.map_err(|error| refused(FileAction::Write, file, &error))
     }
 
     fn sync(&mut self, file: &str) -> Result<(), FileError> {
         // The reserve does not cover this: a sync that has failed must not be repeated.
-        let synced = self.file(file).and_then(File::sync_data);
+        let synced = self.segment(file).and_then(|segment| segment.file.sync_data());
         synced.map_err(|error| refused(FileAction::Sync, file, &error))
     }
 
@@ -219,6 +254,27 @@ mod tests {
         assert_eq!(end_of_data(100, holes), 40);
         let senseless = |_| Ok(0);
         assert_eq!(end_of_data(100, senseless), 100);
+    }
+
+    #[test]
+    fn the_zeros_behind_a_small_batch_change_neither_other_bytes_nor_the_length() {
+        const ROOM: usize = 600_000;
+        let scratch = tempfile::tempdir().expect("a directory");
+        let reserve = Arc::new(Reserve::take(scratch.path(), 1 << 16).expect("room"));
+        let open = || WalFiles::new(scratch.path().to_owned(), Arc::clone(&reserve));
+        open().create("file", ROOM as u64).expect("room");
+        let (mut files, mut expected) = (open(), vec![0; ROOM]);
+        // Recovery writes before the end of the data, too, in a file that it has just opened.
+        for (offset, reopens) in
+            [(9000, false), (0, true), (400_000, false), (300_000, false), (ROOM - 9, true)]
+        {
+            if reopens {
+                files = open();
+            }
+            files.write("file", offset as u64, b"batch").expect("written");
+            expected[offset..][..5].copy_from_slice(b"batch");
+            assert!(fs::read(scratch.path().join("file")).expect("there") == expected, "after {offset}");
+        }
     }
 
     #[test]
