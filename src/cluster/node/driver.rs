@@ -13,10 +13,10 @@ use crossbeam_channel::Sender;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, PoisonError, mpsc};
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::task::{spawn_local, yield_now};
+use tokio::task::spawn_local;
 
 use self::callers::HeldRequests;
 use self::closing::ClosingStage;
@@ -58,7 +58,7 @@ pub(super) struct Driver {
     pub(super) network: Rc<MemberNetwork>,
     pub(super) directory: DataDirectory,
     pub(super) identity: MemberIdentity,
-    pub(super) syncs: Sender<wal::SyncPlan>,
+    pub(super) syncs: mpsc::Sender<wal::SyncPlan>,
     pub(super) jobs: Sender<SnapshotJob>,
     /// The number of pieces of this member's own snapshot that wait to be written to disk.
     pub(super) pieces: Arc<AtomicUsize>,
@@ -187,7 +187,7 @@ impl Driver {
             self.publish(now);
             // Lets the network tasks send what was queued, before the next inputs are taken but after the
             // lease was published.
-            yield_now().await;
+            clock::yield_to_ready_tasks().await;
             self.start_sync();
         }
         self.end();

@@ -112,7 +112,8 @@ impl Member {
         let shared = Arc::new(PublishedStatus::new(machine, first_status(&config, id, &address)));
         let inbox = Arc::new(Inbox::default());
         let end = Arc::new(MemberEnd::default());
-        let (syncs, to_sync) = crossbeam_channel::unbounded();
+        // Unlike crossbeam's receiver, this one does not spin before it sleeps, while the member's thread needs the core.
+        let (syncs, to_sync) = std::sync::mpsc::channel();
         let (jobs, to_do) = crossbeam_channel::unbounded();
         files.removes_by(jobs.clone());
         let own = first_hello(&config, &identity, &address);

@@ -1,9 +1,9 @@
 //! The threads of a member.
 
-use crossbeam_channel::Receiver;
 use std::any::Any;
 use std::net::TcpListener as StdListener;
 use std::panic::resume_unwind;
+use std::sync::mpsc::Receiver;
 use std::thread::{self, JoinHandle};
 use tokio::net::TcpListener;
 use tokio::runtime;
