@@ -112,7 +112,8 @@ impl Member {
         let shared = Arc::new(PublishedStatus::new(machine, first_status(&config, id, &address)));
         let inbox = Arc::new(Inbox::default());
         let end = Arc::new(MemberEnd::default());
-        let (syncs, to_sync) = crossbeam_channel::unbounded();
+        // Unlike crossbeam's receiver, this one does not spin before it sleeps, while the member's thread needs the core.
+        let (syncs, to_sync) = std::sync::mpsc::channel();
         let (jobs, to_do) = crossbeam_channel::unbounded();
         files.removes_by(jobs.clone());
         let own = first_hello(&config, &identity, &address);
@@ -338,7 +339,7 @@ impl OpenedDirectory {
                 member = config.name,
                 segment = torn.segment,
                 offset = torn.offset,
-                "removed an incomplete write from the end of the journal"
+                "removed an incomplete write from the end of the write-ahead log"
             );
         }
         let seed =
@@ -347,7 +348,7 @@ impl OpenedDirectory {
         let id = match (identity_in(&records), &identity) {
             (Some((cluster, _)), _) if cluster != cluster_id(&config.cluster) => {
                 let complaint = format!(
-                    "the folder {} belongs to another cluster, not to {:?}",
+                    "the directory {} belongs to another cluster, not to {:?}",
                     directory.path().display(),
                     config.cluster
                 );
@@ -359,8 +360,8 @@ impl OpenedDirectory {
             // The identity file is written after the first record of the write-ahead log. So that log was lost,
             // and with it the votes and entries that this member has promised to keep.
             (None, Some(_)) => {
-                let complaint = "has no journal any more, though the member had one: remove this member \
-                                 from the cluster and add it again with an empty folder";
+                let complaint = "has no write-ahead log any more, though the member had one: remove this member \
+                                 from the cluster and add it again with an empty directory";
                 return Err(MemberFailure::damaged(directory.wal(), None, complaint).into());
             }
             (None, None) => {
@@ -429,14 +430,14 @@ impl MemberIdentity {
         let of = config.data_dir.display();
         if self.cluster != config.cluster {
             let complaint = format!(
-                "the folder {of} belongs to the cluster {:?}, not to {:?}",
+                "the directory {of} belongs to the cluster {:?}, not to {:?}",
                 self.cluster, config.cluster
             );
             return Err(ConfigError { setting: "cluster", complaint });
         }
         if self.name != config.name {
             let complaint =
-                format!("the folder {of} belongs to the member {:?}, not to {:?}", self.name, config.name);
+                format!("the directory {of} belongs to the member {:?}, not to {:?}", self.name, config.name);
             return Err(ConfigError { setting: "name", complaint });
         }
         Ok(())
