@@ -65,6 +65,7 @@ class _File:
         except BaseException:
             os.close(self.descriptor)
             raise
+        _OPEN.add(self)
 
     def _hang_bell(self) -> Bell:
         """Map the file's first bytes, through another descriptor than the one that locks the file.
@@ -138,6 +139,7 @@ class _File:
 
     def close(self) -> None:
         """Close the file. A forked child process closes its own copy."""
+        _OPEN.discard(self)
         os.close(self.descriptor)
 
 
@@ -178,11 +180,9 @@ class _FileHold:
         self._file.set_aside()
         return was_held
 
-    def close_copy(self) -> None:
-        """Close a forked child's copy of the file, which would keep the lock after its holder ends."""
-        self._file.close()
 
-
+# All open files: locked, idle, and those for which a thread waits.
+_OPEN: set[_File] = set()
 # The acquisitions of this process, each with its client.
 _HELD: dict[_FileHold, object] = {}
 # Open files that are not locked. A thread takes a file out before it uses it.
@@ -209,12 +209,11 @@ def _close_idle() -> None:
 
 
 def _close_in_child() -> None:
-    for file in _IDLE.values():
+    """Close the child's copies of the files, which would keep a lock after its holder has died."""
+    for file in [*_OPEN]:
+        # Without unlocking: parent and child share the lock, so that would take it from the parent.
         file.close()
     _IDLE.clear()
-    for hold in _HELD:
-        # Without unlocking: parent and child share the lock, so that would take it from the parent.
-        hold.close_copy()
     _HELD.clear()
 
 

@@ -114,3 +114,32 @@ def test_a_forked_child_does_not_share_the_lock_that_its_parent_takes_later(
     tmp_path: Path, fork: str
 ) -> None:
     subprocess.run([sys.executable, "-c", FORKS.format(fork=fork), tmp_path], check=True, timeout=60)
+
+
+FORKS_WHILE_WAITING = """
+import fcntl, os, pathlib, sys, threading, time
+import coterie
+
+client = coterie.connect(f"file://{sys.argv[1]}")
+with client.lock("door") as first:
+    path = os.fsdecode(first.key)
+
+def descriptors():
+    return sum(os.path.realpath(link) == path for link in pathlib.Path("/proc/self/fd").iterdir())
+
+with open(path) as holder:
+    fcntl.flock(holder, fcntl.LOCK_EX)
+    waiting = threading.Event()
+    nap = coterie._cluster.backends.files._File.nap
+    coterie._cluster.backends.files._File.nap = lambda *arguments: (waiting.set(), nap(*arguments))
+    threading.Thread(target=client.lock("door").acquire, daemon=True).start()
+    waiting.wait()
+    if not (child := os.fork()):
+        os._exit(descriptors() - 1)  # the holder's
+    os._exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+"""
+
+
+def test_a_forked_child_keeps_no_file_of_a_lock_for_which_its_parent_waits(tmp_path: Path) -> None:
+    """Through that file, the child would hold the lock after the death of its parent."""
+    subprocess.run([sys.executable, "-c", FORKS_WHILE_WAITING, tmp_path.resolve()], check=True, timeout=60)
