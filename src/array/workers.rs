@@ -2,6 +2,8 @@
 //!
 //! Nobody can stop a function, a file read or a matrix product. So the caller only waits, and gives up at
 //! once when the observer says so: after Ctrl-C, for example. The threads then end by themselves.
+//!
+//! No thread is kept for a later computation, so the process can safely fork in between.
 
 #![forbid(unsafe_code)]
 

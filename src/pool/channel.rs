@@ -766,6 +766,7 @@ impl WorkerChannel {
 
 /// Iterations of a worker's spin before it sleeps: about 10 µs at most. A spin that finds nothing halves the
 /// next one.
+/// The loop checks for work after every pause, which crossbeam's `Backoff` does not.
 const SPINS_MAX: u32 = 1000;
 const SPINS_MIN: u32 = 32;
 /// After this many spins in vain, the longest one is tried again. The shortest ends before the other side can

@@ -10,6 +10,8 @@ that a notebook can change a setting between two calls. A copy is wrong for some
   in the worker's own namespace, and see each other's assignments.
 """
 
+# Each function that is sent by value keeps its own globals, because two concurrent calls may have been sent
+# with different values.
 from __future__ import annotations
 
 import functools

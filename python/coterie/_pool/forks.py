@@ -15,6 +15,8 @@ from importlib import _bootstrap
 
 from coterie._pool import native_threads
 
+# All workers start from the same state, so after a fork the report of the first worker speaks for all of
+# them.
 # Threads that used no CPU time in this many polls, with this many seconds between them, are stuck. Time alone
 # proves nothing on a busy machine.
 _IDLE_POLLS, _INTERVAL = 20, 0.05

@@ -5,6 +5,7 @@ if it belongs to OpenMP. The other libraries that leave their threads unnamed (O
 them again in a child, or do without them.
 """
 
+# Counting the unnamed threads of other libraries would need their private symbols, which change.
 from __future__ import annotations
 
 import os

@@ -111,6 +111,8 @@ class Runtime:
                 )
 
             if is_late:
+                # An executor starts its workers with the first call, because web applications create it
+                # before they define the functions that it runs.
                 # Native threads may forbid a fork by the time of the first call, so a template is forked now.
                 needs_reserve = chosen_method(options.context) is None and forks.is_single_threaded()
                 starter = Late(choose, choose(is_reserve=True) if needs_reserve else None)

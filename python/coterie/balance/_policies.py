@@ -289,6 +289,7 @@ class Hashed(Balancer[Backend]):
     _ring: Ring[Backend]
 
     def __new__(cls, ring: Ring[Backend], *, clock: Clock | None = None) -> Self:
+        # A copy, so that the ring cannot gain backends for which the balancer has no counters.
         ring = ring.copy()
         source, ring._source = ring._source, None  # noqa: SLF001 - the copy is ours
         if source is not None and ring.laws.removes != "any":

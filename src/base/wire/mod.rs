@@ -4,6 +4,11 @@
 //! Integers are little-endian and of fixed width; a range of bytes is preceded by its length (u32). Decoding
 //! slices the frame instead of copying, checks every length against the remaining bytes, and never panics.
 //! The encoding is canonical: a decoded value that is encoded again gives the same bytes.
+//!
+//! **Versions.** Frames use the newest version that both ends of a connection support, and frames of any
+//! other version are rejected. Snapshots use the newest version that all members support, because any member
+//! may need them. The write-ahead log uses the newest version of its own member, because no other member
+//! reads it. A member's setting `format_version` limits only the versions that it writes.
 
 use bytes::Bytes;
 use std::borrow::Cow;

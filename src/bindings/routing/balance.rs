@@ -1,4 +1,7 @@
 //! The compiled part of `coterie.balance`, on top of `crate::routing::balance`.
+//!
+//! `pick` and `done`, like a ring's `get`, are methods of the compiled class. A Python wrapper would double
+//! their cost.
 #![forbid(unsafe_code)]
 
 mod identities;

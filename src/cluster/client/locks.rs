@@ -1,4 +1,7 @@
 //! Locks and elections: places in a queue that end with a lease.
+//!
+//! A client leaves a queue by a command and not by a deadline, because a deadline cannot cancel a command
+//! that is still in transit.
 
 use bytes::Bytes;
 use std::sync::{Arc, Mutex};

@@ -19,6 +19,10 @@
 //! thread renews the leases, and no Python code can delay it. Whether a lease is lost is determined at the
 //! moment of the question, from the clock and the connection: so the client knows of a loss before any member
 //! can have given the lock to another client.
+//!
+//! **Sessions are not leases.** A session makes each command take effect once, and the members discard idle
+//! sessions. A lease shows that a process is alive. If they were the same thing, an idle holder would lose
+//! its lock because other clients are busy.
 
 mod calls;
 mod deadlines;

@@ -1,4 +1,7 @@
 //! The age of the store's history, by the leader's clock.
+//!
+//! The leader proposes each compaction as a log entry, so all members keep the same history even if their
+//! settings differ.
 
 use std::collections::VecDeque;
 use std::time::Duration;

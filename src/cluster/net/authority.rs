@@ -1,5 +1,8 @@
 //! A certificate authority for tests, and for clusters that have no other: it issues the certificates by
 //! which members and clients authenticate each other.
+//!
+//! Its certificates do not expire in practice. Nothing renews them automatically, so an expiry could stop a
+//! cluster unexpectedly. Users who need revocation bring their own certificate authority.
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,

@@ -1,4 +1,7 @@
 //! What a certificate says about its owner.
+//!
+//! Alternative names distinguish members from clients, but they never name a user. A client whose certificate
+//! has no common name has permissions and leases under the empty name, and a new name would take those away.
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};

@@ -1,4 +1,9 @@
 //! The queue of the bytes that wait to be sent on a connection.
+//!
+//! Small messages overtake large ones. A client's commands keep their order, but its reads and lease renewals
+//! pass them. Log entries keep their order, but heartbeats and votes pass them. A large message is sent in
+//! parts if the other end has said in the handshake that it can read parts. Releases before 0.3.0 receive
+//! large messages whole.
 
 use bytes::Bytes;
 use std::collections::VecDeque;

@@ -1,4 +1,9 @@
 //! The choice between plain text, certificates and TLS by a secret, at the end that dials.
+//!
+//! A client may try TLS and then plain text, so that the same call of `connect` still reaches members of
+//! earlier releases that run with `insecure=True`. The proofs do not cover the dialed address. So any member
+//! that accepts plain text, and has the same secret and cluster name, can give the proof for a plain
+//! connection.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;

@@ -1,4 +1,7 @@
 //! Secrets, and the proof that an end knows it without sending it.
+//!
+//! Named secrets are derived instead of stored, so that a client can authenticate without a quorum, as
+//! `coterie doctor` must.
 
 use bytes::Bytes;
 use ring::hmac;

@@ -3,6 +3,9 @@
 //! The accepting end presents a throwaway certificate, and the dialling end takes any. So TLS alone authenticates nobody.
 //! The proofs of the secret do, and they cover the session's exporter value (`tls-exporter`, RFC 9266). A relay that
 //! decrypts has a session with each end, whose values differ, so neither end accepts the other's proof.
+//!
+//! TLS with a pre-shared key is not used, because it would need the user's name before the handshake, to
+//! derive a named secret. Each session has one exchange of proofs, and sessions are never resumed.
 
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};

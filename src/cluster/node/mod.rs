@@ -24,6 +24,9 @@
 //! it tells any other member. The member whose name sorts first learns the ids of all members in its `peers`,
 //! and forms the cluster with them, unless one of them belongs to a cluster already. From then on the log
 //! determines the members; names and addresses are hints that members exchange.
+//!
+//! **Threads.** One thread handles all inputs, because on few cores a switch between threads can cost as much
+//! as a whole write.
 
 mod audit_file;
 mod backup;

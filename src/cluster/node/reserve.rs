@@ -1,5 +1,7 @@
 //! Reserved disk space. When the disk is full, it lets a member finish the writes that it has begun, vote,
 //! and transfer its leadership before it stops.
+//!
+//! The member does not stay on as a mere voter, because the operator might then not notice the full disk.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};

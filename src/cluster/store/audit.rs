@@ -8,6 +8,9 @@
 //! The lines follow from the log alone, and the hash of the last one is replicated state. So no byte of their format may
 //! change without a new version of the [semantics](super::SEMANTICS). The trail begins with the first command that names its
 //! caller.
+//!
+//! Because every member computes the hash, an audit file can start at any line and still be compared with the
+//! others.
 
 use sha2::{Digest as _, Sha256};
 

@@ -1,4 +1,7 @@
 //! The balancer: a table of backends, a policy, and any number of layers.
+//!
+//! Layers only filter candidates. A layer that asked another balancer again and again would need a second,
+//! conflicting table of open requests, and could make any number of attempts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

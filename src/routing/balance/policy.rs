@@ -1,4 +1,7 @@
 //! The interface of the policies that choose a backend.
+//!
+//! The candidates of a pick never include backends that were removed, ejected or excluded. `Policy::forget`
+//! is called only when the balancer no longer tracks any request of the removed backend.
 
 use std::fmt::Debug;
 use std::sync::Arc;

@@ -57,7 +57,7 @@ struct NodeTurn {
     due: f64,
 }
 
-/// Returns the owner of each slot, by the algorithm in the paper's figure 4.
+/// Returns the owner of each slot, by the algorithm in the paper's Pseudocode 1.
 ///
 /// Nodes take turns in the order of their names, so the table does not depend on the order in which they were added.
 fn populate(nodes: &[RingNode], size: usize) -> Vec<u32> {

@@ -1,5 +1,6 @@
 """Reading and writing Zarr and HDF5 files by name, through the libraries `zarr` and `h5py`."""
 
+# Decompression takes over half of the time of most workflows, so a Zarr reader of our own would gain little.
 from __future__ import annotations
 
 import os

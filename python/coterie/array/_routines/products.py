@@ -47,6 +47,7 @@ def _openblas(paths: tuple[str, ...]) -> list[tuple[Callable[[], int], Callable[
 class _OneThread:
     """A context in which OpenBLAS uses the calling thread alone, because others compute pieces at the same time.
 
+    OpenBLAS's own threads busy-wait, and would take CPU time from the other pieces.
     Several threads may be in it: the last one that leaves restores what the first one found.
     """
 

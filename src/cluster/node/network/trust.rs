@@ -1,4 +1,7 @@
 //! Who the other end of a connection is, and when an open connection must end because that has changed.
+//!
+//! The watches and pending requests of a connection carry its caller. Making the client reconnect is simpler
+//! than updating each of them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
