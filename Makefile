@@ -17,7 +17,7 @@ export PYO3_PYTHON := $(CURDIR)/$(BIN)/python
 
 CARGO ?= cargo
 CARGO_DENY ?= $(BIN)/cargo-deny
-# Folders are here, too, because their modification time changes when a file is removed.
+# Directories are here, too, because their modification time changes when a file is removed.
 RUST_SOURCES := $(shell find src macros -type d -o -name '*.rs') Cargo.toml Cargo.lock
 PYTHON_SOURCES := $(shell find python -type d -o -name '*.py' -o -name '*.pyi' -o -name py.typed -o -name 'page.*') pyproject.toml README.md
 
@@ -147,7 +147,7 @@ build-tests:
 test-rust: ## all tests in Rust, without Python: pure cores, planted bugs, members on real sockets and disks
 	$(RUST_TESTS)
 
-# Three processes for two processors, because many tests wait for time to pass. `worksteal` spreads the last tests.
+# Three processes for two CPUs, because many tests wait for time to pass. `worksteal` spreads the last tests.
 .PHONY: test-python
 test-python: set-up-tests wheel ## the installed wheel: tests, doctests, the README's code
 	$(BIN)/python -m pytest -n 3 --dist worksteal --durations 10 tests/python

@@ -1,7 +1,7 @@
 //! Measures members on this machine: latency, throughput, reads, fail-over and hand-over.
 //!
 //! One member runs in this process and two in processes of their own. `cargo run --release --features member
-//! --example members -- FOLDER` writes below that directory, which should be on the disk that is to be measured.
+//! --example members -- DIRECTORY` writes below that directory, which should be on the disk that is to be measured.
 #![expect(clippy::disallowed_methods, reason = "it measures by the real clock")]
 
 use bytes::Bytes;
@@ -33,7 +33,7 @@ fn main() -> Outcome {
             measure(directory.as_ref(), false)?;
             measure(directory.as_ref(), true)
         }
-        _ => Err("usage: members FOLDER".into()),
+        _ => Err("usage: members DIRECTORY".into()),
     }
 }
 

@@ -16,7 +16,7 @@ if PATH="$PWD/.venv/engines/postgres/bin:$PATH" command -v postgres; then
 elif command -v micromamba > /dev/null; then
     micromamba create --yes --quiet --prefix .venv/engines/postgres --channel conda-forge postgresql
 else
-    echo "there is no postgres: install Debian's postgresql and put its folder bin on PATH, or micromamba"
+    echo "there is no postgres: install Debian's postgresql and put its directory bin on PATH, or micromamba"
 fi
 unpacked=$PWD/.venv/engines/unpacked
 if [ -x "$unpacked/usr/sbin/mariadbd" ] && [ -x "$unpacked/usr/sbin/pgbouncer" ]; then

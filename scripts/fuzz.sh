@@ -2,7 +2,7 @@
 # Runs the targets of fuzz/ for SECONDS each, guided by code coverage (libFuzzer, on stable Rust).
 # usage: scripts/fuzz.sh SECONDS [TARGET …]
 #
-# Inputs that reach new code are kept in cargo's target folder, and the next run begins with them.
+# Inputs that reach new code are kept in cargo's target directory, and the next run begins with them.
 set -eu
 seconds=$1
 shift

@@ -18,7 +18,7 @@ from typing import Any
 
 from coterie import check, sim
 
-FOLDER = Path(__file__).resolve().parents[1] / "tests" / "data" / "histories"
+DIRECTORY = Path(__file__).resolve().parents[1] / "tests" / "data" / "histories"
 
 
 # ── Worlds: a register on three members ─────────────────────────────────────────────────────────────────────────
@@ -204,7 +204,7 @@ def locking(*, broken: bool) -> Callable[[check.Recorder, int, random.Random], N
 
 
 def main() -> None:
-    FOLDER.mkdir(exist_ok=True)
+    DIRECTORY.mkdir(exist_ok=True)
     items: deque[Any] = deque()
     pile: list[Any] = []
     histories = {
@@ -224,7 +224,7 @@ def main() -> None:
         verdict = check.linearizable(history, model)
         if verdict.outcome != expected:
             raise SystemExit(f"{name}: {verdict}\nrun it again, or find out why")
-        history.to_json(FOLDER / f"{name}.jsonl")
+        history.to_json(DIRECTORY / f"{name}.jsonl")
         print(f"{name}: {len(history)} operations, conflict of {len(verdict.conflict)}")
 
 

@@ -13,9 +13,9 @@ say() { printf '%s\n' "$*" >&2; status=1; }
 is_older() { [ "$1" != "$2" ] && [ "$(printf '%s\n' "$1" "$2" | sort -V | head -n 1)" = "$1" ]; }
 # A real program, because Debian's gcc can be installed without the C library's files.
 links() {
-    local folder; folder=$(mktemp -d)
-    cc -x c -o "$folder/program" - 2> /dev/null <<< 'int main(void) { return 0; }'
-    local linked=$?; rm -r "$folder"; return $linked
+    local directory; directory=$(mktemp -d)
+    cc -x c -o "$directory/program" - 2> /dev/null <<< 'int main(void) { return 0; }'
+    local linked=$?; rm -r "$directory"; return $linked
 }
 
 found=$("$python" -c 'import sys; print("%d.%d" % sys.version_info[:2])' 2> /dev/null)

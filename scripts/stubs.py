@@ -50,7 +50,7 @@ def generate() -> str:
     scripts = Path(sysconfig.get_path("scripts"))
     # This is the wheel's build profile, so that nothing is compiled for the stubs alone.
     profile = ["--locked", "--profile", "release"]
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as directory:
         subprocess.run(
             [
                 scripts / "maturin",
@@ -60,11 +60,11 @@ def generate() -> str:
                 "--interpreter",
                 sys.executable,
                 "--out",
-                folder,
+                directory,
             ],
             check=True,
         )
-        (stub,) = Path(folder).rglob("_coterie*.pyi")
+        (stub,) = Path(directory).rglob("_coterie*.pyi")
         text = without_short_docs(in_our_words(stub.read_text().rstrip() + "\n"))
     # An empty stub would silently strip every type.
     if "def " not in text or "__getattr__" in text:

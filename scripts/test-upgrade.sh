@@ -17,7 +17,7 @@ member_tests() { # SOURCES TARGET FEATURES …: builds tests/member, which can r
 tested=
 for release in ${RELEASES:-24f4c13 47cbea8 924b318}; do
     git rev-parse --quiet --verify "$release^{commit}" > /dev/null || continue
-    # Each release has a target folder of its own, because cargo mistakes sources of the same name and version
+    # Each release has a target directory of its own, because cargo mistakes sources of the same name and version
     # for each other. Members are fast enough without optimization, which halves the build time. Early releases
     # lack the features of later ones, so only `member` is on.
     sources=target/tags/$release

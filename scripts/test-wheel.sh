@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests a wheel in an empty environment: without Rust on the path, with only the packages that the wheel
-# requires, and in a folder without sources.
+# requires, and in a directory without sources.
 #
 #     scripts/test-wheel.sh PYTHON WHEEL
 set -euo pipefail

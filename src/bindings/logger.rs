@@ -2,7 +2,7 @@
 //! the import takes longer than starting a worker, and a program that never logs does without.
 //!
 //! Threads of members and clients never wait for the interpreter. A busy program would delay them; a program
-//! that ends, or that collects a client while it waits for the client's thread, would wait for ever. So a
+//! that ends, or that collects a client while it waits for the client's thread, would wait forever. So a
 //! separate thread logs their records. Python threads log directly.
 
 use std::sync::{Arc, OnceLock};

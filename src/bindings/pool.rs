@@ -2,7 +2,7 @@
 //!
 //! The driver's lock may be taken here while attached to the interpreter: a thread that holds it never waits
 //! for the interpreter and touches no Python object, so no thread waits long for it. A forked child may find
-//! the lock taken for ever, so it is told that the pool is stopped before any code touches the lock.
+//! the lock taken forever, so it is told that the pool is stopped before any code touches the lock.
 
 mod call;
 mod codec;

@@ -89,7 +89,7 @@ impl OutgoingItems {
         }
         self.sending.push_back((FragmentWriter::new(header.kind, header.function), body.into()));
         // Hand the item over before it is written: the worker claims it and reads the fragments as they come.
-        // Otherwise a full ring would wait for a reader for ever.
+        // Otherwise a full ring would wait for a reader forever.
         self.hand(lane, 1, position);
         self.resume(lane);
         true

@@ -245,7 +245,7 @@ impl FragmentReader {
         if self.is_whole {
             self.is_whole = false;
             self.parts.clear();
-            self.parts.shrink_to(1 << 20); // do not keep the memory of a large message for ever
+            self.parts.shrink_to(1 << 20); // do not keep the memory of a large message forever
         }
         while self.head < tail {
             let Some((header, body)) = ring.message(self.head) else { return ReaderResult::Corrupt };

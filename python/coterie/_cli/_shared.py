@@ -26,7 +26,7 @@ _OPTION_FOR = {
 # A parameter in an error message: the first word before a colon, a word in backticks, or one with an underscore.
 _PARAMETER = re.compile(r"^(?P<first>\w+): |`(?P<quoted>\w+)`|\b(?P<long>[a-z]+(?:_[a-z]+)+)\b")
 # The core's advice after a wrong secret, which is meant for Python programs.
-_PYTHON_ADVICE = "give `secret`, which a `coterie.Cluster` has as an attribute"
+_PYTHON_ADVICE = "pass it as `secret`; `connect` reads COTERIE_SECRET only without an address"
 
 
 def default_url() -> str:

@@ -184,7 +184,7 @@ def pool() -> Output:
         f"After line {HEIGHT // 2 + 1}, the worker process {killed} was killed. The pool replaced it and repeated its task: the "
         f"picture is {'the same' if painted == alone else 'NOT THE SAME'} as one that this process drew alone, in "
         f"{middle - started:.2f} seconds. The pool took {ended - middle:.2f}, with its start; it is faster only if two "
-        "processors are free. `multiprocessing.Pool` would wait for the lost line for ever."
+        "CPUs are free. `multiprocessing.Pool` would wait for the lost line forever."
     )
 
 
@@ -238,7 +238,7 @@ def members() -> Output:
                 heir, elected = cluster.wait_for_leader(WRITE_TIMEOUT), time.perf_counter()
                 wait_for(len(waits) + ENOUGH)
             finally:
-                # Also after an exception, or the executor would wait for the writers for ever.
+                # Also after an exception, or the executor would wait for the writers forever.
                 is_over = True
             token, held = lock.token, not lock.lost.is_set()
         with client.lock("printer") as other:

@@ -1,6 +1,6 @@
 """Decides whether workers can be forked from this process.
 
-A forked child has only the thread that forked; what the others were doing stays half done for ever. Python's own
+A forked child has only the thread that forked; what the others were doing stays half done forever. Python's own
 threads are no obstacle, as multiprocessing has shown, except in the middle of an import. Native libraries may wait
 for threads that the child lacks. `native_threads` says which threads those are.
 """

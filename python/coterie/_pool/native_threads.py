@@ -1,4 +1,4 @@
-"""Finds the threads of native libraries for which a forked process might wait for ever. Linux only.
+"""Finds the threads of native libraries for which a forked process might wait forever. Linux only.
 
 A thread with a name of its own counts, unless that name is known to be harmless. A thread without one counts only
 if it belongs to OpenMP. The other libraries that leave their threads unnamed (OpenBLAS, numexpr, Arrow, TBB) start

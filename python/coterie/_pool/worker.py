@@ -262,7 +262,7 @@ def work(
 def _end_executors() -> None:
     """End the executors that tasks have left open, like joblib's.
 
-    Python does so when it ends, but multiprocessing would wait for their processes before that, and for ever.
+    Python does so when it ends, but multiprocessing would wait for their processes before that, and forever.
     """
     registered: list[Callable[[], None]] = threading._threading_atexits  # type: ignore[attr-defined]
     while registered:
@@ -282,7 +282,7 @@ def _empty_queues() -> None:
     """Flush multiprocessing's queues that the initializer has used: a failing pool kills workers at once."""
     leaving = threading.Thread(target=util._run_finalizers, daemon=True)  # type: ignore[attr-defined]
     leaving.start()
-    leaving.join(_TIMEOUT)  # a time limit, because a full queue that is never read would block for ever
+    leaving.join(_TIMEOUT)  # a time limit, because a full queue that is never read would block forever
 
 
 def _reseed() -> None:

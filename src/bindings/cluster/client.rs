@@ -579,7 +579,7 @@ impl ClientCore {
     /// read-write lock as ``reader`` or ``writer``. A ``lease`` is a lock that is lost only when a member says so.
     ///
     /// They are independent of others of the same name. A blocking call waits at most ``wait`` seconds
-    /// (None: for ever; 0: take no place in the queue), and returns the held lock, or None. A call for an event
+    /// (None: forever; 0: take no place in the queue), and returns the held lock, or None. A call for an event
     /// loop returns a handle that can cancel the acquisition.
     #[pyo3(signature = (name, value, ttl, wait, how, *, purpose = "lock"))]
     fn acquire(

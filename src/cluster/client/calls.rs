@@ -137,7 +137,7 @@ impl Client {
             watches: AtomicU64::new(0),
             why: OnceLock::new(),
         });
-        // The client owns the transport, so a strong reference back would keep both alive for ever.
+        // The client owns the transport, so a strong reference back would keep both alive forever.
         let heard: Weak<dyn ConnectionObserver> = Arc::<ClientInner>::downgrade(&inner);
         inner.transport.listen(heard);
         Self { inner }

@@ -180,7 +180,7 @@ impl LeaseRenewer {
             // Not every transport reports a connection that it had from the beginning.
             state.connection = inner.transport.connection();
         }
-        // With a strong reference, a client that its user has dropped would renew its leases for ever.
+        // With a strong reference, a client that its user has dropped would renew its leases forever.
         let (shared, inner) = (Arc::clone(&self.shared), Arc::downgrade(inner));
         // If no thread can be started, no lease is renewed, and each is lost when it expires by the client's
         // own clock.

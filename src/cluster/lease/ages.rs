@@ -63,7 +63,7 @@ impl RevisionAges {
             self.excess = None;
             return Some(excess.revision);
         }
-        // A report that waits already keeps its time, or steady writes would put it off for ever. This one is
+        // A report that waits already keeps its time, or steady writes would put it off forever. This one is
         // granted as far as that time covers it.
         let (_, waiting) = self.excess.get_or_insert((now + DELIVERY_TIME, excess));
         waiting.revision = excess.revision.min(waiting.awaited.unwrap_or(excess.revision));

@@ -98,7 +98,7 @@ pub enum HandshakeRefusal {
     },
     /// The proof of the secret is missing or wrong.
     #[error(
-        "the secret differs from the cluster's: give `secret`, which a `coterie.Cluster` has as an attribute"
+        "the secret differs from the cluster's: pass it as `secret`; `connect` reads COTERIE_SECRET only without an address"
     )]
     #[tag(3)]
     Secret,

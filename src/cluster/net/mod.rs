@@ -1,5 +1,5 @@
 //! Authenticated connections that carry the frames of [`crate::base::wire`] over TCP. Timeouts and bounds keep
-//! either end from blocking the other for ever.
+//! either end from blocking the other forever.
 //!
 //! ```text
 //!   dials ── Hello ──►  accepts      who it is, which versions it speaks, which cluster it means, a random challenge

@@ -148,7 +148,7 @@ impl ServedConnection {
         locked(&self.lease_count)
     }
 
-    /// Notes that a request has become a watch. A watch may wait for ever, so it does not count towards the
+    /// Notes that a request has become a watch. A watch may wait forever, so it does not count towards the
     /// limit of waiting requests.
     pub(super) fn begin_watch(&self) {
         self.waiting.fetch_sub(1, Relaxed);

@@ -435,7 +435,7 @@ impl Driver {
             self.network.reset();
         }
         for asker in self.work.requests.drain() {
-            // A killed process answers no client, but a caller in this process would wait for ever.
+            // A killed process answers no client, but a caller in this process would wait forever.
             if matches!(asker, RequestSource::Local(_)) || !self.work.killed {
                 self.reply(asker, Err(ReplicaError::Unknown));
             }

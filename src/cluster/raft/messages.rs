@@ -1,4 +1,4 @@
-//! The messages, journal records, events, requests, answers and errors of a Raft member.
+//! The messages, write-ahead log records, events, requests, answers and errors of a Raft member.
 
 use bytes::Bytes;
 use coterie_macros::{Dataclass, Line, Wire};
@@ -261,7 +261,7 @@ impl RaftMessage {
     }
 }
 
-/// A record in the journal of a Raft member.
+/// A record in the write-ahead log of a Raft member.
 ///
 /// ```pycon
 /// >>> from coterie.raft import records
@@ -271,7 +271,7 @@ impl RaftMessage {
 #[derive(Clone, Debug, PartialEq, Hash, Wire, Dataclass, Line)]
 #[python(module = "coterie.raft.records", name = "Record")]
 pub enum RaftRecord {
-    /// The first record of a journal: which member of which cluster the journal belongs to.
+    /// The first record of a write-ahead log: which member of which cluster the write-ahead log belongs to.
     #[tag(1)]
     Identity {
         /// The cluster's id.
@@ -311,7 +311,7 @@ pub struct HardState {
     pub vote: Option<NodeId>,
 }
 
-/// A record that replaces all earlier records of the journal.
+/// A record that replaces all earlier records of the write-ahead log.
 ///
 /// ```pycon
 /// >>> print(Checkpoint(0, 1, HardState(2), None, Position(0, 0), (0, Membership.of([1, 2]))))
@@ -478,7 +478,7 @@ pub enum RaftEvent {
         #[python(name = "snapshot")]
         SnapshotId,
     ),
-    /// The member has stopped for good: its journal belongs to another member or is inconsistent.
+    /// The member has stopped permanently: its write-ahead log belongs to another member or is inconsistent.
     Halted(
         /// The reason.
         #[python(name = "reason")]
@@ -498,7 +498,7 @@ pub enum RaftEvent {
 #[derive(Clone, Debug, PartialEq, Hash, Dataclass)]
 #[python(module = "coterie.raft.requests", name = "Request")]
 pub enum RaftRequest {
-    /// Start a new cluster with these members. The member's journal must be empty.
+    /// Start a new cluster with these members. The member's write-ahead log must be empty.
     ///
     /// Every member that gets this request must get the same membership.
     Bootstrap(
@@ -676,7 +676,7 @@ pub enum RaftError {
         /// How many entries the learner lacks.
         entries: u64,
     },
-    /// The journal is not empty, or the initial membership is invalid.
+    /// The write-ahead log is not empty, or the initial membership is invalid.
     #[error("this member has a cluster already")]
     Bootstrapped,
     /// A later leader's entry has taken the place of the proposed entry.
@@ -688,7 +688,7 @@ pub enum RaftError {
     /// The request refers to something that is unknown or out of date.
     #[error("the request is outdated")]
     Stale,
-    /// The member has stopped for good.
+    /// The member has stopped permanently.
     #[error("halted: {0}")]
     Halted(
         /// The reason.

@@ -6,7 +6,7 @@ use std::time::Duration;
 /// The settings of a Raft member. All members of a cluster should have the same settings.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RaftSettings {
-    /// The cluster's id. A journal of another cluster is refused.
+    /// The cluster's id. A write-ahead log of another cluster is refused.
     pub cluster: u64,
     /// The least time that a follower waits for its leader before it campaigns. The wait is drawn between one
     /// and two time-outs, and up to one more for a voter of low weight. Also how often a leader checks that a

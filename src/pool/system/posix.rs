@@ -236,7 +236,7 @@ pub fn wake_one(word: &AtomicU32) {
 
 /// Forgets the threads that sleep in [`wait_here`]: the child of a fork has none of them.
 pub fn wake_nobody_here() {
-    // The old value is leaked: its lock may be taken for ever.
+    // The old value is leaked: its lock may be taken forever.
     SLEEPING.store(ptr::null_mut(), Ordering::Release);
 }
 

@@ -185,7 +185,7 @@ fn no_wake_up_is_lost() {
             until(&pool, Sleeper::Dispatcher, &results, round);
         }
     });
-    assert!(now() < deadline, "somebody slept for ever");
+    assert!(now() < deadline, "somebody slept forever");
     assert_eq!((tasks.value(), results.value()), (ROUNDS, ROUNDS));
 }
 

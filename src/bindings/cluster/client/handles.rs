@@ -137,7 +137,7 @@ impl Drop for WatchedEvents {
 #[shielded]
 #[pymethods]
 impl ClientWatch {
-    /// Wait for the next events, at most ``timeout`` seconds (None: for ever).
+    /// Wait for the next events, at most ``timeout`` seconds (None: forever).
     ///
     /// Return an empty list if there were no events in time, and None if the watch was closed.
     #[pyo3(signature = (timeout, to = None))]

@@ -162,7 +162,7 @@ impl MemberNetwork {
         }
     }
 
-    /// Waits until a certificate is revoked, or `has_lost_trust`. Waits for ever without TLS.
+    /// Waits until a certificate is revoked, or `has_lost_trust`. Waits forever without TLS.
     pub(super) async fn dismissal(
         &self,
         certificate: Option<&PresentedCertificate>,

@@ -67,7 +67,7 @@ class EtcdServer(Server):
         try:
             import urllib3  # noqa: PLC0415 - an extra
         except ImportError:
-            raise ConfigError(f"{url} needs urllib3: pip install 'coterie[etcd]'") from None
+            raise ConfigError(f"{url} needs urllib3: pip install urllib3") from None
         address = Address.of(url, _FORM, 2379)
         if address.path or address.more:
             raise wrong_address(url, _FORM, f"{address.path + address.more!r} has no meaning")

@@ -61,7 +61,7 @@ class RedisServer(Server):
             from redis.backoff import NoBackoff  # noqa: PLC0415
             from redis.retry import Retry  # noqa: PLC0415
         except ImportError:
-            raise ConfigError(f"{url} needs redis-py: pip install 'coterie[redis]'") from None
+            raise ConfigError(f"{url} needs redis-py: pip install redis") from None
         _check_address(url)
         self._errors, files = redis.exceptions, tls_files(tls)
         # No retries by redis-py: only `ask` knows whether a request may be repeated.

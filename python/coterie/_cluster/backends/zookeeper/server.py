@@ -50,7 +50,7 @@ class ZookeeperServer(Server):
 
             from coterie._cluster.backends.zookeeper.session import Session  # noqa: PLC0415 - it needs kazoo
         except ImportError:
-            raise ConfigError(f"{url} needs kazoo: pip install 'coterie[zookeeper]'") from None
+            raise ConfigError(f"{url} needs kazoo: pip install kazoo") from None
         address = Address.of(url, _FORM, 2181)
         if address.more or {"", ".", ".."} & set(address.path.split("/")[1:]):
             raise wrong_address(
