@@ -10,7 +10,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from coterie.array._core.stored import _is_from, library_lock
+from coterie.array._core.stored import _is_from, inner_store, library_lock, protocols_of
 
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
 # Stands in for a lock of the calling process, which cannot be sent.
@@ -39,12 +39,9 @@ def is_shared_store(target: Any) -> bool:
     """Whether a target is a Zarr array that several processes can write to."""
     if not _is_from(target, "zarr") or not hasattr(target, "store"):
         return False
-    store = target.store
-    while hasattr(store, "_store") and _is_from(store, "zarr"):  # a wrapper, such as for logging
-        store = store._store
+    store = inner_store(target)
     if hasattr(store, "fs"):
-        protocols = getattr(store.fs, "sync_fs", store.fs).protocol
-        return {"memory", "zip"}.isdisjoint([protocols] if isinstance(protocols, str) else protocols)
+        return protocols_of(store).isdisjoint({"memory", "zip"})
     if type(store).__name__ == "ObjectStore":
         return type(store.store).__name__ != "MemoryStore"
     return any(kind.__name__ in ("LocalStore", "DirectoryStore") for kind in type(store).__mro__)
@@ -78,7 +75,7 @@ def _reduced_store(store: Any, names: set[str]) -> Any:
         return _store, (type(store), vars(store) | {"root": store.root.absolute()}, "root")
     if "ZipStore" in names and hasattr(store, "read_only"):
         return _zip_store, (type(store), Path(store.path).absolute())
-    is_local = "FsspecStore" in names and "file" in getattr(store.fs, "sync_fs", store.fs).protocol
+    is_local = "FsspecStore" in names and "file" in protocols_of(store)
     return (_store, (type(store), vars(store), "path")) if is_local or "DirectoryStore" in names else None
 
 

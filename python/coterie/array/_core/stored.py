@@ -98,13 +98,24 @@ def is_remote(source: Any) -> bool:
     inner = _layers(source)[-1]
     if not _is_from(inner, "zarr", "xarray.backends.zarr"):
         return False
-    store = _variable(source).store
-    while hasattr(store, "_store") and _is_from(store, "zarr"):  # a wrapper, such as for logging
-        store = store._store
+    store = inner_store(_variable(source))
     if hasattr(store, "fs"):
-        protocols = getattr(store.fs, "sync_fs", store.fs).protocol
-        return {"file", "memory", "zip"}.isdisjoint([protocols] if isinstance(protocols, str) else protocols)
+        return protocols_of(store).isdisjoint({"file", "memory", "zip"})
     return type(store).__name__ in ("IcechunkStore", "ObjectStore")
+
+
+def inner_store(array: Any) -> Any:
+    """Return the store of a Zarr array without its wrappers, such as one for logging."""
+    store = array.store
+    while hasattr(store, "_store") and _is_from(store, "zarr"):
+        store = store._store
+    return store
+
+
+def protocols_of(store: Any) -> set[str]:
+    """Return the names of the protocol of a Zarr store that uses fsspec."""
+    protocols = getattr(store.fs, "sync_fs", store.fs).protocol
+    return {protocols} if isinstance(protocols, str) else set(protocols)
 
 
 def _stored_chunk(source: Any, shape: tuple[int, ...]) -> tuple[int, ...] | None:
