@@ -410,11 +410,11 @@ def stored(x):
 
 
 def stacked(x):
-    """Write an array to a folder and read it again."""
+    """Write an array to a directory and read it again."""
     x = da.atleast_1d(x).copy().compute_chunk_sizes()
-    with tempfile.TemporaryDirectory() as folder:
-        da.to_npy_stack(folder, x)
-        return da.from_npy_stack(folder).persist()
+    with tempfile.TemporaryDirectory() as directory:
+        da.to_npy_stack(directory, x)
+        return da.from_npy_stack(directory).persist()
 
 
 HELPERS = [File, joined_files, made_by_blocks, pool, cluster, by_blocks, greatest, stored, stacked]

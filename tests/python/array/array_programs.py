@@ -507,7 +507,7 @@ WAYS = [
 ]
 if "CHAINS_ENGINE" in os.environ:  # the address of a cluster, or empty for tasks in this process
     WAYS = ["engine=cluster()"]
-# The processor's seconds and the bytes that a program may take. A process that takes more is ended, or one that
+# The CPU seconds and the bytes that a program may take. A process that takes more is ended, or one that
 # waits for ever.
 SECONDS = 20
 MEMORY = 8 << 30

@@ -329,7 +329,7 @@ def test_bytes_are_seen_as_another_type_along_the_last_or_the_first_axis() -> No
     same(x.astype("f4", order="F"), B.astype("f4"))
 
 
-@pytest.mark.skipif(platform.machine() != "x86_64", reason="NumPy's results depend on the processor")
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="NumPy's results depend on the CPU")
 @pytest.mark.parametrize("to", ["i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8"])
 @pytest.mark.parametrize("of", ["f4", "f8"])
 def test_floats_that_an_integer_type_lacks_wrap_as_in_numpy(of: str, to: str) -> None:

@@ -125,7 +125,7 @@ def test_what_was_stored_has_the_chunks_of_its_source() -> None:
     assert da.store(x, np.empty_like(A), return_stored=True).chunks == x.chunks
 
 
-def test_one_processor_sorts_a_large_array(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_cpu_sorts_a_large_array(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(running, "_cpu_count", lambda _: 1)
     values = np.random.default_rng(0).random(calls.PIECE + 1)
     np.testing.assert_array_equal(da.sort(values), np.sort(values))

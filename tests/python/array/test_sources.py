@@ -116,15 +116,15 @@ def test_a_netcdf_variable_may_hold_strings_and_characters_and_grow(file: netCDF
 THREADS = """
 import sys, h5py, netCDF4, numpy as np, xarray, coterie.array as da
 from pathlib import Path
-how, folder = sys.argv[1], Path(sys.argv[2])
+how, directory = sys.argv[1], Path(sys.argv[2])
 right = np.arange(10_000.0).reshape(100, 100)
 for name in "ab":
-    with netCDF4.Dataset(folder / name, "w") as file:
+    with netCDF4.Dataset(directory / name, "w") as file:
         file.createDimension("i", 100)
         for variable in "xy":
             file.createVariable(variable, "f8", ("i", "i"), zlib=True, chunksizes=(10, 10))[:] = right
-with netCDF4.Dataset(folder / "a") as a, netCDF4.Dataset(folder / "b") as b, h5py.File(folder / "b") as c:
-    other = xarray.open_dataset(folder / "a", engine="netcdf4")["y"]
+with netCDF4.Dataset(directory / "a") as a, netCDF4.Dataset(directory / "b") as b, h5py.File(directory / "b") as c:
+    other = xarray.open_dataset(directory / "a", engine="netcdf4")["y"]
     lock = {"default": {}, "True": {"lock": True}, "own": {"lock": __import__("threading").Lock()}}[how]
     for _ in range(4):
         parts = [da.from_array(v, chunks=10, **lock) for v in (a["x"], a["y"], b["x"], c["y"], other)]
