@@ -28,12 +28,12 @@ from coterie.array import random
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, is_unresolved
 from coterie.array._core.dispatch import dispatch
-from coterie.array._routines import elementwise, reductions
+from coterie.array._routines import elementwise, factors, reductions
 from coterie.array._routines.array_api import matrix_transpose, vecdot
 from coterie.array._routines.blocks import map_blocks
 from coterie.array._routines.creation import arange, eye, zeros
 from coterie.array._routines.padding import tril, triu
-from coterie.array._routines.products import dot, matmul, one_thread, outer, tensordot
+from coterie.array._routines.products import alone, dot, matmul, outer, tensordot
 from coterie.array._routines.shapes import concatenate, diagonal as _diagonal, moveaxis, stack
 
 __all__ = [
@@ -119,6 +119,11 @@ def _result(
     return _results(lambda *blocks: [function(*blocks)], name, arrays, [shape])[0]
 
 
+def _without_threads(function: Callable[..., Any], a: Array) -> Callable[..., Any]:
+    """Keep a factorization from waking OpenBLAS's threads if the matrix is small: they would spin during the next pass."""
+    return functools.partial(alone, function) if a.size <= _PIECE else function
+
+
 def _is_large(a: Array) -> bool:
     """Whether to factorize a matrix in place: NumPy's functions would need several copies of it in memory."""
     return a.ndim == 2 and a.size > calls.PIECE and importlib.util.find_spec("scipy") is not None
@@ -192,31 +197,22 @@ def _factors(a: Array) -> tuple[Callable[[Array | None], Array], Array]:
     # so the recursion below ends after a few levels.
     height = max(_PIECE // max(columns, 1), 4 * columns)
     if rows <= height or a.ndim > 2:
-        q, r = _results(np.linalg.qr, "qr", [a], [(rows, least), (least, columns)])
+        q, r = _results(_without_threads(np.linalg.qr, a), "qr", [a], [(rows, least), (least, columns)])
         return lambda right: q if right is None else matmul(q, right), r
     # Benson, Gleich, Demmel: Direct QR factorizations for tall-and-skinny matrices in MapReduce architectures (2013),
     # section III: the triangles of all pieces are factorized in turn.
     pieces = a.rechunk((height, -1))
     heights = tuple(min(length, columns) for length in pieces.chunks[0])
-
-    def triangle(piece: Any) -> Any:
-        with one_thread:  # other threads factorize other pieces
-            return np.linalg.qr(piece, mode="r")
-
-    def product(piece: Any, inner: Any) -> Any:
-        with one_thread:
-            # The piece is factorized a second time, because keeping its Q would take as much memory as the
-            # matrix.
-            return np.linalg.qr(piece)[0] @ inner
-
-    triangles = map_blocks(triangle, pieces, dtype=a.dtype, chunks=(heights, (columns,)))
-    inner_times, r = _factors(triangles)
+    wide = np.result_type(a.dtype, np.float64)
+    triangles = map_blocks(factors.triangles, pieces, dtype=wide, chunks=(heights, (3 * columns,)))
+    inner_times, r = _factors(triangles[:, :columns].astype(a.dtype))
 
     def times(right: Array | None) -> Array:
         # The small factors are multiplied first, which saves a pass over the tall one.
         inner = inner_times(right).rechunk((heights, -1))
         chunks = pieces.chunks[0], inner.shape[1:]
-        result = map_blocks(product, pieces, inner, dtype=a.dtype, chunks=chunks)
+        # The Q of each piece is computed again, because keeping it would take as much memory as the matrix.
+        result = map_blocks(factors.q_times, pieces, triangles, inner, dtype=a.dtype, chunks=chunks)
         return result.rechunk(a.chunks if right is None else (a.chunks[0], -1))
 
     return times, r
@@ -278,7 +274,9 @@ def svd(a: Any, coerce_signs: bool = True, full_matrices: bool = False) -> _SVDR
         times, r = _factors(a)
         # A = QR has the singular values and right vectors of the small R, and Q turns R's left vectors into
         # its own.
-        u, s, v = _results(decompose, "svd", [r], [(least, least), (least,), (least, columns)])
+        u, s, v = _results(
+            _without_threads(decompose, r), "svd", [r], [(least, least), (least,), (least, columns)]
+        )
         u = times(u)
     if coerce_signs:
         # A pair of singular vectors is determined only up to a common sign.

@@ -11,7 +11,9 @@ import numpy as np
 import pytest
 
 import coterie.array as da
+from coterie.array import linalg
 from coterie.array._core import calls
+from coterie.array._routines import factors
 
 RANDOM = np.random.default_rng(0)
 MANY = RANDOM.normal(size=(2, 3, 4, 4)) + 5 * np.eye(4)
@@ -95,6 +97,65 @@ def test_large_matrices_are_factorized_in_a_copy(dtype: str, monkeypatch: pytest
     for function in (da.linalg.inv, da.linalg.cholesky):
         with pytest.raises(np.linalg.LinAlgError):
             function(x * 0).compute()
+
+
+def tall(condition: float = 1, dtype: str = "f8") -> Any:
+    """Return a matrix with this condition number, whose last piece has fewer rows than columns."""
+    random = np.random.default_rng(1)
+    parts = [1, 1j if np.dtype(dtype).kind == "c" else 0]
+    u, v = (np.linalg.qr(random.normal(size=(rows, 8, 2)) @ parts)[0] for rows in (1283, 8))
+    return (u * np.geomspace(1, 1 / condition, 8) @ v).astype(dtype)
+
+
+TALL = {
+    **{f"condition {one:g}": tall(one) for one in (1, 50, 300, 1e4, 1e8, 1e12, 1e17)},
+    **{f"{kind}, condition {one:g}": tall(one, kind) for kind in ("f4", "c8", "c16") for one in (50, 1e5)},
+    **{f"scaled by {one:g}": tall(50) * one for one in (1e-300, 1e-158, 1e-120, 1e150, 1e300)},
+    "columns of different scales": tall(50) * np.geomspace(1e-40, 1e40, 8),
+    "equal columns": tall()[:, [0, 1, 2, 3, 0, 4, 5, 1]],
+    "a column of zeros": tall() * (np.arange(8) != 3),
+    "zeros": tall() * 0,
+    "some pieces without full rank": tall() * (np.arange(1283)[:, None] > 100 * np.arange(8)),
+    "columns in memory": np.asfortranarray(tall(50)),
+}
+
+
+@pytest.mark.parametrize("name", TALL)
+def test_factors_of_a_tall_matrix_are_accurate_at_any_condition(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(linalg, "_PIECE", 1024)
+    a = TALL[name]
+    x = da.from_array(a, (300, 3))
+    q, r, u, s, v = da.compute(*linalg.qr(x), *linalg.svd(x))
+    assert (q.dtype, r.dtype, u.dtype, s.dtype) == (a.dtype, a.dtype, a.dtype, a.real.dtype)
+    error = 30 * np.finfo(a.dtype).eps
+    np.testing.assert_array_equal(r, np.triu(r))
+    assert (abs(q @ r - a) <= error * abs(a).max(axis=0)).all()
+    for vectors in (q, u):
+        assert abs(vectors.conj().T @ vectors - np.eye(8)).max() <= error
+    assert abs(u * s @ v - a).max() <= error * s[0]
+    assert abs(s - np.linalg.svdvals(a)).max() <= error * s[0]
+
+
+@pytest.mark.parametrize("value", [np.nan, np.inf])
+def test_an_element_that_is_not_finite_spoils_the_columns_of_r_that_it_does_in_numpy(
+    value: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(linalg, "_PIECE", 1024)
+    a = tall()
+    a[700, 5] = value
+    r, wanted = linalg.qr(a).R.compute(), np.linalg.qr(a, mode="r")
+    np.testing.assert_allclose(abs(r[:, :5]), abs(wanted[:, :5]), atol=1e-14)
+    np.testing.assert_array_equal(np.isfinite(r).all(axis=0), np.isfinite(wanted).all(axis=0))
+    with pytest.raises(np.linalg.LinAlgError):
+        linalg.svdvals(a).compute()
+
+
+@pytest.mark.parametrize("dtype", ["f8", "c16"])
+def test_only_well_conditioned_pieces_are_factorized_by_products(dtype: str) -> None:
+    assert factors._cholesky_twice(tall(50, dtype)) is not None
+    assert factors._cholesky_twice(tall(1e4, dtype)) is None
 
 
 def test_a_long_wide_matrix_is_factorized_piece_by_piece(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -89,7 +89,8 @@ one_thread = _OneThread()
 os.register_at_fork(after_in_child=one_thread.forked)
 
 
-def _alone(function: Callable[..., Any], *blocks: Any) -> Any:
+def alone(function: Callable[..., Any], *blocks: Any) -> Any:
+    """Call a function while OpenBLAS uses the calling thread alone."""
     with one_thread:
         return function(*blocks)
 
@@ -113,7 +114,7 @@ def _product(
     if all(map(_is_stored, arrays)) or kind.kind == "b":
         return calls.whole(function, name, arrays, tuple(chunks), kind)
     return calls.in_pieces(
-        functools.partial(_alone, function), name, arrays, letters, output, tuple(chunks), kind
+        functools.partial(alone, function), name, arrays, letters, output, tuple(chunks), kind
     )
 
 

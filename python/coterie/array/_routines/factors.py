@@ -1,0 +1,75 @@
+"""QR factorizations of the pieces of a tall matrix, which are NumPy arrays.
+
+Cholesky-QR needs only matrix products, which are faster than LAPACK's Householder reflections. Applied twice
+(CholeskyQR2), it is as accurate for a well-conditioned matrix. Other pieces get reflections.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from coterie.array._routines.products import one_thread
+
+__all__ = ["q_times", "triangles"]
+
+# With fewer columns there are few reflections, and with more LAPACK itself joins them into matrix products.
+_COLUMNS = range(4, 129)
+# The greatest length of a column of R's inverse, if the piece's columns are scaled to length 1. A product with the
+# inverse has errors that grow with it; up to here they are at most about twice those of reflections.
+_GROWTH = 100
+# The least sum of the squares in a column, far above where products underflow.
+_LEAST_SQUARES = 1e-250
+
+
+def triangles(piece: Any) -> Any:
+    """Return three triangles side by side: the factor R, and those of :func:`_cholesky_twice`, or else zeros."""
+    # NumPy's own factorizations compute in double precision, too.
+    piece = piece.astype(np.result_type(piece, np.float64), copy=False)
+    with one_thread:  # other threads factorize other pieces
+        if (factors := _cholesky_twice(piece)) is not None:
+            return np.hstack(factors)
+        r = np.linalg.qr(piece, mode="r")
+    return np.hstack([r, np.zeros_like(r), np.zeros_like(r)])
+
+
+def q_times(piece: Any, factors: Any, right: Any) -> Any:
+    """Return the product of the factor Q and a matrix, given the piece's :func:`triangles`."""
+    _, inverse, second = np.hsplit(factors, 3)
+    with one_thread:
+        if not inverse.any():
+            return np.linalg.qr(piece)[0] @ right
+        # The second triangle corrects the rounding errors of exactly this first product.
+        return (piece @ inverse) @ np.linalg.solve(second, right)
+
+
+@np.errstate(all="ignore")
+def _cholesky_twice(piece: Any) -> tuple[Any, Any, Any] | None:
+    """Return the factor R, a triangle by which the piece is multiplied to be nearly orthogonal, and that product's R.
+
+    Return None if reflections are faster for this shape, or if the piece is ill-conditioned or has elements that are not
+    finite or cannot be squared.
+    """
+    rows, columns = piece.shape
+    if columns not in _COLUMNS or rows < 4 * columns:
+        return None
+    gram = _adjoint(piece) @ piece
+    squares = gram.diagonal().real
+    if not np.all((squares > _LEAST_SQUARES) & (squares < np.inf)):
+        return None
+    try:
+        first = _adjoint(np.linalg.cholesky(gram))
+        inverse = np.linalg.inv(first)
+    except np.linalg.LinAlgError:
+        return None
+    if not np.all(squares @ abs(inverse) ** 2 <= _GROWTH**2):
+        return None
+    q = piece @ inverse
+    second = _adjoint(np.linalg.cholesky(_adjoint(q) @ q))
+    return second @ first, inverse, second
+
+
+def _adjoint(matrix: Any) -> Any:
+    # Without a copy, NumPy sees that a product with the matrix itself is symmetric, and computes half of it.
+    return matrix.conj().T if matrix.dtype.kind == "c" else matrix.T
