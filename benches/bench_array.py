@@ -1,6 +1,6 @@
 """Compares chunked arrays with dask.array's threads and NumPy.
 
-    python benches/bench_array.py [--rounds 3] [--only WORD ...] [--scale 1.0] [--threads 2]
+    python benches/bench_array.py [--rounds 3] [--only WORD ...] [--scale 1.0] [--threads 2] [--without-numpy]
 
 Each measurement runs in a process of its own, which makes its input before the clock starts. The contestants
 take turns, and the figures are medians over the rounds. Building the expression is part of the work. The
@@ -112,6 +112,7 @@ WORK: dict[str, tuple[Callable[..., Any], Any, Callable[[Any, Any], Any]]] = {
         lambda _xp, x: x[list(range(0, x.shape[0], 2))[::-1]].sum(axis=1).max(),
     ),
     "running sum of 10⁸, max": (line, 1_000_000, lambda _xp, x: x.cumsum(axis=0).max()),
+    "running sums of columns, means": (square, 1000, lambda _xp, x: x.cumsum(axis=0).mean(axis=0)),
     "histogram of 10⁸": (line, 1_000_000, lambda xp, x: xp.histogram(x, bins=100, range=(0, 1))[0]),
     "argmax of columns": (square, 1000, lambda _xp, x: x.argmax(axis=0)),
     "rechunk rows to columns, sums by block": (
@@ -215,6 +216,7 @@ def main() -> None:
         "--scale", type=float, default=1.0, help="share of the elements; do not quote figures from it"
     )
     parser.add_argument("--threads", type=int, default=2)
+    parser.add_argument("--without-numpy", action="store_true", help="skip the columns NumPy and limit")
     parser.add_argument("--beyond-memory", type=float, metavar="GB")
     parser.add_argument("--measure", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -232,7 +234,8 @@ def main() -> None:
         if not any(word in name for word in options.only):
             continue
         contestants = [*CONTESTANTS, *(["limit"] if name in LEAST else [])]
-        found: dict[str, list[float]] = {module: [] for module in contestants}
+        contestants = contestants[:2] if options.without_numpy else contestants
+        seconds: dict[str, list[float]] = {module: [] for module in contestants}
         for _ in range(options.rounds):
             for module in contestants:
                 command = [
@@ -253,10 +256,10 @@ def main() -> None:
                 )
                 if done.returncode:
                     sys.exit(f"{module}, {name}:\n{done.stderr}")
-                found[module].append(json.loads(done.stdout.splitlines()[-1]))
-        ours, dask, numpy, *least = (statistics.median(found[module]) * 1e3 for module in contestants)
-        limit = f"{least[0]:9.3g}" if least else f"{'-':>9}"
-        print(f"{name:40} {ours:9.3g} {dask:9.3g} {numpy:9.3g} {dask / ours:7.1f} {limit}", flush=True)
+                seconds[module].append(json.loads(done.stdout.splitlines()[-1]))
+        ours, dask, *others = (statistics.median(seconds[module]) * 1e3 for module in contestants)
+        numpy, limit = [*(f"{one:.4g}" for one in others), "-", "-"][:2]
+        print(f"{name:40} {ours:9.4g} {dask:9.4g} {numpy:>9} {dask / ours:7.1f} {limit:>9}", flush=True)
 
 
 if __name__ == "__main__":
