@@ -36,6 +36,8 @@ def __dir__() -> list[str]:
 
 # A spectrum of real numbers is symmetric, so these kinds of transforms return, or take, only half of a line.
 _TO_HALF, _FROM_HALF = ("rfft", "ihfft"), ("irfft", "hfft")
+# Shorter lines of real numbers are transformed as fast by the function for complex ones.
+_LONG_LINE = 64
 
 
 def _length(kind: str, points: int) -> int:
@@ -64,11 +66,26 @@ def _lines(
     more = {} if norm is None else {"norm": norm}
 
     def transform(block: Any, n: int = length) -> Any:
+        if function is np.fft.fft and block.dtype.kind == "f" and n >= _LONG_LINE:
+            return _of_reals(block, n, axis, norm)
         return function(block, n=n, axis=axis, **more)
 
     if dtype is None:
         dtype = transform(np.ones((2,) * a.ndim, a.dtype), 2).dtype
     return calls.along(transform, kind, a, [axis], [_length(kind, length)], dtype)
+
+
+def _of_reals(block: Any, n: int, axis: int, norm: Any) -> Any:
+    """Return the transform of real numbers in half of NumPy's time: its second half mirrors the first one."""
+    half = np.moveaxis(np.fft.rfft(block, n, axis, norm), axis, -1)
+    # The first element is the sum of a line. The two algorithms spread nan and infinity in different ways.
+    if not np.isfinite(half[..., 0]).all():
+        return np.fft.fft(block, n, axis, norm)
+    spectrum = np.empty((*block.shape[:axis], n, *block.shape[axis + 1 :]), half.dtype)
+    lines = np.moveaxis(spectrum, axis, -1)
+    lines[..., : n // 2 + 1] = half
+    np.conjugate(half[..., (n - 1) // 2 : 0 : -1], out=lines[..., n // 2 + 1 :])
+    return spectrum
 
 
 def _boxes(
