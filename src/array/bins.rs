@@ -1,41 +1,82 @@
 //! Histograms with bins of equal width.
 
-#![forbid(unsafe_code)]
+/// The number of elements whose bins are estimated together.
+const GROUP: usize = 256;
+/// Adding this rounds a small number to an integer, which is then in the lowest bits of the sum.
+const ROUNDER: f64 = (1_u64 << 52) as f64;
 
 /// Counts the elements in each bin between two edges. The last bin includes its upper edge.
 ///
-/// The number of a bin is estimated by arithmetic and then corrected by a comparison with the edges. These
-/// are the steps of NumPy's `histogram`, so the counts are the same.
+/// The number of a bin is estimated by arithmetic. Near an edge it is corrected by a comparison, as in NumPy's
+/// `histogram`, so the counts are the same.
 pub fn count_in_bins(elements: &[f64], edges: &[f64]) -> Vec<i64> {
-    let bins = edges.len().saturating_sub(1);
-    let mut counts = vec![0; bins];
-    let (Some(&low), Some(&high), Some(last)) = (edges.first(), edges.last(), bins.checked_sub(1)) else {
-        return counts;
-    };
-    let (width, scale) = (high - low, bins as f64);
-    for group in elements.chunks(GROUP) {
-        // The estimates have a loop of their own because it compiles to vector instructions; the corrections
-        // do not.
-        let mut guesses = [0_u32; GROUP];
-        for (guess, element) in guesses.iter_mut().zip(group) {
-            // The cast saturates and turns nan into 0, so any element may be estimated; those outside of the
-            // edges are skipped below.
-            *guess = ((element - low) / width * scale) as i32 as u32;
+    #[cfg(target_arch = "x86_64")]
+    if super::kernel::is_modern() {
+        #[target_feature(enable = "avx2")]
+        fn modern(elements: &[f64], edges: &[f64]) -> Vec<i64> {
+            count_by_estimates(elements, edges)
         }
-        for (&guess, &element) in guesses.iter().zip(group) {
-            if element >= low && element <= high {
-                // The upper edge itself is estimated one bin too high.
-                let guess = (guess as usize).min(last);
-                let is_above = usize::from(element >= edges[guess + 1] && guess != last);
-                let is_below = usize::from(element < edges[guess]);
-                counts[guess + is_above - is_below] += 1;
-            }
-        }
+        // SAFETY: the CPU has these instructions.
+        return unsafe { modern(elements, edges) };
     }
-    counts
+    count_by_estimates(elements, edges)
 }
 
-const GROUP: usize = 256;
+#[inline(always)]
+fn count_by_estimates(elements: &[f64], edges: &[f64]) -> Vec<i64> {
+    let [low, .., high] = *edges else { return Vec::new() };
+    let bins = edges.len() - 1;
+    // The first and the last slot are for the elements outside of the edges.
+    let mut slots = vec![0; bins + 2];
+    let (factor, last) = (bins as f64 / (high - low), (bins + 1) as f64);
+    // The middle of a bin is at the number of its slot. Rounding never makes the position of a greater element
+    // less, so an element that is nearer to that number than any edge is certainly in the bin.
+    let position = |element: f64| (element - low) * factor + 0.5;
+    let errors = edges.iter().enumerate().map(|(number, edge)| (position(*edge) - 0.5 - number as f64).abs());
+    let certain = 0.499_999 - errors.max_by(f64::total_cmp).unwrap_or(0.0);
+    for group in elements.chunks(GROUP) {
+        // This loop has no branch, and compiles to vector instructions; with `zip` it does so only in some builds.
+        let (mut estimates, mut margins) = ([0_u64; GROUP], 0);
+        for at in 0..group.len().min(GROUP) {
+            let position = position(group[at]);
+            let position = if position > 0.0 { position } else { 0.0 }; // also for nan
+            let position = if position < last { position } else { last };
+            let rounded = position + ROUNDER;
+            margins |= (certain - (position - (rounded - ROUNDER)).abs()).to_bits();
+            estimates[at] = rounded.to_bits() - ROUNDER.to_bits();
+        }
+        // The sign bit tells whether any margin is negative. `certain` is nan if the factor overflows.
+        if certain > 0.0 && margins >> 63 == 0 {
+            estimates[..group.len()].iter().for_each(|slot| slots[*slot as usize] += 1);
+        } else {
+            count_by_edges(group, edges, &mut slots[1..=bins]);
+        }
+    }
+    slots[1..=bins].to_vec()
+}
+
+/// Counts a group of elements with the steps of NumPy's `histogram`.
+fn count_by_edges(group: &[f64], edges: &[f64], counts: &mut [i64]) {
+    let last = counts.len() - 1;
+    let (low, high) = (edges[0], edges[last + 1]);
+    let (width, scale) = (high - low, counts.len() as f64);
+    // The estimates have a loop of their own because it compiles to vector instructions; the corrections do not.
+    let mut guesses = [0_u32; GROUP];
+    for (guess, element) in guesses.iter_mut().zip(group) {
+        // The cast saturates and turns nan into 0, so any element may be estimated; those outside of the
+        // edges are skipped below.
+        *guess = ((element - low) / width * scale) as i32 as u32;
+    }
+    for (&guess, &element) in guesses.iter().zip(group) {
+        if element >= low && element <= high {
+            // The upper edge itself is estimated one bin too high.
+            let guess = (guess as usize).min(last);
+            let is_above = usize::from(element >= edges[guess + 1] && guess != last);
+            let is_below = usize::from(element < edges[guess]);
+            counts[guess + is_above - is_below] += 1;
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {

@@ -10,7 +10,7 @@ use std::ops::{Add, Mul};
 use super::dtype::DType::{self, F64, I64, U64};
 #[cfg(target_arch = "x86_64")]
 use super::kernel::is_modern;
-use super::kernel::{Kernel, LoopCall, Operand, zero_sized};
+use super::kernel::{Kernel, LoopCall, Operand, prefetch, zero_sized};
 
 /// A reduction of many elements to one value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -120,6 +120,7 @@ impl Fold {
         }
     }
 
+    #[expect(clippy::neg_cmp_op_on_partial_ord, reason = "nan beats all numbers")]
     fn of_floats<T: Copy>(self, widen: impl Fn(T) -> f64 + Copy) -> Option<ReductionLoops> {
         const LOW: u64 = f64::NEG_INFINITY.to_bits();
         const HIGH: u64 = f64::INFINITY.to_bits();
@@ -137,8 +138,10 @@ impl Fold {
             Self::SkipMaximum => {
                 plain(f64::NAN.to_bits(), widen, |a: f64, b: f64| if a >= b || b.is_nan() { a } else { b })
             }
-            Self::WhereMinimum => extreme_index(HIGH, widen, less),
-            Self::WhereMaximum => extreme_index(LOW, widen, greater),
+            Self::WhereMinimum => extreme_index(HIGH, widen, less, |a: f64, b: f64| !(a >= b) & !b.is_nan()),
+            Self::WhereMaximum => {
+                extreme_index(LOW, widen, greater, |a: f64, b: f64| !(a <= b) & !b.is_nan())
+            }
             Self::Sum | Self::Deviations | Self::SkipDeviations => return None,
         })
     }
@@ -159,8 +162,8 @@ impl Fold {
             Self::Product => plain(1, widen, |a: W, b: W| (Wrapping(a) * Wrapping(b)).0),
             Self::Minimum | Self::SkipMinimum => plain(high, widen, W::min),
             Self::Maximum | Self::SkipMaximum => plain(low, widen, W::max),
-            Self::WhereMinimum => extreme_index(high, widen, W::min),
-            Self::WhereMaximum => extreme_index(low, widen, W::max),
+            Self::WhereMinimum => extreme_index(high, widen, W::min, |a: W, b: W| a < b),
+            Self::WhereMaximum => extreme_index(low, widen, W::max, |a: W, b: W| a > b),
             Self::Deviations | Self::SkipDeviations => return None,
         })
     }
@@ -182,11 +185,13 @@ fn plain<T: Copy, W: Copy>(
     }
 }
 
-/// Returns the loops of a reduction whose cells have an extreme value and its index.
+/// Returns the loops of a reduction whose cells have an extreme value and its index. `beats` says whether a value is
+/// more extreme than another one.
 fn extreme_index<T: Copy, W: Copy + PartialEq>(
     initial: u64,
     widen: impl Fn(T) -> W + Copy,
     join: impl Fn(W, W) -> W + Copy,
+    beats: impl Fn(W, W) -> bool + Copy,
 ) -> ReductionLoops {
     #[expect(clippy::eq_op, reason = "only nan differs from itself")]
     let same = |a: W, b: W| a == b || a != a && b != b;
@@ -196,7 +201,7 @@ fn extreme_index<T: Copy, W: Copy + PartialEq>(
         // cell.
         initial: [initial, i64::MAX as u64, 0],
         run: run_index(widen, join, same),
-        rows: rows_index(widen, join, same),
+        rows: rows_index(widen, join, beats),
         merge: merge_index(join, same),
         result: |cell| cell[1],
     }
@@ -237,7 +242,7 @@ fn skip_deviations<T: Copy>(widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
 compiled_twice!(run, run_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W));
 compiled_twice!(rows, rows_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W));
 compiled_twice!(run_index, run_index_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W, Same: Fn(W, W) -> bool));
-compiled_twice!(rows_index, rows_index_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W, Same: Fn(W, W) -> bool));
+compiled_twice!(rows_index, rows_index_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W, Beats: Fn(W, W) -> bool));
 compiled_twice!(merge_index, merge_index_loop, <W>, (Join: Fn(W, W) -> W, Same: Fn(W, W) -> bool));
 compiled_twice!(run_sum, run_sum_loop, <T>, (Widen: Fn(T) -> f64));
 compiled_twice!(merge_sum, merge_sum_loop, <>, ());
@@ -331,17 +336,26 @@ unsafe fn rows_index_loop<T: Copy, W: Copy>(
     call: LoopCall<'_>,
     widen: impl Fn(T) -> W,
     join: impl Fn(W, W) -> W,
-    same: impl Fn(W, W) -> bool,
+    beats: impl Fn(W, W) -> bool,
 ) {
     // SAFETY: as the caller promises.
     let (elements, at, bests, indices) =
         unsafe { (call.elements::<T>(0), call.first::<i64>(1), call.output::<W>(0), call.output::<i64>(1)) };
-    for ((best, index), element) in bests.iter_mut().zip(indices).zip(elements) {
-        let value = widen(*element);
-        // `&` and `|` evaluate both sides, so the loop has no branch and is vectorized.
-        let wins = same(join(*best, value), value) & (!same(*best, value) | (at < *index));
-        *best = if wins { value } else { *best };
-        *index = if wins { at } else { *index };
+    const GROUP: usize = 64;
+    for start in (0..call.count).step_by(GROUP) {
+        let end = call.count.min(start + GROUP);
+        let (elements, bests, indices) =
+            (&elements[start..end], &mut bests[start..end], &mut indices[start..end]);
+        // The loop has too many instructions for the CPU to get far ahead with its loads.
+        prefetch(elements.as_ptr().wrapping_add(4 * GROUP).cast(), GROUP * size_of::<T>());
+        for k in 0..end - start {
+            let (value, before, index) = (widen(elements[k]), bests[k], &mut indices[k]);
+            // Each choice depends on one comparison. Combined conditions are vectorized too, but take three times
+            // as long.
+            let unless_better = if beats(before, value) { *index } else { at.min(*index) };
+            *index = if beats(value, before) { at } else { unless_better };
+            bests[k] = join(before, value);
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use smallvec::{SmallVec, smallvec};
 
-use super::kernel::Operand;
+use super::kernel::{Operand, prefetch};
 use super::memory::{Buffer, strides};
 use super::program::{Address, BUFFER, Leaf, LeafSource, Program, Step, TILE};
 use super::site::SiteResults;
@@ -353,7 +353,25 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
     }
     // SAFETY: what an expression reads is there, and the buffer has room for a tile.
     unsafe { copy(start, &address.steps, target, &strides(&tile.lengths, size), &tile.lengths, size) }
+    prefetch_next(start, &address.steps, &tile.lengths, size);
     Operand { start: target, is_scalar: false }
+}
+
+/// Asks the CPU for the tile after the one at `start`, if that has many short runs of elements, as with a transposed
+/// matrix. The CPU foresees only long runs by itself.
+fn prefetch_next(start: *const u8, steps: &[isize], lengths: &[usize], size: usize) {
+    let mut axes = lengths.iter().copied().zip(steps.iter().copied()).filter(|(length, _)| *length > 1);
+    let (Some(first), Some(last), None) = (axes.next(), axes.next(), axes.next()) else { return };
+    let ((runs, distance), (length, step)) =
+        if last.1 == size as isize { (first, last) } else { (last, first) };
+    // Runs that share a page are read in order, which is foreseen.
+    if step != size as isize || distance.unsigned_abs() < 4096 {
+        return;
+    }
+    let next = start.wrapping_offset(last.0 as isize * last.1);
+    for run in 0..runs as isize {
+        prefetch(next.wrapping_offset(run * distance), length * size);
+    }
 }
 
 fn gather(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *mut u8) {

@@ -87,6 +87,22 @@ pub(super) fn is_modern() -> bool {
     is_x86_feature_detected!("avx2") && is_x86_feature_detected!("fma") && is_x86_feature_detected!("bmi2")
 }
 
+/// Asks the CPU to load some bytes into its second-level cache. Stable Rust can do so only on x86-64.
+#[inline(always)]
+pub(super) fn prefetch(start: *const u8, bytes: usize) {
+    const CACHE_LINE: usize = 64;
+    for offset in (0..start.addr() % CACHE_LINE + bytes).step_by(CACHE_LINE) {
+        #[cfg(target_arch = "x86_64")]
+        // SAFETY: it is a hint, which is ignored for an address that cannot be read.
+        unsafe {
+            use std::arch::x86_64::{_MM_HINT_T1, _mm_prefetch};
+            _mm_prefetch::<_MM_HINT_T1>(start.wrapping_add(offset).cast());
+        }
+        #[cfg(not(target_arch = "x86_64"))]
+        let _ = offset;
+    }
+}
+
 /// Creates a closure from its type. A closure without captures has no data, so a loop can be compiled for its
 /// type and need not receive the closure itself.
 ///

@@ -20,7 +20,7 @@ use super::chunks::ChunkedArray;
 use super::expression::FunctionFailure;
 use super::frame::{TileProgram, each_tile};
 use super::grid::{Cuts, ends, refined};
-use super::program::ProgramPiece;
+use super::program::{Program, ProgramPiece};
 use super::schedule::BatchOrder;
 use super::sink::{Sink, SinkState, dense_address};
 use super::site::{CallSite, SiteResults};
@@ -124,8 +124,8 @@ const TASKS: usize = 128;
 /// The number of elements that NumPy's functions receive at a time.
 const CALL: usize = 1 << 17;
 /// The last axis is divided into at most one piece for each of this many elements, to keep rows of memory
-/// long.
-const ROW: usize = 512;
+/// long: the CPU reads ahead only within a row.
+pub(super) const ROW: usize = 4096;
 
 /// The most elements in a task that follows a grid, unless a chunk has more: a broadcast or a shuffle may leave long pieces.
 const GRID_TASK: usize = 1 << 21;
@@ -140,8 +140,13 @@ pub(super) fn cuts_on_grid(piece: &ProgramPiece, grid: &Cuts) -> Cuts {
 }
 
 /// Returns the tasks of a piece that reads no chunks. They do not depend on the number of threads, so that sums always have the
-/// same bits. The axis `whole` is not divided.
-pub(super) fn cuts(piece: &ProgramPiece, reduced: &dyn Fn(usize) -> bool, whole: Option<usize>) -> Cuts {
+/// same bits. The axis `whole` is not divided, and the last one into at most one piece for each `row` elements.
+pub(super) fn cuts(
+    piece: &ProgramPiece,
+    reduced: &dyn Fn(usize) -> bool,
+    whole: Option<usize>,
+    row: usize,
+) -> Cuts {
     let shape = &piece.shape;
     let mut cuts = ends(shape);
     let size: usize = shape.iter().product();
@@ -155,7 +160,7 @@ pub(super) fn cuts(piece: &ProgramPiece, reduced: &dyn Fn(usize) -> bool, whole:
             if left <= 1 || reduced(dim) != wants_reduced || whole == Some(dim) {
                 continue;
             }
-            let most = if dim + 1 == shape.len() { length.div_ceil(ROW) } else { *length };
+            let most = if dim + 1 == shape.len() { length.div_ceil(row) } else { *length };
             let pieces = left.min(most);
             cuts[dim] = (0..=pieces).map(|piece| piece * length / pieces).collect();
             left = left.div_ceil(pieces);
@@ -214,9 +219,17 @@ impl Batch {
         settings: ComputeSettings<'_>,
     ) -> Result<Pass, ComputeError> {
         let tasks = box_count(&pass.cuts);
-        // Starting a thread takes as long as some hundred thousand additions.
-        let steps = pass.piece.programs.iter().map(|(_, program)| program.steps.len()).max().unwrap_or(0);
-        let work = pass.piece.shape.iter().product::<usize>().saturating_mul(steps.max(1));
+        // Starting a thread takes as long as some hundred thousand additions. Constants are not loaded for each
+        // element, so what remains of them is the sink's loop, in the cache and about four times as fast as a step.
+        let steps = |program: &Program| {
+            program
+                .steps
+                .len()
+                .saturating_sub(program.leaves.iter().filter(|leaf| leaf.is_constant()).count())
+        };
+        let steps = pass.piece.programs.iter().map(|(_, program)| steps(program)).max().unwrap_or(0);
+        let size: usize = pass.piece.shape.iter().product();
+        let work = size.saturating_mul(steps).max(size / 4);
         let threads = if work < 1 << 19 { 1 } else { settings.threads.min(tasks) };
         let mut batch = Self::new(vec![pass], (0..tasks).map(|task| (0, task)).collect(), cache);
         thread::scope(|scope| {

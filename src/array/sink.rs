@@ -172,6 +172,15 @@ impl Folding {
     }
 
     fn take(&self, elements: *const u8, tile: &Tile, size: usize, state: &mut SinkState) {
+        // With a single cell the whole tile is one run. Finding that out below takes half as long as summing it.
+        if state.plane == 1 && !self.fold.is_index() {
+            let start = state.cells.as_mut_ptr();
+            let planes =
+                [0, 1, 2].map(|plane| start.wrapping_add(plane.min(self.loops.planes - 1)).cast::<u8>());
+            let inputs = [Operand { start: elements, is_scalar: false }];
+            // SAFETY: the tile has that many elements, and the cell a word in each plane.
+            return unsafe { (self.loops.run)(&inputs, &planes, tile.count()) };
+        }
         let mut groups: SmallVec<[AxisGroup; 4]> = SmallVec::new();
         let (mut cell, mut index) = (0, 0);
         for (dim, length) in tile.lengths.iter().copied().enumerate() {
@@ -373,27 +382,53 @@ unsafe fn scan<const IS_FLOAT: bool, const IS_PRODUCT: bool>(
     let fold = if IS_PRODUCT { Fold::Product } else { Fold::Sum };
     let outer = strides(shape, 1);
     let inner = strides(&tile.lengths, 1);
-    let mut lanes: Vec<Range<usize>> = tile.lengths.iter().map(|length| 0..*length).collect();
-    lanes[axis] = 0..1;
-    let ones = vec![1; lanes.len()];
-    let _ = each_tile::<()>(&lanes, &ones, |lane| {
+    // The inner loop goes along the axis, or along the rows if they are longer or fill a cache line: sums that
+    // lie side by side do not wait for each other, and are vectorized.
+    let last = shape.len() - 1;
+    let is_across = axis != last && tile.lengths[last] >= tile.lengths[axis].min(8);
+    let along = if is_across { last } else { axis };
+    let count = tile.lengths[along];
+    let mut lines: Vec<Range<usize>> = tile.lengths.iter().map(|length| 0..*length).collect();
+    lines[along] = 0..1;
+    let ones = vec![1; lines.len()];
+    let _ = each_tile::<()>(&lines, &ones, |line| {
         let (mut from, mut to, mut cell) = (0, 0, 0);
-        for (dim, at) in lane.start.iter().enumerate() {
+        for (dim, at) in line.start.iter().enumerate() {
             from += *at as isize * inner[dim];
             to += (tile.start[dim] + at) as isize * outer[dim];
             cell += (tile.start[dim] - state.start[dim] + at) as isize * state.steps[dim];
         }
-        let cell = &mut state.cells[cell as usize];
-        let mut total = *cell; // in a register: each addition waits for the one before it
-        for k in 0..tile.lengths[axis] as isize {
+        let from = elements.cast::<u64>().wrapping_offset(from);
+        let to = output.cast::<u64>().wrapping_offset(to);
+        let cells = &mut state.cells[cell as usize..];
+        if is_across {
+            // The elements may be those of the output itself. With two loops, the compiler need not rule that out.
+            for (k, cell) in cells[..count].iter_mut().enumerate() {
+                // SAFETY: as the caller promises.
+                *cell = joined(fold, dtype, *cell, unsafe { from.add(k).read_unaligned() });
+            }
+            // SAFETY: as the caller promises.
+            unsafe { to.copy_from_nonoverlapping(cells.as_ptr(), count) };
+            return Ok(());
+        }
+        let (from_step, to_step) = (inner[axis], outer[axis]);
+        // The total stays in a register for its own type: each addition waits for the one before it.
+        let (mut integer, mut float) = (cells[0], f64::from_bits(cells[0]));
+        for k in 0..count as isize {
             // SAFETY: as the caller promises.
             unsafe {
-                let next = elements.cast::<u64>().offset(from + k * inner[axis]).read_unaligned();
-                total = joined(fold, dtype, total, next);
-                output.cast::<u64>().offset(to + k * outer[axis]).write(total);
+                let (from, to) = (from.offset(k * from_step), to.offset(k * to_step));
+                if IS_FLOAT {
+                    let next = from.cast::<f64>().read_unaligned();
+                    float = if IS_PRODUCT { float * next } else { float + next };
+                    to.cast::<f64>().write(float);
+                } else {
+                    integer = joined(fold, dtype, integer, from.read_unaligned());
+                    to.write(integer);
+                }
             }
         }
-        *cell = total;
+        cells[0] = if IS_FLOAT { float.to_bits() } else { integer };
         Ok(())
     });
 }

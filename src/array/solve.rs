@@ -28,8 +28,8 @@ use super::program::{
     ChunkedArrays, FinishedResults, LeafSource, PinnedExpression, ProgramPiece, Step, memory_of,
 };
 use super::run::{
-    Batch, ByteCount, ComputeError, ComputeObserver, ComputeSettings, NoObserver, Pass, cuts, cuts_on_grid,
-    lanes,
+    Batch, ByteCount, ComputeError, ComputeObserver, ComputeSettings, NoObserver, Pass, ROW, cuts,
+    cuts_on_grid, lanes,
 };
 use super::schedule::Schedule;
 use super::sink::{Folding, Sink, joined};
@@ -308,7 +308,7 @@ impl<'a> Solver<'a> {
     ) -> Vec<Vec<usize>> {
         let grid =
             (!piece.sites.is_empty()).then(|| self.grids.of(inputs.iter().copied(), &self.done)).flatten();
-        grid.map_or_else(|| cuts(piece, is_reduced, None), |grid| cuts_on_grid(piece, &grid))
+        grid.map_or_else(|| cuts(piece, is_reduced, None, ROW), |grid| cuts_on_grid(piece, &grid))
     }
 
     fn run_loops(&self, pass: Pass) -> Result<Pass, ComputeError> {
@@ -511,7 +511,14 @@ impl<'a> Solver<'a> {
         // Many separate sums along the axis keep all threads busy. If there are few, the axis itself is
         // divided: a first pass sums each piece, so that the second knows where each piece has to begin.
         let is_cut = node.size() / node.shape[axis].max(1) < 64;
-        let cuts = clipped(cuts(&piece, &|dim| is_cut && dim != axis, (!is_cut).then_some(axis)), &region);
+        let cuts = if is_cut {
+            cuts(&piece, &|dim| dim != axis, None, ROW)
+        } else {
+            // Whole lines have the same sums in any task, so rows may be shortened until each thread has two.
+            let row = node.shape[node.shape.len() - 1].div_ceil(2 * self.settings.threads.max(1));
+            cuts(&piece, &|_| false, Some(axis), row.clamp(ROW / 8, ROW))
+        };
+        let cuts = clipped(cuts, &region);
         let tasks = box_count(&cuts);
         let reduced = (0..node.shape.len()).map(|dim| dim == axis).collect();
         let folding = Folding::new(fold, input.dtype, reduced, tasks, None)?;

@@ -1,0 +1,66 @@
+"""The faster loops for large arrays give NumPy's results."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+
+import coterie.array as da
+from coterie.array._core import calls
+
+
+@pytest.fixture(autouse=True)
+def large_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the loops long runs: importing `array_operations` makes pieces tiny for the whole process."""
+    monkeypatch.setattr(calls, "PIECE", 1 << 19)
+
+
+@pytest.mark.parametrize("shape", [(40, 9001), (3000, 3), (3000, 9), (70, 5, 33), (5, 70, 1), (1, 2000)])
+@pytest.mark.parametrize("dtype", ["f8", "i8"])
+def test_running_sums_and_products_go_along_each_axis(shape: tuple[int, ...], dtype: str) -> None:
+    a = np.random.default_rng(0).choice([-1, 1, 1], shape).astype(dtype)
+    x = da.from_array(a, 1000)
+    for lazy, values in [(x, a), (x.T, a.T), (x.map_blocks(np.copy), a)]:
+        for axis in range(a.ndim):
+            np.testing.assert_array_equal(lazy.cumsum(axis), values.cumsum(axis), strict=True)
+            np.testing.assert_array_equal(lazy.cumprod(axis), values.cumprod(axis), strict=True)
+
+
+@pytest.mark.parametrize("dtype", ["f8", "f4", "i2", "u8", "?"])
+@pytest.mark.parametrize("name", ["argmax", "argmin"])
+def test_the_first_extreme_of_each_column_is_found(name: str, dtype: str) -> None:
+    random = np.random.default_rng(0)
+    a = random.integers(0, 40, (300, 1001)).astype(dtype)
+    if a.dtype.kind == "f":
+        a[random.random(a.shape) < 0.003] = np.nan
+        a[:, :3] = -np.inf, np.inf, np.nan
+    np.testing.assert_array_equal(getattr(da.from_array(a), name)(axis=0), getattr(a, name)(axis=0))
+
+
+@pytest.mark.parametrize(
+    ("low", "high"), [(0, 1), (-3e7, 0.1), (1e9, 1e9 + 1e-4), (0, 1e-308), (-1e307, 1e307)]
+)
+def test_single_elements_at_edges_or_outside_are_counted_as_in_numpy(low: float, high: float) -> None:
+    edges = np.histogram_bin_edges([], 7, (low, high))
+    rare = [*edges, *np.nextafter(edges, np.inf), *np.nextafter(edges, -np.inf), np.nan, np.inf, -np.inf]
+    a = low + np.random.default_rng(0).uniform(-0.2, 1.2, (len(rare), 600)) * (high - low)
+    a[:, 0] = rare
+    np.testing.assert_array_equal(da.histogram(a, 7, (low, high))[0], np.histogram(a, edges)[0])
+
+
+@pytest.mark.parametrize("dtype", ["f2", "f4", "f8", "g"])
+@pytest.mark.parametrize(
+    "settings", [{}, {"axis": 0}, {"n": 65, "norm": "ortho"}, {"n": 200, "norm": "forward"}]
+)
+def test_the_transform_of_real_lines_has_both_halves(dtype: str, settings: dict[str, Any]) -> None:
+    a = np.random.default_rng(0).normal(size=(71, 96)).astype(dtype)
+    wanted = np.fft.fft(a, **settings)
+    error = 10 * np.finfo(wanted.dtype).eps * abs(wanted).max()
+    np.testing.assert_allclose(da.fft.fft(a, **settings).compute(), wanted, 0, error, strict=True)
+    a[3, 4], a[9, 0] = np.inf, np.nan
+    with np.errstate(all="ignore"):
+        actual, wanted = da.fft.fft(a, **settings).compute(), np.fft.fft(a, **settings)
+    for part in (np.real, np.imag):
+        np.testing.assert_allclose(part(actual), part(wanted), 0, error)
