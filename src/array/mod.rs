@@ -19,7 +19,7 @@
 //!   sink  budget where the results of tiles go, and how much memory they may take
 //!   kernel fold  the loops: one operation over a tile, compiled for old and for modern CPUs
 //!   workers      the threads for functions, which nobody can stop
-//!   bins         what functions on blocks leave to the engine
+//!   bins  sort   what functions on blocks leave to the engine
 //! ```
 //!
 //! Tiles are not chunks. A chunk is what a source reads, or a function on blocks computes, at a time.
@@ -67,6 +67,7 @@ mod schedule;
 mod sink;
 mod site;
 mod solve;
+mod sort;
 mod spill;
 mod split;
 mod workers;
@@ -83,5 +84,6 @@ pub use memory::{ElementMemory, strides};
 pub use random::Distribution;
 pub use run::{ByteCount, ComputeError, ComputeObserver};
 pub use solve::{SolveSettings, compute, explain};
+pub use sort::sort_lines;
 pub use split::{compute_block, cuts};
 pub use workers::functions_run;

@@ -159,22 +159,6 @@ pub fn order(roots: &[Expression]) -> Vec<Expression> {
     sorted
 }
 
-/// Returns the reductions of at least `least` elements that depend on no other such reduction.
-pub fn folds(roots: &[Expression], least: usize) -> Vec<Expression> {
-    let mut folds = Vec::new();
-    // The nodes that are such a reduction, or depend on one.
-    let mut above = BTreeSet::new();
-    for node in order(roots) {
-        if node.op.inputs().any(|input| above.contains(&Arc::as_ptr(input))) {
-            above.insert(Arc::as_ptr(&node));
-        } else if matches!(&node.op, Op::Fold { input, .. } if input.size() >= least) {
-            above.insert(Arc::as_ptr(&node));
-            folds.push(node);
-        }
-    }
-    folds
-}
-
 /// Returns an expression in which nodes are replaced. `others` has pairs of an old and a new node.
 pub fn replaced(root: &Expression, others: &[(Expression, Expression)]) -> Expression {
     let others: BTreeMap<_, _> = others.iter().map(|(old, new)| (Arc::as_ptr(old), new)).collect();

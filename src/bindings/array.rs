@@ -511,35 +511,31 @@ pub(super) fn array_bins<'py>(
     Ok(PyBytes::new(py, &bytes))
 }
 
+/// Sorts the lines along the last axis of an array in place. It is writable, in C order and of 64-bit numbers,
+/// and no other thread uses it.
+#[shielded]
+#[pyfunction]
+#[expect(clippy::cast_ptr_alignment, reason = "the alignment is checked")]
+pub(super) fn array_sort(py: Python<'_>, numbers: &Bound<'_, PyAny>) -> PyResult<()> {
+    let Block { memory, shape, dtype } = borrowed(numbers)?;
+    let (start, count) = (memory.layout().0, shape.iter().product());
+    let is_plain: bool = numbers.getattr("flags")?.getattr("carray")?.extract()?;
+    let is_wide = matches!(dtype, DType::F64 | DType::I64 | DType::U64);
+    if !is_plain || !is_wide || count == 0 {
+        return Err(errors::internal("the numbers are not a writable, contiguous array of 64-bit numbers"));
+    }
+    // SAFETY: NumPy's flag says that the elements are contiguous, aligned and writable, and `memory` keeps them.
+    let words = unsafe { std::slice::from_raw_parts_mut(start.cast::<u64>().cast_mut(), count) };
+    py.detach(|| array::sort_lines(words, shape.last().copied().unwrap_or(1), dtype));
+    Ok(())
+}
+
 /// Returns the elements of a box, as an expression that reads only the inputs they need.
 #[shielded]
 #[pyfunction]
 pub(super) fn array_part(node: &ArrayNode, region: Vec<(usize, usize)>) -> ArrayNode {
     let region: Vec<Range<usize>> = region.into_iter().map(|(start, end)| start..end).collect();
     ArrayNode(part::cut(&node.0, &region))
-}
-
-/// Returns the reductions of at least `least` elements that depend on no other such reduction: for each the
-/// expression, the name, the input, the input's shape, and whether each axis is reduced.
-#[shielded]
-#[pyfunction]
-#[expect(clippy::type_complexity, reason = "it is the shape of a list in Python")]
-pub(super) fn array_folds(
-    nodes: Vec<PyRef<'_, ArrayNode>>,
-    least: usize,
-) -> Vec<(ArrayNode, &'static str, ArrayNode, Vec<usize>, Vec<bool>)> {
-    let folds = part::folds(&expressions(&nodes), least);
-    let fold = |node: Expression| match &node.op {
-        Op::Fold { fold, input, reduced } => Some((
-            ArrayNode(Arc::clone(&node)),
-            fold.name(),
-            ArrayNode(Arc::clone(input)),
-            input.shape.clone(),
-            reduced.clone(),
-        )),
-        _ => None,
-    };
-    folds.into_iter().filter_map(fold).collect()
 }
 
 /// Returns an expression in which nodes are replaced. `others` has pairs of an old and a new node.

@@ -68,6 +68,22 @@ def test_large_arrays_are_sorted_in_pieces_and_equal_elements_keep_their_order(n
     np.testing.assert_array_equal(da.sort(x, descending=True), array[falling])
 
 
+@pytest.mark.parametrize("is_slow", [False, True])
+@pytest.mark.parametrize("dtype", ["f8", "i8", "u8", ">f8"])
+def test_long_lines_are_sorted_alike_by_the_engine_and_by_numpy(
+    dtype: str, is_slow: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ranking, "_is_numpy_slow", lambda: is_slow)
+    # Random bits give numbers of all signs and sizes, and nan with both signs.
+    array = np.frombuffer(np.random.default_rng(1).bytes(8 * 9000), dtype).reshape(2, 1500, 3).copy()
+    if array.dtype.kind == "f":
+        array[0, :6, 0] = np.inf, -np.inf, 0.0, -0.0, np.nan, -np.nan
+    x = da.from_array(array.copy(), 700)
+    np.testing.assert_array_equal(da.sort(x, axis=1), np.sort(array, axis=1))
+    np.testing.assert_array_equal(da.sort(x, axis=None), np.sort(array, axis=None))
+    np.testing.assert_array_equal(x, array)
+
+
 @pytest.mark.parametrize("piece", [2, 1 << 20])
 def test_nan_comes_last_in_descending_order(piece: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calls, "PIECE", piece)

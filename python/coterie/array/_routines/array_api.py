@@ -109,7 +109,7 @@ def _ordered(
     def order(block: Any) -> Any:
         # The order of equal elements must not be reversed, so the elements are, ahead and afterwards.
         block = np.flip(block, one) if descending else block
-        ordered = function(block, axis=one, stable=stable and not is_quick)
+        ordered = ranking.sorted_along(block, one) if is_quick else function(block, axis=one, stable=stable)
         if not descending:
             return ordered
         ordered = np.flip(ordered, one)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import math
+import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice, pairwise
@@ -15,12 +16,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from coterie._coterie import array_sort
 from coterie.array._core import calls
 from coterie.array._core.base import Array, is_unresolved
 from coterie.array._core.calls import Ranks, node
 from coterie.array._core.running import _threads
 
-__all__ = ["TooManyError", "distinct", "first_indices", "is_for", "of_all", "sort", "sorts"]
+__all__ = ["TooManyError", "distinct", "first_indices", "is_for", "of_all", "sort", "sorted_along", "sorts"]
 
 _Elements = np.ndarray[Any, Any]
 # For methods that look at the neighbours of a position in the sorted array, the one that they choose; None stands for both.
@@ -35,6 +37,7 @@ METHODS: dict[str, Callable[..., Any] | None] = {
 _SAMPLE = 1 << 18
 _SORTED = 1 << 21
 _LEAST = 1 << 10  # a smaller sample would hardly narrow a span
+_LONG_LINE = 1 << 10  # NumPy sorts shorter lines quickly on every CPU
 
 
 def _pieces(array: _Elements, start: int = 0) -> Iterator[tuple[int, _Elements]]:
@@ -147,7 +150,26 @@ def _whole(array: _Elements) -> _Span:
     is_float = array.dtype.kind == "f"
     limits = (-np.inf, np.inf) if is_float else (np.iinfo(array.dtype).min, np.iinfo(array.dtype).max)
     low, high = map(array.dtype.type, limits)
-    return _look(array, [(low, high)], [_share(array.size, 1)])[0]
+    share = _share(array.size, 1)
+
+    def look(piece: _Elements, start: int) -> tuple[int, list[_Elements]]:
+        numbers = piece[~np.isnan(piece)] if is_float and np.isnan(piece.min()) else piece
+        return len(numbers), [_sample(numbers, share, np.random.default_rng(start))]
+
+    count, samples = _fold(look, _added, array)
+    return _Span(low, high, 0, count, _sort_lines(np.concatenate(samples)))
+
+
+def _sample(elements: _Elements, share: float, random: np.random.Generator) -> _Elements:
+    """Return a random share of some elements, as a copy: a view would keep the whole piece in memory."""
+    if share == 1 or not len(elements):
+        return elements.copy()
+    return elements[random.integers(0, len(elements), math.ceil(len(elements) * share))]
+
+
+def _added(one: tuple[Any, ...], other: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Add the counts of two tallies, and join their lists."""
+    return tuple(a + b for a, b in zip(one, other, strict=True))
 
 
 def _at(array: _Elements, span: _Span, ranks: list[int]) -> _Elements:
@@ -199,9 +221,10 @@ def _narrowed(span: _Span, rank: int) -> tuple[Any, Any]:
         return low, high  # what is left beside another span: it gets a new sample
     # The rank's position in the sample is binomially distributed, with a standard deviation of at most √n / 2.
     middle = int((rank - below) / count * len(known))
-    reach = int(4 * math.sqrt(len(known)))  # eight standard deviations at least
-    first = middle // reach * reach - reach  # in steps, so that neighbours have the same span
-    last = first + 3 * reach
+    step = math.isqrt(len(known)) // 4
+    # The ends are three standard deviations away at least, and move in steps, so that neighbours have the same span.
+    first = (middle // step - 6) * step
+    last = first + 13 * step
     ends = known[first] if first >= 0 else low, known[last] if last < len(known) else high
     # If many elements are equal, only a single value may narrow the span.
     likely = known[middle]
@@ -231,7 +254,7 @@ def _look(array: _Elements, spans: Sequence[tuple[Any, Any]], shares: Sequence[f
         # Each span costs several comparisons of the whole piece. For many spans, one sort and binary searches
         # replace them.
         many = len(spans) > 8
-        piece = np.sort(piece) if many else piece
+        piece = sorted_along(piece, 0) if many else piece
         # The seed depends on the piece alone, so the samples are the same with any number of threads.
         random = np.random.default_rng(start)
         tallies = []
@@ -240,24 +263,20 @@ def _look(array: _Elements, spans: Sequence[tuple[Any, Any]], shares: Sequence[f
                 first = int(np.searchsorted(piece, low))
                 inside = piece[first : np.searchsorted(piece, high, "right")]
             else:
-                first = int(np.count_nonzero(piece < low))
-                inside = piece[(piece >= low) & (piece <= high)]
-            count = len(inside)
-            if low == high:
-                # All these elements are equal, so their count says everything.
-                inside = inside[:0]
-            elif share < 1 and count:
-                inside = inside[random.integers(0, count, math.ceil(count * share))]
-            # A view would keep the whole piece in memory.
-            tallies.append((first, count, [inside.copy()]))
+                is_below = piece < low
+                first = int(np.count_nonzero(is_below))
+                inside = piece[np.flatnonzero((piece <= high) ^ is_below)]
+            # If all these elements are equal, their count says everything.
+            kept = _sample(inside, 0 if low == high else share, random)
+            tallies.append((first, len(inside), [kept]))
         return tallies
 
     def merge(one: Any, other: Any) -> Any:
-        return [tuple(a + b for a, b in zip(*both, strict=True)) for both in zip(one, other, strict=True)]
+        return [_added(*both) for both in zip(one, other, strict=True)]
 
     tallies = _fold(look, merge, array)
     return [
-        _Span(*span, below, count, np.sort(np.concatenate(inside)))
+        _Span(*span, below, count, _sort_lines(np.concatenate(inside)))
         for span, (below, count, inside) in zip(spans, tallies, strict=True)
     ]
 
@@ -273,9 +292,49 @@ def sort(array: _Elements) -> _Elements:
         # Afterwards each part has its own range of values, so the sorted parts need no merge.
         array.partition(cuts[1:-1])
     with ThreadPoolExecutor(count) as threads:
-        # NumPy releases the interpreter's lock while it sorts numbers.
-        list(threads.map(lambda part: array[part[0] : part[1]].sort(), pairwise(cuts)))
+        # The interpreter's lock is released while numbers are sorted.
+        list(threads.map(lambda part: _sort_lines(array[part[0] : part[1]]), pairwise(cuts)))
     return array
+
+
+def sorted_along(array: _Elements, axis: int) -> _Elements:
+    """Return a copy of an array of numbers that is sorted along an axis."""
+    if not _is_for_engine(array.dtype, array.shape[axis]):
+        return np.sort(array, axis)
+    return np.moveaxis(_sort_lines(np.moveaxis(array, axis, -1).copy()), -1, axis)
+
+
+def _sort_lines(array: _Elements) -> _Elements:
+    """Sort numbers along the last axis, in place."""
+    if array.size and array.flags.carray and _is_for_engine(array.dtype, array.shape[-1]):
+        array_sort(array)
+    else:
+        array.sort()
+    return array
+
+
+def _is_for_engine(dtype: np.dtype[Any], length: int) -> bool:
+    """Whether the engine sorts such lines faster than NumPy."""
+    return length >= _LONG_LINE and dtype in (np.float64, np.int64, np.uint64) and _is_numpy_slow()
+
+
+@functools.cache
+def _is_numpy_slow() -> bool:
+    """Whether NumPy's sort is clearly slower than the engine's; finding out takes about a millisecond.
+
+    With vector instructions it is mostly twice as fast, but its code for AVX-512 takes twice as long on AMD's Zen 4.
+    """
+    samples = np.random.default_rng(0).random((3, 8 * _LONG_LINE))
+
+    def seconds(function: Callable[[_Elements], None], line: _Elements) -> float:
+        start = time.thread_time()
+        function(line)
+        return time.thread_time() - start
+
+    numpy, engine = (
+        min(seconds(one, line) for line in samples.copy()) for one in (np.ndarray.sort, array_sort)
+    )
+    return numpy > 1.25 * engine
 
 
 # ── Distinct elements ────────────────────────────────────────────────────────────────────────────────────────────────
