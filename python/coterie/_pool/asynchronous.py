@@ -173,6 +173,9 @@ class Pool:
     Results that arrive together reach the event loop through a single callback. One pool may serve several
     event loops.
 
+    Inputs must be ordinary iterables, not asynchronous ones. They are pickled on the event loop's thread in
+    small pieces, so that other asyncio tasks can run in between.
+
     Examples
     --------
     >>> import asyncio

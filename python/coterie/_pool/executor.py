@@ -313,6 +313,21 @@ class Executor(concurrent.futures.Executor):
     again without finishing a call do all futures fail with `BrokenProcessPool`, as they do in
     `concurrent.futures` after the first death.
 
+    The executor breaks if its initializer raises an exception, or if more than ten workers die within ten
+    seconds in which no call finishes. These are the other differences from `ProcessPoolExecutor`:
+
+    - All workers start with the first call. They therefore have every function that was defined by then,
+      including functions below the executor in its module.
+    - A call can be canceled until a worker starts it. ``shutdown(cancel_futures=True)`` cancels all such
+      calls.
+    - An argument or result that cannot be unpickled fails only the future of its own call.
+    - `terminate_workers`, `kill_workers` and the `buffersize` of `map` are available on every version of
+      Python, not only from 3.14.
+
+    With ``backend="thread"``, the executor is also a `ThreadPoolExecutor`, so you can pass it to
+    ``loop.set_default_executor``. `name` replaces `thread_name_prefix`, and the threads are called
+    ``name-1``, ``name-2`` and so on.
+
     Examples
     --------
     >>> import coterie

@@ -50,13 +50,13 @@ class Pool:
         Number of tasks (for a map: chunks) after which a worker is replaced by a new one.
     context : multiprocessing context, optional
         How workers start. By default the method given to `multiprocessing.set_start_method`. If it was not
-        called, or was called with Python's own default, workers are forked from this process; from a new
-        interpreter if native threads are there that a fork may not survive, which is logged as a warning. On
-        macOS, where a fork is not safe, workers are spawned.
+        called, or was called with Python's own default, workers are forked from this process. If this process
+        has native threads that make a fork unsafe, the pool logs a warning and starts the workers from a fresh
+        interpreter. On macOS, where a fork is not safe, workers are spawned.
     backend : {"process", "thread"}
         Whether workers are processes, or threads of this process.
     retries : int, default 0
-        How often an item is retried after the worker that ran it died.
+        How many times an item is retried after the worker that ran it died.
     task_timeout : float, optional
         Seconds that an item may run. After that its worker is killed and replaced, and the item fails with
         `TaskTimeoutError`. Not available for threads.
@@ -72,16 +72,16 @@ class Pool:
         `threadpoolctl` if it is installed. 0 leaves the libraries' own settings.
     memory_limit : int, optional
         Bytes of shared memory that large arguments and results may take together; by default a quarter of the
-        memory of the machine, or of the control group. Once the limit is reached, they are copied instead;
-        with 0 always. Arguments of waiting calls and maps are pickled ahead only until there are enough to
-        keep the workers busy, and 64 MiB of them (or `memory_limit`, if that is less).
+        memory of the machine, or of the control group. Once the limit is reached, they are copied instead.
+        With 0, they are always copied. The pool stops pickling the arguments of waiting calls and maps in advance
+        once it has enough to keep the workers busy and they take 64 MiB (or `memory_limit`, if that is less).
     engine : str or distributed.Client, optional
         A cluster that runs the tasks instead of workers of this pool: an address that begins with ``dask://``,
         ``tcp://``, ``tls://`` or ``ray://``, or a client or a cluster object of Dask's. ``"dask"`` or ``"ray"``
         alone uses the cluster that this program is connected to, or that ``DASK_SCHEDULER_ADDRESS`` or
         ``RAY_ADDRESS`` names, or else starts a cluster on this machine that ends with the pool.
     resources : mapping of str to float, optional
-        What each task needs of the cluster's resources, such as ``{"GPU": 1}``. Tasks wait until a worker has that.
+        The cluster resources that each task needs, such as ``{"GPU": 1}``. Tasks wait for a worker that has them.
     progress : bool or callable, optional
         Whether maps draw a progress bar while a caller waits for them (tqdm's, if it is installed; else a
         line on the standard error). A callable is called with the number of finished items and the total
@@ -112,6 +112,57 @@ class Pool:
 
     Functions that workers can import are sent by name. Lambdas, closures and functions that are defined in a
     notebook or at a prompt are sent by value, once for each map.
+
+    **Globals of a function that is sent by value.** The function normally gets copies of the globals that it
+    uses. These are the exceptions:
+
+    - A global or closure variable that the initializer assigns keeps the worker's value, including later
+      assignments by tasks, as in multiprocessing.
+    - A global that the initializer only uses, or receives as an argument, keeps the worker's value even if
+      you reassign it. Only small plain data (numbers, strings, lists and dicts) that the initializer leaves
+      unchanged is sent again.
+    - A lock, a queue, an ``np.memmap`` or an array in shared memory is the object that the worker inherited.
+      A shared array that was created after the pool is read-only.
+    - A random generator continues from the state in which that worker's last call left it.
+    - A class exists once in each worker, so concurrent maps share its attributes.
+
+    Objects that the initializer created see the globals as they were when the worker started.
+
+    **Large buffers.** A buffer of 32 KiB or more is copied into shared memory once, and the receiver can
+    write to it. An array of 1 MiB or more that several calls use is copied once for all of them, even if it
+    is not contiguous. The array can be in an argument, a closure, a `partial`, a bound method, a data frame
+    or a model. If you change the array between calls, the later call gets a new copy. With `retries`, each
+    attempt starts from unchanged arguments.
+
+    A buffer is freed when the last object that uses it is gone in all processes, even after the pool has
+    stopped. Copies that calls share are freed when the pool has no unfinished call. Results that exist when
+    your program forks keep their memory until the pool stops, because the child process sees them too. The
+    memory has no name, so a crash leaves none behind. `stats` reports how much is in use.
+
+    **Ctrl-C.** A second Ctrl-C kills the interrupted workers without waiting for the one-second grace period.
+    Ctrl-C has the same effect in the ``with`` block of an executor, and when a program exits while its pool
+    is busy. `AsyncResult.get` and `Future.result` only stop waiting, and their calls continue.
+
+    **Killing a worker.** `task_timeout` and ``cancel(force=True)`` also kill the programs that the worker
+    started. Daemons that have detached from their parent keep running.
+
+    **Startup.** The constructor returns while the workers are still starting. With dozens of workers, the
+    first call can therefore take a few tenths of a second longer. ``PYTHON_CPU_COUNT=4`` or
+    ``python -X cpu_count=4`` changes the default number of workers on every version of Python. The warning
+    about native threads goes to the ``coterie.pool`` logger and names the threads. Merely importing a library
+    that uses OpenMP does not start any.
+
+    **Logging.** With ``logs=True``, workers drop the log handlers that a fork copies, and have only the
+    handlers that the initializer adds. ``logs=False`` is several times faster for tasks that log a lot.
+
+    **On a Dask or Ray cluster.** `name` labels the tasks on the dashboard, and defaults to the name of the
+    function. An adaptive Dask cluster grows for the waiting items, even from zero workers. Each chunk has its
+    own copy of the function. With `seed`, a worker that has several threads runs the tasks one at a time.
+
+    The initializer runs in each worker process before the pool's first task there. The globals that it
+    assigns belong to this pool, but an imported module's object that it modifies in place is shared with
+    other pools. A worker keeps the globals of at most 8 pools, and on Dask frees them when the pool stops.
+    See `use_engine` for more about connections and workers.
 
     Examples
     --------
@@ -211,14 +262,15 @@ class Pool:
         Returns
         -------
         AsyncResult
-            The result to come, with `get`, `wait`, `ready` and `successful` as in multiprocessing.
+            The pending result, with `get`, `wait`, `ready` and `successful` as in multiprocessing.
         """
         return results.start_call(self._check_running(), func, args, kwds, callback, error_callback)
 
     def submit(self, func: Callable[..., R], /, *args: Any, **kwds: Any) -> futures.Future[R]:
-        """Call `func(*args, **kwds)` in a worker, and return a future, as executors do.
+        """Call `func(*args, **kwds)` in a worker, and return a plain `concurrent.futures.Future`.
 
-        For code that expects one: ``dask.compute(x, pool=pool)``, `asyncio.wrap_future`.
+        Use this with code that expects an executor, such as ``dask.compute(x, pool=pool)``. The future cannot
+        be canceled. For futures that can, use `Executor`.
         """
         from concurrent.futures import Future  # noqa: PLC0415 - few want one, and it loads slowly
 
@@ -236,9 +288,19 @@ class Pool:
     def map(self, func: Callable[[T], R], iterable: Iterable[T], chunksize: int | None = None) -> list[R]:
         """Apply `func` to each item, and return the results in input order.
 
-        If items fail, raise the exception that came first. `chunksize` does not make the map faster. It says how many
-        items count as one task for `maxtasksperchild`, and which share objects: what an item changes in the function, or
-        in an object that others refer to, is seen by the later items of its chunk, as in multiprocessing.
+        If items fail, the exception that occurred first is raised.
+
+        Notes
+        -----
+        `chunksize` does not affect how the pool batches items. It sets how many items count as one task for
+        `maxtasksperchild`, and which items share objects. Its default is the same as in multiprocessing.
+
+        Items share an object if several of them refer to it, like the table in
+        ``starmap(look, [(table, key) for key in keys])``. They also share the object of a bound method, as in
+        ``map(model.predict, rows)``. Such a chunk is pickled once, and one worker runs its items in order. A
+        change to a shared object is visible only to later items of the same chunk, so results never depend on
+        which worker runs an item. Items that share nothing mutable, such as paths, are distributed to the
+        workers individually.
         """
         return results.wait_for(
             results.start_map(self._check_running(), func, iterable, ONE, chunksize, waits=True)
@@ -302,6 +364,12 @@ class Pool:
             Its `next(timeout)` waits at most `timeout` seconds. The exception of a failed item is raised in
             place of its result, and the iterator goes on with the next item. With `outcomes` no exception is
             raised: each item gives an `Outcome`.
+
+        Notes
+        -----
+        If `func` raises `StopIteration`, that item fails with `RuntimeError` and the map continues. Large
+        objects other than arrays and data frames are unpickled again for each item, so load them in the
+        initializer.
         """
         return IMapIterator(self._check_running(), func, iterable, chunksize, outcomes=outcomes)
 
@@ -337,7 +405,7 @@ class Pool:
 
         Parameters
         ----------
-        thing : array, bytes, or an object that contains some
+        thing : array, bytes, or an object that contains them
             Any object whose buffers `pickle` can send out of band: NumPy arrays, and objects that contain
             them.
 
@@ -385,7 +453,7 @@ class Pool:
     # Shutdown
 
     def close(self) -> None:
-        """Accept no more work. Workers end when all accepted work is done."""
+        """Stop accepting work. Workers exit when all accepted work is done."""
         # Before the first call there is no work to finish, and no thread of the core that would stop the
         # pool.
         if not self._runtime.has_begun:
@@ -395,12 +463,12 @@ class Pool:
             self._runtime.core.close()
 
     def terminate(self) -> None:
-        """End all workers at once. Results that have not arrived yet are lost."""
+        """Stop all workers immediately. Results that have not arrived yet are lost."""
         self._state = TERMINATE
         self._runtime.terminate()
 
     def join(self) -> None:
-        """Wait until all workers have ended, after `close` or `terminate`."""
+        """Wait until all workers have exited, after `close` or `terminate`."""
         if self._state == RUN:
             raise ValueError("Pool is still running")
         if self._state not in (CLOSE, TERMINATE):

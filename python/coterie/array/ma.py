@@ -2,6 +2,9 @@
 
 They are lazy arrays like all others, and computed piece by piece. The result is a masked array of NumPy's.
 
+You can mask elements by assignment, as in ``x[x < 0] = np.ma.masked``. As in :mod:`numpy.ma`, and unlike in
+Dask, `where` keeps masks and `average` ignores the weights of masked elements.
+
 Examples
 --------
 >>> x = da.ma.masked_less(da.arange(5), 2)

@@ -139,6 +139,20 @@ def compute(
     MemoryError
         The computation needs more memory than `memory_limit` allows, or than the machine has.
 
+    Notes
+    -----
+    `memory_limit` covers results, blocks, and data that is kept between passes. It does not cover:
+
+    - Your own arrays and the system's file cache.
+    - The working memory of NumPy functions (about 25 MiB per thread for `fft`), and freed blocks that the
+      allocator keeps.
+    - Arrays of Python objects.
+    - `unique` along an axis, or of elements that are not real numbers.
+    - An array that derives from one of unknown length and is passed to a function that needs a known shape,
+      such as `map_blocks`, `map_overlap` or `sort`.
+
+    Temporary files disappear with the process. :meth:`Array.explain` shows whether a computation needs one.
+
     Examples
     --------
     >>> x = da.arange(5)

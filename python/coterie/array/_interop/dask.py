@@ -62,6 +62,9 @@ def from_dask(x: Any) -> Array:
 
     If a length is not known, Dask computes all chunks together, so they have to fit into memory.
 
+    Otherwise each chunk is computed separately, so a task that several chunks need runs several times. If
+    such tasks are slow or random, persist the array in Dask first.
+
     >>> import dask.array
     >>> da.from_dask(dask.array.ones((4, 4), chunks=2)).sum().compute()
     np.float64(16.0)
@@ -104,6 +107,11 @@ def from_delayed(value: Any, shape: Any, dtype: Any = None, meta: Any = None, na
     """Return an array of a single chunk, which a delayed object of Dask computes. Unknown lengths are nan.
 
     A task that several such arrays need runs once when they are computed together.
+
+    The result of that task is kept until the last array has used it. Only the objects that a result needs are
+    computed, in parallel. With masked elements or records, however, all objects of an expression are computed
+    and held in memory together. An array of unknown length, of objects, or of strings without a width is a
+    separate computation. So is each part that runs on a worker of ``engine=``.
 
     >>> import dask, numpy as np
     >>> da.from_delayed(dask.delayed(np.ones)(5), (5,), float).sum().compute()
@@ -186,6 +194,9 @@ def to_dask_array(x: Array) -> Any:
 
     If chunks share work, as in ``x - x.mean()``, one task computes them all: in a temporary file if they are large.
     With an unknown length they have to fit into memory.
+
+    One task also computes the whole array if it holds objects, or if its chunks cut across those of its file,
+    as after `rechunk`. Shifted views and overlaps read a stored chunk again for each task that needs it.
     """
     import dask.array  # noqa: PLC0415 - only this function needs it
     from dask.delayed import delayed  # noqa: PLC0415 - the same

@@ -64,6 +64,17 @@ def store(
     **settings
         Settings of :func:`coterie.array.compute`.
 
+    Notes
+    -----
+    If each element or chunk of a target is read only to compute its own replacement, as in
+    ``store(x * 2, source)``, the array is written chunk by chunk.
+
+    An overlap is detected for NumPy arrays that share memory. It is also detected for the same Zarr array,
+    HDF5 dataset or netCDF variable under any path, link or URL, even if xarray opened it. For other types,
+    the source and the target must be the same object. Reads inside your own functions or Dask tasks, the
+    source of an array of objects, and a file that is memory-mapped twice are not detected. Call `persist`
+    first in those cases.
+
     Examples
     --------
     >>> import numpy as np

@@ -498,6 +498,22 @@ def map_blocks(
     **kwargs : object
         Other arguments of the function. Chunked arrays in them, and in lists among `args`, are passed whole.
 
+    Notes
+    -----
+    The function is called once for each chunk that is needed, even if several passes read its result, and for
+    no other chunk.
+
+    The exception is a function that only combines its arguments with common NumPy operations, such as a
+    stencil. The engine calls it with lazy arrays, once for each kind of chunk, and fuses it into a loop. The
+    results are the same, but there are no warnings about undefined values. A function is not fused if it asks
+    for a value (``float(block.max())``, or an ``if`` on elements), modifies an array in place, or reads an
+    outside list, array or counter.
+
+    With a `dtype` of ``str``, ``"U"`` or ``"S"``, the result is as wide as its longest string. All chunks are
+    then kept in memory, and ``x.dtype`` shows the width only after `persist` or `compute_chunk_sizes`. The
+    same applies to ``"M8"`` and ``"m8"`` without a unit. Functions on masked arrays need an explicit width. A
+    string that exceeds an explicit width raises an error, whereas dask.array may truncate it.
+
     Examples
     --------
     >>> da.arange(6, chunks=3).map_blocks(lambda block: block - block.mean()).compute()

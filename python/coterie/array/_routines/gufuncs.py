@@ -172,6 +172,11 @@ def apply_gufunc(
     vectorize : bool, default False
         Whether the function accepts only one item at a time, so that it has to be called in a loop.
 
+    Notes
+    -----
+    Your own function is called once per chunk, as in Dask. For a NumPy ufunc, an xarray function or
+    ``vectorize=True``, chunks of more than 4 million elements are split along the loop axes.
+
     Examples
     --------
     >>> import numpy as np
