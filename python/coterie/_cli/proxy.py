@@ -173,15 +173,16 @@ def _serve_until_signal(proxy: balance.Proxy, sources: list[_Source]) -> None:
     # If nobody reads stderr, logging blocks this thread or the exit forever. SIGALRM then ends the process.
     signal.alarm(_GRACE + 15)
     proxy._refuse_more()  # not `close`, whose wait a second signal could not end
-    until = time.monotonic() + _GRACE
+    began = time.monotonic()
     if count := proxy.stats().requests_open:
         _log.info(
             "waiting up to %d seconds for %s; press Ctrl-C or send SIGTERM again to exit now",
             _GRACE,
             counted(count, "open request"),
         )
-    while (count := proxy.stats().requests_open) and len(signals) < 2 and time.monotonic() < until:
+    while proxy._is_busy(began) and len(signals) < 2 and time.monotonic() < began + _GRACE:
         time.sleep(0.01)
+    count = proxy.stats().requests_open
     proxy.close(0)
     if count:
         _log.warning("closed the connections of %s", counted(count, "unfinished request"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
+import logging
 import os
 import re
 import socket
@@ -23,12 +24,16 @@ from coterie.balance._policies import Hashed, LeastConnections
 from coterie.exceptions import ConfigError
 from coterie.ring import Maglev
 
+_log = logging.getLogger("coterie.proxy")
+
 _ADDRESS = re.compile(r"(https?://)?(\[[0-9a-fA-F:.%]+\]|[^\s:/@\[\]]+):(\d{1,5})/?")
 _ROUTE = re.compile(
     r"((?:\*\.)?[\w-]+(?:\.[\w-]+)*|\[[0-9a-f:.]+\])?((?:/(?!\.\.?(?:/|$))[^/?#%*]+)*/?)", re.IGNORECASE
 )
 # The default of `buffer_max`.
 _BUFFER_MAX = 100 * 2**20
+# Seconds that a closing proxy waits for the first request of a client that has connected already.
+_FIRST_REQUEST_WAIT = 1.0
 
 
 @public("coterie.balance")
@@ -159,8 +164,10 @@ class Proxy(_coterie.Proxy):
     queue_timeout : float, default 5.0
         Seconds that a request waits if all healthy backends have reached `requests`. Then it gets status 503.
     check : str, optional
-        Path that healthy backends answer with a status below 400, such as ``/health``. The proxy requests it from every
-        backend each second. A backend that is new or has failed gets no requests until it passes, unless no backend is healthy.
+        Path that healthy backends answer with a status below 400, such as ``/health`` (not with `tcp`). The proxy requests it
+        from every backend each second, and from a failing backend five times a second. The response must begin within 2 seconds,
+        or within `connect_timeout` if that is longer. A backend that is new or has failed gets no requests until it passes,
+        unless no backend passes. A backend that is removed and added again is new.
     check_host : str, optional
         The ``Host`` header for `check`. By default it is the backend's address.
     check_status : int, optional
@@ -179,6 +186,7 @@ class Proxy(_coterie.Proxy):
         ``cookie:NAME`` or ``header:NAME``: requests with the same value go to the same backend. The value is hashed, so
         several proxies with the same backends agree. The proxy sets no cookie. A request without the value is placed by the
         client's address, so the next request, with the value, may go to another backend. Only :class:`Hashed` balancers use it.
+        While a backend has reached `requests`, its sessions go to another backend.
     certificate : str, optional
         PEM file with the TLS certificate that clients see. It is read again when it changes. By default connections are not
         encrypted.
@@ -198,7 +206,8 @@ class Proxy(_coterie.Proxy):
         of TLS, without further fields (TLVs). HTTP backends get ``X-Forwarded-For`` instead.
     access_log : str, optional
         File that gets a line for each request, or with `tcp` for each connection. Requests never wait for it. If it cannot be
-        written, or is 4 MiB behind, the proxy drops lines and logs a warning once a minute.
+        written, or is 4 MiB behind, the proxy drops lines and logs a warning once a minute. Lines appear up to a second late.
+        A request that is cut when the proxy closes gets its line, too, with status 444 if its response had not begun.
 
     Attributes
     ----------
@@ -218,7 +227,9 @@ class Proxy(_coterie.Proxy):
     -----
     **Backends.** A host name is one backend for the balancer, for `requests` and in the statistics. An address of the name
     that fails is left out for ten seconds, or until it passes `check`. If a lookup fails, the last addresses stay. A backend
-    that refuses connections or fails `check` is tried again every 0.2 seconds.
+    that refuses connections or fails `check` is tried again every 0.2 seconds. A backend that passes `check` is always
+    preferred to one that does not, even after a timeout or an ejection by :class:`Healthy`. If a service lists an invalid
+    address, the proxy logs a warning and skips it.
 
     **Retries.** The idempotent methods are GET, HEAD, PUT, DELETE, OPTIONS and TRACE. The proxy retries such a request only
     if it has the whole body: with `buffer_requests`, or for a ``Content-Length`` of up to 64 KiB without ``Expect``. If a
@@ -368,17 +379,25 @@ class Proxy(_coterie.Proxy):
     def close(self, timeout: float = 30.0) -> None:
         """Take no more connections, wait until all requests have ended, and stop.
 
+        A client that has connected already gets a second to send its first request.
+
         Parameters
         ----------
         timeout : float, default 30.0
             Seconds after which the connections of the remaining requests are closed.
         """
         self._refuse_more()
-        until = time.monotonic() + timeout
-        # Without counters the proxy is closed already, or belongs to the parent process.
-        while self.stats().requests_open and self._counters() and time.monotonic() < until:
+        began = time.monotonic()
+        while self._is_busy(began) and time.monotonic() < began + timeout:
             time.sleep(0.01)
         self._end()
+
+    def _is_busy(self, closing_since: float) -> bool:
+        """Return whether a closing proxy has a request to wait for."""
+        # Before the counters are read, because a newcomer turns into an open request.
+        expects_request = time.monotonic() < closing_since + _FIRST_REQUEST_WAIT and self._has_newcomers()
+        # Without counters the proxy is closed already, or belongs to the parent process.
+        return bool(self.stats().requests_open and self._counters()) or expects_request
 
     def __enter__(self) -> Self:
         return self
@@ -407,7 +426,13 @@ def _balancer(backends: Balancer[str] | Iterable[str], sticky: str | None) -> Ba
                 "steer the choice with weights, Trusted, `routes` or `sticky`"
             )
     for backend in balancer.backends:
-        _checked(backend)
+        try:
+            _checked(backend)
+        except ConfigError as error:
+            # Any server can register in a service, and its mistake must not keep the others from being served.
+            if balancer._source is None:  # noqa: SLF001 - the same package
+                raise
+            _log.warning("skips an address of the service: %s", error)
     return balancer
 
 

@@ -243,7 +243,14 @@ impl PyBalancer {
         let slots = shared.slots.bind(py);
         if let Some(slot) = slots.get_item(backend)? {
             let slot = slot.extract()?;
-            let resume = |inner: &mut BalancerTable| inner.balancer.resume(now, slot, weight);
+            let resume = |inner: &mut BalancerTable| {
+                let is_resumed = inner.balancer.resume(now, slot, weight);
+                if is_resumed && let Some(address) = cell(&mut inner.addresses, slot) {
+                    // A proxy knows a new backend by the new allocation of its address.
+                    *address = Arc::from(&**address);
+                }
+                is_resumed
+            };
             if !guard::attached(py, &shared.inner, resume)? {
                 let text = backend.repr()?;
                 return Err(errors::ConfigError::new_err(format!(

@@ -120,6 +120,14 @@ impl Chooser for ProxyBalancer {
         self.balancer.pick_address(&self.view, key, exclude)
     }
 
+    fn pick_despite_ejection(
+        &self,
+        key: &str,
+        exclude: &[BackendIndex],
+    ) -> Result<(BackendIndex, Arc<str>), String> {
+        self.balancer.pick_address(&self.view.without_health(), key, exclude)
+    }
+
     fn done(&self, slot: BackendIndex, outcome: RequestOutcome) {
         if self.balancer.done_at(&self.view, slot, outcome) {
             let _ = self.news.try_send(()); // if it is full, the thread looks soon anyway
@@ -187,6 +195,12 @@ impl PyProxy {
             let counters = [connections, connections_open, requests, requests_open, repeated, refused];
             counters.map(|counter| counter.load(Relaxed)).into()
         })
+    }
+
+    /// Return whether a client has connected whose first request has not arrived yet.
+    #[pyo3(name = "_has_newcomers")]
+    fn has_newcomers(&self) -> bool {
+        self.with(Proxy::newcomers).is_some_and(|count| count > 0)
     }
 
     /// Take no more connections and requests.

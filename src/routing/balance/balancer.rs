@@ -25,6 +25,12 @@ impl LayerView {
         self.trusted.is_empty() && self.healthy.is_empty()
     }
 
+    /// Returns the view without its `Healthy` layers.
+    #[must_use]
+    pub fn without_health(&self) -> Self {
+        Self { trusted: self.trusted.clone(), healthy: Vec::new() }
+    }
+
     /// Returns whether any layer uses the time.
     pub fn timed(&self) -> bool {
         !self.healthy.is_empty()

@@ -54,6 +54,22 @@ pub(super) struct AccessRecord<'a> {
     pub(super) duration: Duration,
 }
 
+/// How far a request has come, for its line in the log if the proxy closes before its end.
+pub(super) struct Progress {
+    pub(super) status: u16,
+    /// The number of bytes that the client got, and how many of these are no part of the body.
+    pub(super) bytes: u64,
+    pub(super) head_bytes: u64,
+    pub(super) backend: Option<Arc<str>>,
+}
+
+impl Default for Progress {
+    fn default() -> Self {
+        // In nginx, too, this status means that the connection was closed without a response.
+        Self { status: 444, bytes: 0, head_bytes: 0, backend: None }
+    }
+}
+
 fn open(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).open(path)
 }

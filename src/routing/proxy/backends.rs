@@ -1,4 +1,4 @@
-//! The backends of one balancer: which one a request gets, and which do not answer.
+//! The backends of one balancer: which one a request gets, and which are unhealthy.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -18,7 +18,7 @@ use super::stream::Stream;
 use super::{Chooser, Failure, locked};
 use crate::routing::balance::{BackendIndex, RequestOutcome, cell};
 
-/// How often a backend that did not answer is tried again.
+/// How often a backend that is down is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a backend gets no requests that has accepted one and then said nothing. Its system accepts connections for it,
 /// so these say nothing about it.
@@ -27,6 +27,18 @@ const HUNG_PAUSE: Duration = Duration::from_secs(10);
 const INCOME: i64 = 1;
 const COST: i64 = 5;
 const BUDGET_MAX: i64 = 500;
+
+/// Why a backend is avoided. Both may apply at once, and each ends by itself.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Doubt {
+    /// It has let a request time out, which may be the fault of the request.
+    Hung,
+    /// It refuses connections, fails the health check, or has yet to pass it.
+    Down,
+}
+
+/// The avoided backends, with their addresses.
+type Doubts = BTreeMap<(BackendIndex, Doubt), Arc<str>>;
 
 /// Why there is no backend now.
 struct NoChoice {
@@ -40,10 +52,9 @@ pub(super) struct Backends {
     dialer: Arc<Dialer>,
     /// The backends that have been used, by slot.
     table: Mutex<Vec<Option<Arc<Backend>>>>,
-    /// The backends that could not be connected to, until they can, and those that have yet to pass the health check.
-    silent: Mutex<BTreeMap<BackendIndex, Arc<str>>>,
+    doubts: Mutex<Doubts>,
     /// The number of these, so that most requests need not look.
-    silent_count: AtomicUsize,
+    doubt_count: AtomicUsize,
     /// The number of open requests of each backend. Counted only if there is a limit.
     busy: Mutex<Vec<u32>>,
     /// Told when a request has ended, for those that wait for a backend.
@@ -68,8 +79,8 @@ impl Backends {
             chooser,
             dialer: Arc::clone(dialer),
             table: Mutex::default(),
-            silent: Mutex::default(),
-            silent_count: AtomicUsize::new(0),
+            doubts: Mutex::default(),
+            doubt_count: AtomicUsize::new(0),
             busy: Mutex::default(),
             freed: Notify::new(),
             budget: AtomicI64::new(BUDGET_MAX / 2),
@@ -136,7 +147,7 @@ impl Backends {
                 // Nothing was sent, so any request may go to the next backend, without cost to the budget.
                 Err(error) => {
                     open.end(RequestOutcome::Failed);
-                    self.avoid(slot, &open.backend, &error, Duration::ZERO);
+                    self.avoid(slot, &open.backend, &error, Doubt::Down);
                     errors.push(format!("{}: {error}", open.address()));
                     demand.failed.push(slot);
                 }
@@ -156,30 +167,32 @@ impl Backends {
         let in_service: BTreeMap<_, _> = self.chooser.addresses().into_iter().collect();
         for (slot, entry) in (0..).zip(locked(&self.table).iter_mut()) {
             match entry {
-                Some(backend) if in_service.get(&slot) == Some(&backend.address) => {
+                Some(backend) if is_same(in_service.get(&slot), &backend.address) => {
                     backend.tidy(self.dialer.settings.check.is_some());
                 }
                 _ => *entry = None,
             }
         }
         // The slot of a removed backend may go to another one, which must not be avoided in its place.
-        self.update_silent(|silent| silent.retain(|slot, address| in_service.get(slot) == Some(address)));
+        self.update_doubts(|doubts| {
+            doubts.retain(|(slot, _), address| is_same(in_service.get(slot), address))
+        });
         // A backend may have been added, or have come back, which ends no request.
         self.freed.notify_waiters();
     }
 
-    /// Checks all backends that get requests.
+    /// Checks all backends, except those that are down, which have their own tasks.
     pub(super) async fn check_all(self: &Arc<Self>) {
         let mut checks = JoinSet::new(); // at once, so that one that hangs holds up no other
         for (slot, address) in self.chooser.addresses() {
             let (backend, _) = self.backend(slot, address);
-            if !locked(&self.silent).contains_key(&slot) {
+            if !locked(&self.doubts).contains_key(&(slot, Doubt::Down)) {
                 let backends = Arc::clone(self);
                 checks.spawn(async move {
                     if let Err(error) = backend.check(&backends.dialer).await
                         && !is_blameless(&error)
                     {
-                        backends.avoid(slot, &backend, &error, Duration::ZERO);
+                        backends.avoid(slot, &backend, &error, Doubt::Down);
                     }
                 });
             }
@@ -192,17 +205,18 @@ impl Backends {
     fn backend(self: &Arc<Self>, slot: BackendIndex, address: Arc<str>) -> (Arc<Backend>, bool) {
         let backend = match cell(&mut locked(&self.table), slot) {
             // The slot of a removed backend may have gone to another one.
-            Some(backend) if backend.address == address => return (Arc::clone(backend), false),
+            Some(backend) if Arc::ptr_eq(&backend.address, &address) => return (Arc::clone(backend), false),
             entry => Arc::clone(entry.insert(Arc::new(Backend::new(address)))),
         };
-        let is_on_probation = self.dialer.settings.check.is_some() && self.silence(slot, &backend.address);
+        let is_on_probation =
+            self.dialer.settings.check.is_some() && self.doubt(slot, &backend.address, Doubt::Down);
         if is_on_probation {
-            tokio::spawn(Arc::clone(self).readmit(slot, Arc::clone(&backend.address), None));
+            tokio::spawn(Arc::clone(self).readmit(slot, Arc::clone(&backend.address), false));
         }
         (backend, is_on_probation)
     }
 
-    /// Chooses a backend. Those that do not answer are chosen only if there is no other one, not even a full one.
+    /// Chooses a backend that has not failed this request, and has room for it.
     fn choose(
         &self,
         BackendDemand { key, failed, .. }: &BackendDemand<'_>,
@@ -215,21 +229,51 @@ impl Backends {
                 (0..).zip(busy.iter()).filter(|(slot, open)| **open >= limit && !failed.contains(slot));
             avoided.extend(full.map(|(slot, _)| slot));
         }
-        let others = avoided.len();
-        if self.silent_count.load(Ordering::Relaxed) > 0 {
-            avoided.extend(locked(&self.silent).keys());
-        }
-        let (full, silent) = (&avoided[failed.len()..others], &avoided[others..]);
-        let mut choice = self.chooser.pick(key, &avoided);
-        // A backend that did not answer may be back already, which is better than a certain failure.
-        if choice.is_err() && !silent.is_empty() && full.iter().all(|slot| silent.contains(slot)) {
-            choice = self.chooser.pick(key, &avoided[..others]);
-        }
+        let full = &avoided[failed.len()..];
+        let choice = if self.doubt_count.load(Ordering::Relaxed) == 0 {
+            self.chooser.pick(key, &avoided)
+        } else {
+            self.choose_in_doubt(key, failed, full)
+        };
         if let (Ok((slot, _)), Some(_)) = (&choice, limit) {
             *cell(&mut locked(&self.busy), *slot) += 1;
         }
         // Waiting can help only if some backend was left out for being full.
         choice.map_err(|reason| NoChoice { reason, is_busy: !full.is_empty() })
+    }
+
+    /// Chooses from the best class that has a backend, even if the request has to wait for room there: healthy ones, hung
+    /// ones, ejected ones that pass the health check, and last those that are down.
+    fn choose_in_doubt(
+        &self,
+        key: &str,
+        failed: &[BackendIndex],
+        full: &[BackendIndex],
+    ) -> Result<(BackendIndex, Arc<str>), String> {
+        let [hung, down] = [Doubt::Hung, Doubt::Down].map(|kind| {
+            let doubts = locked(&self.doubts);
+            doubts.keys().filter(|(_, doubt)| *doubt == kind).map(|(slot, _)| *slot).collect::<Vec<_>>()
+        });
+        let has_check = self.dialer.settings.check.is_some();
+        let mut choice = self.chooser.pick(key, &[failed, full, &down[..], &hung[..]].concat());
+        if choice.is_ok() || full.iter().any(|slot| !down.contains(slot) && !hung.contains(slot)) {
+            return choice;
+        }
+        let excluded = [failed, full, &down[..]].concat();
+        if !hung.is_empty() {
+            choice = self.chooser.pick(key, &excluded);
+        }
+        if choice.is_err() && has_check && !down.is_empty() {
+            choice = self.chooser.pick_despite_ejection(key, &excluded);
+        }
+        // A backend that passes the check may have failed this request. An error is then better than the response of
+        // a backend that says that it is not ready.
+        let are_down = |slots: &[BackendIndex]| slots.iter().all(|slot| down.contains(slot));
+        if choice.is_err() && are_down(full) && (!has_check || are_down(failed)) {
+            // It may be back already, which is better than a certain failure.
+            choice = self.chooser.pick(key, &[failed, full].concat());
+        }
+        choice
     }
 
     /// Waits until a backend has room for a request.
@@ -269,68 +313,93 @@ impl Backends {
         }
     }
 
-    /// Keeps requests away from a backend for `pause`, and then until it can be connected to.
-    fn avoid(self: &Arc<Self>, slot: BackendIndex, backend: &Backend, error: &io::Error, pause: Duration) {
-        if self.silence(slot, &backend.address) {
-            warn_of_silence(&backend.address, error);
-            tokio::spawn(Arc::clone(self).readmit(slot, Arc::clone(&backend.address), Some(pause)));
+    /// Keeps requests away from a backend: from a hung one for a while, and from one that is down until it passes a check.
+    fn avoid(self: &Arc<Self>, slot: BackendIndex, backend: &Backend, error: &io::Error, doubt: Doubt) {
+        let address = Arc::clone(&backend.address);
+        // The failure of a removed backend says nothing about the next one in its slot.
+        let is_current =
+            is_same(cell(&mut locked(&self.table), slot).as_ref().map(|known| &known.address), &address);
+        if !(is_current && self.doubt(slot, &address, doubt)) {
+            return;
+        }
+        let backends = Arc::clone(self);
+        if doubt == Doubt::Down {
+            warn_of_failure(&address, error);
+            tokio::spawn(backends.readmit(slot, address, true));
+        } else {
+            tracing::warn!(
+                target: "coterie::proxy",
+                "{address} has let a request time out; for {HUNG_PAUSE:?} it gets requests only if no other backend is healthy"
+            );
+            tokio::spawn(async move {
+                sleep(HUNG_PAUSE).await;
+                backends.clear(slot, &address, doubt);
+            });
         }
     }
 
-    /// Keeps requests away from a backend. Returns false if they are kept away already, so that a task checks it.
-    fn silence(&self, slot: BackendIndex, address: &Arc<str>) -> bool {
+    /// Records a doubt. Returns false if it is recorded already, and so has a task that ends it.
+    fn doubt(&self, slot: BackendIndex, address: &Arc<str>, doubt: Doubt) -> bool {
         // A slot may have got another backend, so the address counts, too.
-        self.update_silent(|silent| silent.insert(slot, Arc::clone(address)).as_ref() != Some(address))
+        self.update_doubts(|doubts| {
+            !is_same(doubts.insert((slot, doubt), Arc::clone(address)).as_ref(), address)
+        })
     }
 
-    fn update_silent<T>(&self, update: impl FnOnce(&mut BTreeMap<BackendIndex, Arc<str>>) -> T) -> T {
-        let mut silent = locked(&self.silent);
-        let result = update(&mut silent);
-        self.silent_count.store(silent.len(), Ordering::Relaxed);
+    fn clear(&self, slot: BackendIndex, address: &Arc<str>, doubt: Doubt) {
+        self.update_doubts(|doubts| {
+            // The entry may be that of a later backend in the same slot, which has its own task.
+            if is_same(doubts.get(&(slot, doubt)), address) {
+                doubts.remove(&(slot, doubt));
+            }
+        });
+        self.freed.notify_waiters();
+    }
+
+    fn update_doubts<T>(&self, update: impl FnOnce(&mut Doubts) -> T) -> T {
+        let mut doubts = locked(&self.doubts);
+        let result = update(&mut doubts);
+        self.doubt_count.store(doubts.len(), Ordering::Relaxed);
         result
     }
 
-    /// Checks a silent backend until it passes, and lets it have requests. `pause` is `None` for a new backend, which has
-    /// not failed yet.
-    async fn readmit(self: Arc<Self>, slot: BackendIndex, address: Arc<str>, pause: Option<Duration>) {
-        let (address, mut has_failed) = (&address, pause.is_some());
-        if let Some(pause) = pause {
-            sleep(pause + CHECK_INTERVAL).await;
+    /// Checks a backend that is down until it passes, and lets it have requests. A new backend has not failed yet.
+    async fn readmit(self: Arc<Self>, slot: BackendIndex, address: Arc<str>, mut has_failed: bool) {
+        if has_failed {
+            sleep(CHECK_INTERVAL).await;
         }
-        loop {
-            // The task also ends when the backend was removed, which may never answer again. If it is added again, it
-            // is a new one.
-            if !self.chooser.addresses().contains(&(slot, Arc::clone(address))) {
-                cell(&mut locked(&self.table), slot).take_if(|known| known.address == *address);
-                break;
-            }
-            match self.backend(slot, Arc::clone(address)).0.check(&self.dialer).await {
+        // The task also ends when the backend was removed, which may never answer again.
+        while self.chooser.addresses().iter().any(|(_, other)| Arc::ptr_eq(other, &address)) {
+            match self.backend(slot, Arc::clone(&address)).0.check(&self.dialer).await {
                 Ok(()) => {
                     if has_failed {
-                        tracing::info!(target: "coterie::proxy", "{address} answers again");
+                        tracing::info!(target: "coterie::proxy", "{address} is healthy again");
                     }
                     break;
                 }
                 Err(error) if !has_failed && !is_blameless(&error) => {
-                    warn_of_silence(address, &error);
+                    warn_of_failure(&address, &error);
                     has_failed = true;
                 }
                 Err(_) => {}
             }
             sleep(CHECK_INTERVAL).await;
         }
-        self.update_silent(|silent| {
-            // The entry may be that of a later backend in the same slot, which has its own task.
-            if silent.get(&slot) == Some(address) {
-                silent.remove(&slot);
-            }
-        });
-        self.freed.notify_waiters();
+        self.clear(slot, &address, Doubt::Down);
     }
 }
 
-fn warn_of_silence(address: &str, error: &io::Error) {
-    tracing::warn!(target: "coterie::proxy", "{address} does not answer ({error}); it gets no requests until it does");
+/// Returns whether two addresses belong to the same backend. One that was removed and added again is another backend, with
+/// an equal address in another allocation: see [`Chooser`].
+fn is_same(known: Option<&Arc<str>>, address: &Arc<str>) -> bool {
+    known.is_some_and(|known| Arc::ptr_eq(known, address))
+}
+
+fn warn_of_failure(address: &str, error: &io::Error) {
+    tracing::warn!(
+        target: "coterie::proxy",
+        "{address} is unhealthy ({error}); until it recovers, it gets requests only if no backend is healthy"
+    );
 }
 
 /// A request that a backend has. If it is dropped, the balancer learns that nobody knows how it ended.
@@ -374,7 +443,7 @@ impl OpenRequest<'_> {
         if !self.backend.set_paused(self.target, true) {
             demand.failed.push(self.slot);
             if error.kind() == io::ErrorKind::TimedOut {
-                self.backends.avoid(self.slot, &self.backend, error, HUNG_PAUSE);
+                self.backends.avoid(self.slot, &self.backend, error, Doubt::Hung);
             }
         }
     }

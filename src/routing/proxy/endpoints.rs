@@ -23,8 +23,8 @@ pub(super) const IDLE_MAX: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_secs(10);
 /// How often a name is looked up again. The system's resolver does not tell how long an answer holds.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a backend may take to answer the request for its health.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a backend may take to answer the request for its health, unless it may take longer to connect.
+const CHECK_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// Where a connection goes: to an IP address, or to the backend's Unix socket if `None`.
 pub(super) type Target = Option<SocketAddr>;
@@ -269,7 +269,8 @@ impl Backend {
                 }
             }
         };
-        let status = within(CHECK_TIMEOUT, &format!("{path} does not answer"), asking).await?;
+        let limit = CHECK_TIMEOUT_MIN.max(settings.connect_timeout);
+        let status = within(limit, &format!("{path} did not answer within {limit:?}"), asking).await?;
         if expected.map_or(status < 400, |expected| status == expected) {
             return Ok(());
         }

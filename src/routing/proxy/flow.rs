@@ -264,14 +264,15 @@ impl Flow {
     }
 }
 
-/// Passes bytes in both directions until both ends have closed, beginning with `to_backend` and `to_client`. Returns how
-/// many the client got, and whether the backend has ended before the client.
+/// Passes bytes in both directions until both ends have closed, beginning with `to_backend` and `to_client`. Counts in
+/// `passed` how many the client got, and returns whether the backend has ended before the client.
 pub(super) async fn tunnel(
     client: &mut Stream,
     backend: &mut Stream,
     (to_backend, to_client): (StreamBuffer, StreamBuffer),
     alarm: &mut Alarm,
-) -> (u64, bool) {
+    passed: &mut u64,
+) -> bool {
     let (mut up, mut down) =
         (Flow::new(to_backend, Body::UntilClose), Flow::new(to_client, Body::UntilClose));
     // Each end gets a reset, unless the other one has closed its direction in the regular way.
@@ -291,9 +292,10 @@ pub(super) async fn tunnel(
                 Poll::Ready(Err(_)) => return Poll::Ready(()),
             }
         }
-        if client.resets
-            && let Poll::Ready(outcome) = down.poll(backend, client, &mut none, alarm, context)
-        {
+        let polled =
+            if client.resets { down.poll(backend, client, &mut none, alarm, context) } else { Poll::Pending };
+        *passed = down.passed();
+        if let Poll::Ready(outcome) = polled {
             backend_ended_first |= !up.is_over();
             // The system reports a reset once: if a write has got it, reading finds a regular end.
             if outcome.is_err() || up.is_broken() {
@@ -308,5 +310,5 @@ pub(super) async fn tunnel(
         }
     })
     .await;
-    (down.passed(), backend_ended_first)
+    backend_ended_first
 }

@@ -213,7 +213,12 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
         Err(httparse::Error::TooManyHeaders) => {
             return Err(refuse(431, "the request has more than 1000 header fields"));
         }
-        Err(httparse::Error::Version) => return Err(refuse(505, "the proxy speaks HTTP/1.1 and HTTP/1.0")),
+        // The parser takes the third word for the version, also if it is the rest of a path with a space.
+        Err(httparse::Error::Version)
+            if bytes.split(u8::is_ascii_whitespace).nth(2).is_some_and(|word| word.starts_with(b"HTTP/")) =>
+        {
+            return Err(refuse(505, "the proxy speaks HTTP/1.1 and HTTP/1.0"));
+        }
         Err(_) => return Err(refuse(400, "the head of the request is malformed")),
     };
     if !has_whole_line_ends(&bytes[..length]) {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout};
 
-use super::access::AccessRecord;
+use super::access::{AccessRecord, Progress};
 use super::admission::IDLE_MIN;
 use super::backends::{BackendDemand, Backends, OpenRequest};
 use super::body::{Body, Recoding};
@@ -22,7 +22,7 @@ use super::flow::{Alarm, Flow, FlowError, fill, tunnel};
 use super::head::{self, HEAD_MAX, Peer, RequestHead, ResponseHead};
 use super::spool::Spool;
 use super::stream::{LARGE, SMALL, Stream, StreamBuffer};
-use super::{Failure, ProxyState};
+use super::{Counted, Failure, ProxyState};
 use crate::routing::balance::RequestOutcome;
 
 /// How long a client may go on sending after its last response, and how long it may pause meanwhile: as in nginx.
@@ -48,6 +48,21 @@ struct Conversation<'a> {
     /// The first line of the request, and when it came, if there is an access log.
     line: Vec<u8>,
     began: Instant,
+    /// Whether a request has begun that is not in the access log yet.
+    is_unlogged: bool,
+    progress: Progress,
+    /// Held until the first request has arrived.
+    newcomer: Option<Counted<'a>>,
+}
+
+impl Drop for Conversation<'_> {
+    /// Logs the request that is cut because the proxy closes.
+    fn drop(&mut self) {
+        if self.is_unlogged {
+            let Progress { status, bytes, head_bytes, backend } = std::mem::take(&mut self.progress);
+            self.log(status, bytes.saturating_sub(head_bytes), backend.as_deref().unwrap_or_default());
+        }
+    }
 }
 
 /// What happens to a client's connection after a request.
@@ -94,17 +109,30 @@ enum Cut {
 }
 
 /// Serves a client until it closes its connection, or must not send more.
-pub(super) async fn serve(client: Stream, peer: Peer, state: &ProxyState) {
+pub(super) async fn serve(client: Stream, peer: Peer, state: &ProxyState, newcomer: Counted<'_>) {
     let (alarm, began) = (Alarm::new(state.settings().timeout), Instant::now());
     let (input, line) = (StreamBuffer::default(), Vec::new());
-    let mut conversation =
-        Conversation { client, peer, state, input, alarm, origin: None, is_head: false, line, began };
+    let mut conversation = Conversation {
+        client,
+        peer,
+        state,
+        input,
+        alarm,
+        origin: None,
+        is_head: false,
+        line,
+        began,
+        is_unlogged: false,
+        progress: Progress::default(),
+        newcomer: Some(newcomer),
+    };
     let mut next = Next::Request;
     while next == Next::Request {
         next = match conversation.exchange().await {
             Ok(next) => next,
             Err(failure) => Box::pin(conversation.refuse(failure)).await,
         };
+        conversation.newcomer = None;
         conversation.alarm.restart();
     }
     if next == Next::Linger || next == Next::Close && conversation.client.is_secure() {
@@ -133,6 +161,7 @@ impl<'a> Conversation<'a> {
         }
         let (state, head) = (self.state, &self.input[..request.length]);
         let _open = state.begin_request();
+        (self.newcomer, self.is_unlogged, self.progress) = (None, true, Progress::default());
         let backends = state.backends_for(&request, head);
         if self.peer.is_trusted() {
             self.origin = state.settings().trusted_proxies.as_ref().and_then(|proxies| proxies.client(head));
@@ -284,6 +313,7 @@ impl<'a> Conversation<'a> {
             // The failure of the backend that had the request says more than that no other one is left.
             let (open, backend) =
                 connected.map_err(|failure| last.take().filter(|_| !failure.is_gone()).unwrap_or(failure))?;
+            self.progress.backend = self.state.log.as_ref().map(|_| Arc::clone(open.address()));
             let mut up = Flow::new(StreamBuffer::copy_of(&upload.message), upload.body.clone());
             if let Some(spool) = &upload.spool {
                 up = up.spooled(Arc::clone(spool));
@@ -445,9 +475,10 @@ impl<'a> Conversation<'a> {
         reply.drain(..response.start);
         // What either end has sent behind its head belongs to the new protocol already.
         let early = (std::mem::take(&mut self.input), reply);
-        let (passed, _) = tunnel(&mut self.client, &mut backend, early, &mut self.alarm).await;
+        (self.progress.status, self.progress.head_bytes) = (101, (response.length - response.start) as u64);
+        tunnel(&mut self.client, &mut backend, early, &mut self.alarm, &mut self.progress.bytes).await;
         open.end(RequestOutcome::Answered);
-        self.log(101, passed.saturating_sub((response.length - response.start) as u64), open.address());
+        self.log(101, self.progress.bytes.saturating_sub(self.progress.head_bytes), open.address());
         Next::Drop
     }
 
@@ -488,9 +519,13 @@ impl<'a> Conversation<'a> {
         // A backend may answer with an error because it has waited too long for the body.
         let is_failure = response.status >= 500 && !up.is_starved();
         let mut down = Flow::new(reply, body).recoded(recoding, data);
-        let outcome =
-            poll_fn(|context| self.poll_body((&mut up, &mut down), &mut backend, &mut surplus, context))
-                .await;
+        self.progress.status = response.status;
+        let outcome = poll_fn(|context| {
+            let polled = self.poll_body((&mut up, &mut down), &mut backend, &mut surplus, context);
+            self.progress.bytes = down.data_passed();
+            polled
+        })
+        .await;
         match outcome {
             // A status of 5xx is a failure for the balancer, whose layers can then avoid the backend.
             _ if is_failure => open.end(RequestOutcome::Failed),
@@ -552,7 +587,8 @@ impl<'a> Conversation<'a> {
         self.origin.as_deref().unwrap_or(self.peer.address())
     }
 
-    fn log(&self, status: u16, bytes: u64, backend: &str) {
+    fn log(&mut self, status: u16, bytes: u64, backend: &str) {
+        self.is_unlogged = false;
         if let Some(log) = &self.state.log {
             let (client, line, duration) = (self.client(), &self.line[..], self.began.elapsed());
             log.write(&AccessRecord { client, line, status, bytes, backend, duration });

@@ -53,10 +53,19 @@ mod tcp;
 mod tls;
 
 /// Chooses backends by their addresses.
+///
+/// A backend's address is the same allocation for as long as the backend is in service, and a new one if it is added again.
 pub trait Chooser: Send + Sync {
     /// Chooses a backend for a request of the client `key`, and returns its slot and its address `host:port`; otherwise
     /// why there is none.
     fn pick(&self, key: &str, exclude: &[BackendIndex]) -> Result<(BackendIndex, Arc<str>), String>;
+
+    /// Chooses as [`Chooser::pick`] does, but also among the backends that are ejected or warm up.
+    fn pick_despite_ejection(
+        &self,
+        key: &str,
+        exclude: &[BackendIndex],
+    ) -> Result<(BackendIndex, Arc<str>), String>;
 
     /// Records the end of a request.
     fn done(&self, slot: BackendIndex, outcome: RequestOutcome);
@@ -190,6 +199,11 @@ impl Proxy {
         &self.state.counters
     }
 
+    /// Returns the number of clients that have connected, and whose first request has not arrived yet.
+    pub fn newcomers(&self) -> u64 {
+        self.state.newcomers.load(Ordering::Relaxed)
+    }
+
     /// Takes no more connections, and no further requests on the open ones.
     pub fn refuse_more(&self) {
         self.state.is_closing.store(true, Ordering::Relaxed);
@@ -214,6 +228,7 @@ struct ProxyState {
     /// In the order of their precedence.
     routes: Vec<(ProxyRoute, Arc<Backends>)>,
     admission: Admission,
+    newcomers: AtomicU64,
     is_closing: AtomicBool,
     alpn_warnings: Throttle,
     has_warned_of_chunks: AtomicBool,
@@ -241,6 +256,7 @@ impl ProxyState {
                 .map(|(route, chooser)| (route, Backends::new(chooser, &dialer)))
                 .collect(),
             admission: Admission::new(dialer.settings.connections_max),
+            newcomers: AtomicU64::new(0),
             is_closing: AtomicBool::new(false),
             alpn_warnings: Throttle::default(),
             has_warned_of_chunks: AtomicBool::new(false),
@@ -307,6 +323,10 @@ struct Counted<'a>(&'a AtomicU64);
 impl<'a> Counted<'a> {
     fn new(all: &AtomicU64, open: &'a AtomicU64) -> Self {
         all.fetch_add(1, Ordering::Relaxed);
+        Self::open(open)
+    }
+
+    fn open(open: &'a AtomicU64) -> Self {
         open.fetch_add(1, Ordering::Relaxed);
         Self(open)
     }
@@ -419,8 +439,9 @@ async fn accept(listener: OwnedSocket<TcpListener>, state: Arc<ProxyState>) {
                 }
                 let state = Arc::clone(&state);
                 tokio::spawn(async move {
+                    let newcomer = Counted::open(&state.newcomers);
                     let _open = Counted::new(&state.counters.connections, &state.counters.connections_open);
-                    if let Err(error) = serve(stream, peer, &state).await {
+                    if let Err(error) = serve(stream, peer, &state, newcomer).await {
                         tracing::debug!(target: "coterie::proxy", "{peer}: {error}");
                     }
                     drop(permit);
@@ -438,7 +459,12 @@ async fn accept(listener: OwnedSocket<TcpListener>, state: Arc<ProxyState>) {
 }
 
 /// Serves a client from its first byte to its last.
-async fn serve(mut stream: TcpStream, peer: SocketAddr, state: &ProxyState) -> io::Result<()> {
+async fn serve(
+    mut stream: TcpStream,
+    peer: SocketAddr,
+    state: &ProxyState,
+    newcomer: Counted<'_>,
+) -> io::Result<()> {
     let settings = state.settings();
     // The preface is not encrypted, so it comes before the handshake of TLS. What only some proxies do is boxed, so that it
     // does not add to the memory of each connection.
@@ -448,7 +474,7 @@ async fn serve(mut stream: TcpStream, peer: SocketAddr, state: &ProxyState) -> i
     }
     if settings.is_tcp {
         let ends = ends.map_or_else(|| stream.local_addr().map(|server| (peer, server)), Ok)?;
-        return Box::pin(tcp::serve(stream, ends, state)).await;
+        return Box::pin(tcp::serve(stream, ends, state, newcomer)).await;
     }
     let stream = match &state.identity {
         Some(identity) => Box::pin(timeout(settings.timeout, identity.accept(stream))).await??,
@@ -458,7 +484,7 @@ async fn serve(mut stream: TcpStream, peer: SocketAddr, state: &ProxyState) -> i
     let address = ends.map_or(peer, |(client, _)| client).ip().to_canonical();
     let is_trusted = settings.trusted_proxies.as_ref().map(|proxies| proxies.contains(address));
     let peer = Peer::new(&address.to_string(), state.identity.is_some(), is_trusted);
-    http::serve(stream, peer, state).await;
+    http::serve(stream, peer, state, newcomer).await;
     Ok(())
 }
 

@@ -2,18 +2,19 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use super::access::AccessRecord;
+use super::access::{AccessRecord, Progress};
 use super::backends::BackendDemand;
 use super::endpoints::Greeting;
 use super::flow::{Alarm, tunnel};
 use super::stream::{Stream, StreamBuffer};
 use super::tls::StartedTls;
-use super::{ProxyState, preface};
+use super::{Counted, Failure, ProxyState, preface};
 use crate::routing::balance::RequestOutcome;
 
 /// Connects a client with a backend. `ends` are the addresses of the client and of the server that it has dialled.
@@ -21,21 +22,10 @@ pub(super) async fn serve(
     stream: TcpStream,
     ends: (SocketAddr, SocketAddr),
     state: &ProxyState,
+    newcomer: Counted<'_>,
 ) -> io::Result<()> {
     let (settings, began) = (state.settings(), Instant::now());
     let client = ends.0.ip().to_canonical().to_string();
-    let log = |status, bytes, backend: &str| {
-        if let Some(log) = &state.log {
-            log.write(&AccessRecord {
-                client: &client,
-                line: b"TCP",
-                status,
-                bytes,
-                backend,
-                duration: began.elapsed(),
-            });
-        }
-    };
     // The handshake pauses after the client's offer of protocols, so that the backend can choose among them.
     let opening = match &state.identity {
         Some(identity) => Opening::Secure(timeout(settings.timeout, identity.hello(stream)).await??),
@@ -46,6 +36,8 @@ pub(super) async fn serve(
         Opening::Plain(_) => Vec::new(),
     };
     let _open = state.begin_request();
+    drop(newcomer);
+    let mut line = LogLine { state, client: &client, began, progress: Progress::default() };
     let preface =
         settings.writes_preface.map(|version| preface::write(version, Some(ends))).unwrap_or_default();
     let protocols = if offered.is_empty() { &settings.backend_protocols } else { &offered };
@@ -55,11 +47,13 @@ pub(super) async fn serve(
         Ok(connected) => connected,
         Err(failure) => {
             state.refused(&failure, &client);
-            log(failure.status, 0, "");
+            line.progress.status = failure.status;
             return Ok(());
         }
     };
     open.stop_clock();
+    // The status stays if the client does not finish its handshake.
+    (line.progress.status, line.progress.backend) = (Failure::GONE, Some(Arc::clone(open.address())));
     let mut stream = match opening {
         Opening::Plain(stream) => stream,
         Opening::Secure(hello) => {
@@ -68,9 +62,11 @@ pub(super) async fn serve(
         }
     };
     let nothing = (StreamBuffer::default(), StreamBuffer::default());
-    let (bytes, backend_ended_first) =
-        tunnel(&mut stream, &mut backend, nothing, &mut Alarm::new(settings.timeout)).await;
-    if bytes == 0
+    let mut alarm = Alarm::new(settings.timeout);
+    line.progress.status = 200;
+    let backend_ended_first =
+        tunnel(&mut stream, &mut backend, nothing, &mut alarm, &mut line.progress.bytes).await;
+    if line.progress.bytes == 0
         && backend_ended_first
         && backend.is_secure()
         && protocols.is_empty()
@@ -83,8 +79,30 @@ pub(super) async fn serve(
         );
     }
     open.end(RequestOutcome::Answered);
-    log(200, bytes, open.address());
     Ok(())
+}
+
+/// Logs a connection when it is dropped, and so also one that is cut because the proxy closes.
+struct LogLine<'a> {
+    state: &'a ProxyState,
+    client: &'a str,
+    began: Instant,
+    progress: Progress,
+}
+
+impl Drop for LogLine<'_> {
+    fn drop(&mut self) {
+        if let Some(log) = &self.state.log {
+            log.write(&AccessRecord {
+                client: self.client,
+                line: b"TCP",
+                status: self.progress.status,
+                bytes: self.progress.bytes,
+                backend: self.progress.backend.as_deref().unwrap_or_default(),
+                duration: self.began.elapsed(),
+            });
+        }
+    }
 }
 
 enum Opening {

@@ -24,7 +24,7 @@ def test_a_stalled_upload_is_the_fault_of_the_client(wire: Wire, caplog: pytest.
     assert rest(backend) == b"start"
     assert wire.failures() == 0
     assert proxy.stats().backends[wire.address].latency is None
-    assert "does not answer" not in caplog.text
+    assert wire.address not in caplog.text
 
 
 @pytest.mark.parametrize("answer", [b"", b"HTTP/1.1 500 Error\r\nContent-Length: 0\r\n\r\n"])

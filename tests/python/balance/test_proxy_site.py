@@ -106,7 +106,7 @@ def test_a_full_backend_queues_instead_of_overflowing_to_one_that_fails_its_chec
 ) -> None:
     checks = {"check": "/health", "check_host": "site", "check_status": 200}
     proxy = wire.start(lambda _: servers[:2], requests=1, queue_timeout=3600, **checks)
-    eventually(lambda: f"{servers[1]} does not answer (/health answers 301)" in caplog.text)
+    eventually(lambda: f"{servers[1]} is unhealthy (/health answers 301)" in caplog.text)
     clients = [wire.client(b"GET /slow HTTP/1.0\r\n\r\n") for _ in range(3)]
     eventually(lambda: proxy.stats().requests_open == 3)
     RELEASE.set()
@@ -295,7 +295,7 @@ def test_too_many_open_files_are_not_the_fault_of_the_backend(
         limit = min(set(range(1000)) - used) + 1  # room for the client's connection alone
         resource.prlimit(process.pid, resource.RLIMIT_NOFILE, (limit, limit))
         assert get(address).startswith("503 ")
-    assert "does not answer" not in capfd.readouterr().err
+    assert "is unhealthy" not in capfd.readouterr().err
 
 
 class Picky(RoundRobin[str]):
