@@ -107,13 +107,13 @@ class Proxy:
 
         After `timeout` seconds, or when the task is canceled, the connections of the remaining requests are closed.
         """
-        until = time.monotonic() + timeout
+        began = time.monotonic()
         async with self._starting:
             proxy = self._running
         try:
             if proxy is not None:
                 proxy._refuse_more()
-                while proxy.stats().requests_open and proxy._counters() and time.monotonic() < until:  # noqa: ASYNC110 - the proxy's thread never calls Python
+                while proxy._is_busy(began) and time.monotonic() < began + timeout:  # noqa: ASYNC110 - the proxy's thread never calls Python
                     await asyncio.sleep(POLL_INTERVAL)
         finally:
             await self._end()
