@@ -177,7 +177,7 @@ class Behind(Error):
 
 @dataclass(frozen=True, slots=True)
 class Bootstrapped(Error):
-    """The journal is not empty, or the initial membership is invalid."""
+    """The write-ahead log is not empty, or the initial membership is invalid."""
 
     _words = "this member has a cluster already"
 
@@ -205,7 +205,7 @@ class Stale(Error):
 
 @dataclass(frozen=True, slots=True)
 class Halted(Error):
-    """The member has stopped for good.
+    """The member has stopped permanently.
 
     Attributes
     ----------

@@ -183,7 +183,7 @@ class Discard(Event):
 
 @dataclass(frozen=True, slots=True)
 class Halted(Event):
-    """The member has stopped for good: its journal belongs to another member or is inconsistent.
+    """The member has stopped permanently: its write-ahead log belongs to another member or is inconsistent.
 
     Attributes
     ----------

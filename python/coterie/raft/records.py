@@ -1,4 +1,4 @@
-"""A record in the journal of a Raft member.
+"""A record in the write-ahead log of a Raft member.
 
 Examples
 --------
@@ -27,7 +27,7 @@ __all__ = [
 
 
 class Record:
-    """A record in the journal of a Raft member: the base of every record.
+    """A record in the write-ahead log of a Raft member: the base of every record.
 
     Examples
     --------
@@ -44,7 +44,7 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class Identity(Record):
-    """The first record of a journal: which member of which cluster the journal belongs to.
+    """The first record of a write-ahead log: which member of which cluster the write-ahead log belongs to.
 
     Attributes
     ----------
@@ -94,7 +94,7 @@ class Append(Record):
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint(Record):
-    """A record that replaces all earlier records of the journal.
+    """A record that replaces all earlier records of the write-ahead log.
 
     Attributes
     ----------

@@ -48,7 +48,7 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Bootstrap(Request):
-    """Start a new cluster with these members. The member's journal must be empty.
+    """Start a new cluster with these members. The member's write-ahead log must be empty.
 
     Every member that gets this request must get the same membership.
 
