@@ -107,6 +107,9 @@ def test_a_full_backend_queues_instead_of_overflowing_to_one_that_fails_its_chec
     checks = {"check": "/health", "check_host": "site", "check_status": 200}
     proxy = wire.start(lambda _: servers[:2], requests=1, queue_timeout=3600, **checks)
     eventually(lambda: f"{servers[1]} is unhealthy (/health answers 301)" in caplog.text)
+    # Until the other backend has passed its first check, both take turns.
+    eventually(lambda: {get(proxy.address) for _ in range(3)} == {servers[0]})
+    eventually(lambda: proxy.stats().requests_open == 0)
     clients = [wire.client(b"GET /slow HTTP/1.0\r\n\r\n") for _ in range(3)]
     eventually(lambda: proxy.stats().requests_open == 3)
     RELEASE.set()

@@ -254,7 +254,7 @@ def test_another_failure_is_not_what_is_shrunk_to() -> None:
 
     with pytest.raises(coterie.InvariantViolated, match="late") as raised:
         test()
-    assert "to 1 and " in "".join(raised.value.__notes__)
+    assert "-> 1; seconds" in "".join(raised.value.__notes__)
 
 
 def test_replay_of_a_function_raises_what_it_raised() -> None:
@@ -362,7 +362,7 @@ def test_a_test_that_runs_its_world_in_pieces_shrinks_to_a_shorter_time() -> Non
         test()
     report = "".join(raised.value.__notes__)
     assert "shrunk (faults: 1 -> 1; seconds: 30.000 -> " in report
-    shorter = re.search(r"to 1 and (\S+) s in", report)
+    shorter = re.search(r"seconds: \S+ -> (\S+)\) in", report)
     assert shorter is not None
     assert float(shorter[1]) < 2.0
 
