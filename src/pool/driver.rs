@@ -149,6 +149,8 @@ pub struct Pool {
     dispatcher_until: AtomicU64,
     host: Box<dyn PoolHost>,
     threads: Mutex<Vec<JoinHandle<()>>>,
+    /// Held by the thread that waits for the end of these.
+    joining: Mutex<()>,
     /// The process that made the pool. A forked child has none of the pool's threads.
     owner: i32,
 }
@@ -221,6 +223,7 @@ impl Pool {
             dispatcher_until: AtomicU64::new(0),
             host,
             threads: Mutex::new(Vec::new()),
+            joining: Mutex::new(()),
             owner: system::process_id(),
         }))
     }

@@ -3,7 +3,7 @@
 
 use std::os::fd::RawFd;
 use std::sync::Mutex;
-use std::thread::JoinHandle;
+use std::thread::{JoinHandle, ThreadId};
 
 use coterie_macros::shielded;
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
@@ -17,8 +17,10 @@ use crate::pool::system;
 /// the thread while it sleeps, so that a check whether this process may fork does not find it.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(in super::super) struct PoolListener {
-    /// The thread, and a channel that is disconnected when the thread ends.
-    alive: Mutex<Option<(Receiver<()>, JoinHandle<()>)>>,
+    /// A channel that is disconnected when the thread has left Python. Any number of threads can wait for that.
+    alive: Receiver<()>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+    id: ThreadId,
     owner: i32,
 }
 
@@ -39,29 +41,26 @@ impl PoolListener {
             Python::attach(|_| drop(callback));
         };
         let thread = std::thread::Builder::new().name("coterie-listen".into()).spawn(listen)?;
-        Ok(Self { alive: Mutex::new(Some((alive, thread))), owner: system::process_id() })
+        let id = thread.thread().id();
+        Ok(Self { alive, thread: Mutex::new(Some(thread)), id, owner: system::process_id() })
     }
 
     /// Waits at most `timeout` seconds for the thread to end; returns whether it has. The thread does not
     /// wait for itself.
     fn join(&self, py: Python<'_>, timeout: f64) -> PyResult<bool> {
         // A forked child does not have the thread.
-        if system::process_id() != self.owner {
+        if system::process_id() != self.owner || std::thread::current().id() == self.id {
             return Ok(true);
         }
-        let Some((alive, thread)) = guard::attached(py, &self.alive, Option::take)? else {
-            return Ok(true);
-        };
-        if thread.thread().id() == std::thread::current().id() {
-            return Ok(true);
-        }
+        // Every caller waits, not only the first: the interpreter would crash if it exited under the thread.
         let timeout = Instant::from_seconds(timeout) - Instant::ZERO;
-        if py.detach(|| alive.recv_timeout(timeout)) == Err(RecvTimeoutError::Timeout) {
-            guard::attached(py, &self.alive, |kept| *kept = Some((alive, thread)))?;
+        if py.detach(|| self.alive.recv_timeout(timeout)) == Err(RecvTimeoutError::Timeout) {
             return Ok(false);
         }
-        // Python's own machinery has reported a panic already.
-        let _ = py.detach(|| thread.join());
+        if let Some(thread) = guard::attached(py, &self.thread, Option::take)? {
+            // Python's own machinery has reported a panic already.
+            let _ = py.detach(|| thread.join());
+        }
         Ok(true)
     }
 }

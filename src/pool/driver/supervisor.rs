@@ -1,6 +1,7 @@
 //! Detects that workers have ended, cleans up after them and starts replacements; ends all workers when the
 //! pool stops.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, PoisonError};
@@ -13,6 +14,11 @@ use crate::pool::system::{self, Signal};
 /// How often an arena that is in use returns its free memory to the operating system. Memory that is reused
 /// sooner needs no new pages.
 const TICK: Duration = Duration::from_secs(5);
+
+thread_local! {
+    /// Whether this is the supervisor or the dispatcher of a pool.
+    static IS_POOL_THREAD: Cell<bool> = const { Cell::new(false) };
+}
 
 /// Decides when to return the arena's free memory to the operating system.
 #[derive(Default)]
@@ -83,6 +89,10 @@ impl Pool {
     /// Waits until the pool's two threads have ended. To be called after the pool has stopped; a thread does
     /// not wait for itself.
     pub fn join_threads(&self) {
+        // A second caller must wait as long as the first, which has the handles: it may be about to end the interpreter.
+        // A pool's own thread must not, because the first caller may be waiting for it.
+        let _turn =
+            (!IS_POOL_THREAD.get()).then(|| self.joining.lock().unwrap_or_else(PoisonError::into_inner));
         let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
         let own = std::thread::current().id();
         for thread in threads.into_iter().filter(|thread| thread.thread().id() != own) {
@@ -94,6 +104,7 @@ impl Pool {
     /// Runs the body of one of the pool's threads. A panic makes the pool fail. Returns whether there was
     /// none.
     fn guarded(&self, body: fn(&Self)) -> bool {
+        IS_POOL_THREAD.set(true);
         let has_returned = catch_unwind(AssertUnwindSafe(|| body(self))).is_ok();
         if !has_returned {
             self.fail(PoolFailure::CannotStart("one of its threads panicked; please report it".to_owned()));

@@ -175,7 +175,7 @@ impl Backends {
         }
         // The slot of a removed backend may go to another one, which must not be avoided in its place.
         self.update_doubts(|doubts| {
-            doubts.retain(|(slot, _), address| is_same(in_service.get(slot), address))
+            doubts.retain(|(slot, _), address| is_same(in_service.get(slot), address));
         });
         // A backend may have been added, or have come back, which ends no request.
         self.freed.notify_waiters();

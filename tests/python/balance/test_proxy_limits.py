@@ -73,7 +73,7 @@ def test_a_connection_that_is_never_idle_yields_to_a_waiting_client(
 
 def test_an_added_backend_gets_no_request_before_it_passes_the_check(wire: Wire) -> None:
     added = Wire(wire.stack)  # never answers its check
-    proxy = wire.start(RoundRobin, check="/health")
+    proxy = wire.start(RoundRobin, check="/health", connect_timeout=3600)
 
     def serve_until(path: bytes) -> None:
         line = b""

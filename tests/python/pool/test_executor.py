@@ -27,7 +27,7 @@ import pytest
 from waiting import TIMEOUT, eventually, state_of, wait_for_file
 
 import coterie
-from coterie import Executor, StoppedError, TaskTimeoutError, WorkerDiedError
+from coterie import Executor, StoppedError, TaskTimeoutError, WorkerDiedError, _coterie
 from coterie._pool import cpus, executor as executors, runtime
 
 METHODS = ["fork", "spawn", "forkserver"]
@@ -687,3 +687,20 @@ with Executor(2) as executor, Executor(2):
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False
     )
     assert (done.stdout, done.stderr) == ("changed\n", "")
+
+
+def test_each_thread_that_joins_the_listener_waits_for_it() -> None:
+    """A dropped executor is joined in the background and at exit. An exit under the listener crashes."""
+    entered, may_leave = threading.Event(), threading.Event()
+    readable, writable = os.pipe()
+    listener = _coterie.PoolListener(readable, lambda: bool(entered.set() or not may_leave.wait(TIMEOUT)))
+    os.close(writable)
+    assert entered.wait(TIMEOUT)
+    with concurrent.futures.ThreadPoolExecutor(1) as threads:
+        first = threads.submit(listener.join, TIMEOUT)
+        try:
+            assert [listener.join(0.05) for _ in range(3)] == [False] * 3
+        finally:
+            may_leave.set()
+        assert (first.result(), listener.join(TIMEOUT)) == (True, True)
+    os.close(readable)

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import refused, text
-from coterie._cluster.client.connections import Connection
+from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.mapping import KeyValue
@@ -388,7 +388,7 @@ class Service(Follower):
         balancers, self._balancers = self._balancers, []
         if not balancers:
             return
-        if not (OPERATORS_WAIT and isinstance(self._core, Connection)):
+        if not OPERATORS_WAIT or origin_of(self._core) is None:
             warnings.warn(
                 f"after a fork, this balancer no longer follows the service {self._name!r}; "
                 "create it in the child, or from a client of coterie.connect",
