@@ -233,7 +233,7 @@ fn rot_is_told_with_its_file_its_place_and_a_way_out() {
     assert_eq!(
         error.to_string(),
         "0000000000000001.wal is damaged at byte 32, where there should be a batch, because a later one is there; remove this member from \
-         the cluster and add it again with an empty folder, or restore the file"
+         the cluster and add it again with an empty directory, or restore the file"
     );
 }
 
