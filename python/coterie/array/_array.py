@@ -45,8 +45,6 @@ def _operator(name: str, ufunc: np.ufunc, is_reflected: bool = False) -> _Operat
         if not elementwise.is_operand(other):
             return NotImplemented
         operands = (other, self) if is_reflected else (self, other)
-        if dask.takes_over([other]):
-            return ufunc(*dask.as_dask(operands))
         return elementwise.apply(ufunc, *operands)
 
     method.__name__, method.__qualname__ = name, f"Array.{name}"
@@ -68,8 +66,6 @@ class _UnlessHidden:
         if array is None:
             return self._method
         xarray_hooks.install()  # xarray makes this test for each array that it takes
-        if xarray_hooks.hides_array_function():
-            raise AttributeError("__array_function__")
         return MethodType(self._method, array)
 
 
@@ -332,11 +328,10 @@ class Array(base.BaseArray):
 
     # ── The array API standard ──────────────────────────────────────────────────────────────────────────────────────
 
-    @property
-    def __array_namespace__(self) -> Callable[..., ModuleType]:
-        if xarray_hooks.hides_namespace():
-            raise AttributeError("__array_namespace__")
-        return _namespace
+    def __array_namespace__(self, api_version: str | None = None) -> ModuleType:
+        if api_version not in (None, "2021.12", "2022.12", "2023.12", standard.__array_api_version__):
+            raise ValueError(f"version {api_version!r} of the array API standard is not supported")
+        return standard
 
     @property
     def device(self) -> str:
@@ -672,7 +667,7 @@ class Array(base.BaseArray):
     to_dask_dataframe = dask.to_dask_dataframe
     name = _name = property(dask.token)
     __class__ = property(dask.apparent_class)
-    __dask_graph__ = dask.graph
+    __dask_graph__ = dask.tasks
     __dask_keys__ = dask.keys
     __dask_layers__ = dask.layers
     __dask_tokenize__ = dask.token
@@ -684,12 +679,6 @@ class Array(base.BaseArray):
 
 
 base.register_array_class(Array)
-
-
-def _namespace(api_version: str | None = None) -> ModuleType:
-    if api_version not in (None, "2021.12", "2022.12", "2023.12", standard.__array_api_version__):
-        raise ValueError(f"version {api_version!r} of the array API standard is not supported")
-    return standard
 
 
 def _unpickled(expression: bytes) -> Array:

@@ -24,7 +24,6 @@ from coterie.array._interop import xarray as manager, xarray_hooks
 sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
 from xarray_samples import chunked, computed_too_early, holds, weather
 
-pytest.importorskip("xarray", minversion="2026.12")  # earlier releases call Dask in more places
 pytestmark = pytest.mark.filterwarnings("ignore")
 
 
@@ -205,11 +204,11 @@ def test_equal_lazy_coordinates_are_not_computed(monkeypatch: pytest.MonkeyPatch
     assert "height" in (t.copy(deep=True) + t.T.T + t[:, 1:]).coords
 
 
-def test_a_lazy_mask_selects_but_cannot_drop() -> None:
-    t = xr.DataArray(np.arange(6.0), dims="x").chunk(x=2, chunked_array_type="coterie")
-    assert t[t > 2].values.tolist() == [3, 4, 5]
-    with pytest.raises(KeyError, match="compute"):
-        t.where(t > 2, drop=True)
+def test_a_lazy_mask_selects_and_drops() -> None:
+    t = xr.DataArray(np.arange(6.0), {"x": np.arange(6)}).chunk(x=2, chunked_array_type="coterie")
+    for picked in (t[t > 2], t.where(t > 2, drop=True)):
+        assert isinstance(picked.data, da.Array)
+        assert picked.values.tolist() == picked.x.values.tolist() == [3, 4, 5]
 
 
 def test_two_lists_are_not_expanded_and_other_chunks_stay() -> None:
@@ -241,16 +240,9 @@ def test_index_arrays_along_axes_of_their_own_select_as_in_numpy(key: Any) -> No
     assert picked.shape == elements[key].shape
 
 
-def test_an_earlier_xarray_loads_dates_with_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
-    # Such a release lacks this name in its private module, and calls Dask there.
-    monkeypatch.delattr("xarray.core.accessor_dt.get_chunked_array_type")
-    with pytest.warns(UserWarning, match="loads the whole variable"):
-        assert evaluate("d.dt.month", "coterie").data[0] == 1
-
-
 def test_an_xarray_that_was_not_tested_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(xr, "__version__", "2099.1.0.dev3")
-    monkeypatch.setattr(xarray_hooks, "_guarded", lambda write: write)  # it is wrapped once
+    monkeypatch.setattr(xarray_hooks, "_wrap", lambda path, _: getattr(xr, path))  # it has none of the names
     with pytest.warns(UserWarning, match=r"not tested with xarray 2099\.1"):
         xarray_hooks._install.__wrapped__()
 

@@ -15,7 +15,7 @@ import threading
 import types
 import uuid
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from itertools import pairwise
 from typing import Any, cast
 
@@ -26,7 +26,7 @@ from coterie.array._core import calls, chunking, running
 from coterie.array._core.base import Array, is_same, map_arrays
 from coterie.array._core.masks import is_masked, parts_of
 from coterie.array._core.unresolved import AwaitsElements, promise
-from coterie.array._interop import dask_tasks, xarray_hooks
+from coterie.array._interop import dask_tasks
 from coterie.array._routines import creation
 from coterie.array._routines.blocks import blockwise, call_blocks, fitting, promised
 from coterie.array._routines.masking import make
@@ -217,11 +217,6 @@ def is_array_class(kind: type) -> bool:
     return kind.__name__ == "Array" and kind.__module__.startswith("dask.array")
 
 
-def takes_over(operands: Sequence[Any]) -> bool:
-    """Whether to leave an operation to Dask: xarray combines its arrays, which flox and `map_blocks` return, with ours."""
-    return any(is_array_class(type(one)) for one in operands) and xarray_hooks.is_within_xarray()
-
-
 def as_dask(things: Any) -> Any:
     """Convert the arrays among arguments to Dask's."""
     return map_arrays(to_dask_array, things)
@@ -362,11 +357,6 @@ def tasks(x: Array) -> Any:
     from dask.highlevelgraph import HighLevelGraph, MaterializedLayer  # noqa: PLC0415 - only Dask asks for this
 
     return HighLevelGraph({token(x): MaterializedLayer(_Tasks(x))}, {token(x): set()})
-
-
-def graph(x: Array) -> Any:
-    """Return the tasks that compute an array; None where xarray must not take it for one of Dask's."""
-    return None if xarray_hooks.hides_dask_graph() else tasks(x)
 
 
 def optimize(tasks: Any, keys: Any, **_: Any) -> Any:

@@ -35,8 +35,6 @@ def ufunc(ufunc: np.ufunc, method: str, inputs: tuple[Any, ...], settings: dict[
     """Call a method of a NumPy ufunc on chunked arrays, as `__array_ufunc__` has to."""
     if not all(map(elementwise.is_operand, inputs)):
         return NotImplemented
-    if dask.takes_over(inputs) and "out" not in settings:
-        return getattr(ufunc, method)(*dask.as_dask(inputs), **settings)
     if method == "at":
         return _change(ufunc.at, inputs, settings)
     if method in ("__call__", "outer"):

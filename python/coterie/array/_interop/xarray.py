@@ -108,11 +108,6 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
         """The module with the functions for these arrays."""
         return _Functions(da.__name__)
 
-    def is_chunked_array(self, data: Any) -> bool:
-        # flox and `xarray.map_blocks` return arrays of Dask, which a data set then has beside ours.
-        is_beside_ours = dask.is_array_class(type(data)) and xarray_hooks.is_checking_others()
-        return is_beside_ours or isinstance(data, da.Array)
-
     def chunks(self, data: da.Array) -> Any:
         return data.chunks
 

@@ -1,39 +1,40 @@
-"""What xarray's chunk manager interface has no place for. All of it relies on xarray's private names.
+"""What xarray's chunk manager interface has no place for.
 
-xarray keeps many operations lazy only for collections of Dask, which these arrays are. In a few places it then needs
-another answer, and nothing but the caller tells those apart. It also empties a file before it calls a chunk manager,
-so its methods that write are wrapped. docs/array-compatibility.md lists these places for users.
+To xarray, these arrays are always collections of Dask. The functions of xarray that would then mistreat them are
+wrapped, and each wrapper changes a call only if it has one of these arrays. docs/array-compatibility.md lists them.
 """
 
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import functools
 import inspect
-import itertools
+import pkgutil
 import re
 import sys
-import traceback
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Sequence
 from importlib import import_module
-from types import FrameType
+from types import ModuleType
 from typing import Any
 
+import numpy as np
+
+from coterie.array._core.base import Array
+from coterie.array._interop import dask
 from coterie.array._io import locations
 
 # The first and the last release of xarray with which this module was tested, as year and month.
 TESTED = (2025, 6), (2026, 12)
-# Before 2026.12 these functions would bring in arrays of Dask, which xarray could not combine with ours.
-_EARLIER = ("_dask_or_eager_func", "Dataset.interp")
-# Modules that only pass on a question about an array.
-_ASKING = frozenset(
-    {"xarray.namedarray.utils", "xarray.namedarray.pycompat", "xarray.namedarray.daskmanager"}
-)
+
+# The arguments of xarray's own reductions of groups.
+_OF_XARRAY = {"ddof", "dim", "fill_value", "func", "keep_attrs", "min_count", "numeric_only", "q", "skipna"}
+_Function = Callable[..., Any]
 
 
 def install() -> None:
-    """Prepare xarray for these arrays, if it is loaded. Nothing changes for an object without them."""
+    """Prepare xarray for these arrays, if it is loaded."""
     if hasattr(sys.modules.get("xarray"), "Dataset"):
         _install()
 
@@ -43,14 +44,28 @@ def _install() -> None:
     with contextlib.suppress(ImportError):
         import_module("dask")  # xarray looks for lazy arrays only once Dask is loaded
     xarray = sys.modules["xarray"]
+    release = tuple(map(int, re.findall(r"\d+", xarray.__version__)[:2]))
+    wrappers: dict[str, _Function] = {
+        "xarray.namedarray.parallelcompat:get_chunked_array_type": _chunk_manager,
+        "xarray.compat.array_api_compat:get_array_namespace": _namespace,
+        "xarray.ufuncs:_walk_array_namespaces": _collect_namespaces,
+        "xarray.core.indexing:as_indexable": _indexable,
+        "xarray.core.indexing:NdArrayLikeIndexingAdapter._vindex_get": _select_points,
+        "xarray:Variable._validate_indexers": _check_indexers,
+        "xarray.core.variable:_broadcast_compat_data": _operands,
+        "xarray.computation.apply_ufunc:apply_variable_ufunc": _apply_ufunc,
+        "xarray.core.groupby:GroupBy._flox_reduce": _reduce_groups,
+        f"{xarray.save_mfdataset.__module__}:to_netcdf": _write,
+    }
     for kind in ("DataArray", "Dataset", "DataTree"):
-        owner = getattr(xarray, kind, None)
-        for name in ("to_netcdf", "to_zarr") if owner is not None else ():
-            setattr(owner, name, _guarded(getattr(owner, name)))
-    # `save_mfdataset` is imported by name, so the function through which it writes each file is wrapped.
-    module = sys.modules[xarray.save_mfdataset.__module__]
-    vars(module)["to_netcdf"] = _guarded(module.to_netcdf)
-    if not TESTED[0] <= _release() <= TESTED[1]:
+        wrappers |= {f"xarray:{kind}.to_netcdf": _write, f"xarray:{kind}.to_zarr": _write}
+    if release < (2026, 12):
+        wrappers["xarray.core.duck_array_ops:sliding_window_view"] = _windows
+    is_tested = TESTED[0] <= release <= TESTED[1]
+    for path, wrapper in wrappers.items():
+        with contextlib.suppress(*(() if is_tested else (ImportError, AttributeError))):
+            _wrap(path, wrapper)
+    if not is_tested:
         first, last = (f"{year}.{month}" for year, month in TESTED)
         warnings.warn(
             f"Coterie is not tested with xarray {xarray.__version__}, only with {first} to {last}. Selections may "
@@ -60,29 +75,121 @@ def _install() -> None:
         )
 
 
-def _release() -> tuple[int, ...]:
-    return tuple(map(int, re.findall(r"\d+", sys.modules["xarray"].__version__)[:2]))
+@functools.cache
+def _wrap(path: str, wrapper: _Function, is_imported_elsewhere: bool = True) -> None:
+    """Replace the function or method at ``module:name`` by a wrapper, which gets the original as its first argument."""
+    place, name = re.split(r"[:.](?=\w+$)", path)
+    owners = [pkgutil.resolve_name(place)]
+    original = getattr(owners[0], name)
+
+    @functools.wraps(original)
+    def wrapped(*args: Any, **settings: Any) -> Any:
+        return wrapper(original, *args, **settings)
+
+    if is_imported_elsewhere:
+        modules = [one for one in list(sys.modules.values()) if type(one) is ModuleType]
+        owners += [one for one in modules if vars(one).get(name) is original]
+    for owner in owners:
+        setattr(owner, name, wrapped)
 
 
-def _guarded(write: Callable[..., Any]) -> Callable[..., Any]:
-    signature = inspect.signature(write)
+def _chunk_manager(choose: _Function, /, *arrays: Any) -> Any:
+    """Choose the manager of the first chunked array. Dask's claims ours, too, and xarray refuses two claims."""
+    first = next((one for one in arrays if isinstance(one, Array) or dask.is_array_class(type(one))), None)
+    if isinstance(first, Array):
+        return sys.modules["xarray.namedarray.parallelcompat"].guess_chunkmanager("coterie")
+    return choose(*[one for one in arrays if not isinstance(one, Array)])
 
-    @functools.wraps(write)
-    def checked(*args: Any, **settings: Any) -> Any:
-        call = signature.bind(*args, **settings)
-        call.apply_defaults()
-        given = call.arguments
-        if given.get("mode") == "w":
-            data, target, *_ = given.values()
-            # A netCDF file is emptied whole, whichever group is written.
-            group = given.get("group") if write.__name__ == "to_zarr" else None
-            options = given.get("kwargs", given).get("storage_options")
-            for variable in _variables(data):
-                # Unlike `data`, `_data` does not load a variable that has no chunks.
-                locations.refuse_to_replace(variable._data, target, group, options)
-        return write(*args, **settings)
 
-    return checked
+def _namespace(choose: _Function, /, *arrays: Any) -> Any:
+    """Make xarray call NumPy's functions, as for Dask's arrays: the array API standard has too few."""
+    return choose(*[one for one in arrays if not isinstance(one, Array)])
+
+
+def _collect_namespaces(collect: _Function, /, thing: Any, namespaces: Any) -> Any:
+    """Do the same for `xarray.ufuncs`."""
+    return namespaces if isinstance(thing, Array) else collect(thing, namespaces)
+
+
+def _indexable(adapt: _Function, /, array: Any) -> Any:
+    """Index by NumPy's rules. With Dask's, xarray would take ``x[[0, 1], [2, 3]]`` for an outer selection."""
+    if isinstance(array, Array):
+        return sys.modules["xarray.core.indexing"].NdArrayLikeIndexingAdapter(array)
+    return adapt(array)
+
+
+def _select_points(select: _Function, /, adapter: Any, indexer: Any) -> Any:
+    """Allow the lazy indices of `idxmax` and `idxmin`, which xarray passes only to Dask's arrays."""
+    if isinstance(adapter.array, Array) and any(isinstance(one, Array) for one in indexer.tuple):
+        return adapter.array.vindex[indexer.tuple]
+    return select(adapter, indexer)
+
+
+def _check_indexers(check: _Function, /, variable: Any, key: Sequence[Any]) -> Any:
+    """Load a lazy mask, which xarray would refuse: the shape of the selection depends on it."""
+    for one in key:
+        if isinstance(getattr(one, "_data", None), Array) and one.dtype == bool and one.ndim == 1:
+            one.load()
+    return check(variable, key)
+
+
+def _of_one_kind(operands: Sequence[Any]) -> Any:
+    """Leave an operation to Dask if it has one of Dask's arrays, such as the result of `xarray.map_blocks`."""
+    if any(dask.is_array_class(type(one)) for one in operands):
+        return tuple(dask.to_dask_array(one) if isinstance(one, Array) else one for one in operands)
+    return operands
+
+
+def _operands(broadcast: _Function, /, *variables: Any) -> Any:
+    return _of_one_kind(broadcast(*variables))
+
+
+def _apply_ufunc(apply: _Function, function: _Function, /, *args: Any, **settings: Any) -> Any:
+    has_ours = any(isinstance(getattr(one, "_data", one), Array) for one in args)
+    if not has_ours or settings.get("dask") != "allowed":
+        return apply(function, *args, **settings)
+    return apply(lambda *operands: function(*_of_one_kind(operands)), *args, **settings)
+
+
+def _reduce_groups(reduce: _Function, groups: Any, /, **arguments: Any) -> Any:
+    """Take over flox's part of a reduction, unless the call has options for flox."""
+    chunked = [one._data for one in _variables(groups._original_obj) if one.chunks is not None]
+    is_ours = [isinstance(one, Array) for one in chunked]
+    if chunked and all(is_ours) and arguments["func"] == "median" and arguments.get("method") == "blockwise":
+        del arguments["method"]  # xarray's default, with which it would sort the elements first
+    has_fill_value = "fill_value" in arguments and arguments["func"] not in ("first", "last")
+    if not any(is_ours) or has_fill_value or not arguments.keys() <= _OF_XARRAY:
+        return reduce(groups, **arguments)
+    from coterie.array._interop import flox  # noqa: PLC0415 - it imports xarray
+
+    _wrap("flox.xarray:groupby_reduce", flox.groupby_reduce, is_imported_elsewhere=False)
+    context = contextvars.copy_context()
+    context.run(flox.reduction.set, arguments)
+    return context.run(reduce, groups, **arguments)
+
+
+def _windows(view: _Function, /, array: Any, window_shape: Any, axis: Any = None, **settings: Any) -> Any:
+    """Keep an earlier xarray from calling Dask's `sliding_window_view`, which fails on these arrays."""
+    if not isinstance(array, Array):
+        return view(array, window_shape, axis, **settings)
+    settings.pop("automatic_rechunk", None)  # as xarray does for other arrays than Dask's
+    return np.lib.stride_tricks.sliding_window_view(array, window_shape, axis, **settings)
+
+
+def _write(write: _Function, /, *args: Any, **settings: Any) -> Any:
+    """Refuse to replace a source. xarray empties the target before it calls a chunk manager."""
+    call = inspect.signature(write).bind(*args, **settings)
+    call.apply_defaults()
+    given = call.arguments
+    if given.get("mode") == "w":
+        data, target, *_ = given.values()
+        # A netCDF file is emptied whole, whichever group is written.
+        group = given.get("group") if write.__name__ == "to_zarr" else None
+        options = given.get("kwargs", given).get("storage_options")
+        for variable in _variables(data):
+            # Unlike `data`, `_data` does not load a variable that has no chunks.
+            locations.refuse_to_replace(variable._data, target, group, options)
+    return write(*args, **settings)
 
 
 def _variables(data: Any) -> list[Any]:
@@ -91,114 +198,3 @@ def _variables(data: Any) -> list[Any]:
         return [data.variable, *data.coords.variables.values()]
     parts = data.subtree if hasattr(type(data), "subtree") else [data]
     return [variable for part in parts for variable in part.variables.values()]
-
-
-def hides_dask_graph() -> bool:
-    """For `__dask_graph__`: whether the caller has to take the array for something else than Dask's."""
-    # Between here and xarray are `__dask_graph__` and Dask's `is_dask_collection`.
-    asker = _asker(sys._getframe(2).f_back)
-    if asker is None or not _is_xarray(asker):
-        return False
-    name = asker.f_code.co_qualname.partition(".<locals>")[0]
-    if name == "get_chunked_array_type":
-        # It refuses an array that two chunk managers claim. But if it has chosen Dask's for the first array, that has
-        # to take the others, too.
-        return asker.f_code.co_name != "<genexpr>"
-    if name == "as_indexable":
-        # It would take `x[[0, 1], [2, 3]]` for an outer selection. But idxmax and idxmin index by a lazy array, which
-        # xarray does only to Dask's.
-        callers = itertools.islice(traceback.walk_stack(asker), 4)
-        return all(frame.f_code.co_name != "_calc_idxminmax" for frame, _ in callers)
-    if name == "Variable._validate_indexers":
-        # A lazy mask can select, but `where(drop=True)` would fail on its unknown length: xarray's refusal says why.
-        return not any(frame.f_code.co_name == "where" and _is_xarray(frame) for frame in _frames())
-    if name in _EARLIER:
-        return _release() < (2026, 12)
-    return _calls_dask_itself(asker) or _avoids_flox(asker)
-
-
-def _calls_dask_itself(asker: FrameType) -> bool:
-    """Whether an earlier release of xarray would pass the array to functions of Dask, which fail on it; warn if so."""
-    if asker.f_globals["__name__"] == "xarray.core.accessor_dt":
-        operation, module = ".dt", asker.f_globals
-    elif asker.f_code.co_qualname == "push" and "dask_array_ops" in asker.f_globals:
-        operation, module = "ffill or bfill", vars(asker.f_globals["dask_array_ops"])
-    else:
-        return False
-    if "get_chunked_array_type" in module:
-        return False
-    warnings.warn(
-        f"{operation} loads the whole variable; to keep it lazy: pip install 'xarray>=2026.7'", stacklevel=1
-    )
-    return True
-
-
-def hides_array_function() -> bool:
-    """For `__array_function__`: without it, xarray reduces groups itself and does not call flox."""
-    asker = _asker(sys._getframe(2))
-    return asker is not None and _avoids_flox(asker)
-
-
-def hides_namespace() -> bool:
-    """For `__array_namespace__`: with it, xarray would refuse to select points; it uses NumPy's functions instead."""
-    return _is_xarray(sys._getframe(2))
-
-
-def is_checking_others() -> bool:
-    """For the chunk manager: whether xarray has chosen it for one array, and asks if it takes the others, too."""
-    asker = sys._getframe(2)
-    return asker.f_code.co_qualname == "get_chunked_array_type.<locals>.<genexpr>"
-
-
-def is_within_xarray() -> bool:
-    """Whether a function of xarray is running on this thread."""
-    return any(map(_is_xarray, _frames()))
-
-
-def _avoids_flox(asker: FrameType) -> bool:
-    """Whether xarray is deciding on flox, for a reduction of groups that it can do without.
-
-    flox would compute with Dask's scheduler, outside of any memory limit, and return an array of Dask.
-    """
-    if not asker.f_code.co_qualname.startswith("contains_only_chunked_or_numpy."):
-        return False
-    frames = (frame for frame, _ in traceback.walk_stack(asker))
-    method = next((frame for frame in frames if "self" in frame.f_locals), asker)
-    try:
-        return _is_same_without_flox(method.f_code.co_name, **dict(method.f_locals))
-    except (AttributeError, TypeError):  # another release of xarray
-        return False
-
-
-def _is_same_without_flox(name: str, /, self: Any, dim: Any = None, kwargs: Any = None, **_: Any) -> bool:
-    """Whether a method of xarray's groups gives the same result with and without flox."""
-    # Only flox takes lazy labels and options such as `method="cohorts"`. In the other cases it orders the dimensions
-    # differently.
-    if self._by_chunked or kwargs or len(self.groupers) > 1 or name.startswith("cum"):
-        return False
-    grouped = set(self.groupers[0].group.dims)
-    if dim is ... and hasattr(self._original_obj, "data_vars"):
-        return False
-    if dim is not None and dim is not ... and ({dim} if isinstance(dim, str) else set(dim)) != grouped:
-        return False
-    # The two count differently in a group without elements, and in a variable without the grouped dimension.
-    has_empty = self.encoded.unique_coord.size != self.encoded.full_index.size
-    variables = getattr(self._original_obj, "data_vars", {}).values()
-    has_constant = any(not grouped <= set(one.dims) for one in variables)
-    if has_empty and has_constant:
-        return False
-    return not (has_empty or has_constant) or name in ("max", "mean", "median", "min", "sum")
-
-
-def _asker(frame: FrameType | None) -> FrameType | None:
-    while frame is not None and frame.f_globals.get("__name__") in _ASKING:
-        frame = frame.f_back
-    return frame
-
-
-def _frames() -> Iterator[FrameType]:
-    return (frame for frame, _ in traceback.walk_stack(sys._getframe()))
-
-
-def _is_xarray(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).startswith("xarray.")

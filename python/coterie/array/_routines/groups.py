@@ -203,8 +203,10 @@ class _Groups:
 
         ahead = list(range(x.ndim - 1))
         chunks, codes = (*x.chunks[:-1], (self._count,)), creation.from_array(self._codes)
-        if (runs := self._runs(x)) is not None:
-            cuts, span = runs
+        cuts, runs = calls.block_cuts(x), group_runs(x, -1, self._codes)
+        # Otherwise every piece has a total for every group, which takes long for many short groups.
+        if runs and np.diff(runs[1]).max() <= 4 * np.diff(cuts[-1]).max():
+            cuts[-1], span = [*runs[0], self._count], (x.ndim - 1, runs[1])
             inputs = [(x, [*ahead, span]), (codes, [span])]
             return calls.on_blocks(fold_run, f"{self._func} of groups", inputs, cuts, x.dtype, chunks)
         return calls.in_pieces(
@@ -218,19 +220,20 @@ class _Groups:
             joining=name,
         )
 
-    def _runs(self, x: Array) -> tuple[list[list[int]], Any] | None:
-        """Return blocks of whole groups, and the elements of each, if the groups are short and follow each other.
 
-        Otherwise every piece has a total for every group, which takes long for many groups.
-        """
-        known = np.flatnonzero(self._codes >= 0)
-        codes = self._codes[known]
-        if x.size <= calls.PIECE or not known.size or np.any(codes[1:] < codes[:-1]):
-            return None
-        cuts = calls.block_cuts(x)
-        # A block begins with the group that the first element after a cut belongs to.
-        firsts = np.unique(codes[np.minimum(np.searchsorted(known, cuts[-1][:-1]), len(known) - 1)])
-        bounds = [*known[np.searchsorted(codes, firsts)].tolist(), int(known[-1]) + 1]
-        if np.diff(bounds).max() > 4 * np.diff(cuts[-1]).max():
-            return None
-        return [*cuts[:-1], [0, *firsts[1:].tolist(), self._count]], (x.ndim - 1, list(pairwise(bounds)))
+def group_runs(
+    x: Array, axis: int, codes: np.ndarray[Any, Any]
+) -> tuple[list[int], list[tuple[int, int]]] | None:
+    """Divide an axis into blocks of whole groups, and return the first group and the range of each block.
+
+    Return None unless the groups follow each other.
+    """
+    known = np.flatnonzero(codes >= 0)
+    codes = codes[known]
+    if x.size <= calls.PIECE or not known.size or np.any(codes[1:] < codes[:-1]):
+        return None
+    # A block begins with the group that the first element after a cut belongs to.
+    cuts = calls.block_cuts(x)[axis]
+    firsts = np.unique(codes[np.minimum(np.searchsorted(known, cuts[:-1]), len(known) - 1)])
+    bounds = [*known[np.searchsorted(codes, firsts)].tolist(), int(known[-1]) + 1]
+    return [0, *firsts[1:].tolist()], list(pairwise(bounds))

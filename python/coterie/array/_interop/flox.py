@@ -1,0 +1,108 @@
+"""xarray's reductions of groups, which it passes to flox.
+
+flox would compute them with Dask's scheduler, outside of any memory limit. Instead, each of a few groups gets xarray's
+own reduction, which streams. Many groups are one operation, in which flox reduces blocks of whole groups.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import functools
+import math
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import pandas as pd
+import xarray as xr
+from xarray.core import duck_array_ops
+
+from coterie.array._core import calls, chunking
+from coterie.array._core.base import Array
+from coterie.array._routines import creation, shapes
+from coterie.array._routines.groups import group_runs
+
+FEW_GROUPS = 400  # enough for the days of a year
+# The arguments of xarray's reduction that is being built. flox does not pass all of them on.
+reduction: contextvars.ContextVar[dict[str, Any]] = contextvars.ContextVar("reduction")
+
+
+def groupby_reduce(flox_reduce: Callable[..., Any], x: Any, /, *by: Any, **settings: Any) -> Any:
+    """As flox's function of this name, for xarray: each label in `by` is the number of a group, or -1."""
+    arguments = reduction.get(None)
+    is_in_memory = all(isinstance(one, np.ndarray) for one in by)
+    if not (arguments and isinstance(x, Array) and is_in_memory and len(settings["axis"]) == by[0].ndim):
+        return flox_reduce(x, *by, **settings)
+    counts = [len(groups) for groups in settings["expected_groups"]]
+    has_group = functools.reduce(np.logical_and, (one >= 0 for one in by))
+    codes = np.full(has_group.shape, -1)
+    present, codes[has_group] = np.unique(
+        np.ravel_multi_index(by, counts, "clip")[has_group], return_inverse=True
+    )
+    # The only axis along which the labels differ, if there is one.
+    axis = int(np.argmax(codes.shape)) - codes.ndim if max(codes.shape) == codes.size else None
+    # flox takes NaT for a number, and has other rules than xarray for complex numbers and text.
+    if x.dtype.kind in "biuf" and x.size and (axis is None or len(present) > FEW_GROUPS):
+        reduce = functools.partial(flox_reduce, **settings | {"isbin": False, "method": None})
+        result = _in_blocks(reduce, x, codes, axis)
+    else:
+        if axis is None:
+            codes, axis = np.broadcast_to(codes, x.shape[-codes.ndim :]).ravel(), -1
+            x = shapes.reshape(x, (*x.shape[: -by[0].ndim], codes.size))
+        groups = (_take(x, axis, np.flatnonzero(codes == code)) for code in range(len(present)))
+        result = shapes.stack(
+            [_reduced(one, codes.ndim, arguments, settings["min_count"]) for one in groups], -1
+        )
+    if len(present) < math.prod(counts):
+        dims = [*map(str, range(result.ndim - 1)), "group"]
+        result = xr.DataArray(result, {"group": present}, dims).reindex(group=range(math.prod(counts))).data
+    return shapes.reshape(result, (*result.shape[:-1], *counts)), *settings["expected_groups"]
+
+
+def _reduced(group: Array, ndim: int, arguments: dict[str, Any], min_count: int | None) -> Any:
+    """Apply xarray's reduction to the last axes of one group."""
+    variable, func = xr.Variable([*map(str, range(group.ndim))], group), arguments["func"]
+    dims = variable.dims[-ndim:]
+    options = {name: arguments[name] for name in ("skipna", "ddof", "q") if name in arguments}
+    if func in ("first", "last"):
+        return variable.reduce(getattr(duck_array_ops, func), dims[0], **options).data
+    result = getattr(variable.astype(int) if func == "quantile" and group.dtype == bool else variable, func)(
+        dim=dims, **options
+    )
+    is_masked = min_count and func in ("count", "prod", "sum")
+    return (result.where(variable.count(dims) >= min_count) if is_masked else result).data
+
+
+def _in_blocks(reduce: Callable[..., Any], x: Array, codes: Any, axis: int | None) -> Array:
+    """Apply flox to blocks of whole groups. These are whole lines, unless the groups follow each other."""
+
+    def apply(_block: Any, region: Any, blocks: list[Any]) -> Any:
+        first, end = region[-1]
+        with np.errstate(all="ignore"):
+            numbers = np.maximum(blocks[1] - first, -1)
+            return reduce(blocks[0], numbers, expected_groups=(pd.RangeIndex(end - first),))[0]
+
+    sample = apply((), [(0, 1)], [np.ones((1,) * x.ndim, x.dtype), np.zeros((1,) * codes.ndim, int)])
+    kept, count = x.ndim - codes.ndim, int(codes.max()) + 1
+    added = sample.shape[: -1 - kept]  # the axis of several quantiles
+    spans: list[Any] = [None] * codes.ndim
+    firsts, longest = [0], x
+    if axis is not None and (runs := group_runs(x, axis, codes.ravel())):
+        firsts, ranges = runs
+        spans[axis] = (len(added) + kept, ranges)
+        longest = _take(x, axis, range(np.diff(ranges).max()))
+    inputs = [(x, [*range(len(added), len(added) + kept), *spans]), (creation.from_array(codes), spans)]
+    cuts = [
+        *([0, one] for one in added),
+        *calls.block_cuts(longest, range(kept, x.ndim))[:kept],
+        [*firsts, count],
+    ]
+    chunks = [*zip(added), *x.chunks[:kept], chunking.uniform(count, math.ceil(count / len(firsts)))]
+    return calls.on_blocks(apply, "reduction of groups", inputs, cuts, sample.dtype, chunks)
+
+
+def _take(x: Array, axis: int, positions: Any) -> Array:
+    """Select ascending positions along an axis, which counts from the end."""
+    is_run = positions[-1] - positions[0] < len(positions)
+    key = slice(positions[0], positions[-1] + 1) if is_run else positions
+    return x[..., key, *(slice(None),) * (-axis - 1)]
