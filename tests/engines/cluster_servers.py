@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import secrets
 import shutil
 import signal
 import socket
@@ -122,6 +123,10 @@ class DaskServer(ClusterServer):
         program = f"{before}; from distributed.cli.dask_worker import main; main()"
         usual = ["--host=127.0.0.1", "--dashboard-address=127.0.0.1:0", "--no-dashboard", "--nthreads=1"]
         return self._run("-c", program, f"tcp://127.0.0.1:{self._port}", *usual, "--memory-limit=0", *options)
+
+
+# Ray 2.61 starts a head only with an access token. The head and its clients take it from the environment.
+os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))
 
 
 class RayServer(ClusterServer):
