@@ -16,6 +16,7 @@ sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
 from xarray_samples import computed_too_early, holds, weather
 
 pytest.importorskip("flox")
+pytest.importorskip("xarray", minversion="2026.7")
 pytestmark = pytest.mark.filterwarnings("ignore")
 
 GROUPS = [
@@ -56,8 +57,10 @@ def test_groups_are_lazy_and_have_the_results_of_flox(groups, few, monkeypatch):
     monkeypatch.setattr(calls, "PIECE", 1000)
     lazy = sample().chunk(time=25, lat=4, chunked_array_type="coterie").assign_coords(region=sample().region)
     for reduction in REDUCTIONS:
-        # With all dimensions, flox refuses a variable that lacks one. Its maximum of no booleans is True, not nan.
-        program = f"ds.drop_vars({ {'mean(...)': ['height'], 'max()': ['is_wet']}.get(reduction, []) }).{groups}.{reduction}"
+        # With all dimensions, flox refuses a variable that lacks one. For an empty group of integers or booleans, its
+        # maximum and its first element are not nan; the last test here has those.
+        unfit = {"mean(...)": ["height"], "max()": ["is_wet"], "first()": ["is_wet", "rain"]}
+        program = f"ds.drop_vars({unfit.get(reduction, [])}).{groups}.{reduction}"
         try:
             expected = eval(program, {"ds": sample()})
         except (NotImplementedError, TypeError, ValueError):

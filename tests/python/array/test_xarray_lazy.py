@@ -24,6 +24,7 @@ from coterie.array._interop import xarray as manager, xarray_hooks
 sys.path.append(str(Path(__file__).parent))  # tests are files, not a package
 from xarray_samples import chunked, computed_too_early, holds, weather
 
+pytest.importorskip("xarray", minversion="2026.7")  # earlier releases call Dask in more places
 pytestmark = pytest.mark.filterwarnings("ignore")
 
 
@@ -238,6 +239,11 @@ def test_index_arrays_along_axes_of_their_own_select_as_in_numpy(key: Any) -> No
     picked = (da.from_array(elements, 2) + 1)[key]
     np.testing.assert_array_equal(picked.compute(), elements[key] + 1, strict=True)
     assert picked.shape == elements[key].shape
+
+
+def test_for_an_earlier_xarray_dates_are_loaded_with_a_warning() -> None:
+    with pytest.warns(UserWarning, match="load the whole variable"):
+        assert xarray_hooks._loaded(type, da.ones(2)) is np.ndarray
 
 
 def test_an_xarray_that_was_not_tested_gets_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any
 
 import numpy as np
-import pandas as pd
+import pandas as pd  # type: ignore[import-untyped]
 import xarray as xr
 from xarray.core import duck_array_ops
 
@@ -59,7 +59,7 @@ def groupby_reduce(flox_reduce: Callable[..., Any], x: Any, /, *by: Any, **setti
     return shapes.reshape(result, (*result.shape[:-1], *counts)), *settings["expected_groups"]
 
 
-def _reduced(group: Array, ndim: int, arguments: dict[str, Any], min_count: int | None) -> Any:
+def _reduced(group: Array, ndim: int, arguments: dict[str, Any], min_count: Any) -> Any:
     """Apply xarray's reduction to the last axes of one group."""
     variable, func = xr.Variable([*map(str, range(group.ndim))], group), arguments["func"]
     dims = variable.dims[-ndim:]

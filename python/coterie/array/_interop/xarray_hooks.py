@@ -45,22 +45,24 @@ def _install() -> None:
         import_module("dask")  # xarray looks for lazy arrays only once Dask is loaded
     xarray = sys.modules["xarray"]
     release = tuple(map(int, re.findall(r"\d+", xarray.__version__)[:2]))
-    wrappers: dict[str, _Function] = {
-        "xarray.namedarray.parallelcompat:get_chunked_array_type": _chunk_manager,
-        "xarray.compat.array_api_compat:get_array_namespace": _namespace,
-        "xarray.ufuncs:_walk_array_namespaces": _collect_namespaces,
-        "xarray.core.indexing:as_indexable": _indexable,
-        "xarray.core.indexing:NdArrayLikeIndexingAdapter._vindex_get": _select_points,
-        "xarray:Variable._validate_indexers": _check_indexers,
-        "xarray.core.variable:_broadcast_compat_data": _operands,
-        "xarray.computation.apply_ufunc:apply_variable_ufunc": _apply_ufunc,
-        "xarray.core.groupby:GroupBy._flox_reduce": _reduce_groups,
-        f"{xarray.save_mfdataset.__module__}:to_netcdf": _write,
-    }
+    wrappers: dict[str, _Function] = {}
+    wrappers["xarray.namedarray.parallelcompat:get_chunked_array_type"] = _chunk_manager
+    wrappers["xarray.compat.array_api_compat:get_array_namespace"] = _namespace
+    wrappers["xarray.ufuncs:_walk_array_namespaces"] = _collect_namespaces
+    wrappers["xarray.core.indexing:as_indexable"] = _indexable
+    wrappers["xarray.core.indexing:NdArrayLikeIndexingAdapter._vindex_get"] = _select_points
+    wrappers["xarray:Variable._validate_indexers"] = _check_indexers
+    wrappers["xarray.core.variable:_broadcast_compat_data"] = _operands
+    wrappers["xarray.computation.apply_ufunc:apply_variable_ufunc"] = _apply_ufunc
+    wrappers["xarray.core.groupby:GroupBy._flox_reduce"] = _reduce_groups
+    wrappers[f"{xarray.save_mfdataset.__module__}:to_netcdf"] = _write
     for kind in ("DataArray", "Dataset", "DataTree"):
-        wrappers |= {f"xarray:{kind}.to_netcdf": _write, f"xarray:{kind}.to_zarr": _write}
+        wrappers[f"xarray:{kind}.to_netcdf"] = wrappers[f"xarray:{kind}.to_zarr"] = _write
     if release < (2026, 12):
         wrappers["xarray.core.duck_array_ops:sliding_window_view"] = _windows
+    if release < (2026, 7):
+        wrappers["xarray.core.accessor_dt:_get_date_field"] = _loaded
+        wrappers["xarray.core.duck_array_ops:push"] = _loaded
     is_tested = TESTED[0] <= release <= TESTED[1]
     for path, wrapper in wrappers.items():
         with contextlib.suppress(*(() if is_tested else (ImportError, AttributeError))):
@@ -174,6 +176,17 @@ def _windows(view: _Function, /, array: Any, window_shape: Any, axis: Any = None
         return view(array, window_shape, axis, **settings)
     settings.pop("automatic_rechunk", None)  # as xarray does for other arrays than Dask's
     return np.lib.stride_tricks.sliding_window_view(array, window_shape, axis, **settings)
+
+
+def _loaded(function: _Function, /, array: Any, *args: Any, **settings: Any) -> Any:
+    """Keep an earlier xarray from passing the array to Dask, which fails in `ffill` and misreads missing dates."""
+    if isinstance(array, Array):
+        message = (
+            "ffill, bfill and .dt load the whole variable; to keep it lazy: pip install 'xarray>=2026.7'"
+        )
+        warnings.warn(message, stacklevel=1)
+        array = array.compute()
+    return function(array, *args, **settings)
 
 
 def _write(write: _Function, /, *args: Any, **settings: Any) -> Any:

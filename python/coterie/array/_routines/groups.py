@@ -207,7 +207,7 @@ class _Groups:
         # Otherwise every piece has a total for every group, which takes long for many short groups.
         if runs and np.diff(runs[1]).max() <= 4 * np.diff(cuts[-1]).max():
             cuts[-1], span = [*runs[0], self._count], (x.ndim - 1, runs[1])
-            inputs = [(x, [*ahead, span]), (codes, [span])]
+            inputs: list[tuple[Array, list[Any]]] = [(x, [*ahead, span]), (codes, [span])]
             return calls.on_blocks(fold_run, f"{self._func} of groups", inputs, cuts, x.dtype, chunks)
         return calls.in_pieces(
             fold,
