@@ -1,45 +1,58 @@
 """Bags on a cluster. Their tasks become a graph, and the stored results stay on the workers as pickles.
 
-Each stream is a value of the graph, and costs the cluster about a millisecond. A shuffle has one stream for
-each pair of partitions, so the graph is interrupted there. Once the sizes are known, the streams travel in
-bundles.
+The graph is interrupted after the senders of each shuffle. Their sizes decide how their bundles are regrouped, and
+their checksums reveal a sender that gives other elements when it is computed again.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 import operator
 import pickle
 import traceback
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
 from coterie._pool.progress import Watcher
 from coterie._pool.remote import graph
-from coterie.bag import _csv, _elements as each, _keys as keys, _sorting as sorting, _tasks as tasks
+from coterie.bag import _bundles as bundles, _csv, _elements as each, _tasks as tasks
 from coterie.bag._explained import operation
+from coterie.bag._local import Run
 from coterie.bag._plans import even_cuts
-from coterie.bag._sharing import in_order
 from coterie.bag._tasks import Call, Held, Piece, Stored, Task, call, leaves
 
-# The most streams of a shuffle that travel one by one.
-_DIRECT = 32
-# The bytes that a task divides into bundles, or collects from them.
-_BUNDLED = 1 << 25
+T = TypeVar("T")
 
-# The bytes that a task has stored, the elements that it has skipped, and its warnings.
-Report = tuple[int, tasks.Skipped, list[str]]
+# The bytes that a task regroups, unless that is more than this share of its memory.
+_BUNDLED, _BUNDLED_SHARE = 1 << 25, 1 / 32
+# How often a computation starts over because the input of a shuffle has changed.
+_RESTARTS = 2
+
+# The elements that a task has skipped, and its warnings.
+Report = tuple[tasks.Skipped, list[str]]
 
 
-class ClusterRun(tasks.Run):
+class _Column(NamedTuple):
+    """The bundles that have a range of streams, in the order of their senders."""
+
+    start: int
+    end: int
+    sources: Sequence[graph.Source]
+    sizes: Sequence[int]
+    #: Only for the senders' own bundles. Regrouping gives the same each time.
+    checksums: Sequence[int] = ()
+
+
+class ClusterRun(Run):
     """One computation on a cluster."""
 
     def __init__(self, engine: graph.Engine, budget: int, progress: bool | Watcher) -> None:
         super().__init__(None, budget, shares_files=False)
         self._engine, self._progress = engine, progress
-        # In a shuffle with bundles, the first sender has the streams of all, and the others have none.
-        self._streams: dict[Task, list[graph.Source]] = {}
+        # For each stream of a task an expression, whose leaves are held on the workers.
+        self._streams: dict[Task, list[Any]] = {}
         self._names: dict[Task, str] = {}
         self._reports: list[graph.Output] = []
         # By the ids of the arguments, which are kept so that no id is reused.
@@ -48,11 +61,16 @@ class ClusterRun(tasks.Run):
 
     def results(self, expressions: Sequence[Any], *, one_by_one: bool = False) -> Iterator[Any]:
         remote = list(filter(tasks.needs_workers, expressions))
-        self._finish(remote)
-        handles, _ = self._run(
-            [self._task(*task, _result) for task in self._named(remote)], waits=not one_by_one
-        )
-        values = self._fetched(handles, 1 if one_by_one else 16 * self._engine.size)
+
+        def begin() -> Iterator[Any]:
+            handles = self._run(
+                [self._task(*task, _result) for task in self._named(remote)], waits=not one_by_one
+            )
+            if one_by_one:
+                return self._fetched(handles, 1)
+            return iter(list(self._fetched(handles, 16 * self._engine.size)))
+
+        values = self._attempted(remote, begin)
         for expression in expressions:
             yield next(values) if tasks.needs_workers(expression) else expression
 
@@ -68,15 +86,15 @@ class ClusterRun(tasks.Run):
 
     def prepared(self, expressions: Sequence[Any]) -> list[Any]:
         self._keeps_all = True
-        self._finish(expressions)
-        self._run([])
+        self._attempted(expressions, lambda: self._run([]))
         return list(map(self._bound, expressions))
 
     def stored(self, expressions: Sequence[Any]) -> list[Any]:
-        self._finish(expressions)
-        named = self._named([call(tasks.alone, part) for part in expressions])
-        handles, _ = self._run([self._outputs(name, part, 1)[0] for name, part in named])
-        return list(map(Held, handles))
+        def store() -> list[graph.Handle]:
+            named = self._named([call(tasks.alone, part) for part in expressions])
+            return self._run([self._outputs(name, part, 1)[0] for name, part in named])
+
+        return list(map(Held, self._attempted(expressions, store)))
 
     def failed(self, error: BaseException) -> None:
         # A notebook keeps the last error, whose traceback would keep the values on the workers.
@@ -85,74 +103,121 @@ class ClusterRun(tasks.Run):
         for raised in (error, error.__context__ or error):  # the second is the cluster's own
             traceback.clear_frames(raised.__traceback__)
 
+    def _attempted(self, expressions: Sequence[Any], last_step: Callable[[], T]) -> T:
+        """Run the tasks that expressions need, and then a last step. Start over if the input of a shuffle changes."""
+        # After an earlier call, the caller may have elements that would not fit those of a new shuffle.
+        restarts = 0 if self._names else _RESTARTS
+        while True:
+            try:
+                self._finish(expressions)
+                return last_step()
+            except bundles.ChangedError as error:
+                if not restarts:
+                    raise
+                restarts -= 1
+                self.failed(error)
+                self._names.clear()
+
     def _run(
         self, sources: Sequence[graph.Source], later: Iterable[Any] = (), *, waits: bool = True
-    ) -> tuple[list[graph.Handle], dict[graph.Task, int]]:
-        """Run the graph for some values, and for the streams that `later` expressions need.
-
-        Return the handles of the values, and the bytes of each task that has a report.
-        """
+    ) -> list[graph.Handle]:
+        """Run the graph for some values, and for the streams that `later` expressions need."""
         if not self._keeps_all:
             needed = {leaf.task for leaf in leaves(later) if type(leaf) is Piece}
             self._streams = {task: streams for task, streams in self._streams.items() if task in needed}
         reports, self._reports = self._reports, []
-        kept = list(itertools.chain(*self._streams.values()))
         # Another graph would compute these streams again, with other elements if functions draw random numbers.
+        kept = {leaf: None for leaf in leaves(itertools.chain(*self._streams.values())) if type(leaf) is Held}
         with tasks.located():
-            handles = self._engine.start([*reports, *kept, *sources])
+            handles = self._engine.start([*reports, *(held.source for held in kept), *sources])
             self._engine.wait(handles if waits else handles[: len(reports)], self._progress)
-        rest = iter(handles[len(reports) :])
-        for streams in self._streams.values():
-            streams[:] = itertools.islice(rest, len(streams))
-        sizes = map(self._note, self._engine.fetch(handles[: len(reports)]))
-        return list(rest), {report.task: size for report, size in zip(reports, sizes, strict=True)}
+        for held, handle in zip(kept, handles[len(reports) :], strict=False):
+            held.source = handle
+        for report in self._engine.fetch(handles[: len(reports)]):
+            self._note(report)
+        return handles[len(reports) + len(kept) :]
 
-    def _note(self, report: Report) -> int:
-        size, skipped, warnings = report
-        self._skipped |= skipped
-        self._warnings |= dict.fromkeys(warnings)
-        return size
+    def _note(self, report: Report) -> None:
+        self._skipped |= report[0]
+        self._warnings |= dict.fromkeys(report[1])
 
     def _finish(self, expressions: Iterable[Any]) -> None:
-        """Add the tasks that expressions need to the graph, and run it up to the last large shuffle."""
+        """Add the tasks that expressions need to the graph, and run it up to the last shuffle."""
         expressions = list(expressions)
-        shuffles = _large_shuffles(expressions, self._streams)
         steps = list(tasks.steps(expressions, self._streams))
         while steps:
-            due = [task for task in steps.pop() if task not in self._names]
-            senders = {task: None for first in due for task in shuffles.get(first, ())}
-            sent: dict[Task, graph.Task] = {}
-            for task, (name, expression) in zip(
-                due, self._named([task.expression for task in due]), strict=True
-            ):
+            due = [
+                (task, one) for task in steps.pop() if task not in self._names for one in tasks.senders(task)
+            ]
+            sent = defaultdict[Task, list[graph.Task]](list)
+            for (task, _), (name, expression) in zip(due, self._named([one for _, one in due]), strict=True):
                 self._names[task] = name
-                if task in senders:
-                    sent[task] = self._task(name, expression, _together, outputs=2)
-                    self._reports.append(sent[task][1])
+                if task.expression.function in (tasks.alone, each.accumulated):
+                    self._streams[task] = list(map(Held, self._outputs(name, expression, task.count)))
                 else:
-                    self._streams[task] = self._outputs(name, expression, task.count)
+                    sent[task].append(self._task(name, expression, _sent, outputs=2))
             if sent:
                 later = [task.expression for step in steps for task in step if task not in self._names]
-                self._shuffle(sent, [shuffles[task] for task in due if task in shuffles], expressions + later)
+                self._shuffle(self._send(sent, expressions + later), expressions + later)
 
-    def _shuffle(self, sent: dict[Task, graph.Task], shuffles: list[list[Task]], later: list[Any]) -> None:
-        """Run the senders of shuffles, and add the tasks that bring their streams together, without unpickling."""
-        handles, sizes = self._run([task[0] for task in sent.values()], later)
-        held = dict(zip(sent, handles, strict=True))
-        for senders in shuffles:
-            name, count = f"{self._names[senders[0]]}-shuffle", senders[0].count
-            width = max(self._engine.size, sum(sizes[sent[task]] for task in senders) // _BUNDLED + 1)
-            cuts = even_cuts(count, min(width, count))
-            bundles = [
-                graph.Task(
-                    name, _bundled, cuts, [held[task] for task in senders[start:end]], outputs=len(cuts) - 1
-                )
-                for start, end in itertools.pairwise(even_cuts(len(senders), min(width, len(senders))))
-            ]
-            self._streams |= {task: [] for task in senders}
-            for index, (start, end) in enumerate(itertools.pairwise(cuts)):
-                column = graph.Task(name, _collected, [task[index] for task in bundles], outputs=end - start)
-                self._streams[senders[0]] += [column[stream] for stream in range(end - start)]
+    def _send(self, sent: dict[Task, list[graph.Task]], later: list[Any]) -> list[tuple[Task, _Column]]:
+        """Run the senders of shuffles, and return their bundles."""
+        senders = list(itertools.chain(*sent.values()))
+        handles = self._run([sender[output] for output in (0, 1) for sender in senders], later)
+        outcomes = zip(handles, self._engine.fetch(handles[len(senders) :]), strict=False)
+        columns, versions = [], dict[Any, int]()
+        for task, own in sent.items():
+            rows = []
+            for sender, (handle, (size, checksum, inputs, report)) in zip(own, outcomes, strict=False):
+                # Senders must agree on what they share, such as the bounds of a sort.
+                if list(map(versions.setdefault, sender.args[1], inputs)) != inputs:
+                    raise bundles.ChangedError
+                self._note(report)
+                rows.append((handle, size, checksum))
+            self._streams[task] = [None] * task.count
+            columns.append((task, _Column(0, task.count, *zip(*rows, strict=True))))
+        return columns
+
+    def _shuffle(self, columns: list[tuple[Task, _Column]], later: list[Any]) -> None:
+        """Regroup bundles in rounds, until each column is a single stream or is small enough for one task.
+
+        Each round but the last runs at once. The next one is planned with its sizes, because they may be very uneven:
+        with sorted input, each sender has elements for only one stream.
+        """
+        limit, spread = min(_BUNDLED, self._engine.memory * _BUNDLED_SHARE), self._engine.size
+        while columns:
+            unfinished = []
+            for task, (start, end, sources, sizes, checksums) in columns:
+                name, ranges = f"{self._names[task]}-shuffle", min(math.ceil(sum(sizes) / limit), end - start)
+                width = min(max(bundles.fan_out(ranges), spread), end - start, bundles.FAN_OUT)
+                cuts = [start + cut for cut in even_cuts(end - start, width)]
+                parts = [
+                    graph.Task(
+                        name, bundles.regrouped, cuts, list(sources[run]), checksums[run], outputs=width + 1
+                    )
+                    for run in bundles.batched(sizes, min(limit, sum(sizes) / spread * 1.25))
+                ]
+                for index, (first, last) in enumerate(itertools.pairwise(cuts)):
+                    column = _Column(first, last, [part[index] for part in parts], ())
+                    if width < ranges:
+                        unfinished.append((task, column, [part[width] for part in parts], index))
+                    else:
+                        self._streams[task][first:last] = _streams_of(name, column)
+            columns, spread = self._measured(unfinished, later) if unfinished else [], 1
+
+    def _measured(self, unfinished: list[Any], later: list[Any]) -> list[tuple[Task, _Column]]:
+        """Run a round of a shuffle, and return its columns without their empty bundles."""
+        reports = list({report: None for _, _, own, _ in unfinished for report in own})
+        handles = self._run(
+            [*reports, *(one for _, column, _, _ in unfinished for one in column.sources)], later
+        )
+        sizes = dict(zip(reports, self._engine.fetch(handles[: len(reports)]), strict=True))
+        remaining, columns = iter(handles[len(reports) :]), []
+        for task, column, own, index in unfinished:
+            parts = [(next(remaining), sizes[report][index]) for report in own]
+            sources, lengths = zip(*[part for part in parts if part[1]] or parts[:1], strict=True)
+            columns.append((task, column._replace(sources=sources, sizes=lengths)))
+        return columns
 
     def _outputs(self, name: str, expression: Call, count: int) -> list[graph.Source]:
         """Add a task to the graph, and return its streams."""
@@ -200,11 +265,8 @@ class ClusterRun(tasks.Run):
 
     def _bound(self, expression: Any) -> Any:
         if type(expression) is Piece:
-            return Held(self._streams[expression.task][expression.stream])
-        if type(expression) is not Call:
-            return expression
-        args = tuple(arg for arg in expression.args if type(arg) is not Piece or self._streams[arg.task])
-        return expression._replace(args=args).changed(self._bound)
+            return self._streams[expression.task][expression.stream]
+        return expression.changed(self._bound) if type(expression) is Call else expression
 
     def _sharing(self, expressions: list[Any]) -> list[Any]:
         """Take arguments out of the expressions that have them in common, so that they are pickled once."""
@@ -233,15 +295,13 @@ class ClusterRun(tasks.Run):
         return list(map(changed, expressions)) if calls else expressions
 
 
-def _large_shuffles(expressions: list[Any], done: dict[Task, Any]) -> dict[Task, list[Task]]:
-    """Return the senders of each shuffle that has many streams, under the first of them."""
-    shuffles = {}
-    for node in in_order(expressions, done)[0]:
-        senders = [arg.task for arg in node.args if type(arg) is Piece] if type(node) is Call else []
-        is_large = len(senders) > 1 and senders[0].count > 1 and len(senders) * senders[0].count > _DIRECT
-        if is_large and senders[0].expression.function in (keys.scatter, sorting.ranges):
-            shuffles[senders[0]] = senders
-    return shuffles
+def _streams_of(name: str, column: _Column) -> list[Call]:
+    """Return an expression for each stream of a column. Several streams are collected first, so that they travel once."""
+    start, end, sources, *_ = column
+    if end - start > 1 and len(sources) > 1:
+        sources = [graph.Task(name, bundles.collected, list(sources), start, end)]
+    held = list(map(Held, sources))
+    return [call(bundles.stream, index, *held) for index in range(start, end)]
 
 
 def _has_remarks(expression: Any) -> bool:
@@ -260,8 +320,8 @@ def _reported(work: tuple[Any, int], inputs: list[Any]) -> list[Any]:
     """Return the streams of an expression, and then a report."""
     warnings: list[str] = []
     extents, skipped = tasks.work(inputs, None, work[1], call(tasks.store, work[0]), warnings)
-    streams = [Stored(None, stream) for stream in extents]
-    return [*streams, (sum(stream.size for stream in streams), skipped, warnings)]
+    # A stream that was passed on unchanged may be a view of a bundle.
+    return [*(Stored(None, list(map(bytes, stream))) for stream in extents), (skipped, warnings)]
 
 
 def _several(work: tuple[Any, int], inputs: list[Any]) -> list[Any]:
@@ -272,29 +332,18 @@ def _single(work: tuple[Any, int], inputs: list[Any]) -> Any:
     return _reported(work, inputs)[0]
 
 
-def _together(work: tuple[Any, int], inputs: list[Any]) -> list[Any]:
+def _sent(work: tuple[Any, int], inputs: list[Any]) -> list[Any]:
+    """Return the bundle of a sender; and its size, its checksum, the checksums of the inputs, and a report."""
     *streams, report = _reported(work, inputs)
-    return [streams, report]
+    bundle = bundles.bundle_of((index, blob) for index, one in enumerate(streams) for blob in one.extents)
+    return [bundle, (len(bundle.data), bundles.checksum(bundle), list(map(bundles.checksum, inputs)), report)]
 
 
 def _result(work: tuple[Any, int], inputs: list[Any]) -> tuple[bytes, Report]:
     warnings: list[str] = []
     value, skipped = tasks.work(inputs, None, work[1], work[0], warnings)
     # Pickled here, because Dask and Ray would return arrays that are read-only.
-    return bytes(tasks.dump(value)), (0, skipped, warnings)
-
-
-def _collected(senders: list[list[Stored]]) -> list[Stored]:
-    """Join the first streams of all senders, the second ones, and so on."""
-    return [
-        Stored(None, [extent for stream in streams for extent in stream.extents])
-        for streams in zip(*senders, strict=True)
-    ]
-
-
-def _bundled(cuts: list[int], senders: list[list[Stored]]) -> list[list[Stored]]:
-    streams = _collected(senders)
-    return [streams[start:end] for start, end in itertools.pairwise(cuts)]
+    return bytes(tasks.dump(value)), (skipped, warnings)
 
 
 def _continued(function: each.Function, carry: Any, part: Any, is_later: bool) -> tuple[list[Any], list[Any]]:

@@ -9,7 +9,7 @@ from typing import Any
 
 from coterie.bag._keys import combined
 from coterie.bag._sharing import shared
-from coterie.bag._tasks import Call, Piece, Task, alone, needs_workers, steps
+from coterie.bag._tasks import Call, Piece, Task, alone, needs_workers, senders, steps
 
 # The operations that functions in expressions belong to.
 _OPERATIONS = {
@@ -59,7 +59,7 @@ def operation(expression: Any, names: Mapping[Task, str]) -> str:
 def explained(expressions: Iterable[Any]) -> str:
     """Return a line for each step: how many tasks there are, and what each does with its elements."""
     expressions = shared(expressions)
-    before = [[task.expression for task in tasks] for tasks in steps(expressions)]
+    before = [[one for task in tasks for one in senders(task)] for tasks in steps(expressions)]
     return "\n".join(
         f"{number}. {count} task{'s' * (count > 1)}: {text}"
         for number, step in enumerate([*reversed(before), expressions], 1)

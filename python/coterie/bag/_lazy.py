@@ -96,7 +96,7 @@ def compute(*args: Any, **settings: Unpack[Settings]) -> tuple[Any, ...]:
     memory_limit : int or str, default "1 GiB"
         The memory that all workers together may use for grouping, joining and sorting. Data beyond the limit
         goes to an unlinked temporary file in ``$TMPDIR`` or ``/var/tmp``. On a cluster, the default is at
-        least 256 MiB for each running task.
+        least 256 MiB for each running task, but at most a quarter of the memory that a worker has for it.
     progress : bool or callable, default False
         Whether to draw a progress bar for each step. See `coterie.Pool`.
     engine : str, Pool or distributed.Client, optional

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal
 
 from coterie.bag import _elements as each, _keys as keys, _sorting as sorting
-from coterie.bag._tasks import Call, Piece, Task, call, joined, once
+from coterie.bag._tasks import Call, Piece, Task, call, exchanged, joined, once
 
 # How many results are merged at a time.
 _SPLIT = 8
@@ -75,14 +75,10 @@ def sized(parts: Sequence[Any], sizes: Sequence[int], size: int) -> list[Call]:
 
 def shuffle(parts: Sequence[Any], merge: keys.Merge, count: int) -> list[Call]:
     """Bring the pairs of each key to one of `count` partitions, and merge their values."""
-    parts, starts = _senders(parts, count)
-    inputs = _exchange(
-        parts,
-        count,
-        starts,
-        lambda part, starts, again: call(keys.scatter, part, count, starts, is_packed=again),
+    task = Task(
+        call(exchanged, *(call(keys.scatter, part, count=count) for part in parts), is_packed=True), count
     )
-    return [call(keys.gather, merge, *pieces) for pieces in inputs]
+    return [call(keys.gather, merge, Piece(task, index)) for index in range(count)]
 
 
 def sort(parts: Sequence[Any], key: each.Function | None, reverse: bool, count: int) -> list[Call]:
@@ -91,41 +87,32 @@ def sort(parts: Sequence[Any], key: each.Function | None, reverse: bool, count: 
         return [call(sorting.ordered, key, reverse, *parts)]
     # A sample sort: samples of the partitions give the bounds of the new ones. Equal keys go to the same new
     # partition, in the order of the old ones, and each is sorted stably, so the whole sort is stable.
-    parts, starts = _senders(parts, count)
     parts = list(map(once, parts))
     cuts = once(call(sorting.cuts, count, *(once(call(sorting.sample, key, part)) for part in parts)))
-    inputs = _exchange(
-        parts,
-        count,
-        starts,
-        lambda part, starts, _: call(sorting.ranges, key, reverse, count, cuts, part, starts),
+    task = Task(
+        call(exchanged, *(call(sorting.ranges, key, reverse, count, cuts, part) for part in parts)), count
     )
-    return [call(sorting.ordered, key, reverse, call(joined, *pieces)) for pieces in inputs]
+    return [call(sorting.ordered, key, reverse, Piece(task, index)) for index in range(count)]
 
 
-def _senders(parts: Sequence[Any], count: int) -> tuple[Sequence[Any], Sequence[int]]:
-    """Return the inputs of the first round of an exchange, and the first new partition in each of its streams.
+def rounds(shuffle: Task) -> Iterator[list[Piece]]:
+    """Plan a shuffle for one machine, and yield the pieces of each new partition.
 
     A stream from each of n partitions to each of n others would take time and memory of n². So neighbors are joined,
     and many new partitions are reached in two rounds, of about √n streams for each task.
     """
+    count, (function, (*arguments, _), keywords, _) = shuffle.count, shuffle.expression.args[0]
+
+    def divided(part: Any, starts: Sequence[int], **more: Any) -> Task:
+        return Task(call(function, *arguments, part, starts=starts, **keywords, **more), len(starts))
+
     starts = even_cuts(count, count if count <= _FAN_OUT else math.isqrt(count))[:-1]
-    most = max(1, _STREAMS // len(starts))
-    return parts if len(parts) <= most else repartition(parts, most), starts
-
-
-def _exchange(
-    parts: Sequence[Any],
-    count: int,
-    starts: Sequence[int],
-    divide: Callable[[Any, Sequence[int], bool], Call],
-) -> Iterator[list[Piece]]:
-    """Yield the pieces of each new partition. `divide` gets elements, `starts`, and whether it is the second round."""
-    tasks = [Task(divide(part, starts, False), len(starts)) for part in parts]
+    parts, most = [sender.args[-1] for sender in shuffle.expression.args], max(1, _STREAMS // len(starts))
+    tasks = [divided(part, starts) for part in (parts if len(parts) <= most else repartition(parts, most))]
     for stream, (start, end) in enumerate(itertools.pairwise([*starts, count])):
         pieces = [Piece(task, stream) for task in tasks]
         if end - start == 1:
             yield pieces
         else:
-            second = Task(divide(call(joined, *pieces), range(start, end), True), end - start)
+            second = divided(call(joined, *pieces), range(start, end), **shuffle.expression.kwds)
             yield from ([Piece(second, index)] for index in range(end - start))

@@ -10,8 +10,9 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from coterie._base.sizes import parse_bytes
+from coterie.bag._local import Run
 from coterie.bag._sharing import in_order, inputs
-from coterie.bag._tasks import Held, Run, held
+from coterie.bag._tasks import Held, held
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ __all__ = ["Settings", "home", "running"]
 
 # The memory that all workers together may use for grouping, unless the user says something else.
 _MEMORY = 1 << 30
-# The least that each task on a cluster gets by default, since the workers may be hundreds.
+# The least that each task on a cluster gets by default if its worker has room, since the workers may be hundreds.
 _TASK_MEMORY = 1 << 28
 # How many times a partition is retried after its worker died.
 _RETRIES = 2
@@ -74,6 +75,9 @@ def running(expressions: Sequence[Any], /, **settings: Unpack[Settings]) -> Iter
             from coterie.bag._cluster import ClusterRun  # noqa: PLC0415 - few need it
 
             budget = max(memory // workers.size, _TASK_MEMORY if limit is None else 1 << 20)
+            if limit is None:
+                # Dask fills 70 % of a worker's memory with stored values, and kills the worker at 95 %.
+                budget = int(min(budget, workers.memory / 4))
             run = ClusterRun(workers, budget, settings.get("progress") or False)
         try:
             yield run

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import functools
 import itertools
 import os
 import pickle
@@ -19,17 +18,13 @@ import tempfile
 import threading
 import warnings
 import weakref
-from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from typing import IO, TYPE_CHECKING, Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 from coterie._pool.functions import Main, dump_by_name, dump_by_value
 
-if TYPE_CHECKING:
-    from coterie._pool.pool import Pool
-
 # A part of a stored stream: its pickle, or its offset in the file and its length.
-_Extent = bytes | tuple[int, int]
+_Extent = bytes | memoryview | tuple[int, int]
 # Pickles that are together shorter than this are not worth a file.
 _SMALL = 1 << 12
 # Linux writes at most about 2 GiB in one call, so pickles of half that size or more stay in memory.
@@ -38,7 +33,7 @@ _HUGE = 1 << 30
 _PICKLE = 1 << 20
 _NO_CALLS = frozenset[int]()
 # How many of the skipped elements are described.
-_REASONS = 3
+REASONS = 3
 #: For each number of `Skips` how many elements were left out, and why some of them.
 Skipped = dict[int, tuple[int, list[str]]]
 
@@ -93,6 +88,20 @@ class Slot(NamedTuple):
 def joined(*parts: Iterable[Any]) -> Iterator[Any]:
     """Return the elements of all parts. In an expression, a part is evaluated only when its elements are needed."""
     return itertools.chain.from_iterable(parts)
+
+
+def exchanged(*_senders: Any, **_second_round: Any) -> Any:
+    """Stand for a shuffle, as the expression of a task. Its streams are those of all senders, joined in order.
+
+    It is never called: one machine and a cluster each plan the exchange in their own way. A sender is a call whose
+    last argument is a partition. The keywords are for a sender that divides what another one has divided.
+    """
+    raise NotImplementedError
+
+
+def senders(task: Task) -> Sequence[Call]:
+    """Return the expressions that workers evaluate for a task."""
+    return task.expression.args if task.expression.function is exchanged else [task.expression]
 
 
 class _Here(threading.local):
@@ -198,7 +207,7 @@ def warn(message: str) -> None:
 def skip(error: Exception, number: int) -> None:
     """Count an element that is left out because a function raised this error."""
     count, reasons = here.skipped.get(number, (0, []))
-    if len(reasons) < _REASONS:
+    if len(reasons) < REASONS:
         location = "" if here.location is None else f" ({here.location()})"
         reasons.append(f"{type(error).__name__}: {error}{location}")
     here.skipped[number] = count + 1, reasons
@@ -363,7 +372,7 @@ class Stored:
     @property
     def size(self) -> int:
         """The number of bytes of its pickles."""
-        return sum(len(extent) if isinstance(extent, bytes) else extent[1] for extent in self.extents)
+        return sum(extent[1] if isinstance(extent, tuple) else len(extent) for extent in self.extents)
 
     def batches(self) -> Iterator[Iterable[Any]]:
         """Return the elements as they are stored, many at a time."""
@@ -375,10 +384,10 @@ class Stored:
         with contextlib.ExitStack() as stack:
             file = -1
             for extent in self.extents:
-                if not isinstance(extent, bytes) and file < 0:
+                if isinstance(extent, tuple) and file < 0:
                     file = os.open(str(self.file), os.O_RDONLY)
                     stack.callback(os.close, file)
-                yield extent if isinstance(extent, bytes) else _read(file, *extent)
+                yield _read(file, *extent) if isinstance(extent, tuple) else bytes(extent)
 
 
 class Held:
@@ -422,82 +431,7 @@ class Spill:
         self._file.close()
 
 
-# Running tasks
-
-
-class Run:
-    """One computation: its workers, and the results of the tasks that are done."""
-
-    def __init__(self, pool: Pool | None, budget: int, *, shares_files: bool = True) -> None:
-        self._pool, self._budget = pool, budget
-        self._file = Spill() if shares_files else None
-        self._done: dict[Task, list[Stored]] = {}
-        # By the number of a partition's `Skips`, because a partition may be computed several times.
-        self._skipped: Skipped = {}
-        self._warnings: dict[str, None] = {}
-
-    def results(self, expressions: Sequence[Any], *, one_by_one: bool = False) -> Iterator[Any]:  # noqa: ARG002 - a pool always does
-        """Evaluate expressions on the workers, and yield their values in order; `one_by_one` each as soon as it exists."""
-        if not any(map(needs_workers, expressions)):
-            yield from expressions
-            return
-        self._finish(expressions)
-        yield from self._values(expressions)
-
-    def prepared(self, expressions: Sequence[Any]) -> list[Any]:
-        """Run the tasks that expressions need, and return expressions that have their results instead."""
-        self._finish(expressions)
-        return list(map(self._bound, expressions))
-
-    def _values(self, expressions: Iterable[Any]) -> Iterator[Any]:
-        shared, expressions = _share([self._bound(each) for each in expressions])
-        worker = functools.partial(
-            work, shared, None if self._file is None else self._file.path, self._budget
-        )
-        values = (
-            map(worker, expressions)
-            if self._pool is None
-            else self._pool._imap_on_demand(worker, expressions)
-        )
-        with located():
-            for value, skipped in values:
-                self._skipped |= skipped
-                yield value
-
-    def stored(self, expressions: Sequence[Any]) -> list[Any]:
-        """Evaluate partitions, and store them."""
-        results = self.results([call(store, call(alone, expression)) for expression in expressions])
-        return [Stored(self._file, extents) for (extents,) in results]
-
-    def failed(self, error: BaseException) -> None:  # noqa: ARG002 - a cluster needs it
-        """Free the stored results of the tasks."""
-        self._done.clear()
-
-    def warn(self) -> None:
-        """Emit the workers' warnings, and report the number of skipped elements, if any."""
-        for message in self._warnings:
-            warnings.warn(message, stacklevel=4)
-        count = sum(skipped for skipped, _ in self._skipped.values())
-        if count:
-            reasons = [reason for _, some in self._skipped.values() for reason in some]
-            what = "1 element was" if count == 1 else f"{count} elements were"
-            text = "\n".join([f"{what} skipped:", *reasons[:_REASONS], *["…"] * (count > _REASONS)])
-            warnings.warn(text, stacklevel=4)
-
-    def _finish(self, expressions: Iterable[Any]) -> None:
-        """Run the tasks whose results these expressions need, after those that they need themselves."""
-        # A task may be on several levels. It runs on the deepest one, before everything that needs it.
-        for tasks in reversed(list(steps(expressions, self._done))):
-            due = [task for task in tasks if task not in self._done]
-            results = self._values([call(store, task.expression) for task in due])
-            for task, streams in zip(due, results, strict=True):
-                self._done[task] = [Stored(self._file, extents) for extents in streams]
-
-    def _bound(self, expression: Any) -> Any:
-        """Replace the pieces of tasks by their results."""
-        if type(expression) is Piece:
-            return self._done[expression.task][expression.stream]
-        return expression.changed(self._bound) if type(expression) is Call else expression
+# Searching expressions
 
 
 def needs_workers(expression: Any) -> bool:
@@ -524,21 +458,3 @@ def steps(expressions: Iterable[Any], done: Container[Task] = ()) -> Iterator[li
     ):
         yield tasks
         expressions = [task.expression for task in tasks]
-
-
-def _share(expressions: list[Any]) -> tuple[tuple[Any, ...], list[Any]]:
-    """Take the arguments that several expressions have out of them: functions, and large objects."""
-    objects = {id(leaf): leaf for leaf in leaves(expressions)}
-    # An argument counts once for each expression. They go by id, since many cannot be hashed.
-    seen = Counter(
-        id(leaf) for expression in expressions for leaf in {id(x): x for x in leaves([expression])}.values()
-    )
-    slots = {address: slot for slot, address in enumerate(each for each in objects if seen[each] > 1)}
-
-    def shared(expression: Any) -> Any:
-        if type(expression) is Call:
-            return expression.changed(shared)
-        slot = slots.get(id(expression))
-        return expression if slot is None else Slot(slot)
-
-    return tuple(objects[address] for address in slots), list(map(shared, expressions))

@@ -25,7 +25,7 @@ import coterie
 from coterie import ConfigError, bag
 from coterie._pool.remote import graph
 from coterie._pool.remote.engines import open_engine
-from coterie.bag import Bag, _cluster, _plans, _tasks
+from coterie.bag import Bag, _bundles, _cluster, _plans, _tasks
 
 SYNC: Any = {"scheduler": "sync"}
 
@@ -102,7 +102,7 @@ def test_a_random_chain_gives_what_it_gives_on_one_machine(
     seed: int, engine: graph.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if seed % 2:  # the paths of large data
-        monkeypatch.setattr(_cluster, "_DIRECT", 0)
+        monkeypatch.setattr(_bundles, "FAN_OUT", 2)
         monkeypatch.setattr(_cluster, "_BUNDLED", 400)
         monkeypatch.setattr(_plans, "_FAN_OUT", 8)
     assert chain(seed, engine=engine) == chain(seed, **SYNC)
@@ -114,6 +114,53 @@ def test_what_a_shuffle_and_another_result_need_is_computed_once(engine: graph.E
         drawn.sort(), drawn.groupby(0).pluck(1).flatten(), drawn, engine=engine
     )
     assert ordered == sorted(again) == sorted(plain)
+
+
+class Recomputing(InProcess):
+    """Computes a sender of a shuffle again after it has reported, as after the death of its worker."""
+
+    def __init__(self, losses: int) -> None:
+        super().__init__()
+        self.losses = losses
+
+    def start(self, sources: Sequence[graph.Source]) -> list[graph.Handle]:
+        handles = super().start(sources)
+        if self.losses and handles and type(handles[0].reference) is _bundles.Bundle:
+            self.losses -= 1
+            handles[0] = super().start(sources)[0]
+        return handles
+
+
+SHUFFLES: dict[str, Callable[[Bag], Bag]] = {
+    "groupby": lambda b: b.groupby(lambda _: os.urandom(8)).pluck(1).flatten(),
+    "sort": lambda b: b.sort(lambda _: random.random()),
+    "repartition": lambda b: b.map_partitions(lambda part: random.sample(part, len(part))).repartition(7),
+}
+
+
+@pytest.mark.parametrize("name", SHUFFLES)
+def test_a_shuffle_starts_over_or_fails_if_a_sender_changes(name: str) -> None:
+    shuffled = SHUFFLES[name](bag.range(900, npartitions=3))
+    assert sorted(shuffled.compute(engine=(engine := Recomputing(2)))) == list(range(900))
+    assert not engine.losses
+    with pytest.raises(coterie.WorkerDiedError, match="differ from the lost ones"):
+        shuffled.compute(engine=Recomputing(3))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("key", [lambda row: row[0], lambda row: row[0] * 7 % 3000], ids=["sorted", "mixed"])
+def test_bundles_fit_the_memory_of_the_workers(key: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    sizes, bundle_of = [], _bundles.bundle_of
+
+    def measured(pickles: Any) -> _bundles.Bundle:
+        sizes.append(len((bundle := bundle_of(pickles)).data))
+        return bundle
+
+    monkeypatch.setattr(_bundles, "bundle_of", measured)
+    monkeypatch.setattr(InProcess, "memory", 1 << 20)
+    records = bag.range(3000, npartitions=300).map(lambda n: (n, n.to_bytes(2) * 500))
+    assert records.sort(key).map(key).compute(engine=InProcess()) == list(range(3000))
+    assert max(sizes) < 50_000
 
 
 def rows(npartitions: int) -> Bag:

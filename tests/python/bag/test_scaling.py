@@ -90,7 +90,10 @@ def test_the_streams_of_a_shuffle_grow_with_the_partitions() -> None:
     numbers = bag.range(3000, npartitions=3000)
     for moved in (numbers.groupby(abs), numbers.sort()):
         tasks = {task for step in _tasks.steps(moved._expressions) for task in step}
-        assert sum(task.count for task in tasks) < 25_000
+        (shuffle,) = (task for task in tasks if task.count > 1)
+        pieces = [piece for column in _plans.rounds(shuffle) for piece in column]
+        tasks |= {task for step in _tasks.steps(pieces) for task in step}
+        assert sum(task.count for task in tasks) < 30_000
 
 
 SEEN: list[int] = []

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import inspect
 import logging
+import math
 import operator
 import os
 import pickle
@@ -192,6 +193,14 @@ class DaskCluster(Cluster):
 
     def _count(self) -> int:
         return sum(self._client.nthreads().values())
+
+    @property
+    def memory(self) -> float:
+        with self._translating():
+            workers = self._client.scheduler_info(n_workers=-1)["workers"].values()
+        return min(
+            ((each["memory_limit"] or math.inf) / each["nthreads"] for each in workers), default=math.inf
+        )
 
     def _register(self, name: str, version: Any, plugin: Callable[[], Any]) -> None:
         with self._sending:

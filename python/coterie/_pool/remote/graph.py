@@ -7,6 +7,7 @@ graph to the cluster, which orders the tasks, moves their results between worker
 from __future__ import annotations
 
 import contextlib
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
@@ -94,6 +95,11 @@ class Engine(ABC):
     @abstractmethod
     def size(self) -> int:
         """The number of tasks that can run at a time now; at least 1."""
+
+    @property
+    def memory(self) -> float:
+        """The bytes that the smallest worker has for each task that it runs; infinite if no limit is known."""
+        return math.inf
 
     @abstractmethod
     def start(self, sources: Sequence[Source]) -> list[Handle]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import pkgutil
 from collections.abc import Mapping, Sequence
@@ -110,6 +111,11 @@ class RayCluster(Cluster):
 
     def _count(self) -> int:
         return int(ray.cluster_resources().get("CPU", 0))
+
+    @property
+    def memory(self) -> float:
+        with self._translating():
+            return float(ray.cluster_resources().get("memory", math.inf)) / self.size
 
     def _remote(self, task: Task, pickled: Any, inputs: list[Any], **options: Any) -> list[Any]:
         """Submit a task, and return the references of its results and of its end."""

@@ -1,0 +1,106 @@
+"""How the streams of a shuffle travel on a cluster: in bundles, which tasks regroup without unpickling them.
+
+A bundle is a single buffer, so its memory returns to the system when the cluster spills it. Many small pickles would
+leave holes in the worker's heap instead.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import operator
+import pickle
+import zlib
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple, SupportsIndex
+
+from coterie.bag._tasks import Stored
+from coterie.exceptions import WorkerDiedError
+
+#: The most bundles into which a task divides its input.
+FAN_OUT = 32
+
+
+class ChangedError(WorkerDiedError):
+    """A lost input of a shuffle was computed again, and does not fit the parts that were already sent."""
+
+    def __init__(self, *_: object) -> None:
+        super().__init__(
+            "a worker died, and the partitions that were computed again differ from the lost ones, so a shuffle would "
+            "lose or repeat elements. Compute or persist the bag again, or let its functions give the same each time"
+        )
+
+
+class Bundle(NamedTuple):
+    """Pickles in the order of their streams."""
+
+    data: bytes | memoryview
+    #: The stream of each pickle.
+    streams: array[int]
+    #: Where each pickle starts, and where the last one ends.
+    offsets: array[int]
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
+        # Dask and Ray send and spill such a buffer without a copy.
+        data = pickle.PickleBuffer(self.data) if int(protocol) >= 5 else bytes(self.data)
+        return Bundle, (data, self.streams, self.offsets)
+
+    def pickles(self, start: int, end: int) -> Iterator[tuple[int, memoryview]]:
+        """Yield the pickles of the streams from `start` up to `end`, each with its stream."""
+        data = memoryview(self.data)
+        for index in range(bisect_left(self.streams, start), bisect_left(self.streams, end)):
+            yield self.streams[index], data[self.offsets[index] : self.offsets[index + 1]]
+
+
+def bundle_of(pickles: Iterable[tuple[int, Any]]) -> Bundle:
+    """Join pickles, each of which comes with its stream. Those of a stream keep their order."""
+    ordered = sorted(pickles, key=operator.itemgetter(0))
+    blobs = [blob for _, blob in ordered]
+    offsets = array("q", itertools.accumulate(map(len, blobs), initial=0))
+    return Bundle(b"".join(blobs), array("q", [stream for stream, _ in ordered]), offsets)
+
+
+def checksum(value: Any) -> int:
+    """Return the checksum of a bundle or of a stored stream; 0 for anything else."""
+    result = 0
+    buffers: Any = value if type(value) is Bundle else value.extents if type(value) is Stored else ()
+    for buffer in buffers:
+        result = zlib.crc32(buffer, result)
+    return result
+
+
+def regrouped(cuts: Sequence[int], bundles: list[Bundle], checksums: Sequence[int] = ()) -> list[Any]:
+    """Return a bundle for the streams between each two cuts, and then the sizes of these bundles."""
+    if checksums and list(map(checksum, bundles)) != list(checksums):
+        raise ChangedError
+    parts = [collected(bundles, start, end) for start, end in itertools.pairwise(cuts)]
+    return [*parts, [len(part.data) for part in parts]]
+
+
+def collected(bundles: list[Bundle], start: int, end: int) -> Bundle:
+    """Join some streams of bundles."""
+    return bundle_of(pair for bundle in bundles for pair in bundle.pickles(start, end))
+
+
+def stream(index: int, *bundles: Bundle) -> Stored:
+    """Return one stream of bundles."""
+    return Stored(None, [blob for bundle in bundles for _, blob in bundle.pickles(index, index + 1)])
+
+
+def fan_out(ranges: int) -> int:
+    """Return into how many ranges a round divides streams, so that the fewest rounds reach this number."""
+    rounds = next(count for count in itertools.count(1) if FAN_OUT**count >= ranges)
+    return min(math.ceil(ranges ** (1 / rounds)), FAN_OUT)
+
+
+def batched(sizes: Sequence[int], limit: float) -> Iterator[slice]:
+    """Divide bundles into runs of neighbors that have at most `limit` bytes together, or are a single one."""
+    start = total = 0
+    for index, size in enumerate(sizes):
+        if total and total + size > limit:
+            yield slice(start, index)
+            start, total = index, 0
+        total += size
+    yield slice(start, len(sizes))
