@@ -6,7 +6,7 @@ import gzip
 import sys
 import threading
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from http.server import BaseHTTPRequestHandler, SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -156,3 +156,23 @@ def test_zstandard_serves_where_python_has_no_zstd(tmp_path: Path, monkeypatch: 
     check_reading("jsonl", lambda name: f"{tmp_path}/{name}")
     check_writing("jsonl", str(tmp_path), lambda name: (tmp_path / name).read_bytes())
     assert bag.read_json(tmp_path / "zst").compute() == ROWS
+
+
+@pytest.mark.parametrize("cache", ["filecache", "simplecache"])
+def test_a_cached_url_needs_no_listing_of_its_directory(cache: str, tmp_path: Path) -> None:
+    class Unlisted(SimpleHTTPRequestHandler):
+        def __init__(self, *args: Any) -> None:
+            super().__init__(*args, directory=tmp_path)
+
+        def list_directory(self, _: Any) -> None:
+            self.send_error(403)
+
+    (tmp_path / "a.txt").write_text("1\n2\n")
+    with ThreadingHTTPServer(("127.0.0.1", 0), Unlisted) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        url = f"{cache}::http://127.0.0.1:{server.server_port}/a.txt"
+        options = {cache: {"cache_storage": str(tmp_path / "cache")}}
+        try:
+            assert bag.read_text(url, storage_options=options).compute(scheduler="sync") == ["1\n", "2\n"]
+        finally:
+            server.shutdown()

@@ -191,6 +191,9 @@ def find(paths: Paths, options: Options = None, hidden: tuple[str, ...] = (".", 
 def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[File]:
     path = absolute(name)
     system, inner, before, after = locate(path, options)
+    # A cache would look for a file in the listing of its directory, which a web server may forbid.
+    while any(kind.__name__ == "CachingFileSystem" for kind in type(system).__mro__):
+        system = system.fs
     # The working directory, if the name is relative: it is no part of a pattern or of the files' names.
     base = "" if "://" in path else path.removesuffix(os.path.expanduser(name))
     own = inner.removeprefix(base)
