@@ -113,6 +113,16 @@ def test_arrays_of_xarray_and_of_open_files_are_read_by_workers(
     np.testing.assert_allclose(means, [VALUES.mean(axis=0)] * 4)
 
 
+def test_arrays_leave_no_netcdf_file_open_on_the_workers(dask_address: str, tmp_path: Path) -> None:
+    netcdf = pytest.importorskip("netCDF4")
+    for value in (1, 2):
+        with netcdf.Dataset(tmp_path / "daily.nc", "w") as file:
+            file.createDimension("n", 1000)
+            file.createVariable("x", "f8", ("n", "n"))[:] = value
+        with netcdf.Dataset(tmp_path / "daily.nc") as file:
+            assert da.from_array(file["x"], chunks=250).mean().compute(engine=dask_address) == value
+
+
 def test_arrays_name_a_store_that_a_worker_cannot_find(dask_address: str, stored: da.Array) -> None:
     Path("in.zarr").rename("gone.zarr")
     with pytest.raises(FileNotFoundError, match=r"a worker on .* cannot find .*in\.zarr"):

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import os
 import pickle
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 from importlib import import_module
 from pathlib import Path
 from typing import Any
@@ -16,6 +18,8 @@ from coterie.array._core.stored import _is_from, inner_store, library_lock, prot
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
 # Stands in for a lock of the calling process, which cannot be sent.
 _lock = threading.RLock()
+# What closes the files that are being opened by unpickling, if anything does.
+_closer: ContextVar[contextlib.ExitStack | None] = ContextVar("closer", default=None)
 
 
 class Portable:
@@ -39,6 +43,16 @@ def dumps(thing: object, reduced: Callable[[Any], Any] = lambda _: None) -> byte
     file = io.BytesIO()
     Pickler(file).dump(thing)
     return file.getvalue()
+
+
+@contextlib.contextmanager
+def closed_by(stack: contextlib.ExitStack) -> Iterator[None]:
+    """Let a stack close the netCDF files that are unpickled in this block. Their cycles would keep them open."""
+    token = _closer.set(stack)
+    try:
+        yield
+    finally:
+        _closer.reset(token)
 
 
 def is_shared_store(target: Any) -> bool:
@@ -135,13 +149,21 @@ def _netcdf(path: str, name: str, settings: tuple[bool, ...]) -> Any:
         _check(path)
     with library_lock:
         try:
-            variable = import_module("netCDF4").Dataset(path)[name]
+            dataset = import_module("netCDF4").Dataset(path)
         except OSError as error:
             raise OSError(
                 f"a worker cannot open {path!r}; if it is open for writing, close it first: {error}"
             ) from error
+        if (stack := _closer.get()) is not None:
+            stack.callback(_close, dataset)
+        variable = dataset[name]
         for setter, value in zip(
             ("auto_mask", "auto_scale", "always_mask", "auto_chartostring"), settings, strict=True
         ):
             getattr(variable, f"set_{setter}")(value)
     return variable
+
+
+def _close(dataset: Any) -> None:
+    with library_lock:
+        dataset.close()

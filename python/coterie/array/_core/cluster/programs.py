@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -10,6 +11,7 @@ import numpy as np
 
 from coterie._coterie import ArrayNode, array_compute
 from coterie._pool.remote.tasks import opened
+from coterie.array._core import portable
 from coterie.array._core.cluster.indices import Elements, Selection, listed, take
 
 # The threads for reading from an object store, which mostly wait.
@@ -35,11 +37,15 @@ class Program:
 def run(program: Program, inputs: list[Any], finish: Callable[[list[Elements]], Any] | None) -> Any:
     """Compute the results of a program from the values of other tasks; return them, or what `finish` makes of them."""
     nodes: dict[Any, Any] = {"inputs": inputs}
-    for _, slot, name, args in sorted(program.instructions, key=lambda instruction: instruction[0]):
-        nodes[slot] = BUILD[name](nodes, *args)
-    # The other CPUs have tasks of their own. Only reads from an object store get threads.
-    threads = int("is_remote" in nodes)
-    blocks = array_compute([nodes[slot] for slot in program.results], threads, remote_threads=REMOTE_THREADS)
+    with contextlib.ExitStack() as files:
+        with portable.closed_by(files):
+            for _, slot, name, args in sorted(program.instructions, key=lambda instruction: instruction[0]):
+                nodes[slot] = BUILD[name](nodes, *args)
+        # The other CPUs have tasks of their own. Only reads from an object store get threads.
+        threads = int("is_remote" in nodes)
+        blocks = array_compute(
+            [nodes[slot] for slot in program.results], threads, remote_threads=REMOTE_THREADS
+        )
     arrays = list(map(np.asarray, blocks))
     return arrays if finish is None else finish(arrays)
 
