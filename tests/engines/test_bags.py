@@ -78,6 +78,14 @@ def test_a_client_stands_for_its_cluster(dask_address: str, setting: Any) -> Non
         assert set(where.compute(**{setting: client})) <= client.nthreads().keys()
 
 
+def test_futures_give_what_they_give_here_as_partitions(dask_address: str) -> None:
+    with distributed.Client(dask_address.replace("dask:", "tcp:"), set_as_default=False) as client:
+        numbers = bag.from_delayed(client.map(lambda start: [start, start + 1], [0, 2, 4]))
+        assert numbers.compute() == list(range(6))
+        assert numbers.sort(reverse=True).compute(engine=client) == [5, 4, 3, 2, 1, 0]
+        assert bag.Item.from_delayed(client.submit(abs, -3)).compute() == 3
+
+
 def test_settings_that_a_graph_lacks_give_a_warning(dask_address: str) -> None:
     drawn = bag.range(4, npartitions=2).map(lambda _: random.random()).sort()
     with coterie.Pool(2, seed=1) as pool:

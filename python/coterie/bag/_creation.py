@@ -79,6 +79,8 @@ def bag_range(n: int, npartitions: int) -> Bag:
 def from_delayed(values: Any) -> Bag:
     """Create a bag from `dask.delayed` objects. Each object computes the elements of one partition.
 
+    Futures of a `distributed.Client` are accepted, too. The bag is then computed on their cluster.
+
     Examples
     --------
     >>> from dask import delayed

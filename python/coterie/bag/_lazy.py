@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import functools
 import itertools
+import sys
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Unpack
+from typing import Any, Unpack, cast
 
 from coterie.bag import _elements as each
 from coterie.bag._explained import explained
 from coterie.bag._running import Settings, home, running
 from coterie.bag._sharing import in_order, shared
-from coterie.bag._tasks import Call, Stored, Task, as_returned, call, concrete, once
+from coterie.bag._tasks import Call, Held, Stored, Task, as_returned, call, concrete, once
 
 # What the objects of `delayed_parts` compute, by their keys. Their graphs keep the items alive.
 _DELAYED: weakref.WeakValueDictionary[str, Item] = weakref.WeakValueDictionary()
@@ -63,7 +64,8 @@ class Item(Lazy):
     @staticmethod
     def from_delayed(value: Any) -> Item:
         """Return the value of a `dask.delayed` object as an item."""
-        return Item(as_expression(value))
+        expression = as_expression(value)
+        return Item(call(each.only, call(as_tuple, expression)) if type(expression) is Held else expression)
 
     def __int__(self) -> int:
         return int(self.compute())
@@ -161,6 +163,11 @@ def as_expression(value: Any) -> Any:
     if isinstance(value, Item):
         # A task of its own, so that it is computed once for all partitions.
         return call(each.only, once(call(as_tuple, *value._expressions)))
+    if isinstance(value, getattr(sys.modules.get("distributed"), "Future", ())):
+        from coterie._pool.remote import engines, graph  # noqa: PLC0415 - they load slowly
+
+        # The value stays on its cluster, as a persisted partition does.
+        return Held(graph.Handle(engines.open_engine(cast("Any", value).client), value))
     if not hasattr(value, "__dask_graph__"):
         return value
     # Through dask, each of them would repeat the shuffle that they share.

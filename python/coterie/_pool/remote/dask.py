@@ -237,6 +237,9 @@ class DaskCluster(Cluster):
                     raise UnavailableError(
                         f"the Dask cluster no longer has the input of a task. {PERSIST_AGAIN}"
                     )
+                if self.own(source).client is not self._client:
+                    # Otherwise this graph could reach the scheduler before the other client's task.
+                    self.own(source).exception()  # it waits for the task
                 return task_spec.TaskRef(self.own(source).key)
             if isinstance(source, Output) and source not in values:
                 name = f"{source.task.name}-part"
