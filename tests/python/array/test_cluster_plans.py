@@ -98,6 +98,13 @@ def test_what_cannot_stay_on_a_cluster_says_so_first(monkeypatch: pytest.MonkeyP
             x.map_blocks(lambda block: lock and block, dtype=float).compute()
 
 
+def test_persisted_input_takes_precedence_over_the_enclosing_block() -> None:
+    kept = (da.from_array(VALUES, 32) + 1).persist(engine=InProcess())
+    with coterie.use_engine(other := Counting()):
+        assert kept.max().compute() == VALUES.max() + 1
+    assert not other.tasks
+
+
 def test_a_persisted_array_is_refused_on_another_cluster() -> None:
     kept = (da.from_array(VALUES, 8) + 1).persist(engine=InProcess())
     with pytest.raises(coterie.ConfigError, match="another cluster"):

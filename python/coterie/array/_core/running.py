@@ -125,8 +125,8 @@ def compute(
         Whether to draw a progress bar (tqdm's, if it is installed), or a function that is called with
         ``(done, total)`` in per cent.
     engine : str, distributed.Client or Pool, optional
-        The cluster or pool whose workers compute, such as ``"dask://host:port"``. By default that of
-        :func:`coterie.use_engine`, or the one on which an input was persisted.
+        The cluster or pool whose workers compute, such as ``"dask://host:port"``. By default the one on
+        which an input was persisted, or else that of :func:`coterie.use_engine`.
     traverse : bool, default True
         Whether to compute the arrays in lists, tuples and dicts, too.
     **dask
@@ -277,7 +277,7 @@ def engine_for(arrays: Sequence[Any], engine: Any = None, scheduler: Any = None)
         engine = scheduler if _engines().is_client(scheduler) else None
     if engine is None and not _inside.deep and scheduler not in _ALONE:
         # Nothing has set an engine if that module is not loaded.
-        engine = (_ENGINES in sys.modules and _engines().default_engine()) or home_of(arrays)
+        engine = home_of(arrays) or (_engines().default_engine() if _ENGINES in sys.modules else None)
     return None if engine is None else _engines().open_engine(engine)
 
 
