@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import inspect
 import logging
+import math
 import operator
 import os
 import pickle
@@ -193,6 +194,14 @@ class DaskCluster(Cluster):
     def _count(self) -> int:
         return sum(self._client.nthreads().values())
 
+    @property
+    def memory(self) -> float:
+        with self._translating():
+            workers = self._client.scheduler_info(n_workers=-1)["workers"].values()
+        return min(
+            ((each["memory_limit"] or math.inf) / each["nthreads"] for each in workers), default=math.inf
+        )
+
     def _register(self, name: str, version: Any, plugin: Callable[[], Any]) -> None:
         with self._sending:
             if self._sent.get(name) != (state := (self._client.scheduler_comm, version)):
@@ -228,6 +237,9 @@ class DaskCluster(Cluster):
                     raise UnavailableError(
                         f"the Dask cluster no longer has the input of a task. {PERSIST_AGAIN}"
                     )
+                if self.own(source).client is not self._client:
+                    # Otherwise this graph could reach the scheduler before the other client's task.
+                    self.own(source).exception()  # it waits for the task
                 return task_spec.TaskRef(self.own(source).key)
             if isinstance(source, Output) and source not in values:
                 name = f"{source.task.name}-part"
