@@ -10,6 +10,8 @@ import json
 import logging
 import os
 import signal
+import subprocess
+import sys
 import threading
 import time
 import traceback
@@ -19,7 +21,7 @@ from concurrent.futures import BrokenExecutor, CancelledError, Future, ThreadPoo
 from importlib import import_module
 from math import inf
 from queue import Empty, SimpleQueue
-from typing import Any, Generic, Literal, NamedTuple, ParamSpec, Self, TypeVar, overload
+from typing import IO, Any, Generic, Literal, NamedTuple, ParamSpec, Self, TypeVar, cast, overload
 
 from coterie._base.interrupts import Uninterrupted
 from coterie._cluster.client.arguments import refused, seconds, text, wait_timeout, whole_number
@@ -58,7 +60,10 @@ _NO_RESULT = {
 }
 # Seconds between two attempts in an outage, and the longest time between two looks at the clock for periodic tasks.
 _INTERVAL = 1.0
-# The client of all `Tasks` that were given none: that of `coterie worker`, or else one from the environment.
+# Kills the process group when its input ends, which is when the process that runs jobs has ended in any way. It runs
+# in the background, so that it is not among the descendants that the pool kills.
+_WATCHDOG = "trap '' TERM; exec 3<&0 >/dev/null 2>&1; (read _ <&3; kill -9 0) &"
+# The client of `coterie worker`, for all `Tasks` that were given none.
 _default_client: list[Client] = []
 # The module that `coterie worker` has imported. Processes that are not forked import it, too.
 _modules: list[str] = []
@@ -119,15 +124,15 @@ class Tasks:
             raise refused("client", client, "a client from coterie.connect, or a member")
         inspect.signature(Client.queue).bind(client, name, **settings)  # a misspelled setting fails here
         self._name, self._home, self._client = name, home_of("queue", name), client
-        self._result_ttl, self._settings = checked_ttl(seconds("result_ttl", result_ttl)), settings
+        self._result_ttl, self._settings = checked_ttl(result_ttl, "result_ttl"), settings
         self._tasks: dict[str, Task[..., Any]] = {}
 
     @property
     def client(self) -> Client:
         """The client that enqueues jobs and stores their results."""
-        if self._client is None and not _default_client:
-            _default_client.append(connect())
-        return _default_client[0] if self._client is None else self._client
+        if self._client is None:
+            self._client = _default_client[0] if _default_client else connect()
+        return self._client
 
     @property
     def queue(self) -> WorkQueue:
@@ -222,18 +227,18 @@ class Task(Generic[P, R]):
         self.name, self._tasks, self._function = name, tasks, function
         self._time_limit = _optional_seconds("time_limit", time_limit)
         self._every = _optional_seconds("every", every)
-        self._signature = inspect.signature(function)
+        self._signature = inspect.signature(function, follow_wrapped=False)
         self._options: dict[str, Any] = {}
         # A spawned process has the main script under another name.
         self._address = function.__module__.replace("__mp_main__", "__main__"), function.__qualname__, name
         if every is not None:
             self._encoded((), {})
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the function in this process."""
         return self._function(*args, **kwargs)
 
-    def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
+    def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
         """Add a job that calls the function with these arguments.
 
         Raises
@@ -247,14 +252,15 @@ class Task(Generic[P, R]):
         self, *, priority: int | None = None, delay: float | None = None, key: str | None = None
     ) -> Self:
         """Return this task with these further options of `coterie.client.WorkQueue.put` for its `enqueue`."""
+        key = None if key is None else json.dumps([self.name, text("key", key)])
         task, given = copy.copy(self), {"priority": priority, "delay": delay, "key": key}
         task._options = self._options | {name: value for name, value in given.items() if value is not None}
         return task
 
-    def _encoded(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+    def _encoded(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         try:
             self._signature.bind(*args, **kwargs)
-            return json.dumps({"task": self.name, "args": args, "kwargs": kwargs})
+            return _json({"task": self.name, "args": args, "kwargs": kwargs})
         except (TypeError, ValueError) as error:
             raise TypeError(
                 f"the task {self.name!r} cannot be enqueued with these arguments: {error}"
@@ -384,9 +390,8 @@ class _Worker:
         finally:
             with self._lock:
                 self._is_aborted = True
-            # After a graceful stop the processes are idle, and end in order, so that their output is flushed.
-            if len(self._ends) < len(slots):
-                self._executor.kill_workers()
+            # Also after a graceful stop, because an idle process would wait for the threads that jobs have left.
+            self._executor.kill_workers()
             with contextlib.suppress(CoterieError):
                 self._queue.close()
             threads.shutdown()
@@ -459,6 +464,12 @@ class _Worker:
             outcome = self._store(job, outcome)
         if outcome.kind == "done":
             _log.info("%s %s is done after %.3f s", name, job.id, time.monotonic() - began)
+            try:
+                item.done()
+            except LockLostError:
+                # The try has counted as failed during an outage. The job needs no other one, and is no failure.
+                steps = [*self._queue._keys.removal(item._stored), ("delete", job._key("failed"), False)]
+                self._tasks.client._core.transaction([], steps, [], self._tasks.client._timeout)
         elif outcome.kind == "postponed":
             _log.info("%s %s is postponed by %g s", name, job.id, outcome.value)
             item.postpone(outcome.value)
@@ -517,6 +528,11 @@ def __dir__() -> list[str]:
     return __all__
 
 
+def _json(value: object) -> bytes:
+    """Return JSON in UTF-8. Only a lone surrogate, as in an undecodable file name, is escaped."""
+    return json.dumps(value, ensure_ascii=False).encode(errors="backslashreplace")
+
+
 def _optional_seconds(name: str, value: float | None) -> float | None:
     return None if value is None else checked_delay(name, seconds(name, value))
 
@@ -530,6 +546,10 @@ def _start_process(default_client: list[Client], modules: list[str]) -> None:
     # systemd signals all processes. Not `SIG_IGN`, which the subprocesses of a job would inherit.
     signal.signal(signal.SIGTERM, lambda *_: None)
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
+    with contextlib.suppress(FileNotFoundError):  # a container without a shell
+        watchdog = subprocess.Popen(["/bin/sh", "-c", _WATCHDOG], stdin=subprocess.PIPE)  # noqa: S603 - a constant
+        watchdog.wait()
+        os.register_at_fork(after_in_child=cast("IO[bytes]", watchdog.stdin).close)
 
 
 def _call(address: tuple[str, str, str], args: list[Any], kwargs: dict[str, Any]) -> _Outcome:
@@ -538,8 +558,12 @@ def _call(address: tuple[str, str, str], args: list[Any], kwargs: dict[str, Any]
         result = _registered[address](*args, **kwargs)
         if inspect.iscoroutine(result):
             result = import_module("asyncio").run(result)
-        return _Outcome("done", json.dumps(result))
+        return _Outcome("done", _json(result))
     except Postpone as postponement:
         return _Outcome("postponed", postponement.delay)
     except BaseException as error:  # noqa: BLE001 - also `sys.exit` is a failure of the job, and ends no worker
         return _Outcome("failed", described(error), traceback.format_exc().rstrip())
+    finally:
+        for stream in (sys.stdout, sys.stderr):
+            with contextlib.suppress(AttributeError, OSError, ValueError):  # it is None, broken or closed
+                stream.flush()

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -22,7 +24,7 @@ import coterie
 from coterie.tasks import Postpone, Tasks, _Worker
 
 SHOP = """
-import multiprocessing, pathlib, subprocess, time
+import multiprocessing, os, pathlib, subprocess, threading, time
 from coterie.tasks import Tasks
 
 tasks = Tasks("shop", tries=1)
@@ -48,6 +50,14 @@ def supervise():
 @tasks.task
 def delegate(name):
     return wait_for.enqueue(name).id
+
+@tasks.task
+def leave_behind(seconds):
+    threading.Thread(target=time.sleep, args=[600], daemon=False).start()
+    os.system("(sleep 600 > pipe &)")
+    print("printed")
+    pathlib.Path("started").touch()
+    time.sleep(seconds)
 """
 
 
@@ -68,7 +78,7 @@ def member(tmp_path: Path) -> Iterator[coterie.Member]:
 def worker(directory: Path, *words: str) -> Iterator[subprocess.Popen[str]]:
     command = [sys.executable, "-m", "coterie", "worker", *words]
     with subprocess.Popen(
-        command, cwd=directory, stderr=subprocess.PIPE, text=True, process_group=0
+        command, cwd=directory, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, process_group=0
     ) as process:
         try:
             yield process
@@ -109,6 +119,7 @@ def test_wrong_arguments_are_refused_where_they_are_given(tasks: Tasks) -> None:
         (lambda: tasks.task(time_limit=0)(len), "time_limit"),
         (lambda: tasks.work(concurrency=0), "concurrency"),
         (lambda: Postpone(-1), "delay"),
+        (lambda: Tasks(result_ttl=1e10), "result_ttl"),
     ):
         with pytest.raises(coterie.ConfigError, match=message):
             call()
@@ -249,6 +260,72 @@ def test_only_its_job_ends_a_subprocess(member: coterie.Member, tmp_path: Path) 
         (tmp_path / "go").touch()
         assert process.wait(60) == 0
     assert job.result(timeout=0) == [-signal.SIGTERM, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["time limit", "SIGTERM", "SIGKILL"])
+def test_threads_and_programs_of_a_job_end_with_its_process(
+    member: coterie.Member, tmp_path: Path, end: str
+) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    job = remote(member, "leave_behind").enqueue(0 if end == "SIGTERM" else 600)
+    options = "--concurrency", "1", "--time-limit", "2" if end == "time limit" else "600"
+    with (
+        worker(tmp_path, "shop", "--url", member.url, *options) as process,
+        (tmp_path / "pipe").open() as pipe,
+    ):
+        eventually((tmp_path / "started").exists)
+        if end != "time limit":
+            process.send_signal(getattr(signal, end))
+        assert select.select([pipe], [], [], 60)[0], "the program in the background still has the pipe open"
+        if end == "SIGTERM":
+            assert (process.communicate(timeout=60)[0], process.wait(), job.status()) == (
+                "printed\n",
+                0,
+                "done",
+            )
+
+
+def test_a_job_that_succeeds_after_its_worker_was_given_up_is_no_failure(tasks: Tasks) -> None:
+    tasks = Tasks("shop", tasks.client, tries=1)
+    job, cut_off = tasks.task(abs).enqueue(-1), _Worker(tasks, 1, None, burst=True)
+    call = cut_off._call
+
+    def call_in_an_outage(*arguments: Any) -> Any:
+        tasks.client.kv.delete(prefix=tasks.queue._keys.consumers)
+        with pytest.raises(Empty):
+            tasks.queue.get(timeout=0)
+        assert job.status() == "failed"
+        return call(*arguments)
+
+    cut_off._call = call_in_an_outage
+    cut_off.run()
+    assert (job.result(timeout=0), tasks.queue.counts()) == (1, {"waiting": 0, "running": 0, "failed": 0})
+
+
+def test_a_task_takes_the_arguments_that_its_function_takes(tasks: Tasks) -> None:
+    def add(injected: str, self: str) -> str:
+        return injected + self
+
+    task = tasks.task(functools.wraps(add)(lambda self: add("\udc80", self)))
+    job = task.enqueue(self="é" * 700_000)
+    tasks.work(concurrency=1, burst=True)
+    assert job.result(timeout=0) == task(self="é" * 700_000)
+
+
+def test_each_task_has_its_own_keys(tasks: Tasks) -> None:
+    jobs = {task.options(key="7").enqueue(7).id for task in (tasks.task(abs), tasks.task(repr))}
+    assert len(jobs) == tasks.queue.qsize() == 2
+
+
+def test_each_tasks_object_reads_the_environment(
+    member: coterie.Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for url in ("memory:", member.url):
+        monkeypatch.setenv("COTERIE_URL", url)
+        with (tasks := Tasks("shop")).client:
+            tasks.task(abs).enqueue(1)
+    assert member.queue("shop").qsize() == 1
 
 
 def test_options_add_to_earlier_ones(tasks: Tasks) -> None:

@@ -78,11 +78,11 @@ class Holds(Generic[_H]):
         return f"token={hold.token}{', lost' if hold.is_lost() else ''}"
 
 
-def checked_ttl(ttl: float) -> float:
+def checked_ttl(ttl: float, name: str = "ttl") -> float:
     """Return `ttl` as a float; raise `ConfigError` if it is not a valid number of seconds."""
-    number = seconds("ttl", ttl)
+    number = seconds(name, ttl)
     if number >= 3e9:
-        raise refused("ttl", ttl, "less than 3e9 seconds")
+        raise refused(name, ttl, "less than 3e9 seconds")
     return number
 
 
