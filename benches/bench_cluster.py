@@ -29,7 +29,7 @@ import zarr
 
 import coterie
 import coterie.array
-from coterie._pool.remote.graph import calls
+from coterie._engine.graph import calls
 
 sys.path += [str(Path(__file__).parents[1] / "tests" / name) for name in ("engines", "python")]
 from cluster_servers import DaskServer, RayServer, traffic

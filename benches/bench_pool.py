@@ -122,7 +122,7 @@ def _open(name: str, workers: int) -> Any:
         return loky.ProcessPoolExecutor(workers)
     import ray.util.multiprocessing  # noqa: PLC0415
 
-    from coterie._pool.remote import local_ray  # noqa: PLC0415
+    from coterie._engine import local_ray  # noqa: PLC0415
 
     if not ray.is_initialized():
         local_ray.start(workers)

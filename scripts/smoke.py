@@ -18,8 +18,8 @@ OPTIONAL = (
     "coterie.ml",
     "coterie.balance.httpx",
     "coterie.balance.requests",
-    "coterie._pool.remote.dask",
-    "coterie._pool.remote.ray",
+    "coterie._engine.dask",
+    "coterie._engine.ray",
     "coterie._cluster.backends.zookeeper.session",
 )
 

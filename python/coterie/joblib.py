@@ -239,7 +239,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         n_jobs = n_jobs or self.default_n_jobs
         if n_jobs < 0 and engine is not None:
-            from coterie._pool.remote.engines import open_engine  # noqa: PLC0415 - few need one
+            from coterie._engine.engines import open_engine  # noqa: PLC0415 - few need one
 
             self._engine = open_engine(engine)
             return int(max(self._engine.size + 1 + n_jobs, 1))

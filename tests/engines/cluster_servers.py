@@ -21,7 +21,7 @@ import psutil
 from waiting import eventually
 
 from coterie._base.ports import free_ports
-from coterie._pool.remote import clusters
+from coterie._engine import clusters
 
 
 def meet(directory: Path, *_: object, count: int = 2) -> int:
@@ -136,7 +136,7 @@ class RayServer(ClusterServer):
         super().__init__()
         port, client = free_ports(2)
         self.address = f"ray://127.0.0.1:{client}"
-        program = f"from coterie._pool.remote import local_ray; local_ray.serve(2, {port}, {client})"
+        program = f"from coterie._engine import local_ray; local_ray.serve(2, {port}, {client})"
         # gRPC's fork handlers sometimes crash the process that Ray starts for a new client.
         self._run("-c", program, GRPC_ENABLE_FORK_SUPPORT="0", RAY_TMPDIR=str(self.directory))
         self._wait_for_port(client)

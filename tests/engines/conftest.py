@@ -21,7 +21,7 @@ from kazoo.client import KazooClient
 from kazoo.handlers.threading import KazooTimeoutError
 
 from coterie._base.ports import free_ports
-from coterie._pool.remote.engines import open_engine
+from coterie._engine.engines import open_engine
 
 sys.path.insert(0, str(Path(__file__).parent))
 sys.path.insert(0, str(Path(__file__).parents[1] / "chaos"))

@@ -26,9 +26,10 @@ from waiting import eventually, is_running
 
 import coterie
 import coterie.joblib
-from coterie._pool.remote import chunks, tasks
-from coterie._pool.remote.engines import open_engine
-from coterie._pool.remote.graph import Task
+from coterie._engine import tasks
+from coterie._engine.engines import open_engine
+from coterie._engine.graph import Task
+from coterie._pool.remote import chunks
 
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(120)]
 
@@ -59,8 +60,8 @@ SCRIPT = """
 import random, sys
 import numpy as np
 import coterie, helper
-from coterie._pool.remote.engines import open_engine
-from coterie._pool.remote.graph import Task
+from coterie._engine.engines import open_engine
+from coterie._engine.graph import Task
 
 factor, generator = 1, np.random.default_rng(0)
 

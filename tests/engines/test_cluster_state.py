@@ -11,8 +11,8 @@ from cluster_servers import DaskServer
 
 import coterie
 import coterie.array as da
-from coterie._pool.remote.clusters import Cluster
-from coterie._pool.remote.engines import open_engine
+from coterie._engine.clusters import Cluster
+from coterie._engine.engines import open_engine
 
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(120)]
 

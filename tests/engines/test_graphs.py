@@ -16,8 +16,8 @@ import pytest
 from waiting import eventually, wait_for_file
 
 import coterie
-from coterie._pool.remote.engines import default_engine, open_engine
-from coterie._pool.remote.graph import Engine, Shared, Task
+from coterie._engine.engines import default_engine, open_engine
+from coterie._engine.graph import Engine, Shared, Task
 
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(120)]
 

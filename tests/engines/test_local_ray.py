@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 
 import coterie
-from coterie._pool.remote import local_ray
+from coterie._engine import local_ray
 
 ray = pytest.importorskip("ray")
 pytestmark = pytest.mark.filterwarnings("ignore")

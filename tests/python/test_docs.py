@@ -18,9 +18,9 @@ ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
 # Modules that need packages which these tests do not install.
 OPTIONAL = (
-    "coterie._pool.remote.dask",
-    "coterie._pool.remote.dask_plugin",
-    "coterie._pool.remote.ray",
+    "coterie._engine.dask",
+    "coterie._engine.dask_plugin",
+    "coterie._engine.ray",
     "coterie._cluster.backends.zookeeper.session",
 )
 BLOCK = re.compile(r"^```python\n(.*?)^```$(?:\n\n```text\n(.*?)^```$)?", flags=re.MULTILINE | re.DOTALL)

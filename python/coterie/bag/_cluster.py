@@ -15,8 +15,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
+from coterie._engine import graph
 from coterie._pool.progress import Watcher
-from coterie._pool.remote import graph
 from coterie.bag import _bundles as bundles, _csv, _elements as each, _tasks as tasks
 from coterie.bag._explained import operation
 from coterie.bag._local import Run

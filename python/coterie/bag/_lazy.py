@@ -164,7 +164,7 @@ def as_expression(value: Any) -> Any:
         # A task of its own, so that it is computed once for all partitions.
         return call(each.only, once(call(as_tuple, *value._expressions)))
     if isinstance(value, getattr(sys.modules.get("distributed"), "Future", ())):
-        from coterie._pool.remote import engines, graph  # noqa: PLC0415 - they load slowly
+        from coterie._engine import engines, graph  # noqa: PLC0415 - they load slowly
 
         # The value stays on its cluster, as a persisted partition does.
         return Held(graph.Handle(engines.open_engine(cast("Any", value).client), value))

@@ -16,8 +16,8 @@ from coterie.bag._tasks import Held, held
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
+    from coterie._engine.graph import Engine
     from coterie._pool.pool import Pool
-    from coterie._pool.remote.graph import Engine
 
 __all__ = ["Settings", "home", "running"]
 
@@ -135,9 +135,9 @@ def _chosen(engine: Any, scheduler: Any, persisted_on: Engine | None) -> Any:
     if engine is not None or isinstance(scheduler, str):
         return engine
     # That module loads slowly. Without it, no `use_engine` block has started.
-    if scheduler is None and "coterie._pool.remote.engines" not in sys.modules:
+    if scheduler is None and "coterie._engine.engines" not in sys.modules:
         return persisted_on
-    from coterie._pool.remote.engines import default_engine, is_client  # noqa: PLC0415 - see above
+    from coterie._engine.engines import default_engine, is_client  # noqa: PLC0415 - see above
 
     if scheduler is None:
         return persisted_on or default_engine()
@@ -165,7 +165,7 @@ def _opened(engine: Any, processes: int | None) -> Engine | Pool:
                 stacklevel=7,
             )
             return engine
-    from coterie._pool.remote import engines, on_pool  # noqa: PLC0415 - they load slowly
+    from coterie._engine import engines, on_pool  # noqa: PLC0415 - they load slowly
 
     opened = engines.open_engine(engine, processes)
     return opened._pool if isinstance(opened, on_pool.PoolEngine) else opened

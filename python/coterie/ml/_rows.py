@@ -26,7 +26,7 @@ from coterie.array._routines.products import one_thread
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
-    from coterie._pool.remote.graph import Engine
+    from coterie._engine.graph import Engine
 
 __all__ = ["Rows", "add", "known", "stored_order", "unlabelled"]
 
@@ -213,7 +213,7 @@ class Rows:
 
     def _there(self, engine: Engine, name: str, call: Callable[[list[Any]], Any], merge: _Merge) -> _Joined:
         """Make a pass on an engine's workers, with one task for each piece of whole blocks."""
-        from coterie._pool.remote.graph import Task  # noqa: PLC0415 - most compute here
+        from coterie._engine.graph import Task  # noqa: PLC0415 - most compute here
         from coterie.array._core.cluster import plan, running as cluster, steps  # noqa: PLC0415
 
         if self._pieces is None:

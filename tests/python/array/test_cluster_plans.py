@@ -11,7 +11,7 @@ from in_process import InProcess
 
 import coterie
 import coterie.array as da
-from coterie._pool.remote.graph import calls
+from coterie._engine.graph import calls
 from coterie.array._core import calls as block_calls, ranks
 from coterie.array._core.cluster import plan, running, steps
 

@@ -23,8 +23,8 @@ from in_process import InProcess
 
 import coterie
 from coterie import ConfigError, bag
-from coterie._pool.remote import graph
-from coterie._pool.remote.engines import open_engine
+from coterie._engine import graph
+from coterie._engine.engines import open_engine
 from coterie.bag import Bag, _bundles, _cluster, _plans, _tasks
 
 SYNC: Any = {"scheduler": "sync"}

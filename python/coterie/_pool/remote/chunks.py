@@ -11,11 +11,11 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from coterie._engine import live
+from coterie._engine.tasks import Parcel, opened, packed
 from coterie._pool import initialized
 from coterie._pool.functions import CallStyle, call_with
 from coterie._pool.reach import module_name, reached
-from coterie._pool.remote import live
-from coterie._pool.remote.tasks import Parcel, opened, packed
 from coterie._pool.worker import Codec
 
 # A worker keeps what initializers have set for at most this many pools. It may not hear of a pool's end.

@@ -20,14 +20,15 @@ from concurrent.futures import CancelledError, Future
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from coterie._engine import clusters
+from coterie._engine.clusters import Cluster
+from coterie._engine.engines import open_engine
+from coterie._engine.graph import Handle, Task
+from coterie._engine.tasks import Parcel, opened, packed, size_of
 from coterie._pool import seeds
 from coterie._pool.functions import CallStyle, Dumper
 from coterie._pool.host import Host
-from coterie._pool.remote import chunks, clusters
-from coterie._pool.remote.clusters import Cluster
-from coterie._pool.remote.engines import open_engine
-from coterie._pool.remote.graph import Handle, Task
-from coterie._pool.remote.tasks import Parcel, opened, packed, size_of
+from coterie._pool.remote import chunks
 from coterie._pool.starters import Starter
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 

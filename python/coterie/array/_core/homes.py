@@ -12,7 +12,7 @@ from coterie.array._core.calls import node
 from coterie.array._core.unresolved import resolved_inputs
 
 if TYPE_CHECKING:
-    from coterie._pool.remote.graph import Engine
+    from coterie._engine.graph import Engine
 
 _alive: weakref.WeakSet[Home] = weakref.WeakSet()
 

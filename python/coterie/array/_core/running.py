@@ -33,7 +33,7 @@ from coterie.array._core.unresolved import Unresolved, promise
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
-    from coterie._pool.remote.graph import Engine
+    from coterie._engine.graph import Engine
 
 __all__ = ["compute", "persist"]
 
@@ -53,7 +53,7 @@ _inside = _Thread()
 _REMOTE_THREADS = 16
 # Dask's schedulers: those that use the calling thread alone, and the others.
 _ALONE = ("sync", "synchronous", "single-threaded")
-_ENGINES = "coterie._pool.remote.engines"  # it loads the pool
+_ENGINES = "coterie._engine.engines"  # it loads the pool
 _OTHERS = ("threads", "threading", "processes", "multiprocessing", "distributed")
 
 

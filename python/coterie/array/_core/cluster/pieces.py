@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from coterie._pool.remote.graph import Task
+from coterie._engine.graph import Task
 from coterie.array._core.cluster import indices as ix, programs
 from coterie.array._core.cluster.indices import Indices, Selection
 from coterie.array._core.cluster.steps import Step, groups

@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from coterie._engine.graph import Shared, Source, Task
+from coterie._engine.tasks import Parcel
 from coterie._pool.functions import Dumper, Main
-from coterie._pool.remote.graph import Shared, Source, Task
-from coterie._pool.remote.tasks import Parcel
 from coterie.array._core import ranks
 from coterie.array._core.cluster import indices as ix, programs, steps
 from coterie.array._core.cluster.indices import Selection

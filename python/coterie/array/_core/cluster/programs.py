@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from coterie._coterie import ArrayNode, array_compute
-from coterie._pool.remote.tasks import opened
+from coterie._engine.tasks import opened
 from coterie.array._core import portable
 from coterie.array._core.cluster.indices import Elements, Selection, listed, take
 

@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 
 from coterie._coterie import ArrayNode, array_compute, array_steps
+from coterie._engine.graph import Engine, Handle, Task
 from coterie._pool.progress import Watcher
-from coterie._pool.remote.graph import Engine, Handle, Task
 from coterie.array._core.cluster import indices as ix, programs, steps
 from coterie.array._core.cluster.indices import Elements, Selection
 from coterie.array._core.cluster.plan import Plan, UnsentError

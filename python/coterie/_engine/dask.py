@@ -24,12 +24,12 @@ import distributed
 from dask import config, task_spec
 from distributed.deploy.subprocess import SubprocessWorker
 
+from coterie._engine import dask_plugin, modules
+from coterie._engine.clusters import PERSIST_AGAIN, Cluster, kept, named
+from coterie._engine.graph import Handle, Output, Source, Task, calls, constant
+from coterie._engine.tasks import ENTRY, VERSIONS, failure_in, size_of, unfit
 from coterie._pool import cpus
 from coterie._pool.progress import INTERVAL, Watcher
-from coterie._pool.remote import dask_plugin, modules
-from coterie._pool.remote.clusters import PERSIST_AGAIN, Cluster, kept, named
-from coterie._pool.remote.graph import Handle, Output, Source, Task, calls, constant
-from coterie._pool.remote.tasks import ENTRY, VERSIONS, failure_in, size_of, unfit
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
 # Seconds that a cluster may take to answer.

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from concurrent import futures
 from typing import TYPE_CHECKING, Any
 
+from coterie._engine.graph import Handle, Output, Polled, Source, Task, call, calls, constant
 from coterie._pool.progress import INTERVAL
-from coterie._pool.remote.graph import Handle, Output, Polled, Source, Task, call, calls, constant
 
 if TYPE_CHECKING:
     from coterie._pool.pool import Pool

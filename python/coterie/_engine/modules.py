@@ -20,7 +20,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from coterie._pool.remote import live
+from coterie._engine import live
 from coterie.exceptions import ConfigError
 
 # On a worker: what clients have sent, by its digest.

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from coterie._engine.tasks import Parcel, guarded, opened, packed
 from coterie._pool.functions import Dumper, Main
 from coterie._pool.progress import Watcher, bar as new_bar
-from coterie._pool.remote.tasks import Parcel, guarded, opened, packed
 from coterie.exceptions import ConfigError
 
 #: The engine of the `use_engine` block in which code runs, how it was named, and the process that has entered the block.

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any
 
+from coterie._engine import tasks
+from coterie._engine.graph import Handle, Polled, Task
 from coterie._pool.progress import Watcher
-from coterie._pool.remote import tasks
-from coterie._pool.remote.graph import Handle, Polled, Task
 from coterie.exceptions import CoterieError, UnavailableError
 
 # Seconds for which the size of a cluster is taken to stay the same.

@@ -11,9 +11,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from coterie._base.address import Address, wrong_address
-from coterie._pool.remote import clusters
-from coterie._pool.remote.graph import Engine, chosen
-from coterie._pool.remote.on_pool import PoolEngine
+from coterie._engine import clusters
+from coterie._engine.graph import Engine, chosen
+from coterie._engine.on_pool import PoolEngine
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:

@@ -12,12 +12,12 @@ from typing import Any
 
 import ray
 
+from coterie._engine import local_ray, modules
+from coterie._engine.clusters import PERSIST_AGAIN, Cluster, kept, lock, named
+from coterie._engine.graph import Handle, Output, Source, Task, calls, constant
+from coterie._engine.tasks import ENTRY, VERSIONS, failure_in, size_of, unfit
 from coterie._pool import cpus
 from coterie._pool.progress import INTERVAL
-from coterie._pool.remote import local_ray, modules
-from coterie._pool.remote.clusters import PERSIST_AGAIN, Cluster, kept, lock, named
-from coterie._pool.remote.graph import Handle, Output, Source, Task, calls, constant
-from coterie._pool.remote.tasks import ENTRY, VERSIONS, failure_in, size_of, unfit
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
 # In bytes. A smaller shared argument is part of each task.

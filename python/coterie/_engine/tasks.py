@@ -11,9 +11,9 @@ from collections.abc import Callable
 from typing import Any
 
 from coterie._coterie import version
+from coterie._engine import modules
 from coterie._pool import limits
 from coterie._pool.functions import Dumper
-from coterie._pool.remote import modules
 from coterie._pool.worker import Codec, rebuild_error
 from coterie.exceptions import ConfigError
 
@@ -21,7 +21,7 @@ from coterie.exceptions import ConfigError
 Parcel = tuple[bytes, list[bytearray]]
 
 #: The name of the function with which each task starts. Its first parameter stays the same in all versions.
-ENTRY = "coterie._pool.remote.graph:enter"
+ENTRY = "coterie._engine.graph:enter"
 VERSIONS = f"Python {sys.version_info[0]}.{sys.version_info[1]} and coterie {version()}"
 #: This process, if it has opened a cluster. Workers may be threads of it.
 client_process = 0

@@ -1,0 +1,9 @@
+"""Where work runs, and how it gets there: task graphs on Dask, on Ray, and on a pool.
+
+- `choice.py`, `scope.py`: the rule that chooses an engine, and the state of a `use_engine` block. They load quickly.
+- `engines.py`: opens the engine for an address, a client or a pool.
+- `graph.py`, `tasks.py`: task graphs, and what is sent with each task.
+- `clusters.py`, `dask.py`, `dask_plugin.py`, `ray.py`, `local_ray.py`, `on_pool.py`: the engines.
+- `layers.py`: graphs that Dask's own functions submit, such as `Client.compute`.
+- `modules.py`, `live.py`: sending the user's modules to workers.
+"""
