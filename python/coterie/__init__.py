@@ -101,7 +101,7 @@ if TYPE_CHECKING:
     from coterie._cluster.member.member import Member
     from coterie._cluster.recipes.commit import three_phase_commit, two_phase_commit
     from coterie._cluster.recipes.databases import RecoveredPart
-    from coterie._engine.engines import use_engine
+    from coterie._engine.choice import use_engine
     from coterie._pool.executor import Executor, Future
     from coterie._pool.outcome import Outcome
     from coterie._pool.pool import Pool
@@ -177,7 +177,7 @@ _LAZY_NAMES = {
     "three_phase_commit": "coterie._cluster.recipes.commit",
     "transaction": "coterie._cluster.connect.synchronous",
     "two_phase_commit": "coterie._cluster.recipes.commit",
-    "use_engine": "coterie._engine.engines",
+    "use_engine": "coterie._engine.choice",
 }
 if sys.platform not in ("linux", "darwin"):
     _LAZY_NAMES |= dict.fromkeys(("AsyncResult", "Executor", "Future", "Pool"), "coterie._pool.unsupported")

@@ -15,6 +15,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import io
+import operator
 import os
 import pickle
 import threading
@@ -36,9 +37,10 @@ from joblib.parallel import (  # type: ignore[import-untyped]
     register_parallel_backend,
 )
 
+from coterie._engine import choice
 from coterie._pool import cpus
 from coterie._pool.copies import Key, load
-from coterie._pool.functions import flat
+from coterie._pool.functions import Dumper, Main, flat
 from coterie._pool.pool import Pool, UnseededPool
 from coterie.exceptions import StoppedError
 
@@ -70,7 +72,11 @@ def register(name: str = "coterie", *, make_default: bool = False) -> None:
 # joblib's default for `max_nbytes`.
 _MAX_NBYTES = 1 << 20
 # The settings that are passed on to a pool on a cluster.
-_OF_CLUSTERS = ("engine", "resources")
+_OF_CLUSTERS = ("engine", "resources", "retries")
+# How often a call on a cluster runs again after its worker has died, as with Dask's backend.
+_RETRIES = 3
+# How many large arguments stay on a cluster for later calls.
+_KEPT = 16
 
 
 class _MappedFiles:
@@ -183,6 +189,39 @@ class _Call:
         return self._call()
 
 
+class _SentOnce:
+    """Replaces the large arguments of calls on a cluster by pickles that the pool sends only once."""
+
+    def __init__(self) -> None:
+        # By the id of the argument, which is kept so that no id is reused. The last one used is at the end.
+        self._kept: dict[int, tuple[Any, Any]] = {}
+        self._dump = Dumper(Main())
+
+    def changed(self, batch: Any) -> Any:
+        """Change a batch of joblib, and return it."""
+        sent = self._sent
+        batch.items = [
+            (sent(function), tuple(map(sent, args)), {name: sent(one) for name, one in keywords.items()})
+            for function, args, keywords in batch.items
+        ]
+        return batch
+
+    def _sent(self, argument: Any) -> Any:
+        from coterie._pool.remote.core import Pickle  # noqa: PLC0415 - few need it
+
+        if (kept := self._kept.pop(id(argument), None)) is None:
+            try:
+                kept = argument, Pickle(self._dump.function(argument)[0])
+            except Exception:  # noqa: BLE001 - the pool reports the error
+                return argument
+            if not kept[1].is_large:
+                return argument
+        self._kept[id(argument)] = kept
+        if len(self._kept) > _KEPT:
+            del self._kept[next(iter(self._kept))]
+        return kept[1]
+
+
 class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
     """A joblib backend that runs calls in the worker processes of a :class:`coterie.Pool`.
 
@@ -199,10 +238,10 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     differs from the file's arrives as an ordinary array that still maps the file. If you set joblib's
     `max_nbytes`, `mmap_mode` or `temp_folder`, arrays larger than `max_nbytes` also arrive as memmaps.
 
-    To run the calls on a Dask or Ray cluster, pass `engine` and optionally `resources` to
-    ``joblib.parallel_config``. Both work as they do for a pool. `n_jobs` is then the number of concurrent
-    calls, and defaults to as many as the cluster can run. On a cluster, arrays and memmaps are sent by value
-    with each batch of calls.
+    To run the calls on a Dask or Ray cluster, pass `engine` and optionally `resources` and `retries` to
+    ``joblib.parallel_config``. They work as they do for a pool, but a call whose worker dies runs again three
+    times by default. `n_jobs` is then the number of concurrent calls, and defaults to as many as the cluster can
+    run. An argument of more than 256 KiB is sent once, and each batch of calls gets a copy, also of a memmap.
 
     Examples
     --------
@@ -218,6 +257,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     _pool: Pool | None = None
     _wanted: _Wanted = (0, None, None, ())
     _files: _MappedFiles | None = None
+    _sent_once: _SentOnce | None = None
 
     # Keeps a cluster open between two joblib calls.
     _engine: Any = None
@@ -239,9 +279,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         n_jobs = n_jobs or self.default_n_jobs
         if n_jobs < 0 and engine is not None:
-            from coterie._engine.engines import open_engine  # noqa: PLC0415 - few need one
-
-            self._engine = open_engine(engine)
+            self._engine = choice.opened(engine)
             return int(max(self._engine.size + 1 + n_jobs, 1))
         # As in joblib, -1 means all CPUs, and -2 all but one.
         return n_jobs if n_jobs > 0 else max(cpus.available() + 1 + n_jobs, 1)
@@ -275,9 +313,8 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         if cluster:
             # With all CPUs, the pool follows a cluster that grows.
             workers = None if asked in (None, -1) else n_jobs
-            self._pool = Pool(
-                workers, initializer, initargs, blas_threads=self.inner_max_num_threads, **cluster
-            )
+            options = {"blas_threads": self.inner_max_num_threads, "retries": _RETRIES} | cluster
+            self._pool, self._sent_once = Pool(workers, initializer, initargs, **options), _SentOnce()
             self._engine = self._pool._runtime.cluster and self._pool._runtime.cluster.engine
             n_jobs = self.effective_n_jobs(asked)
         else:
@@ -290,8 +327,10 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         if self._pool is None:
             raise StoppedError("this joblib call has ended and accepts no more tasks")
         done = callback or (lambda _: None)
+        if self._files is not None:
+            func = _Call(func, self._files)
         return self._pool.apply_async(
-            func if self._files is None else _Call(func, self._files),
+            *((func,) if self._sent_once is None else (operator.call, [self._sent_once.changed(func)])),
             callback=lambda value: done((value, None)),
             error_callback=lambda error: done((None, error)),
         )
@@ -330,6 +369,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             )
 
     def _end_files(self) -> None:
+        self._sent_once = None
         if self._files is not None:
             self._files.remove()
             self._files = None

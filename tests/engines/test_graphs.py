@@ -16,7 +16,8 @@ import pytest
 from waiting import eventually, wait_for_file
 
 import coterie
-from coterie._engine.engines import default_engine, open_engine
+from coterie._engine.choice import default_engine
+from coterie._engine.engines import open_engine
 from coterie._engine.graph import Engine, Shared, Task
 
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(120)]

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import hashlib
 import inspect
+import itertools
 import logging
 import math
 import operator
@@ -15,6 +17,7 @@ import sys
 import threading
 import uuid
 import warnings
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from types import SimpleNamespace
@@ -26,7 +29,8 @@ from distributed.deploy.subprocess import SubprocessWorker
 
 from coterie._engine import dask_plugin, modules
 from coterie._engine.clusters import PERSIST_AGAIN, Cluster, kept, named
-from coterie._engine.graph import Handle, Output, Source, Task, calls, constant
+from coterie._engine.graph import Handle, Output, Source, Task, call, calls, constant
+from coterie._engine.scope import task_options
 from coterie._engine.tasks import ENTRY, VERSIONS, failure_in, size_of, unfit
 from coterie._pool import cpus
 from coterie._pool.progress import INTERVAL, Watcher
@@ -219,48 +223,34 @@ class DaskCluster(Cluster):
         return sent.digest
 
     def start(self, sources: Sequence[Source]) -> list[Handle]:
-        digest, token = self._send_modules(), uuid.uuid4().hex
-        graph: dict[Any, Any] = {}
-        values: dict[Task | Output, Any] = {}
-        # The number of tasks of each name.
-        groups: dict[str, int] = {}
-
-        def add(name: str, function: Callable[..., Any], *args: Any) -> Any:
-            key = (f"{name}-{token}", len(graph))
-            graph[key] = task_spec.Task(key, function, *args)
-            groups[key[0]] = groups.get(key[0], 0) + 1
-            return task_spec.TaskRef(key)
-
-        def value(source: Source) -> Any:
-            if isinstance(source, Handle):
-                if self.own(source).status == "cancelled":  # as after a restart of the workers
-                    raise UnavailableError(
-                        f"the Dask cluster no longer has the input of a task. {PERSIST_AGAIN}"
-                    )
-                if self.own(source).client is not self._client:
-                    # Otherwise this graph could reach the scheduler before the other client's task.
-                    self.own(source).exception()  # it waits for the task
-                return task_spec.TaskRef(self.own(source).key)
-            if isinstance(source, Output) and source not in values:
-                name = f"{source.task.name}-part"
-                values[source] = add(name, operator.getitem, values[source.task], source.position)
-                del groups[f"{name}-{token}"]
-            return values[source]
-
-        wanted = {source for source in sources if type(source) is Task}
-        for task, pickled, dependencies in calls(sources):
-            parcel = constant(task)
-            if parcel is None:
-                inputs = map(value, dependencies)
-                values[task] = add(task.name, operator.call, _ENTER, VERSIONS, digest, pickled, *inputs)
-            elif size_of(parcel) < _SMALL and task not in wanted:
-                values[task] = parcel
-            else:
-                values[task] = add(task.name, tuple, parcel)
-        keys = [value(source).key for source in sources if not isinstance(source, Handle)]
-        futures = iter(self._client.get(graph, keys, sync=False) if keys else ())
-        record = SimpleNamespace(names=list(groups), total=sum(groups.values()))
+        token, numbers = uuid.uuid4().hex, itertools.count()
+        entry = operator.call, _ENTER, VERSIONS, self._send_modules()
+        graph, keys = _translated(
+            sources, entry, lambda name, *_: (f"{name}-{token}", next(numbers)), self._key
+        )
+        started = [key for key, one in zip(keys, sources, strict=True) if not isinstance(one, Handle)]
+        futures = iter(self._get(graph, started, **task_options.get()) if started else ())
+        groups = Counter(key[0] for key, task in graph.items() if task.func is not operator.getitem)
+        record = SimpleNamespace(names=list(groups), total=groups.total())
         return [one if isinstance(one, Handle) else Handle(self, next(futures), record) for one in sources]
+
+    def _key(self, handle: Handle) -> Any:
+        future = self.own(handle)
+        if future.status == "cancelled":  # as after a restart of the workers
+            raise UnavailableError(f"the Dask cluster no longer has the input of a task. {PERSIST_AGAIN}")
+        if future.client is not self._client:
+            # Otherwise this graph could reach the scheduler before the other client's task.
+            future.exception()  # it waits for the task
+        return future.key
+
+    def _get(self, graph: dict[Any, Any], keys: Any, **options: Any) -> Any:
+        """Submit a graph. Dask warns of a large one because data may be repeated in it, but a single task repeats none."""
+        arguments = itertools.chain.from_iterable(task.args for task in graph.values())
+        is_quiet = len(graph) == 1 and any(type(one) is tuple and size_of(one) > 1 << 20 for one in arguments)
+        with warnings.catch_warnings() if is_quiet else contextlib.nullcontext():
+            if is_quiet:
+                warnings.filterwarnings("ignore", "Sending large graph")
+            return self._client.get(graph, keys, sync=False, **options)
 
     def wait(self, handles: Sequence[Handle], progress: bool | Watcher = False) -> None:
         with contextlib.ExitStack() as afterwards:
@@ -316,10 +306,7 @@ class DaskCluster(Cluster):
         inputs = [task_spec.TaskRef(self.own(handle).key) for handle in handles]  # type: ignore[arg-type]
         announce = task_spec.Task(None, pkgutil.resolve_name, f"{__name__}:_enter_once")
         graph = {key: task_spec.Task(key, operator.call, announce, key, VERSIONS, digest, pickled, *inputs)}
-        with warnings.catch_warnings() if size_of(pickled) > 1 << 20 else contextlib.nullcontext():
-            if size_of(pickled) > 1 << 20:
-                warnings.filterwarnings("ignore", "Sending large graph")
-            future = self._client.get(graph, key, sync=False, resources=dict(resources), fifo_timeout=0)
+        future = self._get(graph, key, resources=dict(resources), fifo_timeout=0)
 
         async def result() -> Any:
             try:
@@ -355,6 +342,56 @@ class DaskCluster(Cluster):
             if answer != VERSIONS and not isinstance(answer, OSError)  # such a worker has just left
         }
         return unfit(wrong) if wrong else None
+
+
+def _translated(
+    sources: Sequence[Source],
+    entry: tuple[Any, ...],
+    new_key: Callable[..., Any],
+    key_of: Callable[[Handle], Any],
+) -> tuple[dict[Any, Any], list[Any]]:
+    """Return Dask's graph for some values, and their keys.
+
+    Each task calls `entry`, a function and its first arguments. `new_key` gets a task's name and its other arguments.
+    """
+    graph: dict[Any, Any] = {}
+    values: dict[Task | Output, Any] = {}
+
+    def add(name: str, function: tuple[Any, ...], *args: Any) -> Any:
+        key = new_key(name, *args)
+        graph[key] = task_spec.Task(key, *function, *args)
+        return task_spec.TaskRef(key)
+
+    def value(source: Source) -> Any:
+        if isinstance(source, Handle):
+            return task_spec.TaskRef(key_of(source))
+        if isinstance(source, Output) and source not in values:
+            name = f"{source.task.name}-part"
+            values[source] = add(name, (operator.getitem,), values[source.task], source.position)
+        return values[source]
+
+    wanted = {source for source in sources if type(source) is Task}
+    for task, pickled, dependencies in calls(sources):
+        parcel = constant(task)
+        if parcel is None:
+            values[task] = add(task.name, entry, pickled, *map(value, dependencies))
+        elif size_of(parcel) < _SMALL and task not in wanted:
+            values[task] = parcel
+        else:
+            values[task] = add(task.name, (tuple,), parcel)
+    return graph, [value(source).key for source in sources]
+
+
+def standalone(tasks: Mapping[Any, Task]) -> dict[Any, Any]:
+    """Return a graph with these keys for Dask's own functions to submit. Its tasks raise their exceptions as they are."""
+
+    # A key that the scheduler already has must come with the same task, so each is named after its content.
+    def new_key(name: str, *args: Any) -> str:
+        content = [one.key if isinstance(one, task_spec.TaskRef) else one for one in args]
+        return f"{name}-{hashlib.sha256(pickle.dumps((next(iter(tasks)), content))).hexdigest()[:32]}"
+
+    graph, keys = _translated(list(tasks.values()), (call,), new_key, lambda handle: handle.reference.key)
+    return graph | {alias: task_spec.Alias(alias, key) for alias, key in zip(tasks, keys, strict=True)}
 
 
 async def _wait_briefly(futures: list[Any]) -> None:

@@ -1,19 +1,17 @@
-"""Choosing the engine that runs a graph of tasks."""
+"""Opening the engine for an address, a client or a pool."""
 
 from __future__ import annotations
 
-import contextlib
-import os
 import warnings
 import weakref
-from collections.abc import Iterator
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from coterie._base.address import Address, wrong_address
 from coterie._engine import clusters
-from coterie._engine.graph import Engine, chosen
+from coterie._engine.graph import Engine
 from coterie._engine.on_pool import PoolEngine
+from coterie._engine.scope import is_client, is_instance
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -25,51 +23,6 @@ _SCHEMES = {"dask": ("dask", 8786), "tcp": ("dask", 8786), "tls": ("dask", 8786)
 _of_pools: weakref.WeakValueDictionary[int, Engine] = weakref.WeakValueDictionary()
 
 
-@contextlib.contextmanager
-def use_engine(engine: Any) -> Iterator[None]:
-    """Compute all arrays, bags and estimators inside a ``with`` block on a Dask or Ray cluster.
-
-    The setting applies to the thread or asyncio task that enters the block. It includes the arrays inside
-    xarray objects, and :func:`coterie.mapreduce`. It does not apply to pools. The manual's page on
-    clusters describes connections, modules and task sizes.
-
-    Parameters
-    ----------
-    engine : str, distributed.Client, Pool or None
-        The cluster, in any form that ``engine=`` accepts. None means this machine. An explicit ``engine=``
-        inside the block takes precedence.
-
-    Examples
-    --------
-    >>> import coterie, coterie.array as da
-    >>> with coterie.use_engine(None):  # or "dask://host:8786"
-    ...     int(da.arange(5).sum().compute())
-    10
-    """
-    token = chosen.set((None if engine is None else open_engine(engine), engine, os.getpid()))
-    try:
-        yield
-    finally:
-        chosen.reset(token)
-
-
-def default_engine() -> Engine | None:
-    """Return the engine of the `use_engine` block in which this code runs."""
-    engine, name, process = chosen.get() or (None, None, 0)
-    if process != os.getpid():  # a forked worker is not inside the block
-        return None
-    return open_engine(name) if isinstance(engine, clusters.Cluster) and not engine.is_open else engine
-
-
-def is_client(thing: object) -> bool:
-    """Whether an object is a `distributed.Client`."""
-    return _is_instance(thing, "distributed.client.Client")
-
-
-def _is_instance(thing: object, name: str) -> bool:
-    return any(f"{kind.__module__}.{kind.__name__}" == name for kind in type(thing).__mro__)
-
-
 def open_engine(engine: Any, processes: int | None = None) -> Engine:
     """Return the engine for an address, a `distributed.Client` or a pool. It stays open while something refers to it.
 
@@ -77,7 +30,7 @@ def open_engine(engine: Any, processes: int | None = None) -> Engine:
     """
     if isinstance(engine, Engine):
         return engine
-    if _is_instance(engine, "coterie._pool.pool.Pool"):
+    if is_instance(engine, "coterie._pool.pool.Pool"):
         pool: Pool = engine
         runtime = pool._check_running()
         if runtime.cluster is not None:
@@ -91,7 +44,7 @@ def open_engine(engine: Any, processes: int | None = None) -> Engine:
             return runtime.cluster.engine
         return _of_pools.setdefault(id(engine), PoolEngine(engine))
     kind = "dask"
-    if not is_client(engine) and not _is_instance(engine, "distributed.deploy.cluster.Cluster"):
+    if not is_client(engine) and not is_instance(engine, "distributed.deploy.cluster.Cluster"):
         kind, engine = _checked(engine)
     try:
         import_module("distributed" if kind == "dask" else "ray")
@@ -99,7 +52,7 @@ def open_engine(engine: Any, processes: int | None = None) -> Engine:
         package = "distributed" if kind == "dask" else "'ray[client]'"
         raise ConfigError(f"engine={engine!r} needs {kind.title()}: pip install {package}") from None
     with clusters.lock:
-        cluster: Engine = import_module(f"coterie._pool.remote.{kind}").connect(engine, processes)
+        cluster: Engine = import_module(f"coterie._engine.{kind}").connect(engine, processes)
     return cluster
 
 

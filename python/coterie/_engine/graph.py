@@ -10,16 +10,13 @@ import contextlib
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from coterie._engine.scope import chosen
 from coterie._engine.tasks import Parcel, guarded, opened, packed
 from coterie._pool.functions import Dumper, Main
 from coterie._pool.progress import Watcher, bar as new_bar
 from coterie.exceptions import ConfigError
-
-#: The engine of the `use_engine` block in which code runs, how it was named, and the process that has entered the block.
-chosen: ContextVar[tuple[Engine | None, Any, int] | None] = ContextVar("engine", default=None)
 
 
 class Task:
@@ -60,7 +57,9 @@ class Handle:
         self.graph = graph
 
     def __reduce__(self) -> Any:
-        raise TypeError("data that is persisted on a cluster cannot be pickled; compute it first")
+        raise TypeError(
+            "data that is persisted on a cluster cannot be pickled; compute it first, with its own method compute"
+        )
 
 
 class Shared:

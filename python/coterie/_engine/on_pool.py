@@ -23,18 +23,18 @@ class PoolEngine(Polled):
     is_local = True
 
     def __init__(self, pool: Pool) -> None:
-        self._pool = pool
+        self.pool = pool
 
     @property
     def size(self) -> int:
-        return self._pool._processes
+        return self.pool._processes
 
     def start(self, sources: Sequence[Source]) -> list[Handle]:
         graph = _Graph(self, sources)
         handles = [
             Handle(self, graph.results[one], graph.count) if one in graph.results else one for one in sources
         ]
-        threading.Thread(target=graph.run, args=(self._pool,), name="CoterieGraph", daemon=True).start()
+        threading.Thread(target=graph.run, args=(self.pool,), name="CoterieGraph", daemon=True).start()
         return handles  # type: ignore[return-value]
 
     def _poll(self, handles: Sequence[Handle]) -> bool:

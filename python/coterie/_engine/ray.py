@@ -15,6 +15,7 @@ import ray
 from coterie._engine import local_ray, modules
 from coterie._engine.clusters import PERSIST_AGAIN, Cluster, kept, lock, named
 from coterie._engine.graph import Handle, Output, Source, Task, calls, constant
+from coterie._engine.scope import task_options
 from coterie._engine.tasks import ENTRY, VERSIONS, failure_in, size_of, unfit
 from coterie._pool import cpus
 from coterie._pool.progress import INTERVAL
@@ -137,6 +138,7 @@ class RayCluster(Cluster):
     def start(self, sources: Sequence[Source]) -> list[Handle]:
         self._send_modules()
         graph, results = _Graph(), dict[Task, list[Any]]()
+        options = _options(**task_options.get())
 
         def value(source: Source) -> Any:
             if isinstance(source, Handle):
@@ -148,7 +150,7 @@ class RayCluster(Cluster):
             for task, pickled, dependencies in calls(sources):
                 parcel = constant(task)
                 if parcel is None or task in wanted:
-                    results[task] = self._remote(task, pickled, list(map(value, dependencies)))
+                    results[task] = self._remote(task, pickled, list(map(value, dependencies)), **options)
                     graph.pending.append(results[task][-1])
                 else:
                     results[task] = [parcel if size_of(parcel) < _SMALL else ray.put(parcel)]
@@ -191,12 +193,9 @@ class RayCluster(Cluster):
     def submit(self, task: Task, resources: Mapping[str, float]) -> Future[Any]:
         self._send_modules()
         ((_, pickled, handles),) = calls([task])
-        own = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}
-        options: dict[str, Any] = {own[name]: amount for name, amount in resources.items() if name in own}
-        options["resources"] = {name: amount for name, amount in resources.items() if name not in own}
         # No retries by Ray, because the pool retries tasks itself.
         inputs = [self.own(handle) for handle in handles]  # type: ignore[arg-type]
-        references = self._remote(task, pickled, inputs, max_retries=0, **options)[:1]
+        references = self._remote(task, pickled, inputs, max_retries=0, **_options(resources))[:1]
         result: Future[Any] = Future()
 
         def arrived(future: Future[Any]) -> None:
@@ -233,6 +232,14 @@ class RayCluster(Cluster):
         if isinstance(error, ConnectionError):
             return UnavailableError(f"the connection to the Ray cluster was lost: {error}. {PERSIST_AGAIN}")
         return error
+
+
+def _options(resources: Mapping[str, float] | None = None, retries: int = 0) -> dict[str, Any]:
+    """Return Ray's options for a task."""
+    own, amounts = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}, (resources or {}).items()
+    options: dict[str, Any] = {own[name]: amount for name, amount in amounts if name in own}
+    options["resources"] = {name: amount for name, amount in amounts if name not in own}
+    return options | ({"max_retries": retries, "retry_exceptions": True} if retries else {})
 
 
 def _session() -> object:

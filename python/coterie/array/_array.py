@@ -11,6 +11,7 @@ from typing import Any, ClassVar, SupportsIndex
 
 import numpy as np
 
+from coterie._engine import layers
 from coterie.array import standard
 from coterie.array._core import base, chunking, earlier, running
 from coterie.array._core.earlier import also_accepts
@@ -669,12 +670,12 @@ class Array(base.BaseArray):
     __class__ = property(dask.apparent_class)
     __dask_graph__ = dask.tasks
     __dask_keys__ = dask.keys
-    __dask_layers__ = dask.layers
+    __dask_layers__ = dask.layer_names
     __dask_tokenize__ = dask.token
     __dask_postcompute__ = dask.postcompute
     __dask_postpersist__ = dask.postpersist
-    __dask_scheduler__ = property(dask.scheduler)
-    __dask_optimize__ = staticmethod(dask.optimize)
+    __dask_scheduler__ = property(layers.threaded_scheduler)
+    __dask_optimize__ = staticmethod(layers.optimize)
     dask = property(dask.tasks)  # the last line that needs the module
 
 

@@ -13,7 +13,7 @@ import pickle
 import traceback
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 from coterie._engine import graph
 from coterie._pool.progress import Watcher
@@ -29,6 +29,10 @@ T = TypeVar("T")
 _BUNDLED, _BUNDLED_SHARE = 1 << 25, 1 / 32
 # How often a computation starts over because the input of a shuffle has changed.
 _RESTARTS = 2
+#: The least memory that each task gets by default if its worker has room, since the workers may be hundreds.
+TASK_MEMORY = 1 << 28
+# The functions of the tasks that are no shuffles.
+_UNSHUFFLED = tasks.alone, each.accumulated
 
 # The elements that a task has skipped, and its warnings.
 Report = tuple[tasks.Skipped, list[str]]
@@ -152,7 +156,7 @@ class ClusterRun(Run):
             sent = defaultdict[Task, list[graph.Task]](list)
             for (task, _), (name, expression) in zip(due, self._named([one for _, one in due]), strict=True):
                 self._names[task] = name
-                if task.expression.function in (tasks.alone, each.accumulated):
+                if task.expression.function in _UNSHUFFLED:
                     self._streams[task] = list(map(Held, self._outputs(name, expression, task.count)))
                 else:
                     sent[task].append(self._task(name, expression, _sent, outputs=2))
@@ -295,6 +299,17 @@ class ClusterRun(Run):
         return list(map(changed, expressions)) if calls else expressions
 
 
+def fixed_graph(parts: Sequence[Any]) -> list[graph.Task] | None:
+    """Return a task for the list of each partition's elements; None if a shuffle would have to interrupt the graph."""
+    if any(task.expression.function not in _UNSHUFFLED for step in tasks.steps(parts) for task in step):
+        return None
+    run = ClusterRun(cast("graph.Engine", None), TASK_MEMORY, progress=False)  # only shuffles use the engine
+    run._finish(parts)
+    return [
+        run._task(*task, _elements) for task in run._named([call(tasks.concrete, part) for part in parts])
+    ]
+
+
 def _streams_of(name: str, column: _Column) -> list[Call]:
     """Return an expression for each stream of a column. Several streams are collected first, so that they travel once."""
     start, end, sources, *_ = column
@@ -344,6 +359,11 @@ def _result(work: tuple[Any, int], inputs: list[Any]) -> tuple[bytes, Report]:
     value, skipped = tasks.work(inputs, None, work[1], work[0], warnings)
     # Pickled here, because Dask and Ray would return arrays that are read-only.
     return bytes(tasks.dump(value)), (skipped, warnings)
+
+
+def _elements(work: tuple[Any, int], inputs: list[Any]) -> Any:
+    with tasks.located():
+        return tasks.work(inputs, None, work[1], work[0])[0]
 
 
 def _continued(function: each.Function, carry: Any, part: Any, is_later: bool) -> tuple[list[Any], list[Any]]:

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import functools
 import itertools
-import sys
+import os
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Unpack, cast
 
+from coterie._engine import choice, layers
+from coterie._engine.scope import is_instance
 from coterie.bag import _elements as each
 from coterie.bag._explained import explained
 from coterie.bag._running import Settings, home, running
 from coterie.bag._sharing import in_order, shared
-from coterie.bag._tasks import Call, Held, Stored, Task, as_returned, call, concrete, once
+from coterie.bag._tasks import Call, Held, Stored, Task, as_returned, call, concrete, leaves, once
+from coterie.exceptions import ConfigError
 
 # What the objects of `delayed_parts` compute, by their keys. Their graphs keep the items alive.
 _DELAYED: weakref.WeakValueDictionary[str, Item] = weakref.WeakValueDictionary()
@@ -31,6 +34,33 @@ class Lazy:
     def explain(self) -> str:
         """Describe the steps that computing this value would run."""
         return explained(self._expressions)
+
+    # Dask's protocol for collections. Each expression has a key.
+
+    @functools.cached_property
+    def _name(self) -> str:
+        return f"coterie-bag-{os.urandom(16).hex()}"
+
+    def __dask_tokenize__(self) -> str:
+        return self._name
+
+    def __dask_keys__(self) -> list[tuple[str, int]]:
+        return [(self._name, index) for index in range(len(self._expressions))]
+
+    def __dask_layers__(self) -> tuple[str]:
+        return (self._name,)
+
+    def __dask_graph__(self) -> Any:
+        return _Partitions(self).graph(self._name)
+
+    def __dask_postcompute__(self) -> tuple[Callable[..., Any], tuple[bool]]:
+        return _joined, (isinstance(self, Item),)
+
+    def __dask_postpersist__(self) -> tuple[Callable[..., Any], tuple[Lazy]]:
+        return _rebuilt, (self,)
+
+    __dask_scheduler__ = property(layers.threaded_scheduler)
+    __dask_optimize__ = staticmethod(layers.optimize)
 
 
 class Item(Lazy):
@@ -107,6 +137,10 @@ def compute(*args: Any, **settings: Unpack[Settings]) -> tuple[Any, ...]:
         `coterie.use_engine`.
     scheduler : {"processes", "threads", "sync"} or distributed.Client, optional
         Where to compute, as in Dask. ``"sync"`` uses only the calling thread, which helps with debugging.
+    retries : int, default 0
+        How often a cluster runs a task again that has raised an exception.
+    resources : dict, optional
+        What each task on a cluster needs, such as ``{"GPU": 1}``.
 
     Examples
     --------
@@ -115,14 +149,14 @@ def compute(*args: Any, **settings: Unpack[Settings]) -> tuple[Any, ...]:
     >>> bag.compute(numbers, numbers.sum())
     ([0, 1, 2, 3], 6)
     """
-    leaves: list[Any] = []
-    _mapped(leaves.append, [arg for arg in args if not _is_lazy(arg)])
-    if any(map(_is_lazy, leaves)):
-        leaves.clear()
-        _mapped(leaves.append, args)
-        values = iter(compute(*leaves, **settings))
+    nested: list[Any] = []
+    _mapped(nested.append, [arg for arg in args if not _is_lazy(arg)])
+    if any(map(_is_lazy, nested)):
+        nested.clear()
+        _mapped(nested.append, args)
+        values = iter(compute(*nested, **settings))
         return tuple(_mapped(lambda _: next(values), args))
-    args = tuple(Item.from_delayed(arg) if hasattr(arg, "__dask_graph__") else arg for arg in args)
+    args = tuple(Item.from_delayed(arg) if _is_dasks(arg) else arg for arg in args)
     wanted = [
         # Results have to be pickled, and iterators cannot be. A list is data of this process already.
         part if type(part) is list or isinstance(arg, Item) else call(concrete, part)
@@ -136,7 +170,11 @@ def compute(*args: Any, **settings: Unpack[Settings]) -> tuple[Any, ...]:
 
 
 def _is_lazy(value: Any) -> bool:
-    return isinstance(value, Lazy) or hasattr(value, "__dask_graph__")
+    return hasattr(value, "__dask_graph__")
+
+
+def _is_dasks(value: Any) -> bool:
+    return _is_lazy(value) and not isinstance(value, Lazy)
 
 
 def _mapped(function: Callable[[Any], Any], value: Any) -> Any:
@@ -163,12 +201,12 @@ def as_expression(value: Any) -> Any:
     if isinstance(value, Item):
         # A task of its own, so that it is computed once for all partitions.
         return call(each.only, once(call(as_tuple, *value._expressions)))
-    if isinstance(value, getattr(sys.modules.get("distributed"), "Future", ())):
-        from coterie._engine import engines, graph  # noqa: PLC0415 - they load slowly
+    if is_instance(value, "distributed.client.Future"):
+        from coterie._engine.graph import Handle  # noqa: PLC0415 - it loads slowly
 
         # The value stays on its cluster, as a persisted partition does.
-        return Held(graph.Handle(engines.open_engine(cast("Any", value).client), value))
-    if not hasattr(value, "__dask_graph__"):
+        return Held(Handle(choice.opened(value.client), value))
+    if not _is_dasks(value):
         return value
     # Through dask, each of them would repeat the shuffle that they share.
     item = _DELAYED.get(key) if type(key := getattr(value, "key", None)) is str else None
@@ -224,6 +262,51 @@ def _prepare(items: list[Item], settings: Settings) -> _Prepared:
     parts = [item._expressions[0] for item in items]
     with running(parts, **settings) as run:
         return _Prepared(run.prepared(shared(parts)))
+
+
+class _Partitions(layers.Layer):
+    """The tasks of a bag or an item for Dask's functions. Each gives a list of elements."""
+
+    def __init__(self, lazy: Lazy) -> None:
+        self._keys, self._parts = lazy.__dask_keys__(), lazy._expressions
+        if isinstance(lazy, Item):
+            self._parts = (call(as_tuple, *self._parts),)
+
+    def local(self) -> dict[Any, Any]:
+        parts = delayed_parts(self._parts, {})
+        tasks = {key: task for part in parts for key, task in part.dask.items()}
+        tasks |= {key: (concrete, part.key) for key, part in zip(self._keys, parts, strict=True)}
+        # They let `distributed.wait` wait for a bag that Dask's client has persisted.
+        references = (leaf.source.reference for leaf in leaves(self._parts) if type(leaf) is Held)
+        return tasks | {one.key: one for one in references if is_instance(one, "distributed.client.Future")}
+
+    def remote(self) -> Any:
+        from coterie.bag._cluster import fixed_graph  # noqa: PLC0415 - few need it
+
+        engine = home(self._parts)
+        is_reachable = engine is None or is_instance(engine, "coterie._engine.dask.DaskCluster")
+        if is_reachable and (tasks := fixed_graph(shared(self._parts))) is not None:
+            return dict(zip(self._keys, tasks, strict=True))
+        if engine is not None:
+            raise ConfigError("Dask's client cannot compute this persisted bag: use its own method compute")
+        return "Dask's client cannot run a shuffle, so one worker computes this bag"
+
+
+def _joined(parts: list[list[Any]], is_item: bool) -> Any:
+    return parts[0][0] if is_item else list(itertools.chain.from_iterable(parts))
+
+
+def _rebuilt(results: Any, lazy: Lazy, rename: Any = None) -> Lazy:
+    """Return a bag or an item for the results of its tasks: lists, futures, or Dask's new graph of them."""
+    name = (rename or {}).get(lazy._name, lazy._name)
+    values = [results[name, index] for index in range(len(lazy._expressions))]
+    if not all(type(one) is list or is_instance(one, "distributed.client.Future") for one in values):
+        from dask.delayed import Delayed  # noqa: PLC0415 - only Dask's functions call this
+
+        graph = dict(results)
+        values = [Delayed((name, index), graph) for index in range(len(values))]  # type: ignore[no-untyped-call]
+    parts = [call(each.partition, as_expression(value)) for value in values]
+    return Item(call(each.only, *parts)) if isinstance(lazy, Item) else cast("Any", type(lazy))(parts)
 
 
 def _delayed() -> Any:

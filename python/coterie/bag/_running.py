@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import sys
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack
 
 from coterie._base.sizes import parse_bytes
+from coterie._engine import choice
 from coterie.bag._local import Run
 from coterie.bag._sharing import in_order, inputs
 from coterie.bag._tasks import Held, held
@@ -23,11 +23,8 @@ __all__ = ["Settings", "home", "running"]
 
 # The memory that all workers together may use for grouping, unless the user says something else.
 _MEMORY = 1 << 30
-# The least that each task on a cluster gets by default if its worker has room, since the workers may be hundreds.
-_TASK_MEMORY = 1 << 28
 # How many times a partition is retried after its worker died.
 _RETRIES = 2
-_ALONE = ("sync", "synchronous", "single-threaded")
 _BACKENDS = {
     None: "process",
     "processes": "process",
@@ -46,6 +43,8 @@ class Settings(TypedDict, total=False):
     progress: bool | Callable[[int, int | None], object]
     engine: Any
     scheduler: Any
+    retries: int
+    resources: Mapping[str, float] | None
 
 
 @contextlib.contextmanager
@@ -62,7 +61,7 @@ def running(expressions: Sequence[Any], /, **settings: Unpack[Settings]) -> Iter
     if memory < 1 << 20:
         raise ConfigError(f"memory_limit must be 1 MiB or more, not {limit!r}")
     persisted_on = home(expressions)
-    with _workers(settings, persisted_on) as workers:
+    with _workers(settings, persisted_on) as workers, choice.scheduling(workers, settings):
         if persisted_on is not None and workers is not persisted_on:
             raise ConfigError(
                 "this bag was persisted on a cluster, and cannot be computed elsewhere: leave out engine= and scheduler="
@@ -72,9 +71,9 @@ def running(expressions: Sequence[Any], /, **settings: Unpack[Settings]) -> Iter
             # Workers of a cluster cannot open this machine's temporary file, so their results travel in messages.
             run = Run(workers, budget, shares_files=workers is None or workers._cluster is None)
         else:
-            from coterie.bag._cluster import ClusterRun  # noqa: PLC0415 - few need it
+            from coterie.bag._cluster import TASK_MEMORY, ClusterRun  # noqa: PLC0415 - few need it
 
-            budget = max(memory // workers.size, _TASK_MEMORY if limit is None else 1 << 20)
+            budget = max(memory // workers.size, TASK_MEMORY if limit is None else 1 << 20)
             if limit is None:
                 # Dask fills 70 % of a worker's memory with stored values, and kills the worker at 95 %.
                 budget = int(min(budget, workers.memory / 4))
@@ -110,7 +109,7 @@ def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine
     if {"processes", "num_workers"} <= given or {"engine", "scheduler"} <= given:
         raise ConfigError(f"these settings cannot be combined: {', '.join(sorted(given))}")
     processes = settings.get("num_workers") if "num_workers" in given else settings.get("processes")
-    if (engine := _chosen(engine, scheduler, persisted_on)) is not None:
+    if (engine := choice.choose(engine, scheduler, lambda: persisted_on)) is not None:
         workers = _opened(engine, processes)
         if isinstance(workers, Pool) and settings.get("progress"):
             raise ConfigError("a pool has its own settings: pass progress= to the pool instead")
@@ -119,8 +118,8 @@ def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine
         options: dict[str, Any] = {"backend": _BACKENDS[scheduler], "progress": settings.get("progress")}
         with UnseededPool(processes, retries=_RETRIES, name="bag", **options) as pool:
             yield pool
-    elif scheduler not in _ALONE:
-        known = ", ".join(map(repr, (*filter(None, _BACKENDS), *_ALONE)))
+    elif scheduler not in choice.ALONE:
+        known = ", ".join(map(repr, (*filter(None, _BACKENDS), *choice.ALONE)))
         raise ConfigError(f"scheduler={scheduler!r} is not one of {known}, or a distributed.Client")
     elif processes is not None:
         raise ConfigError(
@@ -128,20 +127,6 @@ def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine
         )
     else:
         yield None
-
-
-def _chosen(engine: Any, scheduler: Any, persisted_on: Engine | None) -> Any:
-    """Return the effective value of `engine=`, or None."""
-    if engine is not None or isinstance(scheduler, str):
-        return engine
-    # That module loads slowly. Without it, no `use_engine` block has started.
-    if scheduler is None and "coterie._engine.engines" not in sys.modules:
-        return persisted_on
-    from coterie._engine.engines import default_engine, is_client  # noqa: PLC0415 - see above
-
-    if scheduler is None:
-        return persisted_on or default_engine()
-    return scheduler if is_client(scheduler) else None
 
 
 def _opened(engine: Any, processes: int | None) -> Engine | Pool:
@@ -165,7 +150,5 @@ def _opened(engine: Any, processes: int | None) -> Engine | Pool:
                 stacklevel=7,
             )
             return engine
-    from coterie._engine import engines, on_pool  # noqa: PLC0415 - they load slowly
-
-    opened = engines.open_engine(engine, processes)
-    return opened._pool if isinstance(opened, on_pool.PoolEngine) else opened
+    opened = choice.opened(engine, processes)
+    return getattr(opened, "pool", opened)

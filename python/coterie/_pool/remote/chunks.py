@@ -9,6 +9,7 @@ import random
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar, copy_context
 from typing import Any
 
 from coterie._engine import live
@@ -24,6 +25,8 @@ _POOLS_MAX = 8
 _DRAWING = ("dask.sizeof", "distributed.comm.core", "distributed.utils_comm", "tornado.ioloop")
 # Stands for a global that does not exist.
 _ABSENT = object()
+# The pickles that the items refer to, while those are unpickled.
+_arguments: ContextVar[list[bytes]] = ContextVar("arguments")
 
 
 class _PoolState(initialized.Record):
@@ -94,7 +97,13 @@ _states: dict[str, _PoolState] = {}
 
 
 def run(
-    pool: str, is_seeded: bool, initializer: bytes | None, definition: bytes, style: CallStyle, items: Parcel
+    pool: str,
+    is_seeded: bool,
+    initializer: bytes | None,
+    definition: bytes,
+    style: CallStyle,
+    items: Parcel,
+    arguments: list[bytes],
 ) -> list[tuple[bool, Any]] | bytes:
     """Call a function with each item; return whether it has failed, and its pickled value or exception.
 
@@ -122,9 +131,15 @@ def run(
         with _turns.take(state, alone=is_seeded):
             # Unpickled for each chunk, so that a chunk does not see what others changed in the function.
             function = pickle.loads(definition)
-            return [_outcome(codec, function, style, item) for item in opened(items)]
+            (context := copy_context()).run(_arguments.set, arguments)
+            return [_outcome(codec, function, style, item) for item in context.run(opened, items)]
     finally:
         initialized.of_task.reset(token)
+
+
+def argument(position: int) -> Any:
+    """Unpickle an argument that was sent beside the items."""
+    return pickle.loads(_arguments.get()[position])
 
 
 def _outcome(codec: Codec, function: Callable[..., Any], style: CallStyle, item: Any) -> tuple[bool, Any]:

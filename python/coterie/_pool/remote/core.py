@@ -17,6 +17,7 @@ import uuid
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterable
 from concurrent.futures import CancelledError, Future
+from contextvars import ContextVar, copy_context
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -42,18 +43,24 @@ _TICK = 1.0
 _TARGET = 5.0
 # Unless `processes` is given, maps are cut for at least this many workers on a cluster that changes its size.
 _EXPECTED = 16
+# Collects the `Pickle`s among the items that are being pickled.
+_arguments: ContextVar[list[Pickle]] = ContextVar("arguments")
 
 
-class _Pickle:
-    """A pickled function or initializer."""
+class Pickle:
+    """A pickled function, initializer or argument. A large one is sent only once; an argument arrives unpickled."""
 
     def __init__(self, data: bytes) -> None:
-        self._data = data
+        self._data, self.is_large = data, len(data) > _LARGE
         self._handle: Handle | None = None
+
+    def __reduce__(self) -> Any:
+        _arguments.get().append(self)
+        return chunks.argument, (len(_arguments.get()) - 1,)
 
     def argument(self, engine: Cluster) -> bytes | Handle:
         """Return what to give to a task. The result of a task, unlike scattered data, survives its worker."""
-        if len(self._data) <= _LARGE:
+        if not self.is_large:
             return self._data
         if self._handle is None or self._handle.engine is not engine:
             (self._handle,) = engine.start([Task("function", bytes, self._data)])
@@ -63,7 +70,7 @@ class _Pickle:
 class _Function(NamedTuple):
     name: str
     style: CallStyle
-    definition: _Pickle
+    definition: Pickle
 
 
 class _Chunk:
@@ -72,6 +79,7 @@ class _Chunk:
     def __init__(self, job: Job, first: int, function: _Function, items: list[Any]) -> None:
         self.job, self.first, self.count, self.function, self.items = job, first, len(items), function, items
         self.parcel: Parcel | None = None
+        self.arguments: list[Pickle] = []
         self.future: Future[Any] | None = None
         self.deaths, self.began = 0, 0.0
 
@@ -84,7 +92,7 @@ class RemoteCore(Starter):
         self._notify, self._options, self._id = notify, options, uuid.uuid4().hex
         self._dump = Dumper(self.main)
         begin = (options.initializer, tuple(options.initargs))
-        self._initializer = options.initializer and _Pickle(self._dump.function(begin)[0])
+        self._initializer = options.initializer and Pickle(self._dump.function(begin)[0])
         self.engine = self._open()
         #: The number of tasks that can run at a time.
         self.size: int = options.processes or self.engine.size
@@ -142,7 +150,7 @@ class RemoteCore(Starter):
         name = getattr(inner, "__name__", type(inner).__name__)
         # Dask takes the words of a key up to the first one that is not made of letters for its name.
         name = "-".join(re.findall("[A-Za-z_]+", self._options.name or name)) or "call"
-        return _Function(name, style, _Pickle(self._dump.function(function)[0]))
+        return _Function(name, style, Pickle(self._dump.function(function)[0]))
 
     def open_map(self, chunk: int, is_sorted: bool, is_observed: bool, _is_together: bool) -> Job:
         job = self.open_calls(is_observed)
@@ -175,7 +183,8 @@ class RemoteCore(Starter):
 
     def _pickle(self, chunk: _Chunk) -> Parcel:
         if chunk.parcel is None:
-            chunk.parcel, chunk.items = packed(self._dump, chunk.items), []
+            (context := copy_context()).run(_arguments.set, chunk.arguments)
+            chunk.parcel, chunk.items = context.run(packed, self._dump, chunk.items), []
             with self.changed:
                 self._counts["ahead"] += size_of(chunk.parcel)
         return chunk.parcel
@@ -187,6 +196,7 @@ class RemoteCore(Starter):
             self.running.discard(chunk)
             self._counts["ahead"] -= 0 if chunk.parcel is None else size_of(chunk.parcel)
             chunk.parcel = chunk.future = None
+            chunk.arguments = []
         self.events.put(None)
 
     def _deliver(self, chunk: _Chunk, outcomes: list[tuple[bool, Any]]) -> None:
@@ -258,7 +268,8 @@ class RemoteCore(Starter):
                 options.seed is not None,
                 self._initializer and self._initializer.argument(engine),
             )
-            task = Task(name, chunks.run, *pool, definition.argument(engine), style, parcel)
+            arguments = [one.argument(engine) for one in chunk.arguments]
+            task = Task(name, chunks.run, *pool, definition.argument(engine), style, parcel, arguments)
             chunk.future = engine.submit(task, options.resources or {})
         except Exception as error:  # noqa: BLE001 - it belongs to the items
             self._deliver(chunk, [(True, error)] * chunk.count)

@@ -9,17 +9,16 @@ import itertools
 import math
 import os
 import re
-import sys
 import threading
 import warnings
-from collections.abc import Callable, Iterator, Sequence
-from importlib import import_module
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
 from coterie._base.sizes import parse_bytes
 from coterie._coterie import array_compute, array_explain
+from coterie._engine import choice
 from coterie._pool import cpus, progress as bars
 from coterie.array._core import calls, dask_settings
 from coterie.array._core.base import Array, from_node, is_unresolved, map_arrays
@@ -51,10 +50,7 @@ class _Thread(threading.local):
 _inside = _Thread()
 # The threads for reading from an object store, which mostly wait.
 _REMOTE_THREADS = 16
-# Dask's schedulers: those that use the calling thread alone, and the others.
-_ALONE = ("sync", "synchronous", "single-threaded")
-_ENGINES = "coterie._engine.engines"  # it loads the pool
-_OTHERS = ("threads", "threading", "processes", "multiprocessing", "distributed")
+_SCHEDULERS = (*choice.LOCAL, "distributed")
 
 
 @functools.cache
@@ -81,15 +77,15 @@ def replaced(change: Callable[[list[Array]], Sequence[Any]], args: tuple[Any, ..
 
 def _threads(scheduler: Any, threads: int | None, num_workers: int | None) -> int:
     """Return the number of threads to use; 0 stands for the calling thread alone."""
-    if isinstance(scheduler, str) and scheduler not in _ALONE + _OTHERS:
-        raise ValueError(f"scheduler={scheduler!r} is not one of {', '.join(_ALONE + _OTHERS)}")
+    if isinstance(scheduler, str) and scheduler not in _SCHEDULERS:
+        raise ValueError(f"scheduler={scheduler!r} is not one of {', '.join(_SCHEDULERS)}")
     for name, count in (("threads", threads), ("num_workers", num_workers)):
         if count is not None and count < 1:
             raise ValueError(f"{name}= must be at least 1, not {count}")
     if scheduler is None:
         scheduler = dask_settings.get("scheduler")
     name = scheduler.lower() if isinstance(scheduler, str) else getattr(scheduler, "__name__", "")
-    alone = name in (*_ALONE, "get_sync") or _inside.deep
+    alone = name in (*choice.ALONE, "get_sync") or _inside.deep
     return 0 if alone else threads or num_workers or _cpu_count(cpus.sharers)
 
 
@@ -103,6 +99,8 @@ def compute(
     engine: Any = None,
     traverse: bool = True,
     optimize_graph: bool = True,  # noqa: ARG001 - dask's own
+    retries: int = 0,
+    resources: Mapping[str, float] | None = None,
     **dask: Any,
 ) -> tuple[Any, ...]:
     """Compute several arrays together, so that inputs which they share are read only once.
@@ -113,8 +111,8 @@ def compute(
         The arrays. They may be in lists, tuples and dicts. Other objects are returned unchanged.
     scheduler : str or distributed.Client, optional
         As in dask: ``"synchronous"``, ``"sync"`` and ``"single-threaded"`` compute on the calling thread
-        alone. A `distributed.Client` is taken as `engine`. Dask's other schedulers have no effect. Without an
-        engine, Dask's settings `scheduler` and `num_workers` are the defaults.
+        alone. Dask's other local schedulers stand for this machine, and a `distributed.Client` is taken as
+        `engine`. Without an engine, Dask's settings `scheduler` and `num_workers` are the defaults.
     num_workers, threads : int, optional
         The number of threads; by default one for each CPU that this process may use, and 16 for reading from an
         object store.
@@ -129,6 +127,10 @@ def compute(
         which an input was persisted, or else that of :func:`coterie.use_engine`.
     traverse : bool, default True
         Whether to compute the arrays in lists, tuples and dicts, too.
+    retries : int, default 0
+        How often a cluster runs a task again that has raised an exception.
+    resources : dict, optional
+        What each task on a cluster needs, such as ``{"GPU": 1}``.
     **dask
         Settings of dask's schedulers, which have no effect: `pool`, `chunksize`,
         `rerun_exceptions_locally`.
@@ -177,6 +179,8 @@ def compute(
             "num_workers": num_workers,
             "threads": threads,
             "memory_limit": memory_limit,
+            "retries": retries,
+            "resources": resources,
         }
         results = replaced(
             lambda arrays: compute(*arrays, progress=progress, engine=engine, **settings), args
@@ -184,13 +188,16 @@ def compute(
         # Dask's function of this name also computes its own collections, and objects of xarray.
         return tuple(one.compute() if hasattr(type(one), "__dask_graph__") else one for one in results)
     workers = _threads(scheduler, threads, num_workers)
-    if (remote := engine_for(args, engine, scheduler)) is not None:
+    remote = engine_for(args, engine, scheduler)
+    scheduling = choice.scheduling(remote, {"retries": retries, "resources": resources})
+    if remote is not None:
         if memory_limit is not None:
             raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
         if threads or num_workers:
             message = "threads= and num_workers= apply only to this machine; an engine uses all its workers"
             warnings.warn(message, RuntimeWarning, stacklevel=2)
-        return _compute_remotely(args, remote, progress)
+        with scheduling:
+            return _compute_remotely(args, remote, progress)
     if not (threads or num_workers) and (num_workers := dask_settings.num_workers()):
         workers = _threads(scheduler, None, num_workers)
     waiting = 0 if threads or num_workers or not workers else _REMOTE_THREADS
@@ -271,18 +278,11 @@ def resolve(unresolved: Unresolved) -> Any:
 
 def engine_for(arrays: Sequence[Any], engine: Any = None, scheduler: Any = None) -> Engine | None:
     """Return the engine on which arrays are computed with these settings; None stands for this process."""
-    if scheduler is not None and not isinstance(scheduler, str):
-        if engine is not None:
-            raise ConfigError("scheduler= and engine= both say where to compute; give only one")
-        engine = scheduler if _engines().is_client(scheduler) else None
-    if engine is None and not _inside.deep and scheduler not in _ALONE:
-        # Nothing has set an engine if that module is not loaded.
-        engine = home_of(arrays) or (_engines().default_engine() if _ENGINES in sys.modules else None)
-    return None if engine is None else _engines().open_engine(engine)
-
-
-def _engines() -> Any:
-    return import_module(_ENGINES)
+    # A user's function that runs in a computation starts no other one on a cluster, unless it names that.
+    if _inside.deep and scheduler is None:
+        scheduler = "sync"
+    engine = choice.choose(engine, scheduler, lambda: home_of(arrays))
+    return None if engine is None else choice.opened(engine)
 
 
 def _compute_remotely(
@@ -294,7 +294,7 @@ def _compute_remotely(
         return cluster.compute([node(array) for array in arrays], engine, progress)
 
     # What an array needs to compute first goes there, too.
-    with _engines().use_engine(engine):
+    with choice.use_engine(engine):
         return _results(args, run, {"engine": engine})
 
 
@@ -303,7 +303,7 @@ def _persist_remotely(
 ) -> list[Array]:
     from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - most compute here
 
-    with _engines().use_engine(engine):
+    with choice.use_engine(engine):
         resolver = _resolver({"engine": engine})
         plain = [part for one in arrays for part in (_elements_and_mask(one) if is_masked(one) else [one])]
         plain = [
@@ -354,7 +354,8 @@ def persist(*args: Any, **settings: Any) -> tuple[Any, ...]:
         if engine is not None and not engine.is_local:
             resolved: dict[str, Any] = settings | {"engine": engine, "scheduler": None}
             compute(**resolved)  # checks the other settings
-            return _persist_remotely(arrays, engine, settings.get("progress", False))
+            with choice.scheduling(engine, settings):
+                return _persist_remotely(arrays, engine, settings.get("progress", False))
         return _in_memory(arrays, settings)
 
     return replaced(kept, args)

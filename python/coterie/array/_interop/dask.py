@@ -15,21 +15,25 @@ import threading
 import types
 import uuid
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import Any, cast
 
 import numpy as np
 
 from coterie._coterie import array_steps
+from coterie._engine import layers
+from coterie._engine.scope import is_instance
 from coterie.array._core import calls, chunking, running
-from coterie.array._core.base import Array, is_same, map_arrays
+from coterie.array._core.base import Array, from_node, is_same, map_arrays
+from coterie.array._core.homes import homes_of
 from coterie.array._core.masks import is_masked, parts_of
 from coterie.array._core.unresolved import AwaitsElements, promise
 from coterie.array._interop import dask_tasks
 from coterie.array._routines import creation
 from coterie.array._routines.blocks import blockwise, call_blocks, fitting, promised
 from coterie.array._routines.masking import make
+from coterie.exceptions import ConfigError
 
 __all__ = ["PerformanceWarning", "array_expr_enabled", "atop", "from_dask", "from_delayed"]
 
@@ -90,11 +94,33 @@ def from_dask(x: Any) -> Array:
         return make(from_dask(ma.getdata(x)), from_dask(ma.getmaskarray(x)))
     if math.isnan(x.size):
         return promise(AwaitsElements(functools.partial(_unmasked, x), (), {}), x.chunks, x.dtype)
+    layer = getattr(x.dask.layers[x.name], "mapping", None)
+    if type(layer) is dict:  # as that of a persisted array
+        values = [layer.get((x.name, *block)) for block in np.ndindex(x.numblocks)]
+        if (held := _on_cluster(values, x.chunks, x.dtype)) is not None:
+            return held
     if not x.dtype.hasobject and any(_has_whole_task(layer) for layer in x.dask.layers.values()):
         # Chunk by chunk, that task would run again each time.
         # A write looks for `dask_array` to learn which files the array reads.
         return calls.marked(calls.whole(x.compute, "from_dask", [], x.chunks, x.dtype), dask_array=x)
     return creation.from_array(x, x.chunks, getitem=read)
+
+
+def _on_cluster(futures: Sequence[Any], chunks: Any, dtype: np.dtype[Any]) -> Array | None:
+    """Return an array whose chunks are the values of futures, and stay on their cluster; None if it cannot have them."""
+    if not all(is_instance(one, "distributed.client.Future") for one in futures):
+        return None
+    is_known = all(length > 0 for parts in chunks for length in parts) and not calls.is_open(dtype)
+    if not is_known or dtype.hasobject or futures[0].client.asynchronous:
+        return None
+    from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - it loads the pool
+
+    grid, check = [chunking.cuts(parts) for parts in chunks], functools.partial(_checked, dtype)
+    return from_node(cluster.of_futures(futures, grid, dtype, check), tuple(chunks), dtype)
+
+
+def _checked(dtype: np.dtype[Any], value: Any, shape: tuple[int, ...]) -> Any:
+    return calls.exact(fitting(value, shape, "a future"), dtype, "a future")
 
 
 def converted(value: Any) -> Any:
@@ -123,6 +149,8 @@ def _unmasked(x: Any) -> Any:
 def from_delayed(value: Any, shape: Any, dtype: Any = None, meta: Any = None, name: Any = None) -> Array:  # noqa: ARG001 - dask's own
     """Return an array of a single chunk, which a delayed object of Dask computes. Unknown lengths are nan.
 
+    With a future of a `distributed.Client`, the array counts as persisted on that cluster.
+
     A task that several such arrays need runs once when they are computed together.
 
     The result of that task is kept until the last array has used it. Only the objects that a result needs are
@@ -146,6 +174,8 @@ def from_delayed(value: Any, shape: Any, dtype: Any = None, meta: Any = None, na
         return value.compute(scheduler=dask_tasks.ALONE) if hasattr(value, "compute") else value.result()
 
     chunks = [(length,) for length in shape]
+    if not isinstance(meta, np.ma.MaskedArray) and (held := _on_cluster([value], chunks, kind)) is not None:
+        return held
     # The only input is the number of the running computation, under which shared tasks keep their results.
     inputs = [(dask_tasks.computation(), ())]
     if any(map(math.isnan, shape)) or kind.hasobject or calls.is_open(kind) or kind.names:
@@ -252,12 +282,13 @@ def _joint_class(ours: type, theirs: type) -> type:
     return type(ours.__name__, (ours, theirs), members)
 
 
-class _Tasks(Mapping[Any, Any]):
-    """A task for each chunk of an array, made when first needed: most callers only ask whether there are any."""
+class _Tasks(layers.Layer):
+    """A task for each chunk of an array."""
 
     def __init__(self, x: Array) -> None:
         # With a copy, a later assignment to `x` does not change the tasks.
         self._name, self.array = token(x), x.copy()
+        self.array._token = self._name
 
     @functools.cached_property
     def is_shared(self) -> bool:
@@ -265,13 +296,14 @@ class _Tasks(Mapping[Any, Any]):
         x = self.array
         return x.npartitions > 1 and (x.dtype.hasobject or _shares_work(x) or _shares_reads(x))
 
-    @functools.cached_property
-    def _tasks(self) -> dict[Any, Any]:
+    def local(self) -> dict[Any, Any]:
         x, whole = self.array, _WHOLE + self._name
+        tasks = {future.key: future for home in homes_of([x]) for future in home.futures}
         if x.npartitions == 1:
-            return {(self._name, *(0,) * x.ndim): (_Task(x),)}
+            return tasks | {(self._name, *(0,) * x.ndim): (_Task(x),)}
         cuts = [chunking.cuts(parts) for parts in x.chunks]
-        tasks: dict[Any, Any] = {whole: (_Task(x),)} if self.is_shared else {}
+        if self.is_shared:
+            tasks[whole] = (_Task(x),)
         for block in np.ndindex(x.numblocks):
             task = (
                 (functools.partial(_cut, block), whole) if self.is_shared else (_Task(x, _part(cuts, block)),)
@@ -279,17 +311,22 @@ class _Tasks(Mapping[Any, Any]):
             tasks[self._name, *block] = task
         return tasks
 
-    def __getitem__(self, key: Any) -> Any:
-        return self._tasks[key]
+    def remote(self) -> Any:
+        return "" if self.array._node is not None and self.array._node.is_memory else planned([self.array])
 
-    def __iter__(self) -> Iterator[Any]:
-        return iter(self._tasks)
 
-    def __len__(self) -> int:
-        return len(self._tasks)
+def planned(arrays: Sequence[Array]) -> Any:
+    """Return the tasks of arrays for Dask's workers, or the reason why this process has to compute them."""
+    from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - it loads the pool
 
-    def __reduce__(self) -> Any:
-        return dict, (self._tasks,)  # otherwise a cluster's scheduler would make the tasks, and compute them
+    engines = [home.engine for home in homes_of(arrays) if isinstance(home, cluster.Persisted)]
+    is_on_dask = [is_instance(one, "coterie._engine.dask.DaskCluster") for one in engines]
+    if all(is_on_dask) and (tasks := cluster.chunk_tasks(arrays, token)) is not None:
+        return tasks
+    reason = "Dask's client cannot send this array to its workers"
+    if any(is_on_dask):  # it could not fetch the elements now
+        raise ConfigError(f"{reason}: compute it with its own method, which runs on their cluster")
+    return f"{reason}, so this process computes it"
 
 
 class _Task:
@@ -354,17 +391,7 @@ def _shares_reads(x: Array) -> bool:
 
 def tasks(x: Array) -> Any:
     """Return the graph of the tasks that compute the chunks."""
-    from dask.highlevelgraph import HighLevelGraph, MaterializedLayer  # noqa: PLC0415 - only Dask asks for this
-
-    return HighLevelGraph({token(x): MaterializedLayer(_Tasks(x))}, {token(x): set()})
-
-
-def optimize(tasks: Any, keys: Any, **_: Any) -> Any:
-    """Drop the tasks that are not needed."""
-    from dask.core import flatten  # noqa: PLC0415 - only Dask's functions call this
-    from dask.optimization import cull  # noqa: PLC0415 - the same
-
-    return cull(dict(tasks), list(flatten(keys)))[0]  # type: ignore[no-untyped-call]
+    return _Tasks(x).graph(token(x))
 
 
 def token(x: Array) -> str:
@@ -387,7 +414,7 @@ def keys(x: Array, *block: int) -> list[Any]:
     return [(token(x), *block, at) for at in range(len(x.chunks[-1]))] if x.ndim else [(token(x),)]
 
 
-def layers(x: Array) -> tuple[str]:
+def layer_names(x: Array) -> tuple[str]:
     """Return the names of the graph's layers."""
     return (token(x),)
 
@@ -427,7 +454,15 @@ def _rebuilt(name: str, x: Array, results: Any, rename: Any = None) -> Array:
         elements = first if x.npartitions == 1 else _joined(each(results.__getitem__))
         return creation.from_array(elements, -1 if math.isnan(x.size) else x.chunks)
     value: Any
-    if type(first).__module__.startswith("distributed."):
+    if is_instance(first, "distributed.client.Future"):
+        if (
+            not is_masked(x)
+            and (
+                held := _on_cluster([results[name, *at] for at in np.ndindex(x.numblocks)], x.chunks, x.dtype)
+            )
+            is not None
+        ):
+            return held
         value = types.SimpleNamespace(result=lambda: _joined(each(lambda key: results[key].result())))
     elif rename:
         value = Delayed(name, {**results, name: (_joined, each(tuple))})  # type: ignore[no-untyped-call]
@@ -435,10 +470,3 @@ def _rebuilt(name: str, x: Array, results: Any, rename: Any = None) -> Array:
         return x.copy()
     whole = from_delayed(value, x.shape, x.dtype, np.ma.empty(0) if is_masked(x) else None)
     return whole if math.isnan(x.size) else whole.rechunk(x.chunks)
-
-
-def scheduler(_: Array) -> Any:
-    """Dask's function that runs tasks on threads: collections that are computed together must have the same one."""
-    from dask.threaded import get  # noqa: PLC0415 - only Dask's functions ask for this
-
-    return get

@@ -181,12 +181,12 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
         settings.pop("flush", None)  # nothing is kept back here
         sources = [sources] if (is_single := isinstance(sources, da.Array)) else _ours(sources)
         targets = [targets] if is_single else targets
+        written = da.store(sources, targets, **settings)
         if settings.get("compute", True):
-            return da.store(sources, targets, **settings)
-        from dask.delayed import delayed  # noqa: PLC0415 - xarray needs it, too, to write a file later
+            return written
+        from coterie.array._interop import lazy_writes  # noqa: PLC0415 - it imports Dask, as xarray does now
 
-        # xarray goes on with the result as a delayed object of Dask.
-        return delayed(functools.partial(da.compute, da.store(sources, targets, **settings)))()
+        return lazy_writes.delayed(written)
 
 
 def _ours(things: Any) -> list[Any]:

@@ -56,6 +56,7 @@ def _install() -> None:
     wrappers["xarray.computation.apply_ufunc:apply_variable_ufunc"] = _apply_ufunc
     wrappers["xarray.core.groupby:GroupBy._flox_reduce"] = _reduce_groups
     wrappers[f"{xarray.save_mfdataset.__module__}:to_netcdf"] = _write
+    wrappers["xarray:save_mfdataset"] = _with_engine
     for kind in ("DataArray", "Dataset", "DataTree"):
         wrappers[f"xarray:{kind}.to_netcdf"] = wrappers[f"xarray:{kind}.to_zarr"] = _write
     if release < (2026, 12):
@@ -96,9 +97,12 @@ def _wrap(path: str, wrapper: _Function, is_imported_elsewhere: bool = True) -> 
 
 
 def _chunk_manager(choose: _Function, /, *arrays: Any) -> Any:
-    """Choose the manager of the first chunked array. Dask's claims ours, too, and xarray refuses two claims."""
-    first = next((one for one in arrays if isinstance(one, Array) or dask.is_array_class(type(one))), None)
-    if isinstance(first, Array):
+    """Choose the manager of the largest chunked array. Dask's claims ours, too, and xarray refuses two claims."""
+    chunked = [one for one in arrays if isinstance(one, Array) or dask.is_array_class(type(one))]
+    largest = max(
+        chunked, key=lambda one: (one.size if one.size >= 0 else np.inf, isinstance(one, Array)), default=None
+    )
+    if isinstance(largest, Array):
         return sys.modules["xarray.namedarray.parallelcompat"].guess_chunkmanager("coterie")
     return choose(*[one for one in arrays if not isinstance(one, Array)])
 
@@ -202,7 +206,15 @@ def _write(write: _Function, /, *args: Any, **settings: Any) -> Any:
         for variable in _variables(data):
             # Unlike `data`, `_data` does not load a variable that has no chunks.
             locations.refuse_to_replace(variable._data, target, group, options)
-    return write(*args, **settings)
+    return _with_engine(write, *args, **settings)
+
+
+def _with_engine(write: _Function, /, *args: Any, **settings: Any) -> Any:
+    """Let the `compute` of a lazy write take `engine=`."""
+    result = write(*args, **settings)
+    if hasattr(result, "__dask_graph__"):
+        return import_module("coterie.array._interop.lazy_writes").with_engine(result)
+    return result
 
 
 def _variables(data: Any) -> list[Any]:

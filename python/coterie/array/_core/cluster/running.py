@@ -12,8 +12,11 @@ from typing import Any
 import numpy as np
 
 from coterie._coterie import ArrayNode, array_compute, array_steps
-from coterie._engine.graph import Engine, Handle, Task
+from coterie._engine import choice
+from coterie._engine.graph import Engine, Handle, Source, Task
 from coterie._pool.progress import Watcher
+from coterie.array._core import calls, chunking
+from coterie.array._core.base import Array
 from coterie.array._core.cluster import indices as ix, programs, steps
 from coterie.array._core.cluster.indices import Elements, Selection
 from coterie.array._core.cluster.plan import Plan, UnsentError
@@ -25,15 +28,22 @@ from coterie.exceptions import ConfigError
 FEW = 1 << 18
 #: More bytes than these come to this process only after a warning, unless they are the result.
 PULLED = 1 << 26
+# The number of workers for which work is divided if the cluster is not known.
+_ANY_SIZE = 8
 
 
 class Persisted(Home):
     """The source of an array whose pieces are on a cluster. Called in this process, it fetches them."""
 
-    def __init__(self, engine: Engine, grid: steps.Grid, handles: list[Handle], dtype: str) -> None:
+    def __init__(self, engine: Engine, grid: steps.Grid, handles: Sequence[Source], dtype: str) -> None:
         super().__init__(engine)
         self._grid, self._dtype = grid, dtype
         self.handles = dict(zip(product(*(range(len(cuts) - 1) for cuts in grid)), handles, strict=True))
+
+    def node(self) -> ArrayNode:
+        """Return the expression that reads the pieces."""
+        shape = [cuts[-1] for cuts in self._grid]
+        return ArrayNode.call(self, "persisted", [], shape, self._dtype, self._grid, True, True)
 
     def __call__(self, _block: Any, region: Sequence[tuple[int, int]], _inputs: Any) -> Elements:
         wanted = tuple(range(*ends) for ends in region)
@@ -80,20 +90,53 @@ def persist(nodes: Sequence[ArrayNode], engine: Engine, progress: bool | Watcher
         ]
     expressions = Steps(recorded, results, engine.size)
     return [
-        ArrayNode.call(
-            Persisted(engine, step.grid, handles, step.dtype),
-            "persisted",
-            [],
-            step.shape,
-            step.dtype,
-            step.grid,
-            True,
-            True,
-        )
+        Persisted(engine, step.grid, handles, step.dtype).node()
         if step.size
         else ArrayNode.memory(np.empty(step.shape, step.dtype))
         for step, handles in zip(expressions.results, _start(expressions, engine, progress), strict=True)
     ]
+
+
+def of_futures(futures: Sequence[Any], grid: steps.Grid, dtype: np.dtype[Any], check: Any) -> ArrayNode:
+    """Return the expression that reads a piece from each future of Dask. `check` gets its value and its shape."""
+    engine, kind = choice.opened(futures[0].client), ArrayNode.memory(np.empty(0, dtype)).kind
+    pieces = [
+        Task("persisted", _as_piece, Handle(engine, future), check, tuple(ix.lengths(box)), kind)
+        for future, box in zip(futures, steps.boxes(grid), strict=True)
+    ]
+    source = Persisted(engine, grid, pieces, kind)
+    source.futures = futures
+    return source.node()
+
+
+def _as_piece(value: Any, check: Any, shape: tuple[int, ...], kind: str) -> list[Elements]:
+    return [np.asarray(check(value, shape)).view(kind)]
+
+
+def chunk_tasks(arrays: Sequence[Array], name: Callable[[Array], str]) -> dict[Any, Task] | None:
+    """Return a task for each of Dask's keys of arrays; None if that needs work in this process."""
+    if any(array._node is None for array in arrays):
+        return None
+    recorded, results = array_steps([calls.node(array) for array in arrays])
+    marks = ("stays_here", "is_nested")
+    if any(kind == "call" and hasattr(args[0], mark) for kind, args in recorded for mark in marks):
+        return None
+    expressions = Steps(recorded, results, _ANY_SIZE)
+    plan, made = Plan(expressions), {}
+    for array, step in zip(arrays, expressions.results, strict=True):
+        finish = functools.partial(_as_chunk, array.dtype)
+        boxes = steps.boxes([chunking.cuts(parts) for parts in array.chunks])
+        for block, box in zip(np.ndindex(array.numblocks), boxes, strict=True):
+            made[name(array), *block] = plan.task(step.name, [(step, box)], finish)
+    try:
+        plan.finish()
+    except UnsentError:
+        return None
+    return made
+
+
+def _as_chunk(dtype: np.dtype[Any], arrays: list[Elements]) -> Elements:
+    return arrays[0].view(dtype)
 
 
 def tasks(

@@ -1,0 +1,97 @@
+"""The rule for where arrays, bags and estimators are computed."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from coterie._engine.scope import chosen, is_client, task_options
+from coterie.exceptions import ConfigError
+
+if TYPE_CHECKING:
+    from coterie._engine.graph import Engine
+
+#: Dask's names for its schedulers on this machine. The first ones use only the calling thread.
+ALONE = ("sync", "synchronous", "single-threaded")
+LOCAL = (*ALONE, "threads", "threading", "processes", "multiprocessing")
+
+
+def choose(engine: Any, scheduler: Any, home: Callable[[], Any]) -> Any:
+    """Return the engine of a computation, in any form that `opened` takes; None stands for this machine.
+
+    The arguments of the call decide. Without them, it is the cluster that `home` finds among the inputs, or else the
+    engine of the enclosing `use_engine` block.
+    """
+    if scheduler == "distributed" and "distributed" in sys.modules and engine is None:
+        with contextlib.suppress(ValueError):  # there is none
+            scheduler = sys.modules["distributed"].default_client()
+    if is_client(client := getattr(scheduler, "__self__", scheduler)):  # or its method `get`
+        if engine is not None:
+            raise ConfigError("scheduler= and engine= both say where to compute; give only one")
+        return client
+    return engine if engine is not None or scheduler in LOCAL else home() or default_engine()
+
+
+def opened(engine: Any, processes: int | None = None) -> Engine:
+    """As `engines.open_engine`, whose module loads slowly."""
+    result: Engine = import_module("coterie._engine.engines").open_engine(engine, processes)
+    return result
+
+
+@contextlib.contextmanager
+def use_engine(engine: Any) -> Iterator[None]:
+    """Compute all arrays, bags and estimators inside a ``with`` block on a Dask or Ray cluster.
+
+    The setting applies to the thread or asyncio task that enters the block. It includes the arrays inside
+    xarray objects, and :func:`coterie.mapreduce`. It does not apply to pools. The manual's page on
+    clusters describes connections, modules and task sizes.
+
+    Parameters
+    ----------
+    engine : str, distributed.Client, Pool or None
+        The cluster, in any form that ``engine=`` accepts. None means this machine. An explicit ``engine=``
+        inside the block takes precedence.
+
+    Examples
+    --------
+    >>> import coterie, coterie.array as da
+    >>> with coterie.use_engine(None):  # or "dask://host:8786"
+    ...     int(da.arange(5).sum().compute())
+    10
+    """
+    with _setting(chosen, (None if engine is None else opened(engine), engine, os.getpid())):
+        yield
+
+
+def default_engine() -> Engine | None:
+    """Return the engine of the `use_engine` block in which this code runs."""
+    engine, name, process = chosen.get() or (None, None, 0)
+    if process != os.getpid():  # a forked worker is not inside the block
+        return None
+    return engine if getattr(engine, "is_open", True) else opened(name)
+
+
+def scheduling(engine: object, settings: Mapping[str, Any]) -> contextlib.AbstractContextManager[None]:
+    """Check `retries` and `resources` among a computation's settings. Return a block that applies them to its tasks."""
+    options = {name: settings[name] for name in ("retries", "resources") if settings.get(name)}
+    if options and getattr(engine, "is_local", True):
+        raise ConfigError(f"{min(options)}= applies only to a cluster: pass its address as engine=")
+    if type(retries := options.get("retries", 0)) is not int or retries < 0:
+        raise ConfigError(f"retries must be a whole number, at least 0, not {retries!r}")
+    if not isinstance(resources := options.get("resources", {}), Mapping):
+        raise ConfigError(f"resources must be a dict such as {{'GPU': 1}}, not {resources!r}")
+    return _setting(task_options, {**task_options.get(), **options})
+
+
+@contextlib.contextmanager
+def _setting(variable: ContextVar[Any], value: Any) -> Iterator[None]:
+    token = variable.set(value)
+    try:
+        yield
+    finally:
+        variable.reset(token)

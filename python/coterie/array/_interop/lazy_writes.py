@@ -1,0 +1,63 @@
+"""xarray's writes with ``compute=False``, which are delayed objects of Dask."""
+
+from __future__ import annotations
+
+import functools
+import uuid
+from collections.abc import Sequence
+from typing import Any
+
+from dask.delayed import Delayed
+
+from coterie._engine.layers import Layer
+from coterie.array._core import running
+from coterie.array._core.base import Array
+from coterie.array._interop.dask import planned
+
+
+class _Writes(Layer):
+    """One task that computes the results of a lazy `store`."""
+
+    def __init__(self, arrays: Sequence[Array]) -> None:
+        self.name, self.arrays = f"store-{uuid.uuid4()}", arrays
+
+    def local(self) -> dict[Any, Any]:
+        return {self.name: (functools.partial(running.compute, *self.arrays),)}
+
+    def remote(self) -> Any:
+        from coterie._engine.graph import Task  # noqa: PLC0415 - it loads the pool
+
+        tasks = planned(self.arrays)
+        return tasks if isinstance(tasks, str) else {self.name: Task("store", len, list(tasks.values()))}
+
+
+class LazyWrite(Delayed):
+    """A delayed object whose `compute` runs on an engine, if the usual rule chooses one."""
+
+    __slots__ = ()
+
+    def compute(self, **settings: Any) -> Any:
+        """Write the arrays, and let xarray close the target."""
+        writes = _writes_in(self)
+        arrays = [array for one in writes for array in one.arrays]
+        if running.engine_for(arrays, settings.get("engine"), settings.get("scheduler")) is None:
+            return super().compute(**settings)  # type: ignore[no-untyped-call]
+        running.compute(*arrays, **settings)
+        rest = {**self.dask, **dict.fromkeys(one.name for one in writes)}
+        return Delayed(self.key, rest).compute(scheduler="sync")  # type: ignore[no-untyped-call]
+
+
+def delayed(written: Array | Sequence[Array]) -> Delayed:
+    """Return the results of a lazy `store` as one object."""
+    writes = _Writes([written] if isinstance(written, Array) else written)
+    return Delayed(writes.name, writes.graph(writes.name))  # type: ignore[no-untyped-call]
+
+
+def with_engine(result: Delayed) -> Delayed:
+    """Return the object that xarray has built on such objects, as one that takes ``engine=``."""
+    return LazyWrite(result.key, result.dask) if _writes_in(result) else result  # type: ignore[no-untyped-call]
+
+
+def _writes_in(result: Delayed) -> list[_Writes]:
+    layers = getattr(result.dask, "layers", {}).values()
+    return [one.mapping for one in layers if isinstance(getattr(one, "mapping", None), _Writes)]

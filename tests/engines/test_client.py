@@ -1,0 +1,185 @@
+"""Dask's `Client` takes arrays, xarray's objects and bags, and its workers compute them."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import traceback
+from pathlib import Path
+
+import dask
+import dask.array
+import distributed
+import joblib
+import numpy as np
+import pytest
+import xarray as xr
+from cluster_servers import traffic
+
+import coterie
+import coterie.array as da
+import coterie.joblib
+from coterie import bag
+
+VALUES = np.random.default_rng(0).random((600, 500))
+
+
+@pytest.fixture(scope="module")
+def client():
+    settings = {"host": "127.0.0.1", "dashboard_address": None, "resources": {"slot": 1}}
+    with distributed.Client(n_workers=2, threads_per_worker=1, **settings) as client:
+        yield client
+
+
+def on_workers(values=VALUES, chunks=(100, 250)):
+    """Return an array that this process refuses to compute."""
+    here = os.getpid()
+
+    def check(block):
+        assert os.getpid() != here
+        return block
+
+    return da.from_array(values, chunks).map_blocks(check, meta=values[:0])
+
+
+def fails_once(path: Path):
+    def function(value):
+        if not path.exists():
+            path.touch()
+            raise ConnectionError
+        return value
+
+    return function
+
+
+@pytest.mark.parametrize(
+    "program",
+    [
+        lambda x: x,
+        lambda x: x.std(),
+        lambda x: (x - x.mean(axis=0)).T,
+        lambda x: x.cumsum(axis=0)[::7],
+        lambda x: (x * 1e9).astype("i8").astype("M8[s]"),
+        lambda x: x[:0] + 1j,
+    ],
+)
+def test_a_client_computes_and_persists_arrays(client, program) -> None:
+    x, expected = program(on_workers()), program(VALUES)
+    kept = client.persist(x)
+    for result in (
+        client.compute(x).result(),
+        kept.compute(),
+        client.compute(kept).result(),
+        *dask.compute(x),
+    ):
+        assert (result.dtype, result.shape) == (expected.dtype, expected.shape)
+        assert result.size == 0 or np.all(
+            abs(result - expected) <= abs(expected - expected) + (expected.dtype.kind == "f" and 1e-9)
+        )
+
+
+def test_a_persisted_dataset_stays_on_the_workers(client) -> None:
+    big = da.random.default_rng(0).random((4000, 1000), chunks=(500, 1000))
+    data, before = xr.Dataset({"t": (("x", "y"), big)}), traffic()
+    kept = client.persist(data - data.mean("x"))
+    assert len(distributed.wait(kept).done) == 8
+    assert isinstance(kept.t.data, da.Array)
+    assert float(kept.t.std()) == pytest.approx(client.compute(kept.std()).result().t.item())
+    assert traffic() - before < big.nbytes / 10
+
+
+def test_futures_are_read_where_they_are(client) -> None:
+    futures = [client.submit(np.full, (2, 3), number) for number in range(4)]
+    stacked = da.concatenate([da.from_delayed(future, (2, 3), float) for future in futures])
+    of_dask = da.from_dask(dask.array.arange(10, chunks=3).persist())
+    assert da.compute(stacked.sum(), of_dask.sum()) == (36.0, 45)
+    with pytest.raises(ValueError, match="shape"):
+        da.from_delayed(futures[0], (2, 4), float).compute()
+
+
+def test_a_client_says_what_it_cannot_send(client) -> None:
+    x = da.from_array(VALUES, 100)
+    with pytest.warns(RuntimeWarning, match="engine="):
+        assert len(client.compute(x[x > 0.5]).result()) == (VALUES > 0.5).sum()
+    with pytest.warns(RuntimeWarning, match="engine="):
+        assert len(client.compute(bag.range(9, npartitions=3).groupby(lambda n: n % 2)).result()) == 2
+    kept = client.persist(x + 1)
+    with pytest.raises(TypeError) as raised:  # Dask's error for whatever it cannot pickle
+        client.compute(kept[kept > 1.5])
+    assert "its own method" in "".join(traceback.format_exception(raised.value))
+
+
+@pytest.mark.parametrize("how", ["engine", "use_engine", "client"])
+def test_a_lazy_write_runs_on_the_workers(client, how: str, tmp_path: Path) -> None:
+    data = xr.Dataset({name: (("x", "y"), on_workers()) for name in "ab"})
+    data = data.assign_coords(label=("x", dask.array.arange(600, chunks=100)))
+    write = data.to_zarr(tmp_path, compute=False, consolidated=False)
+    with dask.config.set(scheduler="threads"), coterie.use_engine(client if how == "use_engine" else None):
+        client.compute(write).result() if how == "client" else write.compute(
+            engine=client if how == "engine" else None
+        )
+    written = xr.open_dataset(tmp_path, engine="zarr", consolidated=False)
+    assert (written.b.values == VALUES).all()
+    assert written.label.values[-1] == 599
+
+
+def test_a_client_computes_and_persists_bags(client) -> None:
+    pids = bag.range(40, npartitions=20).map(lambda number: (number, os.getpid()))
+    kept = client.persist(pids)
+    assert len(distributed.wait(kept).done) == 20
+    elements, total = client.gather(client.compute([kept, kept.pluck(0).sum()]))
+    assert (elements, total) == (kept.compute(), 780)
+    assert os.getpid() not in dict(elements).values()
+    assert client.persist(pids.count()).compute() == 40
+    with pytest.raises(json.JSONDecodeError):
+        client.compute(bag.from_sequence(["{"]).map(json.loads)).result()
+
+
+@pytest.mark.parametrize("kind", ["arrays", "bags"])
+def test_retries_and_resources_give_what_they_give_here(
+    cluster_address: str, kind: str, tmp_path: Path
+) -> None:
+    def flaky(name: str):
+        if kind == "bags":
+            return bag.range(1, npartitions=1).map(fails_once(tmp_path / name)).sum()
+        return da.zeros(1).map_blocks(fails_once(tmp_path / name), meta=np.zeros(0)).sum()
+
+    with pytest.raises(ConnectionError):
+        flaky("first").compute(engine=cluster_address)
+    resources = {"CPU": 1} if cluster_address.startswith("ray") else None
+    assert flaky("second").compute(engine=cluster_address, retries=1, resources=resources) == 0
+    with pytest.raises(coterie.ConfigError, match="only to a cluster"):
+        flaky("third").compute(retries=1)
+
+
+@pytest.mark.parametrize("annotates", [False, True])
+def test_tasks_take_their_resources(client, annotates: bool) -> None:
+    def free_slots(_):
+        return distributed.get_worker().state.available_resources["slot"]
+
+    slots, options = bag.range(1, npartitions=1).map(free_slots), {"resources": {"slot": 1}}
+    assert slots.compute(scheduler="distributed") == [1]
+    with dask.annotate(**options if annotates else {}):
+        assert slots.compute(engine=client, **{} if annotates else options) == [0]
+
+
+def test_joblib_sends_an_argument_once_and_outlasts_a_worker(client, tmp_path: Path) -> None:
+    def fit(samples, number, *, labels):
+        if number == 5 and not (tmp_path / "died").exists():
+            (tmp_path / "died").touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+        samples[0] += 1
+        return samples[0], labels[number]
+
+    samples, labels, sent = np.zeros(1_000_000), [str(number) for number in range(100_000)], []
+    coterie.joblib.register()
+    with pytest.MonkeyPatch.context() as patch, joblib.parallel_config("coterie", engine=client):
+        send = client._send_to_scheduler
+        patch.setattr(client, "_send_to_scheduler", lambda message: (sent.append(message), send(message)))
+        results = joblib.Parallel(batch_size=1)(
+            joblib.delayed(fit)(samples, number, labels=labels) for number in range(12)
+        )
+    assert results == [(1, str(number)) for number in range(12)]
+    frames = [frame for message in sent if "expr_ser" in message for frame in message["expr_ser"].frames]
+    assert sum(memoryview(frame).nbytes for frame in frames) < 1.3 * samples.nbytes
