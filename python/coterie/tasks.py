@@ -545,7 +545,11 @@ def _start_process(default_client: list[Client], modules: list[str]) -> None:
     os.setsid()
     # systemd signals all processes. Not `SIG_IGN`, which the subprocesses of a job would inherit.
     signal.signal(signal.SIGTERM, lambda *_: None)
+    # A forked child gets the default back. Until then the signal is blocked, or an early one would be lost.
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
+    unblock = functools.partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, [signal.SIGTERM])
+    block = functools.partial(signal.pthread_sigmask, signal.SIG_BLOCK, [signal.SIGTERM])
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=unblock)
     with contextlib.suppress(FileNotFoundError):  # a container without a shell
         watchdog = subprocess.Popen(["/bin/sh", "-c", _WATCHDOG], stdin=subprocess.PIPE)  # noqa: S603 - a constant
         watchdog.wait()

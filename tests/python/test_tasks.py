@@ -39,10 +39,8 @@ def wait_for(name):
 @tasks.task
 def supervise():
     context = multiprocessing.get_context("fork")
-    running = context.Event()
-    child = context.Process(target=lambda: (running.set(), time.sleep(600)))
+    child = context.Process(target=time.sleep, args=[600])
     child.start()
-    running.wait()
     child.terminate()
     child.join()
     return child.exitcode, subprocess.call("touch started; until [ -e go ]; do sleep 0.01; done", shell=True)
@@ -279,7 +277,7 @@ def test_threads_and_programs_of_a_job_end_with_its_process(
             process.send_signal(getattr(signal, end))
         assert select.select([pipe], [], [], 60)[0], "the program in the background still has the pipe open"
         if end == "SIGTERM":
-            assert (process.communicate(timeout=60)[0], process.wait(), job.status()) == (
+            assert (process.communicate(timeout=20)[0], process.wait(), job.status()) == (
                 "printed\n",
                 0,
                 "done",

@@ -581,6 +581,8 @@ class Executor(concurrent.futures.Executor):
         self.shutdown(wait=False, cancel_futures=True)
         for each in (works, *works.earlier) if kill else ():
             each.job.kill_runners(None)
+            for process in each.pool._pool:  # the idle ones
+                process.kill()
         works.pool.terminate()
 
     def __exit__(self, kind: type[BaseException] | None, error: object, trace: object) -> None:

@@ -179,12 +179,12 @@ class _Classes:
     def _compared(self, kind: Any, name: str) -> Any:
         """Return a class, and note whether its shape has changed."""
         shape = shape_of(kind) if isinstance(kind, type) else None
-        # Such a class would take the names in a stored dict for its values, also if it had no shape before.
-        stored = self._shapes.get(name, UNKNOWN if shape and shape[0] == "list" else shape)
+        # The values of what was a plain class have no shape, and are matched by the names of their attributes.
+        stored = self._shapes.get(name, UNKNOWN if shape and shape[0] not in ("enum", "tuple") else shape)
         if stored == shape:
             return kind
         forms = {stored[0], shape[0] if shape else ""}
-        is_another_kind = len(forms) > 1 and forms & {"enum", "tuple", "model"}
+        is_another_kind = stored is not UNKNOWN and len(forms) > 1 and forms & {"enum", "tuple", "model"}
         if (migration := self.unconverted) is not None and migration.makes_stand_ins:
             # The object itself gets a subclass with room for any attribute.
             if is_another_kind or (shape and kind is not self.whole and not can_hold(kind, stored)):

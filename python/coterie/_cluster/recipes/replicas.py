@@ -424,6 +424,10 @@ class Replica:
             applying.name = ""
 
     def _outside(self, outcome: Outcome) -> Outcome:
+        if (raised := outcome.error) is not None:
+            # It may refer to containers of the state. Other objects keep their identity, and need not allow a copy.
+            raised.args = tuple(map(_plain_copy, raised.args))
+            vars(raised).update({name: _plain_copy(value) for name, value in vars(raised).items()})
         if type(outcome.value) in IMMUTABLE:
             return outcome
         try:
@@ -730,6 +734,12 @@ class Replica:
         if isinstance(value, (KeysView, ItemsView, ValuesView)):
             return _view_of(value)
         return copy_of(value)
+
+
+def _plain_copy(value: Any) -> Any:
+    with contextlib.suppress(Exception):  # whatever a user's class raises
+        return copy_of(value) if isinstance(value, dict | list | set | tuple) else value
+    return value
 
 
 @functools.cache

@@ -45,10 +45,12 @@ class Keys:
     def __init__(self, home: str, function: Callable[..., Any], ignore: tuple[str, ...]) -> None:
         self._home, self._ignore, self._signature = home, ignore, None
         with contextlib.suppress(ValueError):  # some compiled functions have none
-            self._signature = inspect.signature(function, follow_wrapped=bool(ignore))
+            self._signature = inspect.signature(function, follow_wrapped=False)
         names = [] if self._signature is None else [*self._signature.parameters]
         if not all(name in names for name in ignore):
-            raise refused("ignore", ignore, f"some of the function's parameters, which are {names}")
+            # A decorator may add or drop arguments, so positions in the function that it wraps mean nothing.
+            advice = "; put `cached` below the other decorators" if hasattr(function, "__wrapped__") else ""
+            raise refused("ignore", ignore, f"some of the function's parameters, which are {names}{advice}")
         self._ending = _ending_of(function) + ",".join(sorted(ignore)).encode()
 
     def of(self, args: tuple[Any, ...], named: dict[str, Any]) -> tuple[str, bytes]:

@@ -272,10 +272,17 @@ class ShapeUnpickler(pickle._Unpickler):
         instance, state = self.stack[-2:]
         kind = type(instance)
         stored = self.changed.get(kind)
-        if stored is None or stored[0] == "tuple" or (stored is UNKNOWN and isinstance(state, list)):
+        # Release 0.3.0 stored no shapes, also for dataclasses with slots and for models.
+        is_as_stored = stored is UNKNOWN and (isinstance(state, list) or "__pydantic_extra__" in state)
+        if stored is None or stored[0] == "tuple" or is_as_stored:
             self._usual[pickle.BUILD[0]](self)
             return
         self.stack.pop()
+        if stored is UNKNOWN and not dataclasses.is_dataclass(kind):
+            values = _by_name(stored, state)
+            state = dict.fromkeys(["__pydantic_extra__", "__pydantic_private__"])
+            self._build_model(instance, state | {"__dict__": values, "__pydantic_fields_set__": {*values}})
+            return
         if stored[0] == "model":
             self._build_model(instance, state)
             return
@@ -314,7 +321,13 @@ class ShapeUnpickler(pickle._Unpickler):
 
     def _fitted(self, kind: type, values: dict[str, Any], instance: Any = None) -> dict[str, Any]:
         """Return the stored attributes of a value with the defaults of its new fields, or raise `ShapeError`."""
-        stored, defaults = self.changed[kind][1:] or [*values], defaults_of(kind)
+        stored, defaults = self.changed[kind][1:], defaults_of(kind)
+        if not stored:
+            # Private attributes were probably no fields, and a field that `__init__` does not take may have no value.
+            stored = [name for name in values if name in defaults or not name.startswith("_")]
+            stored += [
+                name for name, one in getattr(kind, "__dataclass_fields__", {}).items() if not one.init
+            ]
         removed = [name for name in stored if name in values and name not in defaults]
         added = [name for name in defaults if name not in stored and name not in values]
         has_dict = hasattr(instance, "__dict__")

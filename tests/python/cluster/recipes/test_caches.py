@@ -87,9 +87,11 @@ def test_ignored_arguments_are_left_out_of_the_key(client: Client) -> None:
         return wrapper
 
     computed = []
+    with pytest.raises(coterie.ConfigError, match="below the other decorators"):
+        client.cached("rates", ttl=600, ignore=["database"])(logged(lambda database: None))
 
-    @client.cached("rates", ttl=600, ignore=["database", "options"])
     @logged
+    @client.cached("rates", ttl=600, ignore=["database", "options"])
     def rate(database: object, currency: str, day: int = 1, **options: object) -> str:
         computed.append((database, options))
         return currency * day
@@ -210,3 +212,12 @@ def test_the_call_after_a_failure_stores_its_result(client: Client) -> None:
     with pytest.raises(ZeroDivisionError):
         divide()
     assert divide() == divide() == 1
+
+
+def test_a_full_store_leaves_no_result_that_others_cannot_invalidate() -> None:
+    with coterie.Cluster(1, quota=1 << 20) as cluster, cluster.connect(timeout=30) as client:
+        with pytest.raises(coterie.QuotaError):
+            client.kv["much"] = bytes(1_100_000)
+        numbers = iter(range(9))
+        number = client.cached("numbers", ttl=600)(lambda: next(numbers))
+        assert [number(), number()] == [0, 1]

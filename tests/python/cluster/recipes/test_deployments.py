@@ -1341,3 +1341,35 @@ def test_what_924b318_has_stored_opens_whole(connect: Connect) -> None:
         with jobs.get(timeout=0) as job:
             values.append((job.value, job.tries))
     assert values == [(b"first", 1), (b"taken", 2), (b"second", 1), (b"failed", 1)]
+
+
+@pytest.mark.parametrize("head", ["@dataclasses.dataclass\nclass User:", "class User(pydantic.BaseModel):"])
+def test_a_plain_class_that_gets_fields_is_matched_by_name(
+    head: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "users", module := types.ModuleType("users"))
+    vars(module).update(
+        dataclasses=pytest.importorskip("dataclasses"), pydantic=pytest.importorskip("pydantic")
+    )
+    exec("class User:\n def __init__(self): self.euros = 50", vars(module))
+    stored = dumps([module.User()], list)
+    exec(f"{head}\n euros: int = 0\n tags: tuple = ()", vars(module))
+    assert loads(stored, list) == [module.User(euros=50)]
+    exec(f"{head}\n cents: int = 0", vars(module))
+    with pytest.raises(ShapeError, match="euros"):
+        loads(stored, list)
+
+
+def test_an_exception_has_copies_of_the_containers_of_the_state(connect: Connect) -> None:
+    class Room:
+        def __init__(self) -> None:
+            self.guests = ["ann"]
+
+        def book(self) -> None:
+            raise ValueError(self.guests)
+
+    room = connect().object("room", Room)
+    with pytest.raises(ValueError, match="ann") as raised:
+        room.book()
+    raised.value.args[0].clear()
+    assert room.guests == ["ann"]

@@ -146,11 +146,19 @@ class _Cache:
             except _TROUBLE as error:
                 if call.is_started and not call.is_computed:  # the function's own error
                     raise
-                self._wait_for_cluster(client, error)
+                if not isinstance(error, QuotaError):
+                    self._wait_for_cluster(client, error)
+                elif not call.is_computed:
+                    # No result is kept here, because the `invalidate` of other processes succeeds in a full store.
+                    log.warning("the results in %s are not stored for now: %s", self._home, error)
+                    await compute()
                 if call.is_computed:
                     return call.result
             else:
                 return call.result
+        return await self._unshared(call, compute)
+
+    async def _unshared(self, call: Call, compute: _Compute) -> Any:
         local = self._local
         if call.read(local.get(call.key)) >= self._ttl:
             await compute()

@@ -659,7 +659,7 @@ class WorkQueue(Follower):
                 self._leave()
         if not succeeded:
             raise LockLostError(
-                f"the item went to another consumer of {self._name!r}, because this consumer was disconnected for too long",
+                f"the item was deleted, or went to another consumer of {self._name!r} because this one was disconnected for too long",
                 token=item.revision,
             )
 
