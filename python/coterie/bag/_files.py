@@ -71,7 +71,9 @@ class Text(NamedTuple):
     def open(self) -> Iterator[Any]:
         """Open the whole file as decompressed bytes."""
         # A part asks for its bytes all at once.
-        with opened(self.path, self.options, *[_STEP] * (self.end is not None)) as file:
+        with contextlib.ExitStack() as stack:
+            file = stack.enter_context(opened(self.path, self.options, *[_STEP] * (self.end is not None)))
+            vars(here).get("files", []).append(stack)
             yield decompressed(file, self.compression, self.shown)
 
 

@@ -115,6 +115,8 @@ class _Here(threading.local):
     #: Returns the file and line that were read last.
     location: Callable[[], str] | None = None
     skipped: Skipped
+    #: What closes each file that was opened. After an error, the traceback would keep their readers alive.
+    files: list[contextlib.ExitStack]
     #: The warnings for the caller, if this worker's own would not be seen.
     warnings: list[str] | None = None
     #: The total number of skipped elements.
@@ -161,10 +163,13 @@ def work(
     mine = vars(here)
     before = mine.copy()  # a function of a bag may compute a bag itself
     mine.clear()
-    mine.update(shared=shared, path=path, budget=budget, skipped={}, warnings=warnings)
+    mine.update(shared=shared, path=path, budget=budget, skipped={}, files=[], warnings=warnings)
     try:
         return evaluate(expression), here.skipped
     except Exception as error:
+        for file in here.files:
+            with contextlib.suppress(Exception):  # the first error counts
+                file.close()
         if isinstance(error, StopIteration):
             # The caller would take it for their end.
             raised = RuntimeError("a function raised StopIteration, as next() does where nothing is left")

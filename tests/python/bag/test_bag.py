@@ -25,6 +25,7 @@ from typing import Any
 
 import dask.bag
 import numpy as np
+import psutil
 import pytest
 from hypothesis import given, settings, strategies as st
 
@@ -913,3 +914,14 @@ def test_errors_of_filter_and_flatten_are_skipped():
         assert rows.filter(lambda row: row != 2 and len(row)).skip_errors(TypeError).count().compute() == 2
     with pytest.warns(UserWarning, match="TypeError"):
         assert rows.flatten().skip_errors(TypeError).compute() == [1, 3, 4]
+
+
+@pytest.mark.parametrize("parse", [json.loads, lambda line: json.loads(line)])  # noqa: PLW0108 - no compiled code
+def test_an_error_leaves_no_file_open(tmp_path: Path, parse: Any) -> None:
+    (path := tmp_path / "records.jsonl").write_text('{"name": 1}\n' * 9)
+    with pytest.raises(KeyError) as raised:
+        bag.read_text(path).map(parse).pluck(["id", "name"]).reduce_by_key(operator.add).compute(
+            scheduler="sync"
+        )
+    assert raised.traceback
+    assert str(path) not in [file.path for file in psutil.Process().open_files()]
