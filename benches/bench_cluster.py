@@ -3,13 +3,14 @@
     python benches/bench_cluster.py [--scale 1] [--rounds 3] [--only NAME ...] [--ray] [--plan]
 
 The contestants take turns, and times are medians. Traffic is what the client's connections send and receive, beyond the result.
-Targets: no workload is slower than Dask's, the geometric mean is at least 1.5, and the traffic at most 1 % of the data.
+Targets: no workload is slower than Dask's, the arrays' geometric mean is at least 1.8, and the traffic at most 1 % of the data.
 `--ray` runs ours alone on Ray. `--plan` plans work on 10 TB for 100 workers without running it.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import os
 import resource
 import statistics
@@ -29,11 +30,9 @@ import zarr
 
 import coterie
 import coterie.array
-from coterie._engine.graph import calls
 
 sys.path += [str(Path(__file__).parents[1] / "tests" / name) for name in ("engines", "python")]
 from cluster_servers import DaskServer, RayServer, traffic
-from in_process import InProcess
 
 Workloads = dict[str, tuple[Callable[[str], Any], Callable[[], Any], int]]
 
@@ -134,30 +133,32 @@ def learn(address: str, scale: int) -> None:
 
 
 class _Planned(Exception):  # noqa: N818 - it is no error
-    """Ends a computation when its graph is known."""
-
-
-class _Planner(InProcess):
-    def start(self, sources: Any) -> Any:
-        sizes = [len(body) + sum(map(len, buffers)) for _, (body, buffers), _ in calls(sources)]
-        raise _Planned(len(sizes), sum(sizes))
+    """Ends a computation when the client would send its graph."""
 
 
 def plan(directory: Path) -> None:
-    """Print the size of graphs for a store of 10 TB in chunks of 100 MB, which is never read."""
-    x = coterie.array.from_zarr(
-        zarr.create_array(directory, shape=(1_250_000, 1000, 1000), chunks=(1250, 100, 100), dtype=float)
-    )
-    for name, array in (
-        ("x.mean(axis=0)", x.mean(axis=0)),
-        ("(x - x.mean(axis=0)).std()", (x - x.mean(axis=0)).std()),
-    ):
-        began = time.perf_counter()
-        try:
-            array.compute(engine=_Planner(100))
-        except _Planned as planned:
-            tasks, size = planned.args
-            print(f"{name}: {tasks:,} tasks, {size / 1e6:.0f} MB, {time.perf_counter() - began:.0f} s")
+    """Print what it takes to plan work on a store of 10 TB in 100,000 chunks, which is never read.
+
+    The time ends when the scheduler would have all tasks: Dask's client sends layers, which the scheduler expands.
+    """
+    store = zarr.create_array(directory, shape=(1_250_000, 1000, 1000), chunks=(1250, 100, 100), dtype=float)
+    programs = {"mean": lambda x: x.mean(axis=0), "anomaly": lambda x: (x - x.mean(axis=0)).std()}
+
+    def intercept(message: dict[str, Any]) -> None:
+        if sent := message.get("expr_ser"):
+            tasks = distributed.protocol.deserialize(sent.header, sent.frames).__dask_graph__()
+            raise _Planned(len(tasks), sum(memoryview(frame).nbytes for frame in sent.frames))
+
+    with DaskServer(0) as server, distributed.Client(server.address.replace("dask:", "tcp:")) as client:
+        client.nthreads, client._send_to_scheduler = lambda: {"workers": 100}, intercept  # noqa: SLF001
+        for (name, program), da in itertools.product(programs.items(), (dask.array, coterie.array)):
+            began = time.perf_counter()
+            try:
+                program(da.from_zarr(store)).compute(scheduler=client)
+            except _Planned as planned:
+                (tasks, size), seconds = planned.args, time.perf_counter() - began
+                print(f"{name:8}{da.__name__:14}{tasks:9,} tasks{size / 1e6:6.1f} MB{seconds:6.1f} s")
+        del client._send_to_scheduler  # noqa: SLF001
 
 
 def main() -> None:

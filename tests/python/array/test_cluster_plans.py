@@ -51,6 +51,28 @@ def test_the_tasks_of_a_shuffle_do_not_grow_with_the_square(monkeypatch: pytest.
     assert 128 < engine.tasks < 64 * 64 / 3
 
 
+@pytest.mark.parametrize(
+    ("program", "joins"),
+    [
+        (lambda x: (x - x.mean()).std(), True),
+        (lambda x: x.map_blocks(np.sort, meta=np.zeros((0, 0))).sum(), True),
+        (lambda x: x + 1, False),
+        (lambda x: (x - x.mean(axis=1, keepdims=True)).std(), False),
+        (lambda x: x.rechunk((20, 625_000)).map_blocks(np.sort, meta=np.zeros((0, 0))).sum(), False),
+    ],
+)
+def test_a_task_takes_several_pieces_only_if_it_need_not_hold_them(program, joins: bool, monkeypatch) -> None:
+    class Planning(InProcess):
+        def start(self, sources):
+            raise InterruptedError(sum(1 for _ in calls(sources)))
+
+    monkeypatch.undo()
+    x = da.from_array(zarr.create_array({}, shape=(5000, 2_500_000), chunks=(5, 2_500_000), dtype=float))
+    with pytest.raises(InterruptedError) as planned:
+        da.persist(program(x), engine=Planning())
+    assert (planned.value.args[0] < 200) == joins
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["linear", "lower", "midpoint"])
 @pytest.mark.parametrize("distinct", [1, 3, 10**6])

@@ -58,6 +58,8 @@ class Plan:
         self._requests: dict[Step, list[Request]] = collections.defaultdict(list)
         self._reductions: dict[Any, Job] = {}
         self._dump = Dumper(Main())
+        #: The bytes that each task gets from others, or returns.
+        self.held = collections.Counter[Any]()
 
     def task(
         self,
@@ -69,6 +71,7 @@ class Plan:
         job = Job(name, finish)
         for step, selection in parts:
             job.output(self._ask(step, job, selection))
+            self.held[job.task] += ix.volume(selection) * step.itemsize
         return job.task
 
     def finish(self) -> None:
@@ -184,8 +187,10 @@ class Plan:
             for user in users[1:]:
                 needed = ix.joined(needed, user[3])
             source, number, held = piece(position, needed)
+            self.held[source] += ix.volume(held) * step.itemsize
             is_large = ix.volume(held) * step.itemsize > SMALL
             for parts, job, start, inner in users:
+                self.held[job.task] += ix.volume(inner) * step.itemsize
                 if is_large and 2 * ix.volume(inner) < ix.volume(held):
                     # This runs where the piece is, so that only the part travels.
                     part = Task("split", programs.part, source, number, ix.within(held, inner))

@@ -30,6 +30,8 @@ FEW = 1 << 18
 PULLED = 1 << 26
 # The number of workers for which work is divided if the cluster is not known.
 _ANY_SIZE = 8
+# Tasks take up to `_JOINED` pieces, as long as each worker keeps this many tasks.
+_TASKS_PER_WORKER, _JOINED = 32, 32
 
 
 class Persisted(Home):
@@ -68,17 +70,17 @@ def compute(nodes: Sequence[ArrayNode], engine: Engine, progress: bool | Watcher
     recorded, results = _recorded(nodes, engine)
     if any(name == "call" and hasattr(args[0], "stays_here") for name, args in recorded):
         return _partly_here(recorded, results, engine, progress)
-    expressions = Steps(recorded, results, engine.size)
-    is_small = all(step.size < FEW for step in expressions.all)
-    if is_small and not any(step.function for step in expressions.all):
+    parsed = steps.parsed(recorded)[0]
+    is_small = all(step.size < FEW for step in parsed)
+    if is_small and not any(step.function for step in parsed):
         return array_compute(nodes, 0)
     try:
-        pieces = _start(expressions, engine, progress)
+        started = _start(recorded, results, engine, progress)
     except _UnpicklableError:
         if is_small:
             return array_compute(nodes, 0)
         raise
-    return [_fetched(engine, *one) for one in zip(expressions.results, pieces, strict=True)]
+    return [_fetched(engine, *one) for one in started]
 
 
 def persist(nodes: Sequence[ArrayNode], engine: Engine, progress: bool | Watcher = False) -> list[ArrayNode]:
@@ -88,12 +90,11 @@ def persist(nodes: Sequence[ArrayNode], engine: Engine, progress: bool | Watcher
         return [
             ArrayNode.memory(np.asarray(one)) for one in _partly_here(recorded, results, engine, progress)
         ]
-    expressions = Steps(recorded, results, engine.size)
     return [
         Persisted(engine, step.grid, handles, step.dtype).node()
         if step.size
         else ArrayNode.memory(np.empty(step.shape, step.dtype))
-        for step, handles in zip(expressions.results, _start(expressions, engine, progress), strict=True)
+        for step, handles in _start(recorded, results, engine, progress)
     ]
 
 
@@ -227,18 +228,35 @@ class _UnpicklableError(ConfigError, TypeError):
     """Also a `TypeError`, as pickle's own error is."""
 
 
-def _start(expressions: Steps, engine: Engine, progress: bool | Watcher) -> list[list[Handle]]:
-    """Compute the pieces of each result, and leave them on the workers."""
+def _start(
+    recorded: Sequence[tuple[str, Any]], results: Sequence[int], engine: Engine, progress: bool | Watcher
+) -> list[tuple[Step, list[Handle]]]:
+    """Compute the pieces of each result, and leave them on the workers.
+
+    If each worker has many tasks, and they only reduce or store what they read, each takes several pieces at once.
+    """
+    usual = Steps(recorded, results, engine.size)
+    most = max((step.work for step in usual.all), default=0) / usual.workers / _TASKS_PER_WORKER
+    planned = None
+    if most > 2 * steps.PIECE:
+        larger = Steps(recorded, results, engine.size, min(most, _JOINED * steps.PIECE))
+        planned = _planned(larger, 2 * steps.PIECE) if all(step.streams for step in larger.all) else None
+    planned = planned or _planned(usual, math.inf)
+    handles = engine.start([task for _, some in planned for task in some])
+    engine.wait(handles, progress)
+    remaining = iter(handles)
+    return [(step, [next(remaining) for _ in some]) for step, some in planned]
+
+
+def _planned(expressions: Steps, limit: float) -> list[tuple[Step, list[Task]]]:
+    """Return each result with the tasks for its pieces; nothing if a task would get or return more bytes than `limit`."""
     plan = Plan(expressions)
     made = [
-        [plan.task(step.name, [(step, box)]) for box in steps.boxes(step.grid)] if step.size else []
+        (step, [plan.task(step.name, [(step, box)]) for box in steps.boxes(step.grid) if step.size])
         for step in expressions.results
     ]
     _finish(plan)
-    handles = engine.start([task for some in made for task in some])
-    engine.wait(handles, progress)
-    remaining = iter(handles)
-    return [[next(remaining) for _ in some] for some in made]
+    return made if max(plan.held.values(), default=0) <= limit else []
 
 
 def _fetched(engine: Engine, step: Step, handles: list[Handle]) -> Elements:

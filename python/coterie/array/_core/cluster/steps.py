@@ -11,7 +11,7 @@ import math
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise, product
+from itertools import chain, pairwise, product
 from typing import Any
 
 import numpy as np
@@ -48,6 +48,7 @@ class Step:
     stored: float = 0
     #: How many reductions across pieces follow each other up to here.
     height: int = 0
+    node: Any = None
 
     @property
     def size(self) -> int:
@@ -79,6 +80,22 @@ class Step:
         """Whether this is a reduction across pieces."""
         return self.kind == "fold" and any(
             reduced and len(cuts) > 2 for reduced, cuts in zip(self.args[2], self.inputs[0].grid, strict=True)
+        )
+
+    @property
+    def streams(self) -> bool:
+        """Whether a task needs no memory for all elements of its piece, because it uses each stored chunk at once."""
+        if self.kind == "memory":
+            return self.stored <= PIECE
+        large = [at for at, one in enumerate(self.inputs) if one.size * one.itemsize > PIECE]
+        if self.kind != "blocks":
+            return not large or self.merges or self.kind not in ("fold", "scan")
+        return all(
+            {*cuts} >= ({*chain(*span[1])} if isinstance(span, tuple) else {*self.cuts[span]})
+            for at in large
+            if (chunks := self.inputs[at].node.grid()) is not None
+            for span, cuts in zip(self.spans[at], chunks, strict=True)
+            if span is not None
         )
 
 
@@ -124,7 +141,10 @@ def groups(old: Sequence[int], new: Sequence[int]) -> Iterator[tuple[list[int], 
 class Steps:
     """The steps of expressions, each after its inputs, divided for a number of workers."""
 
-    def __init__(self, recorded: Sequence[tuple[str, Any]], results: Sequence[int], workers: int) -> None:
+    def __init__(
+        self, recorded: Sequence[tuple[str, Any]], results: Sequence[int], workers: int, piece: float = 0
+    ) -> None:
+        self._piece = piece or PIECE
         self.workers = max(workers, 2)  # a cluster may start its workers when it sees tasks
         self.all: list[Step] = []
         steps = [self._add(step) for step in parsed(recorded)[0]]
@@ -132,7 +152,7 @@ class Steps:
 
     def pieces(self, work: float) -> int:
         """Return into how many pieces some work is divided."""
-        wanted = math.ceil(max(work / PIECE, min(work / LEAST, _PIECES_PER_WORKER * self.workers), 1))
+        wanted = math.ceil(max(work / self._piece, min(work / LEAST, _PIECES_PER_WORKER * self.workers), 1))
         return wanted if wanted < self.workers else -(-wanted // self.workers) * self.workers
 
     def _add(self, step: Step) -> Step:
@@ -209,6 +229,7 @@ def parsed(recorded: Sequence[tuple[str, Any]]) -> tuple[list[Step], list[ArrayN
     for kind, args in recorded:
         nodes.append(programs.BUILD[kind](nodes, *args))
         steps.append(_step(kind, args, steps, nodes[-1].kind))
+        steps[-1].node = nodes[-1]
     return steps, nodes
 
 
