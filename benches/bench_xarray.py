@@ -1,4 +1,4 @@
-"""Compares everyday xarray workflows on compressed files, with Dask's chunks and with Coterie's.
+"""Compares everyday xarray workflows on compressed files, with Dask's chunks and with Coterie's. Both have flox.
 
     python benches/bench_xarray.py [--sources zarr netcdf s3] [--years 4] [--rounds 3] [--memory-limit "1 GB"] [NAME ...]
 
@@ -8,8 +8,8 @@ Each measurement runs in a process of its own, and builds the expression, too. T
 medians: seconds, the megabytes that the peak adds, and the megabytes read. The row `reading` only fetches and decodes one
 variable on all CPUs, without either library: no workflow on all of it can be faster.
 
-Targets: no workflow is slower than with Dask, the geometric mean is at least 2, and we read at most 1.1 times its bytes and
-take at most 1.5 times its memory. Needs Linux, xarray, dask, zarr, netCDF4 and SciPy; `s3` needs s3fs and moto.
+Targets: no workflow is slower than with Dask, the geometric mean is at least 2.2, and we read at most 1.1 times its bytes and
+take at most 1.5 times its memory. Needs Linux, xarray, dask, flox, zarr, netCDF4 and SciPy; `s3` needs s3fs and moto.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import dask.array  # noqa: F401 - imports are not measured
+import flox.xarray  # noqa: F401 - imports are not measured
 import numpy as np
 import pandas as pd
 import scipy.interpolate
@@ -69,6 +70,10 @@ WORKFLOWS: dict[str, Callable[[Any], Any]] = {
     "detrend": lambda d: detrended(d.u).std("time"),
     "correlation": lambda d: xr.corr(d.t, d.u, "time"),
     "derivative": lambda d: d.t.differentiate("lon").std("time"),
+    "running sum": lambda d: d.t.cumsum("time").max("time"),
+    "3-day means": lambda d: d.t.resample(time="3D").mean().max("time"),
+    "40 variables": lambda d: xr.Dataset({f"v{n}": d.t[:120] + n for n in range(40)}).mean("time"),
+    "to netCDF": lambda d: d[["t"]] - 273.15,
     "anomaly to Zarr": lambda d: anomaly(d.t).chunk(time=30).to_dataset(name="anomaly"),
     "rechunk to Zarr": lambda d: d[["t"]].chunk(time=-1, lat=20, lon=40),
 }
@@ -138,7 +143,7 @@ def measured(work: Callable[[], Any]) -> Measurement:
 
 
 def run_workflow(manager: str, name: str, source: str, directory: Path, limit: str | None) -> Measurement:
-    xr.set_options(chunk_manager=manager, use_flox=False, use_bottleneck=False, use_numbagg=False)
+    xr.set_options(chunk_manager=manager, use_flox=True, use_bottleneck=False, use_numbagg=False)
     data = opened(source, directory, chunks={}, chunked_array_type=manager)
     (data.t[:2] + 1).mean("time").compute()  # the libraries import more at their first use
     settings = {"memory_limit": limit} if limit and manager == "coterie" else {}
@@ -147,6 +152,11 @@ def run_workflow(manager: str, name: str, source: str, directory: Path, limit: s
             write = {"store": output, "chunkmanager_store_kwargs": settings}
             measurement = measured(lambda: WORKFLOWS[name](data).drop_encoding().to_zarr(**write))
             result = xr.open_dataset(output, engine="zarr").isel(time=slice(40))
+        elif name == "to netCDF":
+            measurement = measured(
+                lambda: WORKFLOWS[name](data).drop_encoding().to_netcdf(f"{output}/out.nc")
+            )
+            result = xr.open_dataset(f"{output}/out.nc").isel(time=slice(40))
         else:
             measurement = measured(lambda: WORKFLOWS[name](data).compute(**settings))
             result = measurement.sample

@@ -919,7 +919,7 @@ def test_errors_of_filter_and_flatten_are_skipped():
 @pytest.mark.parametrize("parse", [json.loads, lambda line: json.loads(line)])  # noqa: PLW0108 - no compiled code
 def test_an_error_leaves_no_file_open(tmp_path: Path, parse: Any) -> None:
     (path := tmp_path / "records.jsonl").write_text('{"name": 1}\n' * 9)
-    with pytest.raises(KeyError) as raised:
+    with pytest.raises(KeyError, match="id") as raised:
         bag.read_text(path).map(parse).pluck(["id", "name"]).reduce_by_key(operator.add).compute(
             scheduler="sync"
         )
