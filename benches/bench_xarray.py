@@ -6,7 +6,8 @@ The data are two daily variables on a grid of 120 × 240, 42 MB each for a year:
 and a packed netCDF file for each month (zlib). `s3` serves that store from moto on loopback, with 30 ms of delay for each request.
 Each measurement runs in a process of its own, and builds the expression, too. The contestants take turns, and the figures are
 medians: seconds, the megabytes that the peak adds, and the megabytes read. The row `reading` only fetches and decodes one
-variable on all CPUs, without either library: no workflow on all of it can be faster.
+variable on all CPUs, without either library: no workflow on all of it can be faster. It is repeated with zarrs and
+tensorstore, if they are installed.
 
 Targets: no workflow is slower than with Dask, the geometric mean is at least 2.2, and we read at most 1.1 times its bytes and
 take at most 1.5 times its memory. Needs Linux, xarray, dask, flox, zarr, netCDF4 and SciPy; `s3` needs s3fs and moto.
@@ -25,6 +26,8 @@ import time
 import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -35,6 +38,7 @@ import pandas as pd
 import scipy.interpolate
 import scipy.signal
 import xarray as xr
+import zarr
 
 import coterie.array  # noqa: F401 - imports are not measured
 from coterie._base.ports import free_ports
@@ -164,14 +168,19 @@ def run_workflow(manager: str, name: str, source: str, directory: Path, limit: s
     return measurement._replace(sample=values[:: max(values.size // 5000, 1)].copy())
 
 
-def run_reading(source: str, directory: Path) -> Measurement:
+def run_reading(source: str, directory: Path, reader: str) -> Measurement:
+    if reader == "zarrs":
+        zarr.config.set({"codec_pipeline.path": "zarrs.ZarrsCodecPipeline"})
     if source == "netcdf":
         parts = [xr.open_dataset(path, cache=False).t.variable for path in directory.glob("*.nc")]
+    elif reader == "tensorstore":
+        t = import_module(reader).open({"driver": "zarr3", "kvstore": f"file://{directory}/zarr/t/"}).result()
+        parts = [t[start : min(start + 30, t.shape[0])] for start in range(0, t.shape[0], 30)]
     else:
         t = opened(source, directory, cache=False).t.variable
         parts = [t[start : start + 30] for start in range(0, len(t), 30)]
     with ThreadPoolExecutor(16 if source == "s3" else len(os.sched_getaffinity(0))) as threads:
-        return measured(lambda: sum(threads.map(lambda part: part.values.size, parts)))
+        return measured(lambda: sum(threads.map(lambda part: np.asarray(part).size, parts)))
 
 
 def in_a_process(function: Callable[..., Any], *arguments: Any) -> Any:
@@ -230,8 +239,11 @@ def compare(source: str, directory: Path, options: argparse.Namespace) -> None:
         ratios.append(theirs.seconds / ours.seconds)
         figures = f"{theirs.seconds:9.2f}{theirs.memory:6.0f}{theirs.read:6.0f}{ours.seconds:12.2f}{ours.memory:6.0f}{ours.read:6.0f}"
         print(f"{name:20}{figures}  {ratios[-1]:.2f}", flush=True)
-    limit = median_of([in_a_process(run_reading, source, directory) for _ in range(options.rounds)])
-    print(f"{'reading':20}{limit.seconds:33.2f}{limit.memory:6.0f}{limit.read:6.0f}")
+    readers = ["", *filter(find_spec, ("zarrs", "tensorstore") if source == "zarr" else ())]
+    runs = [in_a_process(run_reading, source, directory, reader) for reader in readers * options.rounds]
+    for at, reader in enumerate(readers):
+        limit = median_of(runs[at :: len(readers)])
+        print(f"{f'reading {reader}':20}{limit.seconds:33.2f}{limit.memory:6.0f}{limit.read:6.0f}")
     print(f"geometric mean {statistics.geometric_mean(ratios):.2f}, worst {min(ratios):.2f}")
 
 
