@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import sys
 import uuid
@@ -14,6 +15,7 @@ from distributed import Client
 
 import coterie
 import coterie.array as da
+from coterie._engine.graph import Engine
 from coterie.array._core.cluster import steps
 
 zarr = pytest.importorskip("zarr")
@@ -139,7 +141,7 @@ def test_arrays_take_a_client_as_scheduler_and_report_progress(dask_address: str
 
 
 @pytest.mark.timeout(600)  # the workers import scikit-learn, which takes long on a busy machine
-def test_arrays_stay_on_the_workers_while_an_estimator_learns(
+def test_arrays_stay_on_the_workers_while_an_estimator_learns_and_a_worker_dies(
     dask_address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ml = pytest.importorskip("coterie.ml")
@@ -147,12 +149,21 @@ def test_arrays_stay_on_the_workers_while_an_estimator_learns(
     rows = da.random.default_rng(0).normal(size=(400_000, 10), chunks=(50_000, 10))
     y = (rows[:, 0] + rows[:, 1] * rows[:, 2] > 0).astype(int)
     here = ml.LogisticRegression().fit(rows, y)
+    run, passes = Engine.run, itertools.count()
+
+    def run_after_a_death(engine, *arguments):
+        if next(passes) == 3:
+            os.kill(max(engine._client.run(os.getpid).values()), 9)
+        return run(engine, *arguments)
+
+    monkeypatch.setattr(Engine, "run", run_after_a_death)
     with coterie.use_engine(dask_address):
         before = traffic()
         there = ml.LogisticRegression(engine=dask_address).fit(rows, y)
         score = there.score(rows, y)
     hits = (there.predict(rows) == y).mean().compute()
     assert 0 < traffic() - before < rows.nbytes / 20
+    assert next(passes) > 4
     np.testing.assert_array_equal(there.coef_, here.coef_)
     assert score == hits == here.score(rows, y)
 
