@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 import sys
 from collections.abc import Sequence
@@ -10,7 +9,7 @@ from importlib import import_module
 
 from coterie import _coterie
 from coterie._cli import COMMANDS
-from coterie._cli._shared import with_options, with_url_option, with_variables
+from coterie._cli._shared import Parser, with_options, with_url_option, with_variables
 from coterie.exceptions import CoterieError
 
 __all__ = ["main"]
@@ -40,7 +39,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     0
     """
     _open_closed_outputs()
-    parser = argparse.ArgumentParser(prog="coterie", description="Building blocks of distributed systems.")
+    parser = Parser(prog="coterie", description="Building blocks of distributed systems.")
     parser.add_argument("--version", action="version", version=f"coterie {_coterie.version()}")
     commands = parser.add_subparsers(dest="command", required=True)
     words = [*(sys.argv[1:] if arguments is None else arguments)]
@@ -54,6 +53,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             if name == named:
                 start = words.index(name) + 1
                 words[start:] = with_url_option(command, words[start:])
+                command.set_defaults(command_line=words[start:])
             command.set_defaults(run=module.run, commands=commands.choices)
     args = parser.parse_args(words)
     try:

@@ -6,6 +6,7 @@ COTERIE_PROXY_SEEDS=5000 runs more exchanges. h11 reads what either proxy sends,
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import random
 import shutil
@@ -240,40 +241,53 @@ class Address(BaseHTTPRequestHandler):
         pass
 
 
-def test_all_addresses_of_a_name_get_requests_and_it_is_looked_up_again(tmp_path: Path) -> None:
+@pytest.mark.parametrize("sticky", ["cookie:id", "set-cookie:home"])
+def test_sessions_stay_while_the_addresses_of_a_name_change(tmp_path: Path, sticky: str) -> None:
     library = next(UNPACKED.glob("usr/lib/*/libnss_wrapper.so"), None)
     if library is None:
         pytest.skip("there is no nss_wrapper: `make engines` installs it")
     port, backend = free_ports(2)
-    hosts = tmp_path / "hosts"
-    hosts.write_text("127.0.0.1 web.test\n127.0.0.2 web.test\n127.0.0.9 web.test\n")  # the last one refuses
+    hosts, cookies, changes = tmp_path / "hosts", {}, itertools.count(1)
 
-    def used() -> set[bytes]:
-        answers = set()
-        for _ in range(6):
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}/", timeout=TIMEOUT) as answer:
-                answers.add(answer.read())
-        return answers
+    def scale(*numbers: int) -> None:
+        (tmp_path / "new").write_text("".join(f"127.0.0.{number} web.test\n" for number in numbers))
+        os.utime(tmp_path / "new", (0, next(changes)))  # the library notices a change by the time, in seconds
+        (tmp_path / "new").replace(hosts)
+
+    def home(session: str) -> int:
+        headers = {"Cookie": cookies.get(session, f"id={session}")}
+        request = urllib.request.Request(f"http://127.0.0.1:{port}/", headers=headers)
+        with urllib.request.urlopen(request, timeout=TIMEOUT) as answer:
+            if cookie := answer.headers["Set-Cookie"]:
+                cookies[session] = cookie.partition(";")[0]
+            return int(answer.read().split(b".")[-1])
+
+    def homes() -> list[int]:
+        return [home(f"session{number}") for number in range(40)]
+
+    def wait_for(numbers: set[int]) -> None:
+        eventually(lambda: homes() and {home(os.urandom(8).hex()) for _ in range(60)} == numbers)
 
     with contextlib.ExitStack() as stack:
         for number in (1, 2, 3):
             server = stack.enter_context(HTTPServer((f"127.0.0.{number}", backend), Address))
             threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
             stack.callback(server.shutdown)
-        words = [
-            sys.executable,
-            "-m",
-            "coterie",
-            "proxy",
-            "--listen",
-            f"127.0.0.1:{port}",
-            "--to",
-            f"web.test:{backend}",
-        ]
+        scale(1, 2, 9)  # the last one refuses
+        words = (
+            f"-m coterie proxy --listen 127.0.0.1:{port} --to web.test:{backend} --sticky {sticky} --check /"
+        )
         environment = os.environ | {"LD_PRELOAD": str(library), "NSS_WRAPPER_HOSTS": str(hosts)}
-        stack.enter_context(running([*words, "--connect-timeout", str(TIMEOUT)], port, env=environment))
-        assert used() == {b"127.0.0.1", b"127.0.0.2"}
-        (tmp_path / "new").write_text("127.0.0.3 web.test\n")
-        os.utime(tmp_path / "new", (1, 1))  # the library notices a change by the time, in seconds
-        (tmp_path / "new").replace(hosts)
-        eventually(lambda: time.sleep(0.2) or used() == {b"127.0.0.3"})
+        command = [sys.executable, *words.split(), "--connect-timeout", str(TIMEOUT)]
+        stack.enter_context(running(command, port, env=environment))
+        eventually(lambda: {home(os.urandom(8).hex()) for _ in range(60)} == {1, 2})
+        first = homes()
+        assert homes() == first
+        scale(1, 2, 3)
+        wait_for({1, 2, 3})
+        second = homes()
+        moved = {after for before, after in zip(first, second, strict=True) if before != after}
+        assert moved <= ({3} if sticky == "cookie:id" else set())
+        scale(2, 3)
+        wait_for({2, 3})
+        assert {before for before, after in zip(second, homes(), strict=True) if before != after} == {1}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import platform
 import re
 import shutil
 import socket
@@ -122,3 +123,24 @@ def test_the_recipe_shards_over_redis_servers(start: Callable[..., Servers]) -> 
     assert (sum(counts), all(counts)) == (len(KEYS), True)
     for server in *writer.servers.values(), *reader.servers.values():
         server.close()
+
+
+@pytest.mark.parametrize("weights", [[1, 1, 1], [1] * 50, [1, 2, 5]])
+def test_a_ring_places_keys_as_pylibmc_does(weights: list[int]) -> None:
+    pylibmc = pytest.importorskip("pylibmc")
+    servers = {f"127.0.0.{number + 1}:{11211 + number % 2}": weight for number, weight in enumerate(weights)}
+    client = pylibmc.Client(
+        [f"{server}:{weight}" for server, weight in servers.items()], behaviors={"ketama": True}
+    )
+    keys = [
+        f"{word}:{number}"
+        for word in ("user", "café")[: 1 + (platform.machine() == "x86_64")]
+        for number in range(500)
+    ]
+    ring = Ketama(servers, variant="pylibmc")
+    # `hash` returns the position of a key's server, without a connection.
+    assert (
+        ring.get_many(keys)
+        == [ring.get(key) for key in keys]
+        == [[*servers][client.hash(key)] for key in keys]
+    )

@@ -29,6 +29,28 @@ _PARAMETER = re.compile(r"^(?P<first>\w+): |`(?P<quoted>\w+)`|\b(?P<long>[a-z]+(
 _PYTHON_ADVICE = re.compile(r"pass it as `secret`; `connect` reads COTERIE_SECRET( [a-z]+)*")
 
 
+class Parser(argparse.ArgumentParser):
+    """Refuses a second value for an option that takes one. argparse would silently drop the first."""
+
+    def __init__(self, *args: Any, **settings: Any) -> None:
+        super().__init__(*args, **settings)
+        self.register("action", None, _Once)
+
+
+class _Once(argparse.Action):
+    def __call__(
+        self,
+        _parser: argparse.ArgumentParser,
+        args: argparse.Namespace,
+        value: Any,
+        option: str | None = None,
+    ) -> None:
+        given = vars(args).setdefault("given", {})
+        if option is not None and given.setdefault(self.dest, value) != value:
+            raise argparse.ArgumentError(self, "it takes one value, but has two")
+        setattr(args, self.dest, value)
+
+
 def default_url() -> str:
     """Return the address for a command that was given none."""
     return variable("URL") or DEFAULT_URL

@@ -6,17 +6,29 @@ import argparse
 import contextlib
 import functools
 import logging
+import math
 import re
 import resource
+import shlex
 import signal
 import time
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, cast
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, cast
 
 from coterie import balance
-from coterie._cli._shared import add_settings, add_trust, counted, log_to_stderr, settings_of, trust
+from coterie._cli._shared import (
+    add_settings,
+    add_trust,
+    counted,
+    log_to_stderr,
+    positive,
+    settings_of,
+    trust,
+    with_options,
+)
 from coterie._cluster.connect.synchronous import connect
-from coterie.balance._proxy import hashed
+from coterie.balance._routes import CHECK_SETTINGS, hashed
 from coterie.exceptions import ConfigError, CoterieError
 
 if TYPE_CHECKING:
@@ -35,20 +47,25 @@ _POLICIES: dict[str, Callable[[Iterable[str]], balance.Balancer[str]]] = {
 # Seconds that open requests get after a signal.
 _GRACE = 30
 _SERVICE = re.compile(r"(coterie://[^/]+)/(.+)")
+# The options that SIGHUP can change.
+_RELOADED = {"to", "routes", "policy", "certificate", "key", *CHECK_SETTINGS}
 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.description = (
         "Forwards requests to backends. After SIGTERM or Ctrl-C, it waits up to "
-        f"{_GRACE} seconds for the open requests. A second signal ends the wait."
+        f"{_GRACE} seconds for the open requests. A second signal ends the wait. SIGHUP reloads --config."
     )
+    text = "a file with further options, written as here; SIGHUP reloads its backends, routes, checks and certificate"
+    command.add_argument("--config", metavar="FILE", help=text)
+    text = "the addresses for clients (required); may be repeated. With --certificate, http://HOST:PORT does without TLS"
+    command.add_argument("--listen", action="append", metavar="HOST:PORT,…", help=text)
     command.add_argument(
         "--to",
-        required=True,
         action="append",
         metavar="HOST:PORT,…",
-        help="the backends, also https://HOST:PORT and unix:/PATH; may be repeated. "
+        help="the backends (required), also https://HOST:PORT and unix:/PATH; may be repeated. "
         "Or coterie://HOST:PORT/NAME, which follows client.service(NAME) of a cluster",
     )
     command.add_argument(
@@ -57,15 +74,23 @@ def declare(command: argparse.ArgumentParser) -> None:
         dest="routes",
         metavar="[HOST][/PREFIX]=BACKENDS",
         help="other backends, as in --to, for the requests to a host or below a path; may be repeated. "
-        "/static matches /static and /static/a, while /static/ does not match /static",
+        "/static matches /static and /static/a, while /static/ does not match /static. "
+        "Words like check=/ping, check=none or check-failures=5 after the backends apply to this route",
     )
     command.add_argument(
         "--policy",
         choices=_POLICIES,
         help="how a backend is chosen; client: always the same one for an address, or for the value of --sticky "
-        "(default least-connections, and client with --sticky)",
+        "(default least-connections, and client if --sticky needs it)",
     )
-    add_settings(command, balance.Proxy, without=("balancer", "routes", "trusted_proxies"))
+    add_settings(
+        command, balance.Proxy, without=("listen", "balancer", "routes", "timeout", "trusted_proxies")
+    )
+    command.add_argument(
+        "--timeout",
+        type=lambda text: math.inf if text.lower() == "none" else positive(text, "seconds, or none"),
+        help="seconds that a client or backend may be silent (default 60, or 3600 with --tcp); none sets no limit",
+    )
     command.add_argument(
         "--trusted-proxies",
         action="extend",
@@ -84,42 +109,137 @@ def declare(command: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Serve until SIGTERM or Ctrl-C."""
     log_to_stderr()
-    if args.listen is None:
-        raise ConfigError("listen: it is missing; name the address for clients, such as 127.0.0.1:8000")
-    settings = settings_of(args, balance.Proxy)
-    routes: dict[str, list[str]] = {}
-    for text in args.routes or ():
-        route, _, backends = text.partition("=")
-        routes.setdefault(route, []).append(backends)
-    _check(args, [*args.to, *(each for texts in routes.values() for each in texts)])
-    _raise_descriptor_limit(args.connections)
-    sources: list[_Source] = []
     with contextlib.ExitStack() as stack:
-
-        def balancer(option: str, texts: list[str]) -> balance.Balancer[str]:
-            policy = _POLICIES[args.policy or ("client" if args.sticky else "least-connections")]
-            if url := next(filter(None, map(_SERVICE.fullmatch, texts)), None):
-                if len(texts) > 1:
-                    raise ConfigError(
-                        f"{option}: the service {url[0]} cannot be combined with other backends"
-                    )
-                source = stack.enter_context(contextlib.closing(_Source(url[1], url[2], args, policy)))
-                sources.append(source)
-                return source.balancer
-            if not _split(texts):
-                raise ConfigError(f"{option}: it names no backend")
-            return policy(_split(texts))
-
-        settings["routes"] = {route: balancer("routes", texts) for route, texts in routes.items()} or None
-        proxy = stack.enter_context(
-            balance.Proxy(settings.pop("listen"), balancer("to", args.to), **settings)
-        )
+        running = _Running(args := _configured(args), stack)
         if args.metrics is not None:
             from coterie import metrics  # noqa: PLC0415 - slow to import, and few runs need it
 
-            stack.enter_context(metrics.serve(args.metrics, proxy))
-        _serve_until_signal(proxy, sources)
+            stack.enter_context(metrics.serve(args.metrics, running.proxy))
+        _serve_until_signal(running)
     return 0
+
+
+def _configured(args: argparse.Namespace) -> argparse.Namespace:
+    """Return the options of the command line together with those of its file."""
+    command = args.commands["proxy"]
+    if args.config is not None:
+        try:
+            lines = Path(args.config).read_text(encoding="utf-8-sig").replace("\\\n", " ")
+            words = shlex.split(lines, comments=True)
+        except ValueError as error:
+            raise ConfigError(f"config: {args.config} must have options in UTF-8: {error}") from None
+        args = command.parse_args(
+            [*words, *args.command_line], argparse.Namespace(command_line=args.command_line)
+        )
+    if args.to is None:
+        command.error("the following arguments are required: --to")
+    if args.listen is None:
+        raise ConfigError("listen: it is missing; name the address for clients, such as 127.0.0.1:8000")
+    return args
+
+
+class _Running:
+    """The proxy for some options, and the sources of its backends."""
+
+    def __init__(self, args: argparse.Namespace, stack: contextlib.ExitStack) -> None:
+        self._args, self._policy = args, ""
+        #: By the URL of the service, and the policy.
+        self.sources: dict[tuple[str, str], _Source] = {}
+        stack.callback(self._close_sources, ())
+        _raise_descriptor_limit(args.connections)
+        default, routes = self._routes(args, {})
+        settings = {
+            name: one for name, one in settings_of(args, balance.Proxy).items() if name not in CHECK_SETTINGS
+        }
+        settings |= {"listen": _split(args.listen), "routes": routes}
+        self.proxy, self._policy = (
+            stack.enter_context(balance.Proxy(balancer=default, **settings)),
+            _policy(args),
+        )
+
+    def reload(self) -> None:
+        """Read the options again. After an error, the proxy goes on as it was."""
+        try:
+            args = _configured(self._args)
+            for name, value in vars(args).items():
+                if name not in (*_RELOADED, "given") and value != getattr(self._args, name):
+                    raise ConfigError(f"{name}: a change needs a restart")
+            if self._args.certificate and not args.certificate:
+                raise ConfigError("certificate: its removal needs a restart")
+            present = (
+                {**self.proxy.routes, None: self.proxy.balancer} if _policy(args) == self._policy else {}
+            )
+            default, routes = self._routes(args, present)
+            self.proxy.reload(default, routes=routes, certificate=args.certificate, key=args.key)
+        except (CoterieError, OSError, SystemExit) as error:
+            cause = "see the error above" if isinstance(error, SystemExit) else str(error)
+            _log.error("keeps its configuration: %s", with_options(cause, self._args.commands["proxy"]))
+        else:
+            self._args, self._policy = args, _policy(args)
+            _log.info("has reloaded its configuration")
+        self._close_sources([self.proxy.balancer, *self.proxy.routes.values()])
+
+    def _routes(
+        self, args: argparse.Namespace, present: dict[str | None, balance.Balancer[str]]
+    ) -> tuple[balance.Route, dict[str, balance.Route] | None]:
+        """Return the arguments `balancer` and `routes`. A list of addresses updates one of the `present` balancers."""
+        texts: dict[str | None, list[str]] = {None: args.to}
+        checks: dict[str | None, dict[str, Any]] = {None: {}}
+        for text in args.routes or ():
+            name, _, rest = text.partition("=")
+            backends, *words = re.split(r"\s+(?=[a-z-]+=)", rest.strip())
+            texts.setdefault(name, []).append(backends)
+            checks.setdefault(name, {}).update(map(_route_option, words))
+        _check(args, [each for some in texts.values() for each in some])
+        common = {name: getattr(args, name) for name in CHECK_SETTINGS}
+        has_check = args.check or any(own.get("check") for own in checks.values())
+
+        def route(name: str | None) -> balance.Route:
+            inherits = checks[name].get("check", args.check) or not has_check
+            backends = self._backends(
+                args, "to" if name is None else "routes", texts[name], present.get(name)
+            )
+            return balance.Route(backends, **(common if inherits else {}) | checks[name])
+
+        return route(None), {name: route(name) for name in texts if name is not None} or None
+
+    def _backends(
+        self, args: argparse.Namespace, option: str, texts: list[str], present: balance.Balancer[str] | None
+    ) -> Iterable[str]:
+        policy = _policy(args)
+        if url := next(filter(None, map(_SERVICE.fullmatch, texts)), None):
+            if len(texts) > 1:
+                raise ConfigError(f"{option}: the service {url[0]} cannot be combined with other backends")
+            if (url[0], policy) not in self.sources:
+                self.sources[url[0], policy] = _Source(url[1], url[2], args, _POLICIES[policy])
+            return self.sources[url[0], policy].balancer
+        if not _split(texts):
+            raise ConfigError(f"{option}: it names no backend")
+        is_updated = present is not None and present._source is None
+        return _split(texts) if is_updated else _POLICIES[policy](_split(texts))
+
+    def _close_sources(self, used: Iterable[balance.Balancer[str]]) -> None:
+        for key, source in [*self.sources.items()]:
+            if not any(source.balancer is each for each in used):
+                self.sources.pop(key).close()
+
+
+def _policy(args: argparse.Namespace) -> str:
+    policy: str = args.policy or ("client" if _needs_hash(args) else "least-connections")
+    return policy
+
+
+def _needs_hash(args: argparse.Namespace) -> bool:
+    return args.sticky is not None and not args.sticky.startswith("set-cookie:")
+
+
+def _route_option(word: str) -> tuple[str, Any]:
+    option, _, value = word.partition("=")
+    if (name := option.replace("-", "_")) not in CHECK_SETTINGS:
+        raise ConfigError(
+            f"routes: {word!r} is no option of a route, which has only those of the health check"
+        )
+    return name, False if word == "check=none" else int(value) if value.isdecimal() else value
 
 
 class _Source:
@@ -157,18 +277,21 @@ class _Source:
         self._client.close()
 
 
-def _serve_until_signal(proxy: balance.Proxy, sources: list[_Source]) -> None:
+def _serve_until_signal(running: _Running) -> None:
     # A list, because a handler that sets an `Event` would wait for the lock that its own thread holds.
-    signals: list[int] = []
+    proxy, signals, hangups = running.proxy, list[int](), list[int]()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda number, _: signals.append(number))
-    # Users of nginx send these for a new certificate or log file, which the proxy looks for each second anyway.
-    for number in (signal.SIGHUP, signal.SIGUSR1):
-        signal.signal(number, signal.SIG_IGN)
-    print(f"listens on {proxy.address}", flush=True)
+    signal.signal(signal.SIGHUP, lambda number, _: hangups.append(number))
+    # Users of nginx send it for a new log file, which the proxy looks for each second anyway.
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+    print("".join(f"listens on {address}\n" for address in proxy.addresses), end="", flush=True)
     while not signals:
         time.sleep(0.05)
-        for source in sources:
+        if hangups:
+            hangups.clear()
+            running.reload()
+        for source in running.sources.values():
             source.renew()
     # If nobody reads stderr, logging blocks this thread or the exit forever. SIGALRM then ends the process.
     signal.alarm(_GRACE + 15)
@@ -194,7 +317,7 @@ def _split(texts: list[str]) -> list[str]:
 
 def _check(args: argparse.Namespace, backends: list[str]) -> None:
     """Refuse options that would have no effect."""
-    if args.sticky and args.policy not in (None, "client"):
+    if _needs_hash(args) and args.policy not in (None, "client"):
         raise ConfigError(f"sticky: it needs --policy client, not {args.policy}")
     if any(map(_SERVICE.fullmatch, backends)):
         return
@@ -203,10 +326,9 @@ def _check(args: argparse.Namespace, backends: list[str]) -> None:
             "--secret-file and --tls-… are for a cluster, as in --to coterie://HOST:PORT/NAME; clients get --certificate"
         )
     if not any(each.startswith("https://") for each in _split(backends)):
-        if args.authorities:
-            raise ConfigError("authorities: they are for backends with https:// addresses, and there is none")
-        if args.backend_alpn:
-            raise ConfigError("backend_alpn: it is for backends with https:// addresses, and there is none")
+        for name in ("authorities", "server_name", "backend_alpn"):
+            if getattr(args, name):
+                raise ConfigError(f"{name}: it is for backends with https:// addresses, and there is none")
 
 
 def _raise_descriptor_limit(connections: int) -> None:

@@ -13,6 +13,7 @@ from typing import Any, Self, SupportsFloat
 from coterie import balance
 from coterie._base.awaitables import POLL_INTERVAL, in_thread
 from coterie._base.exports import public
+from coterie.balance._routes import Backends
 from coterie.exceptions import StoppedError
 
 
@@ -34,7 +35,7 @@ class Proxy:
     ['10.0.0.1:80', '10.0.0.2:80']
     """
 
-    def __init__(self, listen: str, balancer: balance.Balancer[str] | Iterable[str], **options: Any) -> None:
+    def __init__(self, listen: str | Iterable[str], balancer: Backends, **options: Any) -> None:
         # An unknown option is reported here, and an invalid value when the proxy starts.
         inspect.signature(balance.Proxy.__new__).bind(None, listen, balancer, **options)
         self._open = functools.partial(balance.Proxy, listen, balancer, **options)
@@ -69,8 +70,17 @@ class Proxy:
 
     @property
     def address(self) -> str:
-        """The address at which clients connect, ``host:port``."""
+        """The first address at which clients connect, ``host:port``."""
         return self._started().address
+
+    @property
+    def addresses(self) -> list[str]:
+        """All addresses at which clients connect."""
+        return self._started().addresses
+
+    async def reload(self, balancer: Backends, **options: Any) -> None:
+        """Replace all backends and routes, as `coterie.balance.Proxy.reload` does."""
+        await in_thread(functools.partial(self._started().reload, balancer, **options))
 
     @property
     def balancer(self) -> balance.Balancer[str]:

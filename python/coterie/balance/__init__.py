@@ -48,6 +48,7 @@ from coterie.balance._policies import *
 
 if TYPE_CHECKING:
     from coterie.balance._proxy import Proxy, ProxyStats
+    from coterie.balance._routes import Route
 
 __all__: list[str] = []
 __all__ += _balancer.__all__
@@ -56,8 +57,10 @@ __all__ += _policies.__all__
 _exports.publish_classes(__name__)
 
 # Imported on first use, because few programs need them.
-__all__ += ["Proxy", "ProxyStats"]
-__getattr__ = _exports.import_on_use(__name__, dict.fromkeys(["Proxy", "ProxyStats"], f"{__name__}._proxy"))
+__all__ += ["Proxy", "ProxyStats", "Route"]
+__getattr__ = _exports.import_on_use(
+    __name__, dict.fromkeys(["Proxy", "ProxyStats"], f"{__name__}._proxy") | {"Route": f"{__name__}._routes"}
+)
 
 
 def __dir__() -> list[str]:

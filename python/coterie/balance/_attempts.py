@@ -21,6 +21,8 @@ _ADDRESS = re.compile(r"(?:(https?)://)?((?:\[[0-9a-fA-F:.]+\]|[^\s:/@?#\[\]]+)(
 _IDEMPOTENT = frozenset({"GET", "HEAD", "PUT", "DELETE", "OPTIONS", "TRACE"})
 # Another backend may do better after these. A 500 is more likely caused by the request.
 _RETRIED_STATUSES = frozenset({502, 503, 504})
+#: The number of failures in a row after which adapters and proxies take a backend to be down.
+FAILURES = 3
 
 
 class Settings:
@@ -31,7 +33,12 @@ class Settings:
     ) -> None:
         if checked_whole("attempts", attempts) < 1:
             raise ConfigError(f"attempts is {attempts!r}; it must be 1 or more")
-        self.balancer = backends if isinstance(backends, Balancer) else Healthy(LeastConnections(backends))
+        if not isinstance(backends, Balancer):
+            backends = Healthy(LeastConnections(backends), consecutive_failures=FAILURES, panic_threshold=0)
+            self._last_resort: Balancer[str] | None = backends.below
+        else:
+            self._last_resort = None
+        self.balancer: Balancer[str] = backends
         self.attempts, self.key = attempts, key
         self._pid = os.getpid()
         # Other processes fill a service, so one wrong address in it must not stop this one.
@@ -50,7 +57,13 @@ class Settings:
     def lease(self, key: Key | None, tried: Iterable[str] = ()) -> Lease[str]:
         """Choose a backend that has not been tried, and skip the addresses of a service that HTTP cannot use."""
         while True:
-            lease = self.balancer.lease(key, exclude=[*tried, *self._unusable])
+            try:
+                lease = self.balancer.lease(key, exclude=[*tried, *self._unusable])
+            except NoBackendError:
+                if self._last_resort is None:
+                    raise
+                # As in the proxy: an ejected backend may be back, which is better than a certain failure.
+                lease = self._last_resort.lease(key, exclude=[*tried, *self._unusable])
             try:
                 if self._follows_service:
                     _parse(lease.backend)
@@ -79,6 +92,7 @@ class Attempts:
         self._is_repeatable = has_whole_body and request.method in _IDEMPOTENT
         self._key = None if settings.key is None else settings.key(request)
         self._tried: list[str] = []
+        self._left = settings.attempts
         self._lease = settings.lease(self._key)
 
     def __enter__(self) -> Self:
@@ -95,16 +109,17 @@ class Attempts:
     def retry_after_status(self, status: int) -> bool:
         """Report the backend's answer, and return whether another attempt has begun."""
         self._lease.close(ok=status < 500)
-        return status in _RETRIED_STATUSES and self._is_repeatable and self._begin_next()
+        return status in _RETRIED_STATUSES and self._is_repeatable and self._begin_next(is_sent=True)
 
     def retry_after_error(self, *, is_unsent: bool) -> bool:
         """Report the backend's failure, and return whether another attempt has begun."""
         self._lease.close(ok=False)
-        return (is_unsent or self._is_repeatable) and self._begin_next()
+        return (is_unsent or self._is_repeatable) and self._begin_next(is_sent=not is_unsent)
 
-    def _begin_next(self) -> bool:
+    def _begin_next(self, *, is_sent: bool) -> bool:
         self._tried.append(self._lease.backend)
-        if len(self._tried) >= self._settings.attempts:
+        self._left -= is_sent
+        if not self._left:
             return False
         try:
             self._lease = self._settings.lease(self._key, self._tried)

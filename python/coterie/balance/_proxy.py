@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import dataclasses
 import ipaddress
-import logging
+import math
 import os
 import re
 import socket
 import ssl
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Any, Self, SupportsFloat
+from typing import Self, SupportsFloat
 
 from coterie import _coterie
 
@@ -20,18 +21,22 @@ from coterie import _coterie
 from coterie._base import fork_hooks  # noqa: F401 - see above
 from coterie._base.exports import public
 from coterie.balance._balancer import BackendStats, Balancer
-from coterie.balance._policies import Hashed, LeastConnections
-from coterie.exceptions import ConfigError
-from coterie.ring import Maglev
-
-_log = logging.getLogger("coterie.proxy")
-
-_ADDRESS = re.compile(r"(https?://)?(\[[0-9a-fA-F:.%]+\]|[^\s:/@\[\]]+):(\d{1,5})/?")
-_ROUTE = re.compile(
-    r"((?:\*\.)?[\w-]+(?:\.[\w-]+)*|\[[0-9a-f:.]+\])?((?:/(?!\.\.?(?:/|$))[^/?#%*]+)*/?)", re.IGNORECASE
+from coterie.balance._routes import (
+    Backends,
+    Route,
+    Upstream,
+    as_route,
+    check_count,
+    check_text,
+    checked_backend,
+    upstreams,
 )
+from coterie.exceptions import ConfigError, StoppedError
+
 # The default of `buffer_max`.
 _BUFFER_MAX = 100 * 2**20
+# The seconds that stand for no timeout: ten years.
+_FOREVER = 3e8
 # Seconds that a closing proxy waits for the first request of a client that has connected already.
 _FIRST_REQUEST_WAIT = 1.0
 
@@ -80,14 +85,12 @@ class _Settings:
     connections: int
     requests: int | None
     queue_timeout: float
-    check: str | None
-    check_host: str | None
-    check_status: int | None
     buffer_max: int | None
     trusted_proxies: list[tuple[str, int]] | None
     sticky: str | None
     certificate: tuple[str, str] | None
-    authorities: str
+    authorities: list[str]
+    server_name: str | None
     needs_authorities: bool
     backend_alpn: str | None
     proxy_protocol: bool
@@ -99,32 +102,18 @@ class _Settings:
             span = getattr(self, name)
             if not (isinstance(span, (int, float)) and 0 < span < 1e9):
                 raise ConfigError(f"{name}: {span!r} is not a positive number of seconds")
-        for name in ("connections", "requests"):
-            count = getattr(self, name)
-            if count is not None and not (isinstance(count, int) and 0 < count < 2**31):
-                raise ConfigError(f"{name}: {count!r} is not a positive whole number")
+        check_count("connections", self.connections)
+        check_count("requests", self.requests)
         if self.buffer_max is not None and not (
             isinstance(self.buffer_max, int) and 0 < self.buffer_max < 2**63
         ):
             raise ConfigError(f"buffer_max: {self.buffer_max!r} is not a positive number of bytes")
-        self._check_protocol()
-
-    def _check_protocol(self) -> None:
-        for name, pattern, form in (
-            ("check", r"/[!-~]*", "a path that begins with /"),
-            ("check_host", r"[!-~]+", "a host, such as example.com"),
-            ("backend_alpn", r"[!-+\--~]{1,255}", "the name of one protocol, such as h2"),
-            ("sticky", r"(cookie|header):[\w!#$%&'*+.^`|~-]+", "cookie:NAME or header:NAME"),
-        ):
-            text = getattr(self, name)
-            if text is not None and not (isinstance(text, str) and re.fullmatch(pattern, text, re.ASCII)):
-                raise ConfigError(f"{name}: {text!r} must be {form}")
-        if self.check_status is not None and not (
-            isinstance(self.check_status, int) and 200 <= self.check_status < 600
-        ):
-            raise ConfigError(f"check_status: {self.check_status!r} must be a status from 200 to 599")
-        if self.check is None and (self.check_host or self.check_status):
-            raise ConfigError("`check_host` and `check_status` need `check`")
+        check_text(
+            "backend_alpn", self.backend_alpn, r"[!-+\--~]{1,255}", "the name of one protocol, such as h2"
+        )
+        check_text("server_name", self.server_name, r"[\w-]+(\.[\w-]+)*", "a host name, such as example.com")
+        forms = "cookie:NAME, header:NAME or set-cookie:NAME"
+        check_text("sticky", self.sticky, r"(cookie|header|set-cookie):[\w!#$%&'*+.^`|~-]+", forms)
         if self.backend_alpn is not None and not self.tcp:
             raise ConfigError("backend_alpn: it needs `tcp`")
         if self.send_proxy_protocol is not None and not (self.send_proxy_protocol in (1, 2) and self.tcp):
@@ -139,21 +128,22 @@ class Proxy(_coterie.Proxy):
 
     Parameters
     ----------
-    listen : str
-        The address for clients, ``host:port``. With port 0 the system chooses a port: see :attr:`address`.
+    listen : str, or iterable of str
+        The addresses for clients, ``host:port``. With port 0 the system chooses a port: see :attr:`address`. With a
+        `certificate`, all of them use TLS, except those written as ``http://host:port``.
     balancer : Balancer, or iterable of str
         Any balancer whose backends are addresses: ``host:port``, ``https://host:port`` or ``unix:/path``. A list of
-        addresses gets a :class:`LeastConnections` balancer, or a :class:`Hashed` balancer with `sticky`.
+        addresses gets a :class:`LeastConnections` balancer, or a :class:`Hashed` balancer if `sticky` needs one.
     routes : mapping, optional
-        Other balancers or lists for some requests, by ``/prefix``, ``host`` or ``host/prefix``. A host may start with ``*.``.
+        Other balancers, lists or :class:`Route` objects for some requests, by ``/prefix``, ``host`` or ``host/prefix``. A host may start with ``*.``.
         The most specific host wins, and then the longest prefix. ``/static`` matches ``/static`` and the paths below it,
         while ``/static/`` matches only the paths below it. Paths are compared after decoding and resolving ``..``, and are
         forwarded unchanged.
     tcp : bool, default False
         Forward the bytes of each connection unchanged, for protocols other than HTTP/1.1.
     timeout : float, optional
-        Seconds that a client or backend may be silent (default 60, or 3600 with `tcp`). The whole head of a request must
-        also arrive within this time after its first byte.
+        Seconds that a client or backend may be silent (default 60, or 3600 with `tcp`). ``math.inf`` sets no limit.
+        The whole head of a request must also arrive within this time after its first byte.
     connect_timeout : float, default 1.0
         Seconds that a backend may take to accept a connection. Then another backend gets the request.
     connections : int, default 10000
@@ -166,12 +156,17 @@ class Proxy(_coterie.Proxy):
     check : str, optional
         Path that healthy backends answer with a status below 400, such as ``/health`` (not with `tcp`). The proxy requests it
         from every backend each second, and from a failing backend five times a second. The response must begin within 2 seconds,
-        or within `connect_timeout` if that is longer. A backend that is new or has failed gets no requests until it passes,
-        unless no backend passes. A backend that is removed and added again is new.
+        or within `connect_timeout` if that is longer. A new backend gets no requests until it has passed once, and requests
+        wait for that check if there is no other backend. A backend that is removed and added again is new.
     check_host : str, optional
         The ``Host`` header for `check`. By default it is the backend's address.
     check_status : int, optional
         The only status that passes `check`.
+    check_failures : int, optional
+        Number of failed checks in a row after which a backend is down (default 3). It then gets requests only if no backend
+        is healthy.
+    check_successes : int, optional
+        Number of passed checks in a row after which a backend that was down is healthy again (default 2).
     buffer_requests : bool, default False
         Read a request's whole body before a backend gets it, as gunicorn and Django need. A slow client then holds no
         worker. A chunked body gets a ``Content-Length`` and loses its trailers. Bodies above 64 KiB wait in unnamed files in
@@ -183,18 +178,21 @@ class Proxy(_coterie.Proxy):
         forwarded. These headers are removed from the requests of all other clients. By default the client's address is
         appended to ``X-Forwarded-For``, ``X-Forwarded-Proto`` is replaced, and the other headers pass unchecked.
     sticky : str, optional
-        ``cookie:NAME`` or ``header:NAME``: requests with the same value go to the same backend. The value is hashed, so
-        several proxies with the same backends agree. The proxy sets no cookie. A request without the value is placed by the
-        client's address, so the next request, with the value, may go to another backend. Only :class:`Hashed` balancers use it.
-        While a backend has reached `requests`, its sessions go to another backend.
+        ``cookie:NAME``, ``header:NAME`` or ``set-cookie:NAME``, to keep each session on one backend. With the first two, the
+        value is hashed, which only :class:`Hashed` balancers use. A request without the value is placed by the client's address,
+        so the next request, with the value, may go to another backend. While a backend has reached `requests`, its sessions go
+        to another backend. With ``set-cookie``, any balancer chooses for a new session, and the proxy's own cookie names that
+        backend. The session then waits for it, and moves only if it is down or removed. Several proxies with the same backends agree.
     certificate : str, optional
         PEM file with the TLS certificate that clients see. It is read again when it changes. By default connections are not
         encrypted.
     key : str, optional
         PEM file with the key of `certificate`.
     authorities : str, optional
-        PEM file with the certificate authorities of ``https://`` backends. By default the system's authorities are used.
-        Certificates are always verified.
+        PEM file, or directory in OpenSSL's layout, with the certificate authorities of ``https://`` backends. By default,
+        those that Python's :mod:`ssl` trusts. Certificates are always verified.
+    server_name : str, optional
+        The name that is sent to ``https://`` backends with an IP address, and that their certificates must have.
     backend_alpn : str, optional
         With `tcp`, the protocol to offer ``https://`` backends if the client offers none, such as ``h2`` for gRPC. A client
         without TLS never offers one.
@@ -205,7 +203,7 @@ class Proxy(_coterie.Proxy):
         With `tcp`, send backends the client's address in this version of the PROXY protocol. Both addresses are sent ahead
         of TLS, without further fields (TLVs). HTTP backends get ``X-Forwarded-For`` instead.
     access_log : str, optional
-        File that gets a line for each request, or with `tcp` for each connection. Requests never wait for it. If it cannot be
+        File that gets a line for each request, or with `tcp` for each connection; ``-`` is standard output. Requests never wait for it. If it cannot be
         written, or is 4 MiB behind, the proxy drops lines and logs a warning once a minute. Lines appear up to a second late.
         A request that is cut when the proxy closes gets its line, too, with status 444 if its response had not begun.
 
@@ -225,9 +223,10 @@ class Proxy(_coterie.Proxy):
 
     Notes
     -----
-    **Backends.** A host name is one backend for the balancer, for `requests` and in the statistics. An address of the name
-    that fails is left out for ten seconds, or until it passes `check`. If a lookup fails, the last addresses stay. A backend
-    that refuses connections or fails `check` is tried again every 0.2 seconds. A backend that passes `check` is always
+    **Backends.** Each address of a host name has its own health, sessions and limit of `requests`. The balancer and the
+    statistics know only the name, whose share of the requests its addresses divide. If a lookup fails, the last addresses
+    stay. A backend that refuses a connection is down at once, and is tried again every 0.2 seconds.
+    A backend that passes `check` is always
     preferred to one that does not, even after a timeout or an ejection by :class:`Healthy`. If a service lists an invalid
     address, the proxy logs a warning and skips it.
 
@@ -272,13 +271,15 @@ class Proxy(_coterie.Proxy):
     balancer: Balancer[str]
     routes: Mapping[str, Balancer[str]]
     _last: tuple[int, int, int, int, int, int]
+    _settings: _Settings
+    _checks: Route
 
     def __new__(
         cls,
-        listen: str,
-        balancer: Balancer[str] | Iterable[str],
+        listen: str | Iterable[str],
+        balancer: Backends,
         *,
-        routes: Mapping[str, Balancer[str] | Iterable[str]] | None = None,
+        routes: Mapping[str, Backends] | None = None,
         tcp: bool = False,
         timeout: float | None = None,
         connect_timeout: float = 1.0,
@@ -288,6 +289,8 @@ class Proxy(_coterie.Proxy):
         check: str | None = None,
         check_host: str | None = None,
         check_status: int | None = None,
+        check_failures: int | None = None,
+        check_successes: int | None = None,
         buffer_requests: bool = False,
         buffer_max: int | None = None,
         trusted_proxies: Iterable[str] | None = None,
@@ -295,68 +298,117 @@ class Proxy(_coterie.Proxy):
         certificate: str | os.PathLike[str] | None = None,
         key: str | os.PathLike[str] | None = None,
         authorities: str | os.PathLike[str] | None = None,
+        server_name: str | None = None,
         backend_alpn: str | None = None,
         proxy_protocol: bool = False,
         send_proxy_protocol: int | None = None,
         access_log: str | os.PathLike[str] | None = None,
     ) -> Self:
-        for_http = {
-            "routes": routes,
-            "check": check,
-            "buffer_requests": buffer_requests or None,
-            "trusted_proxies": trusted_proxies,
-            "sticky": sticky,
-        }
-        for name, value in for_http.items():
-            if tcp and value is not None:
-                raise ConfigError(f"{name}: it needs HTTP, not `tcp`")
-        balancer = _balancer(balancer, sticky)
-        routed = {route: _balancer(backends, sticky) for route, backends in (routes or {}).items()}
-        balancers = [balancer, *routed.values()]
-        if sticky is not None and not any(
-            isinstance(layer, Hashed) for each in balancers for layer in _layers(each)
-        ):
-            raise ConfigError("sticky: only a Hashed balancer uses it; pass one, or a list of addresses")
-        if (certificate is None) != (key is None):
-            raise ConfigError("`certificate` and `key` must be given together")
+        _refuse_for_tcp(
+            tcp, buffer_requests=buffer_requests or None, trusted_proxies=trusted_proxies, sticky=sticky
+        )
         if buffer_max is not None and not buffer_requests:
             raise ConfigError("buffer_max: it needs `buffer_requests`")
-        system = ssl.get_default_verify_paths()
+        if timeout is None or timeout == math.inf:
+            timeout = _FOREVER if timeout else 3600.0 if tcp else 60.0
         settings = _Settings(
             bool(tcp),
-            (3600.0 if tcp else 60.0) if timeout is None else timeout,
+            timeout,
             connect_timeout,
             connections,
             requests,
             queue_timeout,
-            check,
-            check_host,
-            check_status,
             _BUFFER_MAX if buffer_requests and buffer_max is None else buffer_max,
             None if trusted_proxies is None else _networks(trusted_proxies),
             sticky,
-            None if certificate is None or key is None else (os.fspath(certificate), os.fspath(key)),
-            (system.cafile or system.openssl_cafile) if authorities is None else os.fspath(authorities),
-            authorities is not None
-            or any(backend.startswith("https://") for each in balancers for backend in each.backends),
+            _certificate(certificate, key),
+            _system_authorities() if authorities is None else [os.fspath(authorities)],
+            server_name,
+            authorities is not None,
             backend_alpn,
             bool(proxy_protocol),
             send_proxy_protocol,
             None if access_log is None else os.fspath(access_log),
         )
-        self = super().__new__(cls, _resolved(listen), balancer, _routes(routed), settings)
-        self.routes = MappingProxyType(routed)
-        self.balancer, self._last = balancer, (0, 0, 0, 0, 0, 0)
+        counts = {"check_failures": check_failures, "check_successes": check_successes}
+        checks = Route((), check=check, check_host=check_host, check_status=check_status, **counts)
+        routed = _upstreams(balancer, routes, checks, settings)
+        if any(backend.startswith("https://") for each in routed.values() for backend in each.balancer):
+            settings = dataclasses.replace(settings, needs_authorities=True)
+        listeners = [_listener(one, settings) for one in ([listen] if isinstance(listen, str) else listen)]
+        if not listeners:
+            raise ConfigError("listen: it names no address")
+        self = super().__new__(cls, listeners, [*routed.values()], settings)
+        self._settings, self._checks, self._last = settings, checks, (0, 0, 0, 0, 0, 0)
+        self._keep(routed)
         return self
+
+    def _keep(self, routed: dict[str | None, Upstream]) -> None:
+        self.routes = MappingProxyType(
+            {name: each.balancer for name, each in routed.items() if name is not None}
+        )
+        self.balancer = routed[None].balancer
 
     @property
     def address(self) -> str:
-        """The address at which clients connect, ``host:port``."""
-        return self._address
+        """The first address at which clients connect, ``host:port``."""
+        return self._addresses[0]
+
+    @property
+    def addresses(self) -> list[str]:
+        """All addresses at which clients connect, in the order of `listen`."""
+        return self._addresses
+
+    def reload(
+        self,
+        balancer: Backends,
+        *,
+        routes: Mapping[str, Backends] | None = None,
+        certificate: str | os.PathLike[str] | None = None,
+        key: str | os.PathLike[str] | None = None,
+    ) -> None:
+        """Replace all backends and routes, and read the certificate and the authorities again. No connection is closed.
+
+        The arguments are those of the class; without `certificate`, the present files stay in use. A list of addresses
+        updates the route's present balancer, so the backends that stay keep their health and their connections. After an
+        error, the backends and routes are unchanged.
+
+        Examples
+        --------
+        >>> from coterie.balance import Proxy
+        >>> with Proxy("127.0.0.1:0", ["10.0.0.1:80"]) as proxy:
+        ...     proxy.reload(["10.0.0.2:80"], routes={"/ws": ["10.0.0.3:80"]})
+        ...     sorted(proxy.stats().backends)
+        ['10.0.0.2:80', '10.0.0.3:80']
+        """
+        files = _certificate(certificate, key) or self._settings.certificate
+        if files and not self._settings.certificate:
+            raise ConfigError("certificate: a proxy that has started without TLS needs a restart for it")
+        present, updates = {**self.routes, None: self.balancer}, list[tuple[Balancer[str], list[str]]]()
+
+        def reusing(name: str | None, backends: Backends) -> Route:
+            route, kept = as_route(backends), present.get(name)
+            if kept is None or kept._source is not None or not isinstance(route.backends, (list, tuple)):  # noqa: SLF001 - the same package
+                return route
+            updates.append((kept, [*dict.fromkeys(map(checked_backend, route.backends))]))
+            return dataclasses.replace(route, backends=kept)
+
+        others = routes and {name: reusing(name, backends) for name, backends in routes.items()}
+        routed = _upstreams(reusing(None, balancer), others, self._checks, self._settings)
+        if not self._reload([*routed.values()], files):
+            raise StoppedError("the proxy is closed, or belongs to another process")
+        self._settings = dataclasses.replace(self._settings, certificate=files)
+        self._keep(routed)
+        for kept, wanted in updates:
+            before = kept.backends
+            for backend in (one for one in wanted if one not in before):
+                kept.add(backend)
+            for backend in (one for one in before if one not in wanted):
+                kept.remove(backend)
 
     def add(self, backend: str, weight: SupportsFloat = 1) -> None:
         """Add a backend, or return a draining one to service."""
-        self.balancer.add(_checked(backend), weight)
+        self.balancer.add(checked_backend(backend), weight)
 
     def drain(self, backend: str) -> None:
         """Send no more requests to a backend, and remove it when its last one has ended."""
@@ -409,60 +461,33 @@ class Proxy(_coterie.Proxy):
         return f"Proxy({self.address!r}, {self.balancer!r})"
 
 
-def _balancer(backends: Balancer[str] | Iterable[str], sticky: str | None) -> Balancer[str]:
-    """Return a balancer that a proxy can use."""
-    if isinstance(backends, str):
-        raise ConfigError(f"the backends {backends!r} are one text; put the address into a list")
-    if isinstance(backends, Balancer):
-        balancer: Balancer[str] = backends
-    else:
-        balancer = LeastConnections(backends) if sticky is None else hashed(backends)
-    for layer in _layers(balancer):
-        layer._resume()  # noqa: SLF001 - the same package
-        owner = next(base for base in type(layer).__mro__ if "pick" in vars(base))
-        if "pick" in vars(layer) or not owner.__module__.startswith("coterie."):
-            raise ConfigError(
-                f"{type(layer).__name__} overrides pick, which a proxy cannot call, because it runs without the interpreter; "
-                "steer the choice with weights, Trusted, `routes` or `sticky`"
-            )
-    for backend in balancer.backends:
-        try:
-            _checked(backend)
-        except ConfigError as error:
-            # Any server can register in a service, and its mistake must not keep the others from being served.
-            if balancer._source is None:  # noqa: SLF001 - the same package
-                raise
-            _log.warning("skips an address of the service: %s", error)
-    return balancer
+def _upstreams(
+    default: Backends, routes: Mapping[str, Backends] | None, checks: Route, settings: _Settings
+) -> dict[str | None, Upstream]:
+    _refuse_for_tcp(settings.tcp, routes=routes, check=as_route(default).check or checks.check)
+    is_keyed = settings.sticky is not None and not settings.sticky.startswith("set-cookie:")
+    return upstreams(default, routes or {}, checks, is_keyed=is_keyed)
 
 
-def hashed(backends: Iterable[str]) -> Balancer[str]:
-    """Return a balancer that gives each key the same backend, and follows `backends` if they are a service."""
-    balancer = Hashed(Maglev(backends if isinstance(backends, Mapping) else list(backends)))
-    balancer._follow(backends)  # noqa: SLF001 - the same package
-    return balancer
+def _refuse_for_tcp(tcp: bool, /, **settings: object) -> None:
+    for name, value in settings.items():
+        if tcp and value is not None:
+            raise ConfigError(f"{name}: it needs HTTP, not `tcp`")
 
 
-def _layers(balancer: Balancer[str] | None) -> Iterator[Balancer[str]]:
-    while balancer is not None:
-        yield balancer
-        balancer = getattr(balancer, "below", None)
+def _certificate(
+    certificate: str | os.PathLike[str] | None, key: str | os.PathLike[str] | None
+) -> tuple[str, str] | None:
+    if (certificate is None) != (key is None):
+        raise ConfigError("`certificate` and `key` must be given together")
+    return None if certificate is None or key is None else (os.fspath(certificate), os.fspath(key))
 
 
-def _routes(routes: Mapping[str, Balancer[str]]) -> list[tuple[str, str, Balancer[str]]]:
-    """Return the host, the prefix and the balancer of each route."""
-    parsed: dict[tuple[str, str], Balancer[str]] = {}
-    for route, balancer in routes.items():
-        parts = _ROUTE.fullmatch(route) if isinstance(route, str) and route else None
-        if parts is None:
-            raise ConfigError(
-                f"routes: {route!r} must be /prefix, host or host/prefix, without a port, a query, escapes or patterns"
-            )
-        host, prefix = (parts[1] or "").lower(), "" if parts[2] == "/" else parts[2]
-        if (host, prefix) in parsed:
-            raise ConfigError(f"routes: {route!r} means the same as an earlier route")
-        parsed[host, prefix] = balancer
-    return [(host, prefix, balancer) for (host, prefix), balancer in parsed.items()]
+def _system_authorities() -> list[str]:
+    """Return the file and the directories from which OpenSSL takes authorities."""
+    paths = ssl.get_default_verify_paths()
+    directories = os.environ.get(paths.openssl_capath_env, paths.openssl_capath).split(os.pathsep)
+    return [*filter(None, [paths.cafile]), *filter(os.path.isdir, directories)]
 
 
 def _networks(proxies: Iterable[str]) -> list[tuple[str, int]]:
@@ -477,25 +502,16 @@ def _networks(proxies: Iterable[str]) -> list[tuple[str, int]]:
     return [(str(network.network_address), network.prefixlen) for network in networks]
 
 
-def _checked(backend: Any) -> str:
-    if isinstance(backend, str) and re.fullmatch(r"unix:\.{0,2}/[^\0]+", backend):
-        return backend
-    parts = _ADDRESS.fullmatch(backend) if isinstance(backend, str) else None
-    if parts is None or not 0 < int(parts[3]) < 1 << 16:
-        raise ConfigError(
-            f"backend {backend!r} is no address: it must be host:port, https://host:port or unix:/path"
-        )
-    return str(backend)
-
-
-def _resolved(listen: str) -> str:
-    """Return an IP address and a port for `listen`."""
-    host, colon, port = str(listen).rpartition(":")
-    if not (colon and port.isascii() and port.isdigit() and int(port) < 1 << 16):
+def _listener(listen: str, settings: _Settings) -> tuple[str, int, bool]:
+    """Return the IP address and the port of a listener, and whether it does without TLS."""
+    parts = re.fullmatch(r"(?:(https?)://)?\[?(.*?)\]?:([0-9]{1,5})", str(listen))
+    if parts is None or int(parts[3]) >= 1 << 16:
         raise ConfigError(f"listen: {listen!r} must be host:port, such as 127.0.0.1:8000")
-    host = host.removeprefix("[").removesuffix("]") or "0.0.0.0"  # noqa: S104 - ":8000" means everywhere, as elsewhere
+    if parts[1] == "https" and settings.certificate is None:
+        raise ConfigError(f"listen: {listen!r} needs a `certificate`")
+    host, port = parts[2] or "0.0.0.0", int(parts[3])  # noqa: S104 - ":8000" means everywhere, as elsewhere
     try:
-        ip = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)[0][4][0]
+        ip = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][4][0]
     except OSError as error:
         raise ConfigError(f"listen: the host of {listen!r} is unknown ({error.strerror})") from None
-    return f"[{ip}]:{port}" if ":" in str(ip) else f"{ip}:{port}"
+    return str(ip), port, parts[1] == "http"

@@ -35,9 +35,10 @@ class Transport(httpx.BaseTransport):
     ----------
     backends : Balancer, or iterable of str
         A balancer of addresses, ``host:port`` or ``https://host:port``. A list of addresses or a
-        :class:`coterie.client.Service` gets ``Healthy(LeastConnections(backends))``.
+        :class:`coterie.client.Service` gets least connections, and a backend that fails three times in a row is
+        used only if no other one is left.
     attempts : int, default 3
-        Number of backends that a request may try.
+        Number of backends that may receive a request. Failed connections and TLS handshakes do not count.
     key : callable, optional
         Returns the key of a request, for a :class:`~coterie.balance.Hashed` balancer.
     transport : httpx.BaseTransport, optional

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterable
 from typing import Any
 from urllib.parse import urlsplit
 
 import requests
 from requests.adapters import HTTPAdapter
-from urllib3.exceptions import NewConnectionError, ProtocolError
+from urllib3 import HTTPConnectionPool, HTTPSConnectionPool
+from urllib3.exceptions import ProtocolError
 
 from coterie._base.types import Key
 from coterie.balance._attempts import Attempts, Settings
@@ -19,6 +21,20 @@ __all__ = ["Adapter"]
 
 # Each backend has a pool. With the default of 10, a larger service would lose its connections at every turn.
 _POOLS_MAX = 1024
+# `is_connecting` stays set in a thread whose connection or handshake has failed. The errors of requests do not say that.
+_attempt = threading.local()
+
+
+def _noting(pool: Any) -> type:
+    """Return a subclass of one of urllib3's pools, whose connections set `_attempt`."""
+
+    def connect(connection: Any) -> None:
+        _attempt.is_connecting = True
+        pool.ConnectionCls.connect(connection)
+        _attempt.is_connecting = False
+
+    connections = type(pool.ConnectionCls.__name__, (pool.ConnectionCls,), {"connect": connect})
+    return type(pool.__name__, (pool,), {"ConnectionCls": connections})
 
 
 class Adapter(HTTPAdapter):
@@ -31,9 +47,10 @@ class Adapter(HTTPAdapter):
     ----------
     backends : Balancer, or iterable of str
         A balancer of addresses, ``host:port`` or ``https://host:port``. A list of addresses or a
-        :class:`coterie.client.Service` gets ``Healthy(LeastConnections(backends))``.
+        :class:`coterie.client.Service` gets least connections, and a backend that fails three times in a row is
+        used only if no other one is left.
     attempts : int, default 3
-        Number of backends that a request may try.
+        Number of backends that may receive a request. Failed connections and TLS handshakes do not count.
     key : callable, optional
         Returns the key of a ``PreparedRequest``, for a :class:`~coterie.balance.Hashed` balancer.
     pool_maxsize : int, default 10
@@ -64,6 +81,12 @@ class Adapter(HTTPAdapter):
         self.balancer = self._settings.balancer
         super().__init__(pool_connections=_POOLS_MAX, pool_maxsize=pool_maxsize)
 
+    def init_poolmanager(self, *args: Any, **options: Any) -> None:
+        """Create the pools. requests calls this method."""
+        super().init_poolmanager(*args, **options)  # type: ignore[no-untyped-call,unused-ignore]
+        pools = {"http": _noting(HTTPConnectionPool), "https": _noting(HTTPSConnectionPool)}
+        self.poolmanager.pool_classes_by_scheme = pools
+
     def __getstate__(self) -> Any:
         # The base class would drop the balancer without a word.
         raise TypeError("an Adapter cannot be copied or pickled; make one in each process")
@@ -78,15 +101,16 @@ class Adapter(HTTPAdapter):
             raise requests.ConnectionError(str(error), request=request) from error
         with attempts:
             while True:
-                copy = _addressed(request, attempts)
+                copy, _attempt.is_connecting = _addressed(request, attempts), False
                 try:
                     response = super().send(copy, *args, **_with_no_proxy(copy, options))
                 except requests.exceptions.ProxyError:
                     raise  # which says nothing about the backend
                 except (requests.ConnectionError, requests.Timeout) as error:
-                    if not has_whole_body and _is_from_body(error):
+                    is_unsent = _attempt.is_connecting or isinstance(error, requests.ConnectTimeout)
+                    if not (is_unsent or has_whole_body) and _is_from_body(error):
                         raise
-                    if not attempts.retry_after_error(is_unsent=_is_unsent(error)):
+                    if not attempts.retry_after_error(is_unsent=is_unsent):
                         raise
                 else:
                     if not attempts.retry_after_status(response.status_code):
@@ -116,11 +140,6 @@ def _is_from_body(error: requests.RequestException) -> bool:
     """Return whether the file or iterator of the body has failed, which urllib3 reports as a broken connection."""
     cause = error.args[0].args[-1] if error.args and isinstance(error.args[0], ProtocolError) else None
     return isinstance(cause, OSError) and not isinstance(cause, (ConnectionError, TimeoutError))
-
-
-def _is_unsent(error: requests.RequestException) -> bool:
-    reason = getattr(error.args[0], "reason", None) if error.args else None
-    return isinstance(error, requests.ConnectTimeout) or isinstance(reason, NewConnectionError)
 
 
 def __dir__() -> list[str]:

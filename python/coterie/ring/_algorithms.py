@@ -83,10 +83,11 @@ class Ketama(Ring[Node]):
     ----------
     nodes, weights, name
         As in `Ring`. Servers are named ``host:port``; the default port is memcached's own, 11211.
-    variant : {"ketama", "ketama_weighted", "spy"}, default "ketama"
+    variant : {"ketama", "ketama_weighted", "spy", "pylibmc"}, default "ketama"
         How points are placed. "ketama_weighted": 160 points for a server of average weight. "ketama": 100
         points for each server while all weights are 1, otherwise like "ketama_weighted". "spy": like
-        "ketama_weighted", with the server names of SpyMemcached.
+        "ketama_weighted", with the server names of SpyMemcached. "pylibmc": like "ketama", with libmemcached's
+        default hash, as in pylibmc with ``behaviors={"ketama": True}``.
 
     Notes
     -----
@@ -94,7 +95,7 @@ class Ketama(Ring[Node]):
     precision as in libmemcached. So a change of one server may change the number of points of other servers,
     and move a few keys between them. Each change places all points again.
 
-    Keys and points are hashed by MD5. libmemcached does that under ``MEMCACHED_BEHAVIOR_KETAMA_WEIGHTED``, and otherwise
+    The other variants hash keys and points by MD5. libmemcached does that under ``MEMCACHED_BEHAVIOR_KETAMA_WEIGHTED``, and otherwise
     only when ``MEMCACHED_BEHAVIOR_HASH`` and ``MEMCACHED_BEHAVIOR_KETAMA_HASH`` are set to ``MEMCACHED_HASH_MD5``.
 
     References
@@ -119,10 +120,10 @@ class Ketama(Ring[Node]):
         nodes: Iterable[Node] | Mapping[Node, float],
         *,
         weights: Weights[Node] | None = None,
-        variant: Literal["ketama", "ketama_weighted", "spy"] = "ketama",
+        variant: Literal["ketama", "ketama_weighted", "spy", "pylibmc"] = "ketama",
         name: Names[Node] = str,
     ) -> Self:
-        variant = _choice("variant", variant, ("ketama", "ketama_weighted", "spy"))
+        variant = _choice("variant", variant, ("ketama", "ketama_weighted", "spy", "pylibmc"))
         return cls._build(nodes, weights, name, variant=variant)
 
 

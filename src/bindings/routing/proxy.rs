@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use coterie_macros::shielded;
 use crossbeam_channel::{Sender, bounded};
-use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 
 use super::balance::{PyBalancer, SharedBalancer};
@@ -18,8 +17,8 @@ use crate::bindings::errors;
 use crate::pool::gate;
 use crate::routing::balance::{BackendIndex, LayerView, RequestOutcome};
 use crate::routing::proxy::{
-    CertificateFiles, Chooser, HealthCheck, Proxy, ProxyCounters, ProxyRoute, ProxySettings, Stickiness,
-    TrustedProxies,
+    CertificateFiles, Chooser, HealthCheck, Listener, Proxy, ProxyCounters, ProxyRoute, ProxySettings,
+    Stickiness, TrustedProxies, Upstream,
 };
 
 /// The settings of `coterie.balance.Proxy`, which has checked them. Times are in seconds.
@@ -31,14 +30,12 @@ struct ProxyArguments {
     connections: usize,
     requests: Option<u32>,
     queue_timeout: f64,
-    check: Option<String>,
-    check_host: Option<String>,
-    check_status: Option<u16>,
     buffer_max: Option<u64>,
     trusted_proxies: Option<Vec<(IpAddr, u8)>>,
     sticky: Option<String>,
     certificate: Option<(PathBuf, PathBuf)>,
-    authorities: PathBuf,
+    authorities: Vec<PathBuf>,
+    server_name: Option<String>,
     needs_authorities: bool,
     backend_alpn: Option<String>,
     proxy_protocol: bool,
@@ -55,26 +52,18 @@ impl From<ProxyArguments> for ProxySettings {
             connections_max: arguments.connections,
             requests_max: arguments.requests,
             queue_timeout: Duration::from_secs_f64(arguments.queue_timeout),
-            check: arguments.check.map(|path| HealthCheck {
-                path,
-                host: arguments.check_host,
-                status: arguments.check_status,
-            }),
             buffer_max: arguments.buffer_max,
             trusted_proxies: arguments.trusted_proxies.map(TrustedProxies),
             stickiness: arguments.sticky.as_deref().and_then(|sticky| sticky.split_once(':')).map(
-                |(kind, name)| {
-                    if kind == "cookie" {
-                        Stickiness::Cookie(name.to_owned())
-                    } else {
-                        Stickiness::Header(name.to_owned())
-                    }
+                |(kind, name)| match kind {
+                    "cookie" => Stickiness::Cookie(name.to_owned()),
+                    "header" => Stickiness::Header(name.to_owned()),
+                    _ => Stickiness::OwnCookie(name.to_owned()),
                 },
             ),
             needs_authorities: arguments.needs_authorities,
-            certificate: arguments
-                .certificate
-                .map(|(certificate, key)| CertificateFiles { certificate, key }),
+            certificate: arguments.certificate.map(certificate_files),
+            server_name: arguments.server_name,
             authorities: arguments.authorities,
             backend_protocols: arguments.backend_alpn.map(String::into_bytes).into_iter().collect(),
             reads_preface: arguments.proxy_protocol,
@@ -82,6 +71,29 @@ impl From<ProxyArguments> for ProxySettings {
             access_log: arguments.access_log,
         }
     }
+}
+
+fn certificate_files((certificate, key): (PathBuf, PathBuf)) -> CertificateFiles {
+    CertificateFiles { certificate, key }
+}
+
+/// A route's host, prefix and balancer, and the fields of its [`HealthCheck`]. Python keeps the balancer alive.
+type RouteArguments<'py> =
+    (String, String, Bound<'py, PyBalancer>, Option<(String, Option<String>, Option<u16>, u32, u32)>);
+
+fn routes_of(routes: Vec<RouteArguments<'_>>) -> PyResult<Vec<(ProxyRoute, Upstream)>> {
+    let route = |(host, prefix, balancer, check): RouteArguments<'_>| {
+        balancer.get().shared.reseed_after_fork(balancer.py())?;
+        let check = check.map(|(path, host, status, failures, successes)| HealthCheck {
+            path,
+            host,
+            status,
+            failures,
+            successes,
+        });
+        Ok((ProxyRoute { host, prefix }, Upstream { chooser: ProxyBalancer::start(balancer.get())?, check }))
+    };
+    routes.into_iter().map(route).collect()
 }
 
 /// A balancer, as a proxy uses it.
@@ -116,16 +128,24 @@ impl ProxyBalancer {
 }
 
 impl Chooser for ProxyBalancer {
-    fn pick(&self, key: &str, exclude: &[BackendIndex]) -> Result<(BackendIndex, Arc<str>), String> {
-        self.balancer.pick_address(&self.view, key, exclude)
-    }
-
-    fn pick_despite_ejection(
+    fn pick(
         &self,
         key: &str,
         exclude: &[BackendIndex],
+        ejected: bool,
     ) -> Result<(BackendIndex, Arc<str>), String> {
-        self.balancer.pick_address(&self.view.without_health(), key, exclude)
+        if ejected {
+            return self.balancer.pick_address(&self.view.without_health(), key, exclude);
+        }
+        self.balancer.pick_address(&self.view, key, exclude)
+    }
+
+    fn uses_keys(&self) -> bool {
+        self.balancer.uses_keys()
+    }
+
+    fn identity(&self) -> (usize, &LayerView) {
+        (Arc::as_ptr(&self.balancer).addr(), &self.view)
     }
 
     fn done(&self, slot: BackendIndex, outcome: RequestOutcome) {
@@ -142,8 +162,9 @@ impl Chooser for ProxyBalancer {
 /// The compiled base class of `coterie.balance.Proxy`.
 #[pyclass(frozen, subclass, name = "Proxy", module = "coterie._coterie")]
 pub(in crate::bindings) struct PyProxy {
-    balancers: Vec<Py<PyBalancer>>,
-    address: SocketAddr,
+    /// The addresses at which the proxy listens.
+    #[pyo3(get, name = "_addresses")]
+    addresses: Vec<String>,
     /// `None` once it is closed.
     running: Mutex<Option<Proxy>>,
     /// The value of [`forks`] in the process that has the proxy's thread.
@@ -156,34 +177,28 @@ impl PyProxy {
     #[new]
     fn new(
         py: Python<'_>,
-        listen: &str,
-        balancer: Bound<'_, PyBalancer>,
-        routes: Vec<(String, String, Bound<'_, PyBalancer>)>,
+        listen: Vec<(IpAddr, u16, bool)>,
+        routes: Vec<RouteArguments<'_>>,
         settings: ProxyArguments,
     ) -> PyResult<Self> {
-        let Ok(address) = listen.parse() else {
-            return Err(errors::ConfigError::new_err(format!("listen is {listen:?}; it must be host:port")));
-        };
-        let mut balancers = Vec::new();
-        let mut chooser = |balancer: Bound<'_, PyBalancer>| {
-            balancer.get().shared.reseed_after_fork(py)?;
-            let chooser = ProxyBalancer::start(balancer.get());
-            balancers.push(balancer.unbind());
-            chooser
-        };
-        let routes = routes
-            .into_iter()
-            .map(|(host, prefix, balancer)| Ok((ProxyRoute { host, prefix }, chooser(balancer)?)));
-        let routes = routes.collect::<PyResult<_>>()?;
-        let (chooser, settings) = (chooser(balancer)?, settings.into());
-        let proxy = py.detach(|| Proxy::start(address, chooser, routes, settings))?;
-        Ok(Self { address: proxy.address(), balancers, running: Mutex::new(Some(proxy)), home: forks() })
+        let listener = |(ip, port, is_plain)| Listener { address: SocketAddr::new(ip, port), is_plain };
+        let listeners: Vec<_> = listen.into_iter().map(listener).collect();
+        let (routes, settings) = (routes_of(routes)?, settings.into());
+        let proxy = py.detach(|| Proxy::start(&listeners, routes, settings))?;
+        let addresses = proxy.addresses().iter().map(SocketAddr::to_string).collect();
+        Ok(Self { addresses, running: Mutex::new(Some(proxy)), home: forks() })
     }
 
-    /// The address at which the proxy listens.
-    #[getter(_address)]
-    fn address(&self) -> String {
-        self.address.to_string()
+    /// Replace the routes and the certificate. Return whether the proxy runs.
+    #[pyo3(name = "_reload")]
+    fn reload(
+        &self,
+        py: Python<'_>,
+        routes: Vec<RouteArguments<'_>>,
+        certificate: Option<(PathBuf, PathBuf)>,
+    ) -> PyResult<bool> {
+        let (routes, files) = (routes_of(routes)?, certificate.map(certificate_files));
+        Ok(py.detach(|| self.with(|proxy| proxy.reload(routes, files))).transpose()?.is_some())
     }
 
     /// Return the numbers of `ProxyStats`; None after the end.
@@ -214,10 +229,6 @@ impl PyProxy {
     fn end(&self, py: Python<'_>) {
         let proxy = self.running.lock().unwrap_or_else(PoisonError::into_inner).take();
         self.drop_proxy(py, proxy);
-    }
-
-    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
-        self.balancers.iter().try_for_each(|balancer| visit.call(balancer))
     }
 }
 

@@ -491,6 +491,7 @@ fn build(
         "Ketama" => {
             let variant = match settings.variant.as_str() {
                 "ketama" => Variant::Ketama,
+                "pylibmc" => Variant::Pylibmc,
                 "ketama_weighted" => Variant::KetamaWeighted,
                 _ => Variant::Spy,
             };

@@ -2,6 +2,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -70,8 +71,18 @@ impl Default for Progress {
     }
 }
 
+/// Returns the standard output or error if a path names it. Under systemd these are sockets, which cannot be opened.
+fn standard_stream(path: &Path) -> Option<io::Result<OwnedFd>> {
+    match path.to_str()? {
+        "-" | "/dev/stdout" => Some(io::stdout().as_fd().try_clone_to_owned()),
+        "/dev/stderr" => Some(io::stderr().as_fd().try_clone_to_owned()),
+        _ => None,
+    }
+}
+
 fn open(path: &Path) -> io::Result<File> {
-    OpenOptions::new().append(true).create(true).open(path)
+    let stream = standard_stream(path).map(|stream| stream.map(File::from));
+    stream.unwrap_or_else(|| OpenOptions::new().append(true).create(true).open(path))
 }
 
 impl AccessLog {
@@ -166,7 +177,8 @@ impl SharedLog {
     /// Opens the path again if `file` has been moved away from it.
     fn follow(&self, file: &mut File) -> io::Result<()> {
         let identity = |data: std::fs::Metadata| (data.dev(), data.ino());
-        if std::fs::metadata(&self.path).ok().map(identity) != Some(identity(file.metadata()?)) {
+        let is_moved = std::fs::metadata(&self.path).ok().map(identity) != Some(identity(file.metadata()?));
+        if is_moved && standard_stream(&self.path).is_none() {
             *file = open(&self.path)?;
         }
         Ok(())

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
-use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -13,9 +13,10 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::endpoints::{Backend, Dialer, Greeting, Target, is_blameless};
+use super::addresses::{Addresses, Choice, session_id};
+use super::endpoints::{Backend, Dialer, Greeting, is_blameless, is_name};
 use super::stream::Stream;
-use super::{Chooser, Failure, locked};
+use super::{Failure, HealthCheck, Upstream, locked};
 use crate::routing::balance::{BackendIndex, RequestOutcome, cell};
 
 /// How often a backend that is down is checked.
@@ -23,18 +24,22 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a backend gets no requests that has accepted one and then said nothing. Its system accepts connections for it,
 /// so these say nothing about it.
 const HUNG_PAUSE: Duration = Duration::from_secs(10);
+/// How often a name is looked up. The system's resolver does not tell how long an answer holds.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// What a request adds to the budget for repeated requests, and what one of those costs: one in five may be repeated.
 const INCOME: i64 = 1;
 const COST: i64 = 5;
 const BUDGET_MAX: i64 = 500;
 
-/// Why a backend is avoided. Both may apply at once, and each ends by itself.
+/// Why a backend is avoided. Several may apply at once, and each ends by itself.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Doubt {
     /// It has let a request time out, which may be the fault of the request.
     Hung,
-    /// It refuses connections, fails the health check, or has yet to pass it.
+    /// It refuses connections, or fails the health check.
     Down,
+    /// It has never passed the health check, and so gets no request at all.
+    New,
 }
 
 /// The avoided backends, with their addresses.
@@ -43,13 +48,18 @@ type Doubts = BTreeMap<(BackendIndex, Doubt), Arc<str>>;
 /// Why there is no backend now.
 struct NoChoice {
     reason: String,
-    /// Whether there might be one when a request has ended.
+    /// Whether there might be one when a request or a first health check has ended.
     is_busy: bool,
 }
 
 pub(super) struct Backends {
-    chooser: Arc<dyn Chooser>,
+    addresses: Addresses,
+    check: Option<HealthCheck>,
     dialer: Arc<Dialer>,
+    lookup_due: Mutex<Instant>,
+    is_checking: AtomicBool,
+    /// Whether no route has these backends any more.
+    pub(super) is_retired: AtomicBool,
     /// The backends that have been used, by slot.
     table: Mutex<Vec<Option<Arc<Backend>>>>,
     doubts: Mutex<Doubts>,
@@ -66,6 +76,8 @@ pub(super) struct Backends {
 pub(super) struct BackendDemand<'a> {
     /// The key for balancers that use one.
     pub(super) key: &'a str,
+    /// The backend that the proxy's own cookie names, by its [`session_id`].
+    pub(super) pinned: Option<u64>,
     pub(super) greeting: Greeting<'a>,
     /// How long the connection may have been idle.
     pub(super) age_max: Duration,
@@ -74,9 +86,13 @@ pub(super) struct BackendDemand<'a> {
 }
 
 impl Backends {
-    pub(super) fn new(chooser: Arc<dyn Chooser>, dialer: &Arc<Dialer>) -> Arc<Self> {
+    pub(super) fn new(Upstream { chooser, check }: Upstream, dialer: &Arc<Dialer>) -> Arc<Self> {
         Arc::new(Self {
-            chooser,
+            addresses: Addresses::new(chooser),
+            check,
+            lookup_due: Mutex::new(Instant::now()),
+            is_checking: AtomicBool::new(false),
+            is_retired: AtomicBool::new(false),
             dialer: Arc::clone(dialer),
             table: Mutex::default(),
             doubts: Mutex::default(),
@@ -85,6 +101,11 @@ impl Backends {
             freed: Notify::new(),
             budget: AtomicI64::new(BUDGET_MAX / 2),
         })
+    }
+
+    /// Returns whether these are the backends of an upstream, so that a new route can keep what is known about them.
+    pub(super) fn are(&self, upstream: &Upstream) -> bool {
+        self.addresses.chooser.identity() == upstream.chooser.identity() && self.check == upstream.check
     }
 
     /// Chooses a backend for a request, and connects to it or takes an idle connection. While the request waits for a
@@ -118,7 +139,6 @@ impl Backends {
                 backends: self,
                 slot,
                 backend,
-                target: None,
                 began: Instant::now(),
                 latency: None,
                 is_open: true,
@@ -133,13 +153,17 @@ impl Backends {
             open.is_reused = idle.is_some();
             let connection = match idle {
                 Some(connection) => Ok(connection),
+                None if is_name(open.address()) => {
+                    let Err(error) = Box::pin(self.probe(slot, &open.backend)).await else {
+                        open.excuse();
+                        continue; // the next choice is one of its addresses
+                    };
+                    Err(error)
+                }
                 None => Box::pin(open.backend.connect(&self.dialer, demand.greeting)).await,
             };
             match connection {
-                Ok((target, stream)) => {
-                    open.target = target;
-                    return Ok((open, stream));
-                }
+                Ok(stream) => return Ok((open, stream)),
                 Err(error) if is_blameless(&error) => {
                     open.excuse();
                     return Err(Failure::new(503, format!("cannot connect to {}: {error}", open.address())));
@@ -162,14 +186,24 @@ impl Backends {
         self.budget.fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay).is_ok()
     }
 
-    /// Forgets the backends that were removed, and has the others tidy their connections.
-    pub(super) fn tidy(&self) {
-        let in_service: BTreeMap<_, _> = self.chooser.addresses().into_iter().collect();
+    /// Starts the health checks and lookups that are due, forgets removed backends, and closes old connections.
+    pub(super) fn maintain(self: &Arc<Self>) {
+        if self.check.is_some() && !self.is_checking.swap(true, Ordering::Relaxed) {
+            tokio::spawn(Arc::clone(self).check_all());
+        }
+        let (mut due, now) = (locked(&self.lookup_due), Instant::now());
+        if *due <= now {
+            *due = now + LOOKUP_INTERVAL;
+            for name in self.addresses.chooser.addresses().into_iter().filter(|(_, address)| is_name(address))
+            {
+                let backends = Arc::clone(self);
+                tokio::spawn(async move { backends.addresses.look_up(&name, LOOKUP_INTERVAL).await });
+            }
+        }
+        let in_service: BTreeMap<_, _> = self.addresses.all().into_iter().collect();
         for (slot, entry) in (0..).zip(locked(&self.table).iter_mut()) {
             match entry {
-                Some(backend) if is_same(in_service.get(&slot), &backend.address) => {
-                    backend.tidy(self.dialer.settings.check.is_some());
-                }
+                Some(backend) if is_same(in_service.get(&slot), &backend.address) => backend.tidy(),
                 _ => *entry = None,
             }
         }
@@ -181,23 +215,38 @@ impl Backends {
         self.freed.notify_waiters();
     }
 
-    /// Checks all backends, except those that are down, which have their own tasks.
-    pub(super) async fn check_all(self: &Arc<Self>) {
+    /// Checks all backends, except those that are new or down, which have their own tasks.
+    async fn check_all(self: Arc<Self>) {
         let mut checks = JoinSet::new(); // at once, so that one that hangs holds up no other
-        for (slot, address) in self.chooser.addresses() {
-            let (backend, _) = self.backend(slot, address);
-            if !locked(&self.doubts).contains_key(&(slot, Doubt::Down)) {
-                let backends = Arc::clone(self);
-                checks.spawn(async move {
-                    if let Err(error) = backend.check(&backends.dialer).await
-                        && !is_blameless(&error)
-                    {
-                        backends.avoid(slot, &backend, &error, Doubt::Down);
-                    }
-                });
+        for (slot, address) in self.addresses.all() {
+            let (backends, (backend, _)) = (Arc::clone(&self), self.backend(slot, address));
+            if self.has(slot, Doubt::Down) || self.has(slot, Doubt::New) {
+                continue;
             }
+            checks.spawn(async move {
+                match backends.probe(slot, &backend).await {
+                    Ok(()) => backend.failed_checks.store(0, Ordering::Relaxed),
+                    Err(error) if !is_blameless(&error) => {
+                        let failures = backend.failed_checks.fetch_add(1, Ordering::Relaxed) + 1;
+                        if backends.check.as_ref().is_some_and(|check| failures >= check.failures) {
+                            backends.avoid(slot, &backend, &error, Doubt::Down);
+                        }
+                    }
+                    Err(_) => {}
+                }
+            });
         }
         checks.join_all().await;
+        self.is_checking.store(false, Ordering::Relaxed);
+    }
+
+    /// Checks a backend. A name passes when it has addresses, which then take its place.
+    async fn probe(&self, slot: BackendIndex, backend: &Backend) -> io::Result<()> {
+        if !is_name(&backend.address) {
+            return backend.check(&self.dialer, self.check.as_ref()).await;
+        }
+        let name = (slot / 2, Arc::clone(&backend.address));
+        self.addresses.look_up(&name, self.dialer.settings.connect_timeout).await
     }
 
     /// Returns a backend, and whether this call has put it on probation: a new backend is avoided until it has passed the
@@ -208,20 +257,16 @@ impl Backends {
             Some(backend) if Arc::ptr_eq(&backend.address, &address) => return (Arc::clone(backend), false),
             entry => Arc::clone(entry.insert(Arc::new(Backend::new(address)))),
         };
-        let is_on_probation =
-            self.dialer.settings.check.is_some() && self.doubt(slot, &backend.address, Doubt::Down);
+        let is_on_probation = self.check.is_some() && self.doubt(slot, &backend.address, Doubt::New);
         if is_on_probation {
-            tokio::spawn(Arc::clone(self).readmit(slot, Arc::clone(&backend.address), false));
+            tokio::spawn(Arc::clone(self).readmit(slot, Arc::clone(&backend), false));
         }
         (backend, is_on_probation)
     }
 
     /// Chooses a backend that has not failed this request, and has room for it.
-    fn choose(
-        &self,
-        BackendDemand { key, failed, .. }: &BackendDemand<'_>,
-    ) -> Result<(BackendIndex, Arc<str>), NoChoice> {
-        let limit = self.dialer.settings.requests_max;
+    fn choose(&self, demand: &BackendDemand<'_>) -> Result<Choice, NoChoice> {
+        let (BackendDemand { key, failed, .. }, limit) = (demand, self.dialer.settings.requests_max);
         let mut avoided = failed.clone();
         if let Some(limit) = limit {
             let busy = locked(&self.busy);
@@ -230,16 +275,40 @@ impl Backends {
             avoided.extend(full.map(|(slot, _)| slot));
         }
         let full = &avoided[failed.len()..];
-        let choice = if self.doubt_count.load(Ordering::Relaxed) == 0 {
-            self.chooser.pick(key, &avoided)
-        } else {
-            self.choose_in_doubt(key, failed, full)
+        let choice = match self.choose_pinned(demand, full) {
+            Some(choice) => choice,
+            None if self.doubt_count.load(Ordering::Relaxed) == 0 => {
+                self.addresses.pick(key, &avoided, false)
+            }
+            None => self.choose_in_doubt(key, failed, full),
         };
         if let (Ok((slot, _)), Some(_)) = (&choice, limit) {
             *cell(&mut locked(&self.busy), *slot) += 1;
         }
-        // Waiting can help only if some backend was left out for being full.
-        choice.map_err(|reason| NoChoice { reason, is_busy: !full.is_empty() })
+        choice.map_err(|reason| {
+            let awaits_check = self.with(Doubt::New).iter().any(|slot| !self.has(*slot, Doubt::Down));
+            NoChoice { reason, is_busy: awaits_check || !full.is_empty() }
+        })
+    }
+
+    /// Chooses the backend that the proxy's cookie names, or has the request wait for it. `None` if it is down or gone.
+    fn choose_pinned(
+        &self,
+        demand: &BackendDemand<'_>,
+        full: &[BackendIndex],
+    ) -> Option<Result<Choice, String>> {
+        let id = demand.pinned?;
+        let (own, others): (Vec<_>, Vec<_>) =
+            self.addresses.all().into_iter().partition(|(_, address)| session_id(address) == id);
+        let slot = own.first()?.0;
+        if demand.failed.contains(&slot) || self.has(slot, Doubt::Down) {
+            return None;
+        }
+        if full.contains(&slot) || self.has(slot, Doubt::New) {
+            return Some(Err("the backend of the session is busy".to_owned()));
+        }
+        let others: Vec<_> = others.into_iter().map(|(slot, _)| slot).collect();
+        self.addresses.pick(demand.key, &others, false).ok().map(Ok)
     }
 
     /// Chooses from the best class that has a backend, even if the request has to wait for room there: healthy ones, hung
@@ -249,31 +318,39 @@ impl Backends {
         key: &str,
         failed: &[BackendIndex],
         full: &[BackendIndex],
-    ) -> Result<(BackendIndex, Arc<str>), String> {
-        let [hung, down] = [Doubt::Hung, Doubt::Down].map(|kind| {
-            let doubts = locked(&self.doubts);
-            doubts.keys().filter(|(_, doubt)| *doubt == kind).map(|(slot, _)| *slot).collect::<Vec<_>>()
-        });
-        let has_check = self.dialer.settings.check.is_some();
-        let mut choice = self.chooser.pick(key, &[failed, full, &down[..], &hung[..]].concat());
+    ) -> Result<Choice, String> {
+        let [hung, down, new] = [Doubt::Hung, Doubt::Down, Doubt::New].map(|doubt| self.with(doubt));
+        let pick = |also: &[BackendIndex], ejected| {
+            self.addresses.pick(key, &[failed, full, &new[..], also].concat(), ejected)
+        };
+        let mut choice = pick(&[&down[..], &hung[..]].concat(), false);
         if choice.is_ok() || full.iter().any(|slot| !down.contains(slot) && !hung.contains(slot)) {
             return choice;
         }
-        let excluded = [failed, full, &down[..]].concat();
         if !hung.is_empty() {
-            choice = self.chooser.pick(key, &excluded);
+            choice = pick(&down, false);
         }
-        if choice.is_err() && has_check && !down.is_empty() {
-            choice = self.chooser.pick_despite_ejection(key, &excluded);
+        if choice.is_err() && self.check.is_some() && !down.is_empty() {
+            choice = pick(&down, true);
         }
         // A backend that passes the check may have failed this request. An error is then better than the response of
         // a backend that says that it is not ready.
         let are_down = |slots: &[BackendIndex]| slots.iter().all(|slot| down.contains(slot));
-        if choice.is_err() && are_down(full) && (!has_check || are_down(failed)) {
+        if choice.is_err() && are_down(full) && (self.check.is_none() || are_down(failed)) {
             // It may be back already, which is better than a certain failure.
-            choice = self.chooser.pick(key, &[failed, full].concat());
+            choice = pick(&[], false);
         }
-        choice
+        choice.map_err(|reason| {
+            if new.is_empty() { reason } else { "no backend has passed the health check".to_owned() }
+        })
+    }
+
+    fn has(&self, slot: BackendIndex, doubt: Doubt) -> bool {
+        locked(&self.doubts).contains_key(&(slot, doubt))
+    }
+
+    fn with(&self, doubt: Doubt) -> Vec<BackendIndex> {
+        locked(&self.doubts).keys().filter(|key| key.1 == doubt).map(|key| key.0).collect()
     }
 
     /// Waits until a backend has room for a request.
@@ -281,7 +358,7 @@ impl Backends {
         &self,
         demand: &BackendDemand<'_>,
         has_left: &mut impl FnMut(&mut Context<'_>) -> bool,
-    ) -> Result<(BackendIndex, Arc<str>), Failure> {
+    ) -> Result<Choice, Failure> {
         // One deadline for all rounds: another request may take the place that this one was woken for.
         let until = Instant::now() + self.dialer.settings.queue_timeout;
         loop {
@@ -295,10 +372,9 @@ impl Backends {
                 if has_left(context) {
                     return Poll::Ready(Err(Failure::gone()));
                 }
-                freed
-                    .as_mut()
-                    .poll(context)
-                    .map_err(|_| Failure::new(503, "all backends have as many requests as they may"))
+                freed.as_mut().poll(context).map_err(|_| {
+                    Failure::new(503, "all backends are busy, or await their first health check")
+                })
             })
             .await?;
         }
@@ -314,7 +390,7 @@ impl Backends {
     }
 
     /// Keeps requests away from a backend: from a hung one for a while, and from one that is down until it passes a check.
-    fn avoid(self: &Arc<Self>, slot: BackendIndex, backend: &Backend, error: &io::Error, doubt: Doubt) {
+    fn avoid(self: &Arc<Self>, slot: BackendIndex, backend: &Arc<Backend>, error: &io::Error, doubt: Doubt) {
         let address = Arc::clone(&backend.address);
         // The failure of a removed backend says nothing about the next one in its slot.
         let is_current =
@@ -324,8 +400,11 @@ impl Backends {
         }
         let backends = Arc::clone(self);
         if doubt == Doubt::Down {
-            warn_of_failure(&address, error);
-            tokio::spawn(backends.readmit(slot, address, true));
+            tracing::warn!(
+                target: "coterie::proxy",
+                "{address} is unhealthy ({error}); until it recovers, it gets requests only if no backend is healthy"
+            );
+            tokio::spawn(backends.readmit(slot, Arc::clone(backend), true));
         } else {
             tracing::warn!(
                 target: "coterie::proxy",
@@ -363,43 +442,43 @@ impl Backends {
         result
     }
 
-    /// Checks a backend that is down until it passes, and lets it have requests. A new backend has not failed yet.
-    async fn readmit(self: Arc<Self>, slot: BackendIndex, address: Arc<str>, mut has_failed: bool) {
-        if has_failed {
-            sleep(CHECK_INTERVAL).await;
-        }
+    /// Checks a backend until it may have requests: a new one after its first success, others after several in a row.
+    async fn readmit(self: Arc<Self>, slot: BackendIndex, backend: Arc<Backend>, mut has_failed: bool) {
+        let needed = self.check.as_ref().filter(|_| has_failed).map_or(1, |check| check.successes);
+        let (address, mut successes) = (&backend.address, 0);
         // The task also ends when the backend was removed, which may never answer again.
-        while self.chooser.addresses().iter().any(|(_, other)| Arc::ptr_eq(other, &address)) {
-            match self.backend(slot, Arc::clone(&address)).0.check(&self.dialer).await {
-                Ok(()) => {
-                    if has_failed {
-                        tracing::info!(target: "coterie::proxy", "{address} is healthy again");
-                    }
-                    break;
-                }
-                Err(error) if !has_failed && !is_blameless(&error) => {
-                    warn_of_failure(&address, &error);
-                    has_failed = true;
-                }
-                Err(_) => {}
+        while successes < needed
+            && !self.is_retired.load(Ordering::Relaxed)
+            && self.addresses.all().iter().any(|(_, other)| Arc::ptr_eq(other, address))
+        {
+            if has_failed {
+                sleep(CHECK_INTERVAL).await;
             }
-            sleep(CHECK_INTERVAL).await;
+            match self.probe(slot, &backend).await {
+                Ok(()) => successes += 1,
+                Err(error) if is_blameless(&error) => sleep(CHECK_INTERVAL).await,
+                Err(_) if has_failed => successes = 0,
+                Err(error) => {
+                    tracing::warn!(target: "coterie::proxy", "{address} is unhealthy ({error}); it gets no requests until it passes");
+                    has_failed = true;
+                    self.doubt(slot, address, Doubt::Down);
+                    self.freed.notify_waiters();
+                }
+            }
         }
-        self.clear(slot, &address, Doubt::Down);
+        if has_failed && successes == needed {
+            tracing::info!(target: "coterie::proxy", "{address} is healthy again");
+        }
+        backend.failed_checks.store(0, Ordering::Relaxed);
+        self.clear(slot, address, Doubt::Down);
+        self.clear(slot, address, Doubt::New);
     }
 }
 
 /// Returns whether two addresses belong to the same backend. One that was removed and added again is another backend, with
-/// an equal address in another allocation: see [`Chooser`].
+/// an equal address in another allocation: see [`super::Chooser`].
 fn is_same(known: Option<&Arc<str>>, address: &Arc<str>) -> bool {
     known.is_some_and(|known| Arc::ptr_eq(known, address))
-}
-
-fn warn_of_failure(address: &str, error: &io::Error) {
-    tracing::warn!(
-        target: "coterie::proxy",
-        "{address} is unhealthy ({error}); until it recovers, it gets requests only if no backend is healthy"
-    );
 }
 
 /// A request that a backend has. If it is dropped, the balancer learns that nobody knows how it ended.
@@ -407,7 +486,6 @@ pub(super) struct OpenRequest<'a> {
     backends: &'a Arc<Backends>,
     slot: BackendIndex,
     backend: Arc<Backend>,
-    target: Target,
     began: Instant,
     /// How long the backend took to begin its answer.
     latency: Option<Duration>,
@@ -433,18 +511,16 @@ impl OpenRequest<'_> {
 
     /// Keeps the connection for the next request to the same backend.
     pub(super) fn keep(&self, stream: Stream) {
-        self.backend.keep(self.target, stream);
+        self.backend.keep(stream);
     }
 
     /// Ends a request that the backend has accepted and not answered, and keeps it from going there again. After a
     /// timeout, other requests stay away for a while, too.
     pub(super) fn fail(&mut self, error: &io::Error, demand: &mut BackendDemand<'_>) {
         self.end(RequestOutcome::Failed);
-        if !self.backend.set_paused(self.target, true) {
-            demand.failed.push(self.slot);
-            if error.kind() == io::ErrorKind::TimedOut {
-                self.backends.avoid(self.slot, &self.backend, error, Doubt::Hung);
-            }
+        demand.failed.push(self.slot);
+        if error.kind() == io::ErrorKind::TimedOut {
+            self.backends.avoid(self.slot, &self.backend, error, Doubt::Hung);
         }
     }
 
@@ -459,7 +535,7 @@ impl OpenRequest<'_> {
         if std::mem::replace(&mut self.is_open, false) {
             self.backends.free(self.slot);
             self.backends
-                .chooser
+                .addresses
                 .done(self.slot, outcome(self.latency.unwrap_or_else(|| self.began.elapsed())));
         }
     }

@@ -405,6 +405,11 @@ impl Peer {
         &self.address
     }
 
+    /// Returns whether the client has connected to a port for TLS.
+    pub fn is_encrypted(&self) -> bool {
+        self.protocol == "https"
+    }
+
     /// Returns whether the client is a trusted proxy.
     pub fn is_trusted(&self) -> bool {
         self.is_trusted == Some(true)
@@ -510,6 +515,13 @@ impl ResponseHead {
             Body::UntilClose if !request.is_old => Recoding::IntoChunks,
             _ => Recoding::Unchanged,
         }
+    }
+
+    /// Inserts a field, with its line end, into the bytes that this head was read from.
+    pub fn insert(&mut self, field: &str, bytes: &mut Vec<u8>) {
+        let line = bytes[self.start..].iter().position(|&byte| byte == b'\n').map_or(0, |end| end + 1);
+        bytes.splice(self.start + line..self.start + line, field.bytes());
+        self.length += field.len();
     }
 
     /// Writes the head as the client gets it. `keeps` says whether the client's connection stays open.

@@ -14,12 +14,14 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout};
 
 use super::access::{AccessRecord, Progress};
+use super::addresses::session_id;
 use super::admission::IDLE_MIN;
 use super::backends::{BackendDemand, Backends, OpenRequest};
 use super::body::{Body, Recoding};
 use super::endpoints::{FRESH, Greeting, IDLE_MAX};
 use super::flow::{Alarm, Flow, FlowError, fill, tunnel};
 use super::head::{self, HEAD_MAX, Peer, RequestHead, ResponseHead};
+use super::routes::cookie;
 use super::spool::Spool;
 use super::stream::{LARGE, SMALL, Stream, StreamBuffer};
 use super::{Counted, Failure, ProxyState};
@@ -140,7 +142,7 @@ pub(super) async fn serve(client: Stream, peer: Peer, state: &ProxyState, newcom
     }
 }
 
-impl<'a> Conversation<'a> {
+impl Conversation<'_> {
     /// Has the next request answered.
     async fn exchange(&mut self) -> Result<Next, Failure> {
         self.origin = None;
@@ -156,13 +158,15 @@ impl<'a> Conversation<'a> {
                 .collect();
         }
         let Some(request) = request? else { return Ok(Next::Close) };
-        if self.state.identity.is_some() && !self.client.is_secure() {
+        if self.peer.is_encrypted() && !self.client.is_secure() {
             return Err(Failure::new(400, "this port expects HTTPS, but the request is plain HTTP"));
         }
         let (state, head) = (self.state, &self.input[..request.length]);
         let _open = state.begin_request();
         (self.newcomer, self.is_unlogged, self.progress) = (None, true, Progress::default());
-        let backends = state.backends_for(&request, head);
+        let route = state.route_for(Some((&request, head)));
+        let pinned =
+            route.cookie.as_deref().and_then(|name| u64::from_str_radix(&cookie(head, name)?, 16).ok());
         if self.peer.is_trusted() {
             self.origin = state.settings().trusted_proxies.as_ref().and_then(|proxies| proxies.client(head));
         }
@@ -176,7 +180,15 @@ impl<'a> Conversation<'a> {
         } else {
             self.stream(&request)?
         };
-        let (response, attempt) = self.ask(&request, upload, backends, &key).await?;
+        let (mut response, mut attempt) = self.ask(&request, upload, &route.backends, (&key, pinned)).await?;
+        if let Some(name) = &route.cookie
+            && let id = session_id(attempt.open.address())
+            && pinned != Some(id)
+        {
+            let secure = if self.peer.is_encrypted() { "; Secure" } else { "" };
+            let field = format!("Set-Cookie: {name}={id:016x}; Path=/; HttpOnly; SameSite=Lax{secure}\r\n");
+            response.insert(&field, &mut attempt.reply);
+        }
         if response.status == 101 {
             return Ok(Box::pin(self.switch_protocols(&response, attempt)).await);
         }
@@ -295,18 +307,18 @@ impl<'a> Conversation<'a> {
     }
 
     /// Sends a request to a backend, and to others if that is safe, until one begins its response.
-    async fn ask(
+    async fn ask<'b>(
         &mut self,
         request: &RequestHead,
         upload: Upload,
-        backends: &'a Arc<Backends>,
-        key: &str,
-    ) -> Result<(ResponseHead, Attempt<'a>), Failure> {
+        backends: &'b Arc<Backends>,
+        (key, pinned): (&str, Option<u64>),
+    ) -> Result<(ResponseHead, Attempt<'b>), Failure> {
         // Of a body that is passed on as it arrives, nothing is kept.
         let is_whole = upload.body.is_over();
         let repeats = is_whole && request.is_idempotent;
         let age_max = if repeats { IDLE_MAX } else { FRESH };
-        let mut demand = BackendDemand { key, greeting: Greeting::HTTP, age_max, failed: Vec::new() };
+        let mut demand = BackendDemand { key, pinned, greeting: Greeting::HTTP, age_max, failed: Vec::new() };
         let (mut last, mut retries) = (None, RETRIES_MAX);
         loop {
             let connected = backends.connect(&mut demand, |context| is_whole && self.has_left(context)).await;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   client ──► http: one request after the other ──► routes ──► backends: the balancer chooses
-//!          │      │  head, body: what the bytes mean               │
+//!          │      │  head, body: what the bytes mean               │  addresses: those of a host name
 //!          └► tcp │  spool: a body that is collected first      endpoints: a connection is made or reused
 //!              └──┴─ flow: passes the bytes on ◄───────────────────┘
 //! ```
@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, interval, sleep, timeout};
 
 use self::access::AccessLog;
 use self::admission::Admission;
@@ -35,9 +35,10 @@ use self::stream::Stream;
 pub use self::tls::CertificateFiles;
 use self::tls::{Connector, Identity};
 use crate::base::descriptors::{MarkedDescriptor, OwnedSocket};
-use crate::routing::balance::{BackendIndex, RequestOutcome};
+use crate::routing::balance::{BackendIndex, LayerView, RequestOutcome};
 
 mod access;
+mod addresses;
 mod admission;
 mod backends;
 pub mod body;
@@ -57,21 +58,43 @@ mod tls;
 /// A backend's address is the same allocation for as long as the backend is in service, and a new one if it is added again.
 pub trait Chooser: Send + Sync {
     /// Chooses a backend for a request of the client `key`, and returns its slot and its address `host:port`; otherwise
-    /// why there is none.
-    fn pick(&self, key: &str, exclude: &[BackendIndex]) -> Result<(BackendIndex, Arc<str>), String>;
-
-    /// Chooses as [`Chooser::pick`] does, but also among the backends that are ejected or warm up.
-    fn pick_despite_ejection(
+    /// why there is none. With `ejected`, it also chooses among the backends that are ejected or warm up.
+    fn pick(
         &self,
         key: &str,
         exclude: &[BackendIndex],
+        ejected: bool,
     ) -> Result<(BackendIndex, Arc<str>), String>;
+
+    /// Returns whether the same key gets the same backend.
+    fn uses_keys(&self) -> bool;
+
+    /// Returns a value that is equal for choosers of the same balancer.
+    fn identity(&self) -> (usize, &LayerView);
 
     /// Records the end of a request.
     fn done(&self, slot: BackendIndex, outcome: RequestOutcome);
 
     /// Returns the backends in service.
     fn addresses(&self) -> Vec<(BackendIndex, Arc<str>)>;
+}
+
+/// The backends of a route.
+#[derive(Clone)]
+pub struct Upstream {
+    /// Chooses among them.
+    pub chooser: Arc<dyn Chooser>,
+    /// What each of them is asked each second.
+    pub check: Option<HealthCheck>,
+}
+
+/// Where clients connect.
+#[derive(Clone, Copy, Debug)]
+pub struct Listener {
+    /// With port 0 the system chooses one.
+    pub address: SocketAddr,
+    /// Whether the connections are not encrypted, even if the proxy has a certificate.
+    pub is_plain: bool,
 }
 
 /// The settings of a proxy.
@@ -89,8 +112,6 @@ pub struct ProxySettings {
     pub requests_max: Option<u32>,
     /// How long a request waits for a backend when all have that many.
     pub queue_timeout: Duration,
-    /// What each backend is asked each second.
-    pub check: Option<HealthCheck>,
     /// The greatest length of a request's body, if bodies are collected before a backend gets them.
     pub buffer_max: Option<u64>,
     /// The proxies in front of this one, whose word about a client counts.
@@ -99,9 +120,11 @@ pub struct ProxySettings {
     pub stickiness: Option<Stickiness>,
     /// The certificate for clients. Without one, connections are not encrypted.
     pub certificate: Option<CertificateFiles>,
-    /// The file of the authorities that sign the certificates of backends with `https://` addresses.
-    pub authorities: PathBuf,
-    /// Whether that file is read at the start, and not only when a backend needs it.
+    /// The files and directories of the authorities that sign the certificates of backends with `https://` addresses.
+    pub authorities: Vec<PathBuf>,
+    /// The name in the certificates of those backends that are given by their IP address.
+    pub server_name: Option<String>,
+    /// Whether the authorities are read at the start, and not only when a backend needs them.
     pub needs_authorities: bool,
     /// The protocols that such backends are offered (ALPN) if the client offers none. Only for TCP.
     pub backend_protocols: Vec<Vec<u8>>,
@@ -114,7 +137,7 @@ pub struct ProxySettings {
 }
 
 /// The request for the health of a backend.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthCheck {
     /// The path.
     pub path: String,
@@ -122,6 +145,10 @@ pub struct HealthCheck {
     pub host: Option<String>,
     /// The status of a healthy backend; by default any below 400.
     pub status: Option<u16>,
+    /// The number of failures in a row after which a backend is down.
+    pub failures: u32,
+    /// The number of successes in a row after which it is back.
+    pub successes: u32,
 }
 
 /// What a proxy has done so far.
@@ -151,7 +178,7 @@ enum Stage {
 
 /// A running proxy. Dropping it closes it at once.
 pub struct Proxy {
-    address: SocketAddr,
+    addresses: Vec<SocketAddr>,
     state: Arc<ProxyState>,
     stop: watch::Sender<Stage>,
     thread: Option<JoinHandle<()>>,
@@ -161,37 +188,59 @@ pub struct Proxy {
 const BACKLOG: u32 = 4096;
 
 impl Proxy {
-    /// Starts a proxy that listens at `address`. With port 0 the system chooses one. `chooser` gets the requests
-    /// that belong to none of the `routes`.
+    /// Starts a proxy. The last of the `routes` must match every request.
     pub fn start(
-        address: SocketAddr,
-        chooser: Arc<dyn Chooser>,
-        routes: Vec<(ProxyRoute, Arc<dyn Chooser>)>,
+        listeners: &[Listener],
+        routes: Vec<(ProxyRoute, Upstream)>,
         settings: ProxySettings,
     ) -> io::Result<Self> {
-        let state = Arc::new(ProxyState::new(chooser, routes, settings)?);
+        let state = Arc::new(ProxyState::new(settings)?);
+        state.set_routes(routes);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        // A listener must be created inside its runtime. It is done on this thread, so that the caller gets
-        // the error.
-        let listener = OwnedSocket::new(runtime.block_on(async { listen(address) })?);
-        let address = listener.local_addr()?;
-        // As a task, because between two tasks the runtime need not look for events of the network.
-        let accepting = runtime.spawn(accept(listener, Arc::clone(&state)));
+        let (mut addresses, mut accepting) = (Vec::new(), Vec::new());
+        for &Listener { address, is_plain } in listeners {
+            let has_twin =
+                |other: &Listener| other.address.is_ipv4() && other.address.port() == address.port();
+            // A listener must be created inside its runtime. It is done on this thread, so that the caller gets
+            // the error.
+            let listener = runtime.block_on(async { listen(address, listeners.iter().any(has_twin)) })?;
+            addresses.push(listener.local_addr()?);
+            accepting.push((OwnedSocket::new(listener), is_plain));
+        }
+        // As tasks, because between two tasks the runtime need not look for events of the network.
+        let start = |(listener, is_plain)| runtime.spawn(accept(listener, is_plain, Arc::clone(&state)));
+        let accepting: Vec<_> = accepting.into_iter().map(start).collect();
+        runtime.spawn(maintain(Arc::clone(&state)));
         let (stop, mut stopped) = watch::channel(Stage::Serving);
         let thread = thread::Builder::new().name("coterie-proxy".to_owned()).spawn(move || {
             let _ = runtime.block_on(stopped.wait_for(|stage| *stage != Stage::Serving));
-            // This closes the listener. The tasks of the connections go on while the runtime runs.
-            accepting.abort();
+            // This closes the listeners. The tasks of the connections go on while the runtime runs.
+            accepting.iter().for_each(tokio::task::JoinHandle::abort);
             let _ = runtime.block_on(stopped.wait_for(|stage| *stage == Stage::Over));
             // Does not wait for blocking work, such as the lookup of a host name.
             runtime.shutdown_background();
         })?;
-        Ok(Self { address, state, stop, thread: Some(thread) })
+        Ok(Self { addresses, state, stop, thread: Some(thread) })
     }
 
-    /// Returns the address at which the proxy listens.
-    pub fn address(&self) -> SocketAddr {
-        self.address
+    /// Returns the addresses at which the proxy listens.
+    pub fn addresses(&self) -> &[SocketAddr] {
+        &self.addresses
+    }
+
+    /// Replaces the routes for all further requests, and reads the certificate and the authorities again. After an error,
+    /// the routes and the certificate are unchanged.
+    pub fn reload(
+        &self,
+        routes: Vec<(ProxyRoute, Upstream)>,
+        files: Option<CertificateFiles>,
+    ) -> io::Result<()> {
+        self.state.dialer.connector.reload()?;
+        if let (Some(identity), Some(files)) = (&self.state.identity, files) {
+            identity.replace(files)?;
+        }
+        self.state.set_routes(routes);
+        Ok(())
     }
 
     /// Returns what the proxy has done so far.
@@ -224,9 +273,8 @@ impl Drop for Proxy {
 /// What the tasks of a proxy share.
 struct ProxyState {
     dialer: Arc<Dialer>,
-    backends: Arc<Backends>,
     /// In the order of their precedence.
-    routes: Vec<(ProxyRoute, Arc<Backends>)>,
+    routes: Mutex<Vec<Arc<Route>>>,
     admission: Admission,
     newcomers: AtomicU64,
     is_closing: AtomicBool,
@@ -237,24 +285,22 @@ struct ProxyState {
     counters: ProxyCounters,
 }
 
+struct Route {
+    requests: ProxyRoute,
+    backends: Arc<Backends>,
+    /// The name of the proxy's own cookie, if it sets one.
+    cookie: Option<String>,
+}
+
 impl ProxyState {
-    fn new(
-        chooser: Arc<dyn Chooser>,
-        mut routes: Vec<(ProxyRoute, Arc<dyn Chooser>)>,
-        settings: ProxySettings,
-    ) -> io::Result<Self> {
+    fn new(settings: ProxySettings) -> io::Result<Self> {
         let connector = Connector::new(settings.authorities.clone());
         if settings.needs_authorities {
             connector.config()?;
         }
         let dialer = Arc::new(Dialer { settings, connector });
-        routes.sort_by_key(|(route, _)| std::cmp::Reverse(route.precedence()));
         Ok(Self {
-            backends: Backends::new(chooser, &dialer),
-            routes: routes
-                .into_iter()
-                .map(|(route, chooser)| (route, Backends::new(chooser, &dialer)))
-                .collect(),
+            routes: Mutex::default(),
             admission: Admission::new(dialer.settings.connections_max),
             newcomers: AtomicU64::new(0),
             is_closing: AtomicBool::new(false),
@@ -271,20 +317,33 @@ impl ProxyState {
         &self.dialer.settings
     }
 
-    fn all_backends(&self) -> impl Iterator<Item = &Arc<Backends>> {
-        self.routes.iter().map(|(_, backends)| backends).chain([&self.backends])
+    fn set_routes(&self, mut wanted: Vec<(ProxyRoute, Upstream)>) {
+        wanted.sort_by_key(|(route, _)| std::cmp::Reverse(route.precedence()));
+        let mut routes = locked(&self.routes);
+        let old = std::mem::take(&mut *routes);
+        for (requests, upstream) in wanted {
+            let known = old.iter().chain(routes.iter()).find(|route| route.backends.are(&upstream));
+            let backends = known
+                .map_or_else(|| Backends::new(upstream, &self.dialer), |route| Arc::clone(&route.backends));
+            let cookie = self.settings().stickiness.as_ref().and_then(|sticky| sticky.own_cookie(&requests));
+            routes.push(Arc::new(Route { requests, backends, cookie }));
+        }
+        for Route { backends, .. } in old.iter().map(Arc::as_ref) {
+            let is_kept = routes.iter().any(|route| Arc::ptr_eq(&route.backends, backends));
+            backends.is_retired.store(!is_kept, Ordering::Relaxed);
+        }
     }
 
-    fn backends_for(&self, request: &RequestHead, head: &[u8]) -> &Arc<Backends> {
-        if self.routes.is_empty() {
-            return &self.backends;
-        }
-        let (host, target) = request.destination(head);
-        let path = normalized(target);
-        self.routes
-            .iter()
-            .find(|(route, _)| route.matches(host, &path))
-            .map_or(&self.backends, |(_, backends)| backends)
+    /// Returns the route of a request, or without one that of a TCP connection.
+    fn route_for(&self, request: Option<(&RequestHead, &[u8])>) -> Arc<Route> {
+        let routes = locked(&self.routes);
+        let (others, last) = routes.split_at(routes.len() - 1);
+        let matching = request.filter(|_| !others.is_empty()).and_then(|(request, head)| {
+            let (host, target) = request.destination(head);
+            let path = normalized(target);
+            others.iter().find(|route| route.requests.matches(host, &path))
+        });
+        Arc::clone(matching.unwrap_or(&last[0]))
     }
 
     fn begin_request(&self) -> Counted<'_> {
@@ -387,8 +446,12 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+/// `has_twin` says whether another listener takes the IPv4 clients of this port.
+fn listen(address: SocketAddr, has_twin: bool) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if address.is_ipv6() && has_twin {
+        socket2::SockRef::from(&socket).set_only_v6(true)?;
+    }
     // A proxy that is started again need not wait until its old connections have left TIME_WAIT.
     socket.set_reuseaddr(true)?;
     // Connections inherit this. Otherwise the system may hold the end of a response back until the client has confirmed its start.
@@ -407,26 +470,11 @@ async fn maintain(state: Arc<ProxyState>) {
         if let Some(identity) = &state.identity {
             identity.refresh();
         }
-        state.all_backends().for_each(|backends| backends.tidy());
+        locked(&state.routes).iter().for_each(|route| route.backends.maintain());
     }
 }
 
-async fn check(backends: Arc<Backends>) {
-    let mut rounds = interval(ROUND);
-    rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        rounds.tick().await;
-        backends.check_all().await;
-    }
-}
-
-async fn accept(listener: OwnedSocket<TcpListener>, state: Arc<ProxyState>) {
-    tokio::spawn(maintain(Arc::clone(&state)));
-    if state.settings().check.is_some() {
-        for backends in state.all_backends() {
-            tokio::spawn(check(Arc::clone(backends)));
-        }
-    }
+async fn accept(listener: OwnedSocket<TcpListener>, is_plain: bool, state: Arc<ProxyState>) {
     let warnings = Throttle::default();
     loop {
         match listener.accept().await {
@@ -441,7 +489,7 @@ async fn accept(listener: OwnedSocket<TcpListener>, state: Arc<ProxyState>) {
                 tokio::spawn(async move {
                     let newcomer = Counted::open(&state.newcomers);
                     let _open = Counted::new(&state.counters.connections, &state.counters.connections_open);
-                    if let Err(error) = serve(stream, peer, &state, newcomer).await {
+                    if let Err(error) = serve(stream, peer, is_plain, &state, newcomer).await {
                         tracing::debug!(target: "coterie::proxy", "{peer}: {error}");
                     }
                     drop(permit);
@@ -462,10 +510,11 @@ async fn accept(listener: OwnedSocket<TcpListener>, state: Arc<ProxyState>) {
 async fn serve(
     mut stream: TcpStream,
     peer: SocketAddr,
+    is_plain: bool,
     state: &ProxyState,
     newcomer: Counted<'_>,
 ) -> io::Result<()> {
-    let settings = state.settings();
+    let (settings, identity) = (state.settings(), state.identity.as_ref().filter(|_| !is_plain));
     // The preface is not encrypted, so it comes before the handshake of TLS. What only some proxies do is boxed, so that it
     // does not add to the memory of each connection.
     let mut ends = None;
@@ -474,16 +523,16 @@ async fn serve(
     }
     if settings.is_tcp {
         let ends = ends.map_or_else(|| stream.local_addr().map(|server| (peer, server)), Ok)?;
-        return Box::pin(tcp::serve(stream, ends, state, newcomer)).await;
+        return Box::pin(tcp::serve(stream, ends, identity, state, newcomer)).await;
     }
-    let stream = match &state.identity {
+    let stream = match identity {
         Some(identity) => Box::pin(timeout(settings.timeout, identity.accept(stream))).await??,
         None => Stream::plain(stream),
     };
     // A listener for IPv6 sees clients of IPv4 as ::ffff:a.b.c.d.
     let address = ends.map_or(peer, |(client, _)| client).ip().to_canonical();
     let is_trusted = settings.trusted_proxies.as_ref().map(|proxies| proxies.contains(address));
-    let peer = Peer::new(&address.to_string(), state.identity.is_some(), is_trusted);
+    let peer = Peer::new(&address.to_string(), identity.is_some(), is_trusted);
     http::serve(stream, peer, state, newcomer).await;
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use super::addresses::session_id;
 use super::head::{values, words};
 
 /// The requests that go to backends of their own.
@@ -65,25 +66,47 @@ pub fn normalized(target: &[u8]) -> Vec<u8> {
     path
 }
 
-/// The part of a request by which a balancer that uses keys chooses the backend.
+/// The part of a request that keeps a session on one backend.
 #[derive(Clone, Debug)]
 pub enum Stickiness {
     /// The cookie of this name.
     Cookie(String),
     /// The field of this name.
     Header(String),
+    /// A cookie of this name that the proxy sets, and that names the backend.
+    OwnCookie(String),
 }
 
 impl Stickiness {
+    /// Returns the key for a balancer that uses keys.
     pub(super) fn key(&self, head: &[u8]) -> Option<String> {
-        let value = match self {
-            Self::Header(name) => values(head, name).next(),
-            Self::Cookie(name) => values(head, "cookie")
-                .flat_map(|cookies| cookies.split(|&byte| byte == b';'))
-                .find_map(|cookie| cookie.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"=")),
-        };
-        value.filter(|value| !value.is_empty()).map(|value| String::from_utf8_lossy(value).into_owned())
+        match self {
+            Self::Header(name) => text(values(head, name).next()?),
+            Self::Cookie(name) => cookie(head, name),
+            Self::OwnCookie(_) => None,
+        }
     }
+
+    /// Returns the name of the proxy's own cookie for a route. Each has its own, because it has other backends.
+    pub(super) fn own_cookie(&self, ProxyRoute { host, prefix }: &ProxyRoute) -> Option<String> {
+        let Self::OwnCookie(name) = self else { return None };
+        let route = format!("{host}{prefix}");
+        Some(if route.is_empty() {
+            name.clone()
+        } else {
+            format!("{name}-{:08x}", session_id(&route) as u32)
+        })
+    }
+}
+
+/// Returns the value of a request's cookie, unless it is empty.
+pub(super) fn cookie(head: &[u8], name: &str) -> Option<String> {
+    let mut cookies = values(head, "cookie").flat_map(|cookies| cookies.split(|&byte| byte == b';'));
+    text(cookies.find_map(|cookie| cookie.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="))?)
+}
+
+fn text(value: &[u8]) -> Option<String> {
+    (!value.is_empty()).then(|| String::from_utf8_lossy(value).into_owned())
 }
 
 /// The networks of the proxies in front of this one: each an address, and the length of its prefix in bits.

@@ -13,7 +13,7 @@ use super::backends::BackendDemand;
 use super::endpoints::Greeting;
 use super::flow::{Alarm, tunnel};
 use super::stream::{Stream, StreamBuffer};
-use super::tls::StartedTls;
+use super::tls::{Identity, StartedTls};
 use super::{Counted, Failure, ProxyState, preface};
 use crate::routing::balance::RequestOutcome;
 
@@ -21,13 +21,14 @@ use crate::routing::balance::RequestOutcome;
 pub(super) async fn serve(
     stream: TcpStream,
     ends: (SocketAddr, SocketAddr),
+    identity: Option<&Identity>,
     state: &ProxyState,
     newcomer: Counted<'_>,
 ) -> io::Result<()> {
     let (settings, began) = (state.settings(), Instant::now());
     let client = ends.0.ip().to_canonical().to_string();
     // The handshake pauses after the client's offer of protocols, so that the backend can choose among them.
-    let opening = match &state.identity {
+    let opening = match identity {
         Some(identity) => Opening::Secure(timeout(settings.timeout, identity.hello(stream)).await??),
         None => Opening::Plain(Stream::plain(stream)),
     };
@@ -42,8 +43,10 @@ pub(super) async fn serve(
         settings.writes_preface.map(|version| preface::write(version, Some(ends))).unwrap_or_default();
     let protocols = if offered.is_empty() { &settings.backend_protocols } else { &offered };
     let greeting = Greeting { preface: &preface, protocols: Some(protocols) };
-    let mut demand = BackendDemand { key: &client, greeting, age_max: Duration::ZERO, failed: Vec::new() };
-    let (mut open, mut backend) = match state.backends.connect(&mut demand, |_| false).await {
+    let mut demand =
+        BackendDemand { key: &client, pinned: None, greeting, age_max: Duration::ZERO, failed: Vec::new() };
+    let route = state.route_for(None);
+    let (mut open, mut backend) = match route.backends.connect(&mut demand, |_| false).await {
         Ok(connected) => connected,
         Err(failure) => {
             state.refused(&failure, &client);

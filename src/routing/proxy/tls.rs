@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
 use rustls::pki_types::pem::PemObject;
@@ -26,7 +26,7 @@ pub struct CertificateFiles {
 
 /// The proxy's certificate. It is read again when its file changes.
 pub(super) struct Identity {
-    files: CertificateFiles,
+    files: Mutex<CertificateFiles>,
     current: Mutex<(Option<SystemTime>, Arc<ServerConfig>)>,
 }
 
@@ -91,22 +91,31 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
 impl Identity {
     pub(super) fn new(files: CertificateFiles) -> io::Result<Self> {
         let current = Mutex::new((files.changed(), files.config()?));
-        Ok(Self { files, current })
+        Ok(Self { files: Mutex::new(files), current })
+    }
+
+    /// Takes the certificate from other files, or from the same ones again.
+    pub(super) fn replace(&self, new: CertificateFiles) -> io::Result<()> {
+        let mut files = locked(&self.files);
+        let current = (new.changed(), new.config()?);
+        (*locked(&self.current), *files) = (current, new);
+        Ok(())
     }
 
     /// Reads the files again if they have changed. If they make no sense, the last certificate stays.
     pub(super) fn refresh(&self) {
-        let changed = self.files.changed();
+        let files = locked(&self.files);
+        let changed = files.changed();
         let mut current = locked(&self.current);
         if changed == current.0 {
             return;
         }
         // Noted also if the files are unusable, so that the warning comes once for each change.
         current.0 = changed;
-        match self.files.config() {
+        match files.config() {
             Ok(config) => {
                 current.1 = config;
-                tracing::info!(target: "coterie::proxy", "read the new certificate {}", self.files.certificate.display());
+                tracing::info!(target: "coterie::proxy", "read the new certificate {}", files.certificate.display());
             }
             Err(error) => {
                 tracing::warn!(target: "coterie::proxy", "keeps the old certificate, because the new one is unusable: {error}");
@@ -154,22 +163,31 @@ impl StartedTls {
 
 /// Makes encrypted connections to backends, and checks their certificates.
 pub(super) struct Connector {
-    authorities: PathBuf,
+    authorities: Vec<PathBuf>,
     /// Made when it is first needed: most proxies never have such a backend, and some systems have no authorities.
-    config: OnceLock<Arc<ClientConfig>>,
+    config: Mutex<Option<Arc<ClientConfig>>>,
 }
 
 impl Connector {
-    pub(super) fn new(authorities: PathBuf) -> Self {
-        Self { authorities, config: OnceLock::new() }
+    pub(super) fn new(authorities: Vec<PathBuf>) -> Self {
+        Self { authorities, config: Mutex::default() }
     }
 
     pub(super) fn config(&self) -> io::Result<Arc<ClientConfig>> {
-        if let Some(config) = self.config.get() {
-            return Ok(Arc::clone(config));
+        let mut config = locked(&self.config);
+        Ok(Arc::clone(match &*config {
+            Some(config) => config,
+            None => config.insert(client_config(&self.authorities)?),
+        }))
+    }
+
+    /// Reads the authorities again, if they have been read before.
+    pub(super) fn reload(&self) -> io::Result<()> {
+        if locked(&self.config).is_some() {
+            let config = client_config(&self.authorities)?;
+            *locked(&self.config) = Some(config);
         }
-        let config = client_config(&self.authorities)?;
-        Ok(Arc::clone(self.config.get_or_init(|| config)))
+        Ok(())
     }
 
     /// Shakes hands with `host`, and offers it `protocols` instead of HTTP/1.1 if there are any.
@@ -202,18 +220,31 @@ pub(super) fn refuses_protocol(error: &io::Error) -> bool {
     matches!(cause, Some(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)))
 }
 
-fn client_config(authorities: &Path) -> io::Result<Arc<ClientConfig>> {
+/// Returns a file, or those files of a directory that OpenSSL would read: `openssl rehash` names them like `1a2b3c4d.0`.
+fn authority_files(path: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = std::fs::read_dir(path) else { return vec![path.to_owned()] };
+    let is_hashed = |file: &PathBuf| {
+        let name = file.file_name().and_then(|name| name.to_str()?.split_once('.'));
+        name.is_some_and(|(hash, number)| hash.len() == 8 && number.parse::<u32>().is_ok()) && file.is_file()
+    };
+    entries.flatten().map(|entry| entry.path()).filter(is_hashed).collect()
+}
+
+fn client_config(authorities: &[PathBuf]) -> io::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
-    for root in CertificateDer::pem_slice_iter(&read_pem(authorities)?) {
-        // Collections of authorities may contain some that are too old for us.
-        let _ = roots.add(root.map_err(|error| wrong(authorities, error))?);
+    for file in authorities.iter().flat_map(|path| authority_files(path)) {
+        for root in CertificateDer::pem_slice_iter(&read_pem(&file)?) {
+            // Collections of authorities may contain some that are too old for us.
+            let _ = roots.add(root.map_err(|error| wrong(&file, error))?);
+        }
     }
     if roots.is_empty() {
-        return Err(wrong(authorities, "contains no certificate of an authority"));
+        let path = authorities.first().map_or(Path::new("the system"), PathBuf::as_path);
+        return Err(wrong(path, "contains no certificate of an authority"));
     }
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
-        .map_err(|error| wrong(authorities, error))?
+        .map_err(io::Error::other)?
         .with_root_certificates(roots)
         .with_no_client_auth();
     config.alpn_protocols = vec![b"http/1.1".to_vec()];

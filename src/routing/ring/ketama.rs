@@ -1,7 +1,7 @@
 //! Ketama: places keys exactly as libmemcached, so that different clients of the same cache agree.
 //!
-//! Points are 32-bit little-endian words of MD5 digests. A key's hash is the first word of its digest. The three
-//! variants in use differ in the number of points of a server, and in the form of its name.
+//! Points are 32-bit little-endian words of MD5 digests. A key's hash is the first word of its digest. The
+//! variants differ in the number of points of a server and in the form of its name, and pylibmc's in the hash.
 
 use std::sync::Arc;
 
@@ -17,6 +17,8 @@ pub enum Variant {
     KetamaWeighted,
     /// Like `KetamaWeighted`, with server names in the form of the Java client `SpyMemcached`.
     Spy,
+    /// Like `Ketama`, with libmemcached's default hash for keys, and for points unless there are weights.
+    Pylibmc,
 }
 
 /// A ring of memcached servers with libmemcached's placement.
@@ -67,8 +69,8 @@ impl Variant {
 /// The number of a node's points depends on its weight relative to the sum of all weights. So a change of one node may
 /// change the number of another node's points, and all points are placed again after each change.
 fn place(nodes: &[RingNode], variant: Variant) -> Result<Points, RingError> {
-    let unweighted =
-        variant == Variant::Ketama && nodes.iter().all(|node| node.weight.to_bits() == 1.0f64.to_bits());
+    let unweighted = matches!(variant, Variant::Ketama | Variant::Pylibmc)
+        && nodes.iter().all(|node| node.weight.to_bits() == 1.0f64.to_bits());
     // libmemcached computes shares in single precision, which changes the result: 50 equal servers have 39
     // digests each there, but would have 40 in double precision.
     let total = nodes.iter().map(|node| node.weight).sum::<f64>() as f32;
@@ -85,6 +87,14 @@ fn place(nodes: &[RingNode], variant: Variant) -> Result<Points, RingError> {
             (digests_of(node.weight as f32 / total, nodes.len()), POINTS_OF_DIGEST)
         };
         let texts: Vec<String> = (0..digests).map(|i| format!("{server}-{i}")).collect();
+        if unweighted && variant == Variant::Pylibmc {
+            placed.extend(texts.iter().map(|text| Placed {
+                high: spread(one_at_a_time(text.as_bytes())),
+                low: 0,
+                owner,
+            }));
+            continue;
+        }
         let keys: Vec<RingKey<'_>> = texts.iter().map(|text| RingKey::Text(text.as_bytes())).collect();
         md5::each_digest(&keys, |_, digest| {
             placed.extend(digest[..words].iter().map(|&value| Placed { high: spread(value), low: 0, owner }));
@@ -103,8 +113,24 @@ const fn spread(value: u32) -> u64 {
     ((value as u64) << 32) | 0xffff_ffff
 }
 
-fn hash(key: RingKey<'_>) -> u64 {
-    spread(key.with_text(md5::digest)[0])
+/// Bob Jenkins's hash. libmemcached reads the bytes as `char`, which is signed on x86.
+fn one_at_a_time(bytes: &[u8]) -> u32 {
+    let add_shifted = |value: u32, bits: u32| value.wrapping_add(value << bits);
+    let mixed = bytes.iter().fold(0, |value: u32, &byte| {
+        let value = add_shifted(value.wrapping_add(byte as i8 as u32), 10);
+        value ^ (value >> 6)
+    });
+    let value = add_shifted(mixed, 3);
+    add_shifted(value ^ (value >> 11), 15)
+}
+
+impl Ketama {
+    fn hash(&self, key: RingKey<'_>) -> u64 {
+        spread(match self.variant {
+            Variant::Pylibmc => key.with_text(one_at_a_time),
+            _ => key.with_text(md5::digest)[0],
+        })
+    }
 }
 
 impl Ring for Ketama {
@@ -113,17 +139,19 @@ impl Ring for Ketama {
     }
 
     fn owner(&self, key: RingKey<'_>) -> Option<u32> {
-        (self.points.len() > 0).then(|| self.points.owner(hash(key), 0))
+        (self.points.len() > 0).then(|| self.points.owner(self.hash(key), 0))
     }
 
     fn owners(&self, keys: &[RingKey<'_>], out: &mut [u32]) {
-        if self.points.len() > 0 {
+        if self.points.len() > 0 && self.variant == Variant::Pylibmc {
+            keys.iter().zip(out).for_each(|(key, owner)| *owner = self.points.owner(self.hash(*key), 0));
+        } else if self.points.len() > 0 {
             md5::each_digest(keys, |i, digest| out[i] = self.points.owner(spread(digest[0]), 0));
         }
     }
 
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32> {
-        first_distinct(self.points.walk(hash(key), 0), self.nodes.len(), count)
+        first_distinct(self.points.walk(self.hash(key), 0), self.nodes.len(), count)
     }
 
     fn shares(&self) -> Vec<f64> {

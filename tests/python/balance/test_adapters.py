@@ -361,3 +361,19 @@ def test_unusable_addresses_of_a_service_are_skipped(serve, caplog, kind) -> Non
         with pytest.raises(ERRORS):
             client.request()
     assert caplog.text.count("skipping an address") == 2
+
+
+def test_no_request_fails_while_a_backend_is_left(connect: Any, serve: Any) -> None:
+    good, plain = serve(), serve()
+    with contextlib.ExitStack() as stack:
+        dead = [stack.enter_context(refusing_address()) for _ in range(4)]
+        client = connect([*dead, f"https://{plain.address}", good.address])  # one fails in its handshake
+        assert {client.request("POST", "/", b"order").text for _ in range(10)} == {good.address}
+    assert [count > 0 for count in client.failures()] == [True] * 5 + [False]
+
+
+def test_an_ejected_backend_is_the_last_resort(connect: Any, serve: Any) -> None:
+    client = connect([(server := serve(500)).address])
+    assert [client.request().status_code for _ in range(4)] == [500] * 4
+    server.status = 200
+    assert client.request().status_code == 200

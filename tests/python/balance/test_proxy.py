@@ -533,7 +533,7 @@ def test_the_command_serves_until_it_is_told_to_stop(backends: Callable[[str], B
     [
         (["--to", ""], "--to: it names no backend"),
         (["--to", "a:1", "--secret-file", "x"], "--certificate"),
-        (["--to", "a:1", "--authorities", "x"], "--authorities: they are for backends with https"),
+        (["--to", "a:1", "--authorities", "x"], "--authorities: it is for backends with https"),
         (["--to", "a:1", "--certificate", "/nowhere", "--key", "/nowhere"], "/nowhere"),
         (["--to", "a:1", "--tcp", "--backend-alpn", "h2"], "--backend-alpn: it is for backends with https"),
     ],

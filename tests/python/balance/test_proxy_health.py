@@ -13,7 +13,7 @@ from waiting import TIMEOUT, eventually
 from wire import GET, OK, Wire, rest, until, wire_fixture  # noqa: F401 - a fixture
 
 import coterie
-from coterie.balance import Healthy, RoundRobin, _proxy
+from coterie.balance import Healthy, RoundRobin, Route, _proxy
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -84,10 +84,44 @@ def test_an_ejected_backend_is_preferred_to_one_that_fails_its_check(
     assert cold.paths == []
 
 
-def test_a_sole_backend_gets_requests_although_it_fails_its_check(wire: Wire) -> None:
-    cold = Server(wire)
-    wire.start(lambda _: [cold.address], check="/health")
+def test_a_sole_backend_gets_requests_once_it_has_passed_its_check(
+    wire: Wire, caplog: pytest.LogCaptureFixture
+) -> None:
+    server = Server(wire)
+    wire.start(lambda _: [server.address], check="/health", check_failures=1, queue_timeout=3600)
+    assert (status(wire), server.paths) == (503, [])
+    server.recover(caplog)
+    server.health = 500
+    eventually(lambda: "/health answers 500" in caplog.text)
     assert status(wire) == 200
+
+
+def test_a_request_waits_for_the_first_check(wire: Wire) -> None:
+    wire.start(check="/health", queue_timeout=3600)
+    client, check = wire.client(GET), wire.accept()
+    eventually(lambda: wire.proxy.stats().requests_open)
+    assert until(check).startswith(b"GET /health ")
+    check.sendall(OK)
+    while (head := until(backend := wire.accept())).startswith(b"GET /health "):
+        backend.sendall(OK)
+    backend.sendall(OK)
+    assert head.startswith(b"GET / ")
+    assert until(client).startswith(b"HTTP/1.1 200 ")
+
+
+@pytest.mark.slow
+def test_a_route_has_its_own_thresholds(wire: Wire, caplog: pytest.LogCaptureFixture) -> None:
+    route = Route([wire.address], check="/ping", check_failures=2, check_successes=3)
+    wire.start(lambda _: ["127.0.0.1:1"], routes={"/a": route})
+    before = []
+    for code in (200, 500, 200, 500, 500, 200, 200, 500, 200, 200, 200):
+        check = wire.accept()
+        assert until(check).startswith(b"GET /ping ")
+        before.append(len(caplog.records))
+        check.sendall(b"HTTP/1.1 %d -\r\n\r\n" % code)
+    eventually(lambda: "healthy again" in caplog.text)
+    eventually(lambda: "unhealthy" in caplog.records[0].message)
+    assert (before[:5], before[-1], len(caplog.records)) == ([0] * 5, 1, 2)
 
 
 @pytest.mark.parametrize("is_draining", [False, True])

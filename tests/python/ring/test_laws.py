@@ -36,6 +36,7 @@ KINDS: dict[str, Callable[..., Ring[Any]]] = {
     "ConsistentHash-xxh3": lambda nodes, **settings: ConsistentHash(nodes, hash="xxh3", **settings),
     "Ketama": Ketama,
     "Ketama-weighted": lambda nodes, **settings: Ketama(nodes, variant="ketama_weighted", **settings),
+    "Ketama-pylibmc": lambda nodes, **settings: Ketama(nodes, variant="pylibmc", **settings),
     "Ketama-spy": lambda nodes, **settings: Ketama(nodes, variant="spy", **settings),
     "Jump": Jump,
     "Rendezvous": Rendezvous,

@@ -172,6 +172,10 @@ impl SharedBalancer {
         })
     }
 
+    pub(in super::super) fn uses_keys(&self) -> bool {
+        self.keyed.is_some()
+    }
+
     /// Returns whether the balancer reads a clock of the user's, which only the interpreter can.
     pub(in super::super) fn has_clock(&self) -> bool {
         self.clock.get().is_some()

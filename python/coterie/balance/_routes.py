@@ -1,0 +1,191 @@
+"""The routes of a proxy: their requests, their balancers, and their health checks."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, Literal, NamedTuple, TypeAlias
+
+from coterie._base.exports import public
+from coterie.balance._attempts import FAILURES
+from coterie.balance._balancer import Balancer
+from coterie.balance._policies import Hashed, LeastConnections
+from coterie.exceptions import ConfigError
+from coterie.ring import Maglev
+
+_log = logging.getLogger("coterie.proxy")
+
+_ADDRESS = re.compile(r"(https?://)?(\[[0-9a-fA-F:.%]+\]|[^\s:/@\[\]]+):(\d{1,5})/?")
+_ROUTE = re.compile(
+    r"((?:\*\.)?[\w-]+(?:\.[\w-]+)*|\[[0-9a-f:.]+\])?((?:/(?!\.\.?(?:/|$))[^/?#%*]+)*/?)", re.IGNORECASE
+)
+# The default of `check_successes`.
+_SUCCESSES = 2
+
+
+@public("coterie.balance")
+@dataclasses.dataclass(frozen=True, slots=True)
+class Route:
+    """The backends of a route of a :class:`Proxy`, with a health check of their own.
+
+    Parameters
+    ----------
+    backends : Balancer, or iterable of str
+        As the proxy's `balancer`.
+    check, check_host, check_status, check_failures, check_successes : optional
+        As for the proxy, whose values are the defaults. ``check=False`` turns the check off.
+
+    Examples
+    --------
+    >>> from coterie.balance import Proxy, Route
+    >>> routes = {"/reports": Route(["127.0.0.1:8002"], check="/ping", check_failures=10)}
+    >>> with Proxy("127.0.0.1:0", ["127.0.0.1:8001"], routes=routes) as proxy:
+    ...     proxy.routes["/reports"].backends
+    ['127.0.0.1:8002']
+    """
+
+    backends: Balancer[str] | Iterable[str]
+    _: dataclasses.KW_ONLY
+    check: str | Literal[False] | None = None
+    check_host: str | None = None
+    check_status: int | None = None
+    check_failures: int | None = None
+    check_successes: int | None = None
+
+    def __post_init__(self) -> None:
+        if self.check is not False:
+            check_text("check", self.check, r"/[!-~]*", "a path that begins with /")
+        check_text("check_host", self.check_host, r"[!-~]+", "a host, such as example.com")
+        status = self.check_status
+        if status is not None and not (isinstance(status, int) and 200 <= status < 600):
+            raise ConfigError(f"check_status: {status!r} must be a status from 200 to 599")
+        check_count("check_failures", self.check_failures)
+        check_count("check_successes", self.check_successes)
+
+
+Backends: TypeAlias = Balancer[str] | Iterable[str] | Route
+#: The names of the settings of a health check.
+CHECK_SETTINGS = tuple(field.name for field in dataclasses.fields(Route)[1:])
+
+
+class Upstream(NamedTuple):
+    """A route as the compiled proxy takes it."""
+
+    host: str
+    prefix: str
+    balancer: Balancer[str]
+    check: tuple[str, str | None, int | None, int, int] | None
+
+
+def upstreams(
+    default: Backends, routes: Mapping[str, Backends], checks: Route, *, is_keyed: bool
+) -> dict[str | None, Upstream]:
+    """Return each route, and last under None the one for all other requests. `checks` has the proxy's defaults."""
+    names: dict[tuple[str, str], str] = {}
+    for route in routes:
+        parts = _ROUTE.fullmatch(route) if isinstance(route, str) and route else None
+        if parts is None:
+            raise ConfigError(
+                f"routes: {route!r} must be /prefix, host or host/prefix, without a port, a query, escapes or patterns"
+            )
+        if names.setdefault(((parts[1] or "").lower(), "" if parts[2] == "/" else parts[2]), route) != route:
+            raise ConfigError(f"routes: {route!r} means the same as an earlier route")
+
+    def upstream(host: str, prefix: str, backends: Backends) -> Upstream:
+        route = as_route(backends)
+        return Upstream(host, prefix, _balancer(route.backends, is_keyed=is_keyed), _check(route, checks))
+
+    result: dict[str | None, Upstream] = {
+        name: upstream(*parts, routes[name]) for parts, name in names.items()
+    }
+    result[None] = upstream("", "", default)
+    if not any(each.check for each in result.values()):
+        _check(checks, checks)
+    if is_keyed and not any(
+        isinstance(one, Hashed) for each in result.values() for one in layers(each.balancer)
+    ):
+        raise ConfigError("sticky: only a Hashed balancer uses it; pass one, or a list of addresses")
+    return result
+
+
+def as_route(backends: Backends) -> Route:
+    """Return backends with their settings."""
+    return backends if isinstance(backends, Route) else Route(backends)
+
+
+def _check(route: Route, defaults: Route) -> tuple[str, str | None, int | None, int, int] | None:
+    own = {name: value for name in CHECK_SETTINGS if (value := getattr(route, name)) is not None}
+    both = dataclasses.replace(defaults, **own)
+    if both.check:
+        counts = both.check_failures or FAILURES, both.check_successes or _SUCCESSES
+        return both.check, both.check_host, both.check_status, *counts
+    if own.keys() - {"check"}:
+        raise ConfigError("`check_host`, `check_status`, `check_failures` and `check_successes` need `check`")
+    return None
+
+
+def check_text(name: str, text: object, pattern: str, form: str) -> None:
+    """Raise `ConfigError` unless a setting is None or matches a pattern."""
+    if text is not None and not (isinstance(text, str) and re.fullmatch(pattern, text, re.ASCII)):
+        raise ConfigError(f"{name}: {text!r} must be {form}")
+
+
+def check_count(name: str, count: object) -> None:
+    """Raise `ConfigError` unless a setting is None or a positive whole number."""
+    if count is not None and not (isinstance(count, int) and 0 < count < 2**31):
+        raise ConfigError(f"{name}: {count!r} is not a positive whole number")
+
+
+def _balancer(backends: Balancer[str] | Iterable[str], *, is_keyed: bool) -> Balancer[str]:
+    """Return a balancer that a proxy can use."""
+    if isinstance(backends, str):
+        raise ConfigError(f"the backends {backends!r} are one text; put the address into a list")
+    if isinstance(backends, Balancer):
+        balancer: Balancer[str] = backends
+    else:
+        balancer = hashed(backends) if is_keyed else LeastConnections(backends)
+    for layer in layers(balancer):
+        layer._resume()  # noqa: SLF001 - the same package
+        owner = next(base for base in type(layer).__mro__ if "pick" in vars(base))
+        if "pick" in vars(layer) or not owner.__module__.startswith("coterie."):
+            raise ConfigError(
+                f"{type(layer).__name__} overrides pick, which a proxy cannot call, because it runs without the interpreter; "
+                "steer the choice with weights, Trusted, `routes` or `sticky`"
+            )
+    for backend in balancer.backends:
+        try:
+            checked_backend(backend)
+        except ConfigError as error:
+            # Any server can register in a service, and its mistake must not keep the others from being served.
+            if balancer._source is None:  # noqa: SLF001 - the same package
+                raise
+            _log.warning("skips an address of the service: %s", error)
+    return balancer
+
+
+def hashed(backends: Iterable[str]) -> Balancer[str]:
+    """Return a balancer that gives each key the same backend, and follows `backends` if they are a service."""
+    balancer = Hashed(Maglev(backends if isinstance(backends, Mapping) else list(backends)))
+    balancer._follow(backends)  # noqa: SLF001 - the same package
+    return balancer
+
+
+def layers(balancer: Balancer[str] | None) -> Iterator[Balancer[str]]:
+    """Yield a balancer and those below it."""
+    while balancer is not None:
+        yield balancer
+        balancer = getattr(balancer, "below", None)
+
+
+def checked_backend(backend: Any) -> str:
+    """Return a backend if it is an address that a proxy can use."""
+    if isinstance(backend, str) and re.fullmatch(r"unix:\.{0,2}/[^\0]+", backend):
+        return backend
+    parts = _ADDRESS.fullmatch(backend) if isinstance(backend, str) else None
+    if parts is None or not 0 < int(parts[3]) < 1 << 16:
+        raise ConfigError(
+            f"backend {backend!r} is no address: it must be host:port, https://host:port or unix:/path"
+        )
+    return str(backend)

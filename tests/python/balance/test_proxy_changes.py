@@ -1,0 +1,232 @@
+"""Sessions stay where they are, and no request fails, while a proxy's backends and configuration change."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import os
+import signal
+import socket
+import ssl
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import pytest
+from waiting import TIMEOUT, eventually
+
+import coterie
+from coterie.__main__ import main
+from coterie.balance import Proxy, RoundRobin, Route
+
+
+class Named(BaseHTTPRequestHandler):
+    protocol_version, wbufsize = "HTTP/1.1", -1
+
+    def do_GET(self) -> None:
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        name = f"127.0.0.1:{self.server.server_port}".encode()
+        self.send_response(200)
+        self.send_header("Content-Length", str(len(name)))
+        self.end_headers()
+        self.wfile.write(name)
+
+    do_POST = do_GET  # noqa: N815 - the base class's name
+
+    def log_message(self, *_: Any) -> None:
+        pass
+
+
+@pytest.fixture
+def serve() -> Iterator[Any]:
+    """A function that starts a server which answers with its address, and returns that."""
+    with contextlib.ExitStack() as stack:
+
+        def start(tls: ssl.SSLContext | None = None) -> str:
+            server = stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Named))
+            if tls is not None:
+                server.socket = tls.wrap_socket(server.socket, server_side=True)
+            threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+            stack.callback(server.shutdown)
+            return f"127.0.0.1:{server.server_port}"
+
+        yield start
+
+
+@pytest.fixture
+def certificates(tmp_path: Path) -> Path:
+    assert main(["certs", str(tmp_path / "certs"), "one=one.test", "two=two.test"]) == 0
+    return tmp_path / "certs"
+
+
+class Session(contextlib.closing):
+    """A client that keeps its connection and its cookies."""
+
+    def __init__(self, address: str) -> None:
+        super().__init__(http.client.HTTPConnection(address, timeout=TIMEOUT))
+        self.cookies: dict[str, str] = {}
+
+    def __enter__(self) -> Any:
+        return self
+
+    def ask(self, path: str = "/") -> str:
+        cookies = "; ".join(f"{name}={value}" for name, value in self.cookies.items())
+        self.thing.request("POST", path, b"order", {"Cookie": cookies})
+        response = self.thing.getresponse()
+        if cookie := response.getheader("Set-Cookie"):
+            self.cookies.update([cookie.partition(";")[0].split("=")])
+        body = response.read().decode()
+        assert response.status == 200, body
+        return body
+
+
+@contextlib.contextmanager
+def command(*words: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
+    """Run the proxy with sockets as its outputs, as systemd does; yield it and its address."""
+    ours, theirs = socket.socketpair()
+    ours.settimeout(TIMEOUT)
+    words = (sys.executable, "-m", "coterie", "proxy", "--listen", "127.0.0.1:0", *words)
+    with (
+        ours,
+        theirs,
+        subprocess.Popen(words, stdout=theirs, stderr=theirs) as process,
+        ours.makefile() as output,
+    ):
+        process.output = output
+        try:
+            yield process, next(line for line in output if line.startswith("listens on")).split()[-1]
+        finally:
+            process.kill()
+
+
+def reloaded(process: Any) -> str:
+    process.send_signal(signal.SIGHUP)
+    return next(line for line in process.output if "its configuration" in line)
+
+
+@pytest.mark.slow
+def test_reloads_under_load_move_only_the_sessions_of_removed_backends(serve: Any, tmp_path: Path) -> None:
+    first, second, third, other = (serve() for _ in range(4))
+    config, is_over = tmp_path / "proxy.conf", threading.Event()
+    config.write_text(f"# the shop\n--to {first},{second}\n--sticky set-cookie:home --check /\n")
+    histories: list[list[str]] = [[] for _ in range(6)]
+
+    def shop(history: list[str]) -> None:
+        with Session(address) as session:
+            while not is_over.is_set():
+                history.append(session.ask())
+
+    def wait_for_requests() -> None:
+        before = list(map(len, histories))
+        eventually(
+            lambda: (
+                any(one.done() for one in runs)
+                or all(len(one) > count + 5 for one, count in zip(histories, before, strict=True))
+            )
+        )
+
+    with (
+        command("--config", str(config), "--policy", "round-robin") as (process, address),
+        ThreadPoolExecutor(6) as threads,
+    ):
+        with contextlib.ExitStack() as stack:
+            stack.callback(is_over.set)
+            eventually(lambda: len({stack.enter_context(Session(address)).ask() for _ in "ab"}) == 2)
+            runs = [threads.submit(shop, history) for history in histories]
+            for text, outcome in (
+                (f"--to {first},{second},{third} --route '/new={other} check=none'", "has reloaded"),
+                (f"--to {first} --to nonsense", "is no address"),
+                (f"--to {first} --requests 5", "--requests: a change needs a restart"),
+                (f"--to {first} --unknown", "keeps its configuration"),
+                (f"--to {second},{third} \\\n  --route /new={other}", "has reloaded"),
+            ):
+                wait_for_requests()
+                config.write_text(f"{text} --sticky set-cookie:home --check /")
+                assert outcome in reloaded(process)
+            wait_for_requests()
+            assert stack.enter_context(Session(address)).ask("/new") == other
+        for run in runs:
+            run.result()
+    moves = {tuple(dict.fromkeys(history)) for history in histories}
+    assert (second,) in moves
+    assert moves - {(second,)} <= {(first, second), (first, third)}
+    assert len(moves) > 1
+
+
+def test_each_route_has_a_cookie_that_other_proxies_understand(serve: Any) -> None:
+    shop, chat = [serve() for _ in range(3)], [serve() for _ in range(3)]
+    settings = {"routes": {"/chat": chat}, "sticky": "set-cookie:home"}
+    with Proxy("127.0.0.1:0", shop, **settings) as one, Session(one.address) as session:
+        homes = session.ask(), session.ask("/chat")
+        assert {(session.ask(), session.ask("/chat")) for _ in range(5)} == {homes}
+    with Proxy("127.0.0.1:0", RoundRobin(shop[::-1]), **settings) as other, Session(other.address) as again:
+        again.cookies = session.cookies
+        assert {(again.ask(), again.ask("/chat")) for _ in range(5)} == {homes}
+        again.cookies["home"] = "nonsense"
+        assert len({again.ask() for _ in range(5)}) == 1
+
+
+def test_a_reload_keeps_the_balancer_of_a_list_and_changes_nothing_after_an_error(serve: Any) -> None:
+    first, second = serve(), serve()
+    with Proxy("127.0.0.1:0", balancer := RoundRobin([first])) as proxy, Session(proxy.address) as session:
+        with pytest.raises(coterie.ConfigError, match="routes"):
+            proxy.reload([second], routes={"no route": [first]})
+        assert session.ask() == first
+        proxy.reload([second], routes={"/old": Route([first], check="/")})
+        assert (session.ask(), session.ask("/old"), proxy.balancer) == (second, first, balancer)
+        assert proxy.stats().connections == 1
+    with pytest.raises(coterie.StoppedError):
+        proxy.reload([first])
+
+
+def test_listeners_with_and_without_tls_share_a_proxy(serve: Any, certificates: Path) -> None:
+    def files(name: str) -> dict[str, Path]:
+        return {"certificate": certificates / f"{name}.pem", "key": certificates / f"{name}-key.pem"}
+
+    def head(name: str) -> bytes:
+        context = ssl.create_default_context(cafile=certificates / "authority.pem")
+        plain = socket.create_connection(("127.0.0.1", int(proxy.address.rpartition(":")[2])), TIMEOUT)
+        with context.wrap_socket(plain, server_hostname=f"{name}.test") as secure:
+            secure.sendall(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
+            return secure.recv(4096)
+
+    listen, backends = ["127.0.0.1:0", "http://127.0.0.1:0"], [serve()]
+    with Proxy(listen, backends, sticky="set-cookie:home", **files("one")) as proxy:
+        with Session(proxy.addresses[1]) as session:
+            assert [session.ask()] == backends
+        assert b"; HttpOnly; SameSite=Lax; Secure\r\n" in head("one")
+        proxy.reload(backends, **files("two"))
+        assert head("two").startswith(b"HTTP/1.1 200 ")
+
+
+def test_a_backend_with_an_ip_address_is_verified_by_name_against_a_directory(
+    serve: Any, certificates: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificates / "one.pem", certificates / "one-key.pem")
+    backend, names = serve(context), []
+    context.sni_callback = lambda _socket, name, _context: names.append(name)
+    (certificates / "authority.pem").rename(certificates / "1a2b3c4d.0")
+    monkeypatch.setenv("SSL_CERT_DIR", os.pathsep.join(["/missing", str(certificates)]))
+    for name in ("one.test", "two.test"):
+        with (
+            Proxy("127.0.0.1:0", [f"https://{backend}"], server_name=name, connect_timeout=TIMEOUT) as proxy,
+            Session(proxy.address) as session,
+            pytest.raises(AssertionError, match="502") if name == "two.test" else contextlib.nullcontext(),
+        ):
+            assert session.ask() == backend
+    assert names[:2] == ["one.test", "two.test"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("target", ["-", "/dev/stdout", "/dev/stderr"])
+def test_the_access_log_reaches_a_socket(serve: Any, target: str) -> None:
+    with command("--to", serve(), "--access-log", target, "--timeout", "none") as (process, address):
+        with Session(address) as session:
+            session.ask("/page")
+        assert any('"POST /page HTTP/1.1" 200' in line for line in process.output)

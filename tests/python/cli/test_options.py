@@ -1,0 +1,96 @@
+"""No command drops the value of an option."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import inspect
+import math
+from collections.abc import Iterator
+from importlib import import_module
+from typing import Any
+
+import pytest
+
+from coterie.__main__ import main
+from coterie._cli import COMMANDS
+from coterie._cli._shared import Parser
+from coterie.balance import Proxy
+
+
+def options() -> Iterator[Any]:
+    for name in COMMANDS:
+        import_module(f"coterie._cli.{name.replace('-', '_')}").declare(command := Parser(prog=name))
+        parsers = [command]
+        for parser in parsers:
+            for action in parser._actions:
+                if isinstance(action, argparse._SubParsersAction):
+                    parsers += action.choices.values()
+                elif action.option_strings and action.nargs != 0:
+                    yield pytest.param(parser, action, id=f"{parser.prog} {action.option_strings[-1]}")
+
+
+@pytest.mark.parametrize(("parser", "action"), list(options()))
+def test_a_second_value_is_added_or_refused(parser: Any, action: Any) -> None:
+    args, option = argparse.Namespace(), action.option_strings[-1]
+    action(parser, args, ["first"], option)
+    with contextlib.suppress(argparse.ArgumentError):
+        action(parser, args, ["second"], option)
+        assert "second" in repr(getattr(args, action.dest))
+    assert "first" in repr(getattr(args, action.dest))
+
+
+# Each option of the proxy, with the options that it needs, and the argument that it gives.
+PROXY = {
+    "--listen http://127.0.0.1:2": ("listen", ["127.0.0.1:1", "http://127.0.0.1:2"]),
+    "--tcp": ("tcp", True),
+    "--timeout none": ("timeout", math.inf),
+    "--timeout 2": ("timeout", 2),
+    "--connect-timeout 2": ("connect_timeout", 2),
+    "--connections 2": ("connections", 2),
+    "--requests 2": ("requests", 2),
+    "--queue-timeout 2": ("queue_timeout", 2),
+    "--check /a": ("check", "/a"),
+    "--check-host a --check /": ("check_host", "a"),
+    "--check-status 204 --check /": ("check_status", 204),
+    "--check-failures 5 --check /": ("check_failures", 5),
+    "--check-successes 5 --check /": ("check_successes", 5),
+    "--buffer-requests": ("buffer_requests", True),
+    "--buffer-max 5": ("buffer_max", 5),
+    "--trusted-proxies a --trusted-proxies b": ("trusted_proxies", ["a", "b"]),
+    "--sticky set-cookie:a": ("sticky", "set-cookie:a"),
+    "--certificate a": ("certificate", "a"),
+    "--key a": ("key", "a"),
+    "--authorities a": ("authorities", "a"),
+    "--server-name a": ("server_name", "a"),
+    "--backend-alpn h2": ("backend_alpn", "h2"),
+    "--proxy-protocol": ("proxy_protocol", True),
+    "--send-proxy-protocol 2": ("send_proxy_protocol", 2),
+    "--access-log -": ("access_log", "-"),
+}
+
+
+@pytest.mark.parametrize("words", PROXY)
+def test_an_option_of_the_proxy_becomes_its_argument(words: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert {name for name, _ in PROXY.values()} | {"balancer", "routes"} == {
+        *inspect.signature(Proxy).parameters
+    }
+    given = {}
+
+    def refuse(_cls: type, **arguments: Any) -> None:
+        given.update(arguments)
+        raise KeyboardInterrupt
+
+    refuse.__signature__ = inspect.signature(Proxy.__new__)
+    monkeypatch.setattr(Proxy, "__new__", refuse)
+    monkeypatch.setattr("coterie._cli.proxy.log_to_stderr", lambda: None)
+    monkeypatch.setattr("coterie._cli.proxy._raise_descriptor_limit", lambda _: None)
+    assert main(["proxy", "--listen", "127.0.0.1:1", "--to", "https://127.0.0.1:3", *words.split()]) == 130
+    name, value = PROXY[words]
+    assert (given[name] if name in given else getattr(given["balancer"], name)) == value
+
+
+def test_a_repeated_option_is_refused_in_words(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit, match="2"):
+        main(["get", "key", "--timeout", "1", "--timeout", "2"])
+    assert "--timeout: it takes one value, but has two" in capsys.readouterr().err
