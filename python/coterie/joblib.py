@@ -335,6 +335,10 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             error_callback=lambda error: done((None, error)),
         )
 
+    def start_call(self) -> None:
+        """Begin a call of joblib. Its arguments may have changed since an earlier one."""
+        self._sent_once = self._sent_once and _SentOnce()
+
     def retrieve_result_callback(self, out: tuple[Any, BaseException | None]) -> Any:
         """Return the result of a call, or raise its exception."""
         value, error = out

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import operator
 import os
+import random
 import signal
-import traceback
 from pathlib import Path
 
 import dask
@@ -105,9 +107,35 @@ def test_a_client_says_what_it_cannot_send(client) -> None:
     with pytest.warns(RuntimeWarning, match="engine="):
         assert len(client.compute(bag.range(9, npartitions=3).groupby(lambda n: n % 2)).result()) == 2
     kept = client.persist(x + 1)
-    with pytest.raises(TypeError) as raised:  # Dask's error for whatever it cannot pickle
-        client.compute(kept[kept > 1.5])
-    assert "its own method" in "".join(traceback.format_exception(raised.value))
+    with pytest.raises(coterie.ConfigError, match="its own method"):
+        client.compute(kept[kept > 1.5]).result()
+
+
+def test_results_keep_their_order_among_those_of_dask(client) -> None:
+    mixed = [da.ones(2).sum(), dask.array.ones(4).sum(), bag.range(4, npartitions=2).sum(), da.ones(8).sum()]
+    assert client.gather(client.compute(mixed)) == [*dask.compute(*mixed, scheduler="sync")] == [2, 4, 6, 8]
+
+
+def test_delayed_objects_and_futures_mix_with_arrays(client) -> None:
+    for x in (on_workers(), client.persist(on_workers()), on_workers().persist(engine=client)):
+        assert dask.delayed(np.sum)(x).compute() == pytest.approx(VALUES.sum())
+        assert da.from_dask(dask.array.negative(x)).sum().compute(engine=client) == pytest.approx(
+            -VALUES.sum()
+        )
+    for value in (dask.delayed(np.ones)(3).persist(), dask.delayed(np.abs)(client.submit(np.ones, 3))):
+        assert (
+            da.from_delayed(value, (3,), float).sum().compute()
+            == bag.from_delayed([value]).sum().compute()
+            == 3
+        )
+    for factor in (client.submit(abs, -5.0), dask.delayed(abs)(-5.0)):
+        assert da.ones(4, chunks=2).map_blocks(np.multiply, factor, dtype=float).sum().compute() == 20
+
+
+def test_workers_write_a_persisted_dataset_to_netcdf(client, tmp_path: Path) -> None:
+    data = client.persist(xr.Dataset({"a": (("x", "y"), on_workers())}))
+    client.compute(data.to_netcdf(tmp_path / "a.nc", compute=False)).result()
+    assert (xr.load_dataset(tmp_path / "a.nc").a.values == VALUES).all()
 
 
 @pytest.mark.parametrize("how", ["engine", "use_engine", "client"])
@@ -164,6 +192,15 @@ def test_tasks_take_their_resources(client, annotates: bool) -> None:
         assert slots.compute(engine=client, **{} if annotates else options) == [0]
 
 
+def test_a_persisted_shuffle_that_cannot_be_repeated_raises(client) -> None:
+    groups = bag.range(6000, npartitions=12).groupby(lambda _: random.randrange(500))
+    kept = groups.pluck(1).flatten().persist(engine=client)
+    os.kill(min(client.run(os.getpid).values()), signal.SIGKILL)
+    with contextlib.suppress(coterie.WorkerDiedError):  # unless that worker had none of it
+        assert sorted(kept.compute()) == [*range(6000)]
+    client.wait_for_workers(2)
+
+
 def test_joblib_sends_an_argument_once_and_outlasts_a_worker(client, tmp_path: Path) -> None:
     def fit(samples, number, *, labels):
         if number == 5 and not (tmp_path / "died").exists():
@@ -180,6 +217,9 @@ def test_joblib_sends_an_argument_once_and_outlasts_a_worker(client, tmp_path: P
         results = joblib.Parallel(batch_size=1)(
             joblib.delayed(fit)(samples, number, labels=labels) for number in range(12)
         )
+    with joblib.parallel_config("coterie", engine=client), joblib.Parallel() as parallel:
+        for labels[0] in "ab":
+            assert parallel([joblib.delayed(operator.getitem)(labels, 0)]) == labels[:1]
     assert results == [(1, str(number)) for number in range(12)]
     frames = [frame for message in sent if "expr_ser" in message for frame in message["expr_ser"].frames]
     assert sum(memoryview(frame).nbytes for frame in frames) < 1.3 * samples.nbytes

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from coterie._engine.scope import chosen, is_client, task_options
+from coterie._engine.scope import chosen, default_client, is_client, task_options
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -27,9 +26,8 @@ def choose(engine: Any, scheduler: Any, home: Callable[[], Any]) -> Any:
     The arguments of the call decide. Without them, it is the cluster that `home` finds among the inputs, or else the
     engine of the enclosing `use_engine` block.
     """
-    if scheduler == "distributed" and "distributed" in sys.modules and engine is None:
-        with contextlib.suppress(ValueError):  # there is none
-            scheduler = sys.modules["distributed"].default_client()
+    if scheduler == "distributed" and engine is None:
+        scheduler = default_client() or scheduler
     if is_client(client := getattr(scheduler, "__self__", scheduler)):  # or its method `get`
         if engine is not None:
             raise ConfigError("scheduler= and engine= both say where to compute; give only one")

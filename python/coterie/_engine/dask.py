@@ -15,6 +15,7 @@ import pickle
 import pkgutil
 import sys
 import threading
+import time
 import uuid
 import warnings
 from collections import Counter
@@ -40,6 +41,8 @@ from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 _TIMEOUT = 20.0
 # Seconds that the workers of a new cluster on this machine may take to start.
 _STARTING = 60.0
+# Seconds between two searches for tasks that wait for a failed one.
+_ERROR_INTERVAL = 2.0
 # In bytes. A smaller shared argument is part of each task, which then need not wait for another worker.
 _SMALL = 1 << 14
 # Graphs hold only functions of Python itself, and bytes: a worker dies of a task that it cannot unpickle, and the
@@ -189,7 +192,7 @@ class DaskCluster(Cluster):
         self.address, self.is_ours = client.scheduler.address, len(ours) > 1
         # What the scheduler has been sent, and over which connection: a new one may lead to a new scheduler.
         self._sent: dict[str, tuple[Any, Any]] = {}
-        self._sending = threading.Lock()
+        self._sending, self._errors_due = threading.Lock(), time.monotonic() + _ERROR_INTERVAL
 
     @property
     def is_open(self) -> bool:
@@ -265,6 +268,10 @@ class DaskCluster(Cluster):
         if any(future.status != "finished" for future in futures):
             self.require_open()
             self._client.sync(_wait_briefly, futures)
+            if time.monotonic() > self._errors_due:
+                self._errors_due = time.monotonic() + _ERROR_INTERVAL
+                self._register(_Handlers.name, None, _Handlers)
+                self._client.sync(self._client.scheduler.coterie_pass_on_errors)
         for future in futures:
             if future.status in ("error", "cancelled"):
                 future.result()
@@ -329,9 +336,12 @@ class DaskCluster(Cluster):
             )
         if getattr(error, "reason", None) == "lost dependencies":
             return UnavailableError(f"the Dask cluster no longer has the input of a task. {PERSIST_AGAIN}")
-        if isinstance(error, (ImportError, AttributeError)):
-            return self._unfit_workers() or error
-        return error
+        # Dask says this of any stored result whose input has failed when it was computed again.
+        if str(error) == "Worker holding Actor was lost":
+            return WorkerDiedError(
+                f"a worker died, and its results could not be computed again. {PERSIST_AGAIN}"
+            )
+        return (isinstance(error, (ImportError, AttributeError)) and self._unfit_workers()) or error
 
     def _unfit_workers(self) -> ConfigError | None:
         """Return the error that names the workers without this program's versions, if there are any."""

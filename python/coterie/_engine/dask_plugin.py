@@ -15,7 +15,7 @@ _VALID = 3.0
 class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
     """Lets the scheduler answer more requests, and count the work that pools hold back."""
 
-    name, idempotent = "coterie-handlers", True
+    name, idempotent = "coterie-handlers-2", True
 
     def start(self, scheduler: Scheduler) -> None:  # type: ignore[override,unused-ignore]
         def run_once(key: Any) -> None:
@@ -45,5 +45,22 @@ class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
 
         scheduler.adaptive_target = scheduler.handlers["adaptive_target"] = adaptive_target  # type: ignore[method-assign,unused-ignore]
         scheduler.handlers.update(
-            coterie_run_once=run_once, coterie_unfinished=unfinished, coterie_ask_for=ask_for
+            coterie_run_once=run_once,
+            coterie_unfinished=unfinished,
+            coterie_ask_for=ask_for,
+            coterie_pass_on_errors=lambda: _pass_on_errors(scheduler),
         )
+
+
+def _pass_on_errors(scheduler: Any) -> None:
+    """Fail the tasks that wait for a failed one. Dask may leave them waiting if it failed after a worker's death."""
+    failed = [task for one in scheduler.erred_tasks if (task := scheduler.tasks.get(one.key))]
+    seen = set(failed)
+    for task in failed:
+        for other in list(task.dependents) if task.state == "erred" else ():
+            if other.state == "waiting":
+                other.exception_blame = task.exception_blame
+                scheduler.transitions({other.key: "erred"}, "coterie-dependency-erred")
+            if other not in seen:
+                seen.add(other)
+                failed.append(other)

@@ -14,6 +14,9 @@ from collections.abc import Iterator, Mapping
 from importlib import import_module
 from typing import Any
 
+from coterie._engine.scope import default_client, is_instance
+from coterie.exceptions import ConfigError
+
 
 class Layer(Mapping[Any, Any]):
     """Tasks by their keys, made when first needed: most callers only ask whether there are any."""
@@ -45,7 +48,13 @@ class Layer(Mapping[Any, Any]):
         return len(self._tasks)
 
     def __reduce__(self) -> Any:
-        tasks = self.remote() if "distributed" in sys.modules else ""
+        try:
+            tasks = self.remote() if "distributed" in sys.modules else ""
+        except ConfigError as error:  # Dask would report only that it cannot pickle the graph
+            own = (
+                key for key, task in self._tasks.items() if not is_instance(task, "distributed.client.Future")
+            )
+            return dict, (dict.fromkeys(own, (functools.partial(refuse, str(error)),)),)
         if not isinstance(tasks, str):
             return dict, (import_module("coterie._engine.dask").standalone(tasks),)
         if tasks:
@@ -62,7 +71,28 @@ def threaded_scheduler(_: object) -> Any:
     return import_module("dask.threaded").get
 
 
-def optimize(tasks: Any, keys: Any, **_: Any) -> Any:
-    """Drop the tasks that are not needed."""
-    wanted = list(import_module("dask.core").flatten(keys))
-    return import_module("dask.optimization").cull(dict(tasks), wanted)[0]
+def optimizer(_: object) -> Any:
+    """The optimizer of Dask's arrays. `dask.compute` returns the results for different optimizers in the wrong order."""
+    try:
+        return import_module("dask.array").Array.__dask_optimize__
+    except ImportError:  # bags work without NumPy
+        return import_module("dask.delayed").optimize
+
+
+def started(value: Any) -> Any:
+    """Return a future for a delayed object that needs futures, which only their cluster has; otherwise the object."""
+    is_delayed = (client := default_client()) is not None and is_instance(value, "dask.delayed.Delayed")
+    return client.compute(value) if is_delayed and needs_futures(value) else value
+
+
+def needs_futures(collection: Any) -> bool:
+    """Return whether the graph of one of Dask's collections needs values that only a cluster has."""
+    # The conversion drops the futures, which stand under their own keys.
+    graph = import_module("dask._task_spec").convert_legacy_graph(dict(collection.dask))
+    own = import_module("dask.core").flatten(collection.__dask_keys__())
+    return not {*own, *(key for task in graph.values() for key in task.dependencies)} <= graph.keys()
+
+
+def refuse(message: str) -> None:
+    """Raise `ConfigError`, as the task of work that Dask's client cannot send."""
+    raise ConfigError(message)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import sys
 from collections.abc import Mapping
 from contextvars import ContextVar
 from types import MappingProxyType
@@ -21,3 +23,10 @@ def is_client(thing: object) -> bool:
 def is_instance(thing: object, name: str) -> bool:
     """Whether an object has the class of this full name, whose module need not be imported."""
     return any(f"{kind.__module__}.{kind.__name__}" == name for kind in type(thing).__mro__)
+
+
+def default_client() -> Any:
+    """Return Dask's default client, or None."""
+    with contextlib.suppress(KeyError, ValueError):
+        return sys.modules["distributed"].default_client()
+    return None

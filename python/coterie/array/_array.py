@@ -675,7 +675,7 @@ class Array(base.BaseArray):
     __dask_postcompute__ = dask.postcompute
     __dask_postpersist__ = dask.postpersist
     __dask_scheduler__ = property(layers.threaded_scheduler)
-    __dask_optimize__ = staticmethod(layers.optimize)
+    __dask_optimize__ = property(layers.optimizer)
     dask = property(dask.tasks)  # the last line that needs the module
 
 

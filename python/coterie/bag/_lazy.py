@@ -60,7 +60,7 @@ class Lazy:
         return _rebuilt, (self,)
 
     __dask_scheduler__ = property(layers.threaded_scheduler)
-    __dask_optimize__ = staticmethod(layers.optimize)
+    __dask_optimize__ = property(layers.optimizer)
 
 
 class Item(Lazy):
@@ -201,16 +201,15 @@ def as_expression(value: Any) -> Any:
     if isinstance(value, Item):
         # A task of its own, so that it is computed once for all partitions.
         return call(each.only, once(call(as_tuple, *value._expressions)))
-    if is_instance(value, "distributed.client.Future"):
+    # Through dask, each of them would repeat the shuffle that they share.
+    if _is_dasks(value) and type(key := getattr(value, "key", None)) is str and key in _DELAYED:
+        return _DELAYED[key]._expressions[0]
+    if is_instance(value := layers.started(value), "distributed.client.Future"):
         from coterie._engine.graph import Handle  # noqa: PLC0415 - it loads slowly
 
         # The value stays on its cluster, as a persisted partition does.
         return Held(Handle(choice.opened(value.client), value))
-    if not _is_dasks(value):
-        return value
-    # Through dask, each of them would repeat the shuffle that they share.
-    item = _DELAYED.get(key) if type(key := getattr(value, "key", None)) is str else None
-    return call(_computed, value) if item is None else item._expressions[0]
+    return call(_computed, value) if _is_dasks(value) else value
 
 
 def _computed(value: Any) -> Any:

@@ -10,12 +10,14 @@ import collections
 import functools
 import math
 import operator
+import pickle
 import sys
 import threading
 import types
 import uuid
 import weakref
 from collections.abc import Callable, Sequence
+from importlib import import_module
 from itertools import pairwise
 from typing import Any, cast
 
@@ -23,7 +25,7 @@ import numpy as np
 
 from coterie._coterie import array_steps
 from coterie._engine import layers
-from coterie._engine.scope import is_instance
+from coterie._engine.scope import default_client, is_instance
 from coterie.array._core import calls, chunking, running
 from coterie.array._core.base import Array, from_node, is_same, map_arrays
 from coterie.array._core.homes import homes_of
@@ -94,9 +96,9 @@ def from_dask(x: Any) -> Array:
         return make(from_dask(ma.getdata(x)), from_dask(ma.getmaskarray(x)))
     if math.isnan(x.size):
         return promise(AwaitsElements(functools.partial(_unmasked, x), (), {}), x.chunks, x.dtype)
-    layer = getattr(x.dask.layers[x.name], "mapping", None)
-    if type(layer) is dict:  # as that of a persisted array
-        values = [layer.get((x.name, *block)) for block in np.ndindex(x.numblocks)]
+    if x.size and default_client() is not None and layers.needs_futures(x):
+        futures = x.persist().dask
+        values = [futures[x.name, *block] for block in np.ndindex(x.numblocks)]
         if (held := _on_cluster(values, x.chunks, x.dtype)) is not None:
             return held
     if not x.dtype.hasobject and any(_has_whole_task(layer) for layer in x.dask.layers.values()):
@@ -165,6 +167,7 @@ def from_delayed(value: Any, shape: Any, dtype: Any = None, meta: Any = None, na
     if dtype is None and meta is None:
         raise ValueError("from_delayed() needs the argument dtype=, as the object is not computed yet")
     kind = promised(meta.dtype if dtype is None else dtype, [meta])
+    value = layers.started(value)
     source = dask_tasks.Source(value) if hasattr(value, "dask") and hasattr(value, "key") else None
 
     def call(_block: Any, blocks: list[Any], /) -> Any:
@@ -299,6 +302,8 @@ class _Tasks(layers.Layer):
     def local(self) -> dict[Any, Any]:
         x, whole = self.array, _WHOLE + self._name
         tasks = {future.key: future for home in homes_of([x]) for future in home.futures}
+        if _is_with_default_client(x) and (planned := _chunk_tasks([x])) is not None:
+            return tasks | dict(import_module("coterie._engine.dask").standalone(planned))
         if x.npartitions == 1:
             return tasks | {(self._name, *(0,) * x.ndim): (_Task(x),)}
         cuts = [chunking.cuts(parts) for parts in x.chunks]
@@ -315,18 +320,32 @@ class _Tasks(layers.Layer):
         return "" if self.array._node is not None and self.array._node.is_memory else planned([self.array])
 
 
-def planned(arrays: Sequence[Array]) -> Any:
+def planned(arrays: Sequence[Array], *, may_write: bool = False) -> Any:
     """Return the tasks of arrays for Dask's workers, or the reason why this process has to compute them."""
-    from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - it loads the pool
-
-    engines = [home.engine for home in homes_of(arrays) if isinstance(home, cluster.Persisted)]
-    is_on_dask = [is_instance(one, "coterie._engine.dask.DaskCluster") for one in engines]
-    if all(is_on_dask) and (tasks := cluster.chunk_tasks(arrays, token)) is not None:
+    is_on_dask = [is_instance(one, "coterie._engine.dask.DaskCluster") for one in _holders(arrays)]
+    if all(is_on_dask) and (tasks := _chunk_tasks(arrays, may_write=may_write)) is not None:
         return tasks
     reason = "Dask's client cannot send this array to its workers"
     if any(is_on_dask):  # it could not fetch the elements now
         raise ConfigError(f"{reason}: compute it with its own method, which runs on their cluster")
     return f"{reason}, so this process computes it"
+
+
+def _chunk_tasks(arrays: Sequence[Array], *, may_write: bool = False) -> dict[Any, Any] | None:
+    from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - it loads the pool
+
+    return cluster.chunk_tasks(arrays, token, may_write=may_write)
+
+
+def _holders(arrays: Sequence[Array]) -> list[Any]:
+    """Return the engines on which inputs of arrays are persisted."""
+    return [home.engine for home in homes_of(arrays) if hasattr(home, "handles")]
+
+
+def _is_with_default_client(x: Array) -> bool:
+    """Whether an array has persisted inputs, and all are on the cluster where Dask computes by default."""
+    addresses = {getattr(one, "address", None) for one in _holders([x])}
+    return (client := default_client()) is not None and addresses == {client.scheduler.address}
 
 
 class _Task:
@@ -358,8 +377,18 @@ class _Task:
         return token(self._x), self._part
 
     def __reduce__(self) -> Any:
-        # A worker gets the elements: it may lack the files, and needs only a part of an array in memory.
+        from coterie.array._io import pickling  # noqa: PLC0415 - it loads the pool
+
+        # A worker gets the expression if it can compute that, and otherwise the elements.
+        x = self._x if self._part is None else self._x[self._part]
+        if default_client() is not None and (expression := pickling.expression(x)) is not None:
+            return functools.partial, (_computed_there, expression, self._part is not None)
         return functools.partial, (operator.getitem, [self._computed()], 0)
+
+
+def _computed_there(expression: bytes, is_part: bool) -> Any:
+    x = pickle.loads(expression)  # noqa: S301 - from the worker's client
+    return _Task(x, () if is_part else None)()
 
 
 def _part(cuts: list[list[int]], block: tuple[int, ...]) -> tuple[slice, ...]:

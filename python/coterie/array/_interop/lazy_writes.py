@@ -18,8 +18,10 @@ from coterie.array._interop.dask import planned
 class _Writes(Layer):
     """One task that computes the results of a lazy `store`."""
 
-    def __init__(self, arrays: Sequence[Array]) -> None:
+    def __init__(self, arrays: Sequence[Array], targets: Sequence[Any]) -> None:
         self.name, self.arrays = f"store-{uuid.uuid4()}", arrays
+        # With a distributed client, xarray closes a netCDF file after each write, under a lock of the whole cluster.
+        self._is_shared = all(getattr(getattr(one, "datastore", None), "autoclose", False) for one in targets)
 
     def local(self) -> dict[Any, Any]:
         return {self.name: (functools.partial(running.compute, *self.arrays),)}
@@ -27,7 +29,7 @@ class _Writes(Layer):
     def remote(self) -> Any:
         from coterie._engine.graph import Task  # noqa: PLC0415 - it loads the pool
 
-        tasks = planned(self.arrays)
+        tasks = planned(self.arrays, may_write=self._is_shared)
         return tasks if isinstance(tasks, str) else {self.name: Task("store", len, list(tasks.values()))}
 
 
@@ -47,9 +49,9 @@ class LazyWrite(Delayed):
         return Delayed(self.key, rest).compute(scheduler="sync")  # type: ignore[no-untyped-call]
 
 
-def delayed(written: Array | Sequence[Array]) -> Delayed:
+def delayed(written: Array | Sequence[Array], targets: Sequence[Any]) -> Delayed:
     """Return the results of a lazy `store` as one object."""
-    writes = _Writes([written] if isinstance(written, Array) else written)
+    writes = _Writes([written] if isinstance(written, Array) else written, targets)
     return Delayed(writes.name, writes.graph(writes.name))  # type: ignore[no-untyped-call]
 
 

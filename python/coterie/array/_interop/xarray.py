@@ -186,7 +186,7 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
             return written
         from coterie.array._interop import lazy_writes  # noqa: PLC0415 - it imports Dask, as xarray does now
 
-        return lazy_writes.delayed(written)
+        return lazy_writes.delayed(written, targets)
 
 
 def _ours(things: Any) -> list[Any]:

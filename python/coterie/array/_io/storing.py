@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import pickle
 import threading
@@ -241,7 +242,9 @@ def _region(source: Array, target: Any, region: Any) -> list[Any]:
 
 def _unlimited(target: Any) -> list[int]:
     """Return the axes along which a variable of a netCDF file grows when it is written to."""
-    with lock_of(target):
+    with lock_of(target), contextlib.ExitStack() as afterwards:
+        if getattr(getattr(target, "datastore", None), "autoclose", False):  # other processes write the file
+            afterwards.callback(target.datastore.close)
         if type(target).__module__.startswith("xarray.") and hasattr(target, "get_array"):
             target = target.get_array()
         elif type(target).__module__.startswith("xarray.") and hasattr(target, "get_variable"):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import functools
 import math
+import operator
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
@@ -140,6 +142,7 @@ def blockwise(
     >>> da.blockwise(np.add.outer, "ij", x, "i", x, "j", dtype=int).compute()[3]
     array([3, 4, 5, 6])
     """
+    args, kwargs = _fetched((args, kwargs))
     pairs = list(zip(args[::2], args[1::2], strict=True))
     pairs = [(elementwise.asarray(arg) if letters is not None else arg, letters) for arg, letters in pairs]
     lengths = lengths_of(pairs, align_arrays)
@@ -530,12 +533,22 @@ def map_blocks(
     array([-1.,  0.,  1., -1.,  0.,  1.])
     """
     # Dask's arrays are divided into their blocks, too.
+    args, kwargs = _fetched((args, kwargs))
     args = tuple(
         elementwise.asarray(arg).rechunk(arg.chunks) if type(arg).__module__ == "dask.array.core" else arg
         for arg in args
     )
     settings = {"dtype": dtype, "chunks": chunks, "drop_axis": drop_axis, "new_axis": new_axis, "meta": meta}
     return Plan(func, *args, enforce_ndim=enforce_ndim, **settings, **kwargs).array()
+
+
+def _fetched(arguments: Any) -> Any:
+    """Replace Dask's delayed objects and futures among arguments by their values, which Dask would pass."""
+    delayed = getattr(sys.modules.get("dask.delayed"), "Delayed", None)
+    future = getattr(sys.modules.get("distributed"), "Future", None)
+    for kind, method in ((delayed, "compute"), (future, "result")):
+        arguments = arguments if kind is None else map_arrays(operator.methodcaller(method), arguments, kind)
+    return arguments
 
 
 class _Chunked(NamedTuple):

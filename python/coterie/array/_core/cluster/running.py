@@ -114,12 +114,17 @@ def _as_piece(value: Any, check: Any, shape: tuple[int, ...], kind: str) -> list
     return [np.asarray(check(value, shape)).view(kind)]
 
 
-def chunk_tasks(arrays: Sequence[Array], name: Callable[[Array], str]) -> dict[Any, Task] | None:
-    """Return a task for each of Dask's keys of arrays; None if that needs work in this process."""
+def chunk_tasks(
+    arrays: Sequence[Array], name: Callable[[Array], str], *, may_write: bool
+) -> dict[Any, Task] | None:
+    """Return a task for each of Dask's keys of arrays; None if that needs work in this process.
+
+    With `may_write`, the workers can write to every target.
+    """
     if any(array._node is None for array in arrays):
         return None
     recorded, results = array_steps([calls.node(array) for array in arrays])
-    marks = ("stays_here", "is_nested")
+    marks = ["is_nested"] if may_write else ["is_nested", "stays_here"]
     if any(kind == "call" and hasattr(args[0], mark) for kind, args in recorded for mark in marks):
         return None
     expressions = Steps(recorded, results, _ANY_SIZE)
