@@ -31,6 +31,7 @@
 #   __main__
 #   _cli  ml                                                      the commands; estimators on arrays
 #   aio  array  bag  client  joblib  metrics  tasks  testing  textbook
+#   _engine                                                       where work runs; graphs on Dask and Ray
 #   _cluster  _pool  balance  check  sim
 #   ring
 #   _base  raft                                                   `_base`: sizes, types, addresses, durable writes

@@ -207,7 +207,7 @@ class _SentOnce:
         return batch
 
     def _sent(self, argument: Any) -> Any:
-        from coterie._pool.remote.core import Pickle  # noqa: PLC0415 - few need it
+        from coterie._engine.pool_core import Pickle  # noqa: PLC0415 - few need it
 
         if (kept := self._kept.pop(id(argument), None)) is None:
             try:
@@ -329,8 +329,13 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         done = callback or (lambda _: None)
         if self._files is not None:
             func = _Call(func, self._files)
+        # Only among a call's arguments does the pool find the pickles that it sends once.
+        function, args = (
+            (func, []) if self._sent_once is None else (operator.call, [self._sent_once.changed(func)])
+        )
         return self._pool.apply_async(
-            *((func,) if self._sent_once is None else (operator.call, [self._sent_once.changed(func)])),
+            function,
+            args,
             callback=lambda value: done((value, None)),
             error_callback=lambda error: done((None, error)),
         )

@@ -26,10 +26,9 @@ from waiting import eventually, is_running
 
 import coterie
 import coterie.joblib
-from coterie._engine import tasks
+from coterie._engine import pool_chunks, tasks
 from coterie._engine.engines import open_engine
 from coterie._engine.graph import Task
-from coterie._pool.remote import chunks
 
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(120)]
 
@@ -114,7 +113,7 @@ def test_pools_do_not_share_the_globals_of_an_imported_module(threaded: Any) -> 
     ):
         maps = [pool.map_async(read_factor, range(8), 1) for pool in (twos, threes, plain)]
         assert [set(each.get(60)) for each in maps] == [{2}, {3}, {1}]
-        states = [weakref.ref(state) for state in chunks._states.values() if state.is_ready]
+        states = [weakref.ref(state) for state in pool_chunks._states.values() if state.is_ready]
     eventually(lambda: [state() for state in states] == [None, None])
 
 

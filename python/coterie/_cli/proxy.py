@@ -166,10 +166,8 @@ class _Running:
                     raise ConfigError(f"{name}: a change needs a restart")
             if self._args.certificate and not args.certificate:
                 raise ConfigError("certificate: its removal needs a restart")
-            present = (
-                {**self.proxy.routes, None: self.proxy.balancer} if _policy(args) == self._policy else {}
-            )
-            default, routes = self._routes(args, present)
+            present = dict([*self.proxy.routes.items(), (None, self.proxy.balancer)])
+            default, routes = self._routes(args, present if _policy(args) == self._policy else {})
             self.proxy.reload(default, routes=routes, certificate=args.certificate, key=args.key)
         except (CoterieError, OSError, SystemExit) as error:
             cause = "see the error above" if isinstance(error, SystemExit) else str(error)

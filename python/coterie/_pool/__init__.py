@@ -8,7 +8,6 @@
 - `forks.py`, `native_threads.py`: whether this process can be forked; `starters/choice.py` acts on the answer.
 - `relay.py`, `seeds.py`, `limits.py`, `cpus.py`: output, random numbers and numeric threads of tasks; the number of CPUs.
 - `notebooks.py`: which cell of a notebook runs; each gets workers of its own.
-- `remote/`: workers on a Dask or Ray cluster, which `coterie._engine` connects to.
 - `unsupported.py`: placeholders on systems other than Linux and macOS.
 """
 

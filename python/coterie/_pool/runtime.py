@@ -11,6 +11,7 @@ import time
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from importlib import import_module
 from multiprocessing import util
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Protocol, cast
@@ -29,8 +30,8 @@ from coterie.exceptions import ConfigError, TaskError, WorkerDiedError
 
 if TYPE_CHECKING:
     # Imported only where they are used: they take longer to load than a worker takes to start.
+    from coterie._engine.pool_core import RemoteCore
     from coterie._pool.lazy import Feed
-    from coterie._pool.remote.core import RemoteCore
 
 # How many recently used functions stay defined in the workers, so that repeated single calls need not resend
 # them.
@@ -71,9 +72,8 @@ class Runtime:
         self.host = host = Host(self)
         self.cluster: RemoteCore | None = None
         if engine is not None:
-            from coterie._pool.remote.core import RemoteCore  # noqa: PLC0415 - few need one
-
-            self.cluster = RemoteCore(host.notify, options)
+            # The engines build on the pool, so their core is a plugin that is loaded by name.
+            self.cluster = import_module("coterie._engine.pool_core").RemoteCore(host.notify, options)
         processes = processes or (cpus.available() if self.cluster is None else self.cluster.size)
         self.new_map: Callable[..., Any] = PoolMap if self.cluster is None else self.cluster.new_map
         # Numbers the pool's calls, so that with a seed the same program draws the same random numbers.

@@ -384,10 +384,10 @@ class Proxy(_coterie.Proxy):
         files = _certificate(certificate, key) or self._settings.certificate
         if files and not self._settings.certificate:
             raise ConfigError("certificate: a proxy that has started without TLS needs a restart for it")
-        present, updates = {**self.routes, None: self.balancer}, list[tuple[Balancer[str], list[str]]]()
+        updates = list[tuple[Balancer[str], list[str]]]()
 
         def reusing(name: str | None, backends: Backends) -> Route:
-            route, kept = as_route(backends), present.get(name)
+            route, kept = as_route(backends), self.balancer if name is None else self.routes.get(name)
             if kept is None or kept._source is not None or not isinstance(route.backends, (list, tuple)):  # noqa: SLF001 - the same package
                 return route
             updates.append((kept, [*dict.fromkeys(map(checked_backend, route.backends))]))
@@ -502,7 +502,9 @@ def _networks(proxies: Iterable[str]) -> list[tuple[str, int]]:
     return [(str(network.network_address), network.prefixlen) for network in networks]
 
 
-def _listener(listen: str, settings: _Settings) -> tuple[str, int, bool]:
+def _listener(
+    listen: str, settings: _Settings
+) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int, bool]:
     """Return the IP address and the port of a listener, and whether it does without TLS."""
     parts = re.fullmatch(r"(?:(https?)://)?\[?(.*?)\]?:([0-9]{1,5})", str(listen))
     if parts is None or int(parts[3]) >= 1 << 16:
@@ -514,4 +516,4 @@ def _listener(listen: str, settings: _Settings) -> tuple[str, int, bool]:
         ip = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0][4][0]
     except OSError as error:
         raise ConfigError(f"listen: the host of {listen!r} is unknown ({error.strerror})") from None
-    return str(ip), port, parts[1] == "http"
+    return ipaddress.ip_address(ip), port, parts[1] == "http"

@@ -21,7 +21,7 @@ from contextvars import ContextVar, copy_context
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from coterie._engine import clusters
+from coterie._engine import clusters, pool_chunks
 from coterie._engine.clusters import Cluster
 from coterie._engine.engines import open_engine
 from coterie._engine.graph import Handle, Task
@@ -29,7 +29,6 @@ from coterie._engine.tasks import Parcel, opened, packed, size_of
 from coterie._pool import seeds
 from coterie._pool.functions import CallStyle, Dumper
 from coterie._pool.host import Host
-from coterie._pool.remote import chunks
 from coterie._pool.starters import Starter
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
@@ -56,7 +55,7 @@ class Pickle:
 
     def __reduce__(self) -> Any:
         _arguments.get().append(self)
-        return chunks.argument, (len(_arguments.get()) - 1,)
+        return pool_chunks.argument, (len(_arguments.get()) - 1,)
 
     def argument(self, engine: Cluster) -> bytes | Handle:
         """Return what to give to a task. The result of a task, unlike scattered data, survives its worker."""
@@ -269,7 +268,7 @@ class RemoteCore(Starter):
                 self._initializer and self._initializer.argument(engine),
             )
             arguments = [one.argument(engine) for one in chunk.arguments]
-            task = Task(name, chunks.run, *pool, definition.argument(engine), style, parcel, arguments)
+            task = Task(name, pool_chunks.run, *pool, definition.argument(engine), style, parcel, arguments)
             chunk.future = engine.submit(task, options.resources or {})
         except Exception as error:  # noqa: BLE001 - it belongs to the items
             self._deliver(chunk, [(True, error)] * chunk.count)
@@ -360,7 +359,7 @@ class RemoteCore(Starter):
         """Free this pool's state on the workers, and release the cluster."""
         engine = vars(self).pop("engine", None)
         if engine is not None and self._initializer is not None:
-            engine.on_workers(chunks.forget, self._id)
+            engine.on_workers(pool_chunks.forget, self._id)
         self.running.clear()
         self._initializer = self._options.engine = None
 

@@ -1,1 +1,0 @@
-"""Pools whose tasks run on a Dask or Ray cluster."""
