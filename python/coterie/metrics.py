@@ -424,7 +424,7 @@ def _is_active(backend: Any) -> bool:
 
 
 def _proxy(proxy: Proxy, name: str) -> Iterator[_Metric]:
-    """Return the figures of a proxy, and those of its balancer with the same name."""
+    """Return the figures of a proxy, those of its balancer with the same name, and those of its routes."""
     proxy_stats = proxy.stats()
     gauge, counter = partial(_gauge, proxy=name), partial(_counter, proxy=name)
     yield counter("coterie_proxy_connections", "Connections of clients.", proxy_stats.connections)
@@ -436,6 +436,8 @@ def _proxy(proxy: Proxy, name: str) -> Iterator[_Metric]:
     )
     yield counter("coterie_proxy_refused", "Requests that no backend answered.", proxy_stats.refused)
     yield from _balancer(proxy.balancer, name)
+    for route, balancer in proxy.routes.items():
+        yield from _balancer(balancer, f"{name} {route}")
 
 
 def _process() -> Iterator[_Metric]:

@@ -124,18 +124,27 @@ def _configured(args: argparse.Namespace) -> argparse.Namespace:
     command = args.commands["proxy"]
     if args.config is not None:
         try:
-            lines = Path(args.config).read_text(encoding="utf-8-sig").replace("\\\n", " ")
-            words = shlex.split(lines, comments=True)
-        except ValueError as error:
-            raise ConfigError(f"config: {args.config} must have options in UTF-8: {error}") from None
+            text = Path(args.config).read_text(encoding="utf-8-sig").replace("\\\n", " ")
+        except UnicodeError:
+            raise ConfigError(f"config: {args.config} is not a text in UTF-8") from None
+        words = [word for line in text.splitlines() for word in _words(line)]
         args = command.parse_args(
             [*words, *args.command_line], argparse.Namespace(command_line=args.command_line)
         )
     if args.to is None:
         command.error("the following arguments are required: --to")
+    args.timeout = args.timeout or (3600.0 if args.tcp else 60.0)  # so that naming the default is no change
     if args.listen is None:
         raise ConfigError("listen: it is missing; name the address for clients, such as 127.0.0.1:8000")
     return args
+
+
+def _words(line: str) -> list[str]:
+    """Split a line as a shell does, where only a word that starts with # begins a comment."""
+    try:
+        return shlex.split(re.sub(r"""('[^']*'|"(?:\\.|[^"\\])*")|(?<!\S)#.*""", r"\1", line))
+    except ValueError as error:
+        raise ConfigError(f"config: {str(error).lower()} in the line {line!r}") from None
 
 
 class _Running:
@@ -167,8 +176,10 @@ class _Running:
             if self._args.certificate and not args.certificate:
                 raise ConfigError("certificate: its removal needs a restart")
             present = dict([*self.proxy.routes.items(), (None, self.proxy.balancer)])
-            default, routes = self._routes(args, present if _policy(args) == self._policy else {})
-            self.proxy.reload(default, routes=routes, certificate=args.certificate, key=args.key)
+            # The present balancers are updated even if the policy changes, because requests may be waiting in them.
+            for kept in [present] if _policy(args) == self._policy else [present, {}]:
+                default, routes = self._routes(args, kept)
+                self.proxy.reload(default, routes=routes, certificate=args.certificate, key=args.key)
         except (CoterieError, OSError, SystemExit) as error:
             cause = "see the error above" if isinstance(error, SystemExit) else str(error)
             _log.error("keeps its configuration: %s", with_options(cause, self._args.commands["proxy"]))
@@ -187,7 +198,9 @@ class _Running:
             name, _, rest = text.partition("=")
             backends, *words = re.split(r"\s+(?=[a-z-]+=)", rest.strip())
             texts.setdefault(name, []).append(backends)
-            checks.setdefault(name, {}).update(map(_route_option, words))
+            own = checks.setdefault(name, {})
+            if any(own.setdefault(option, value) != value for option, value in map(_route_option, words)):
+                raise ConfigError(f"routes: an option of {name} has two values")
         _check(args, [each for some in texts.values() for each in some])
         common = {name: getattr(args, name) for name in CHECK_SETTINGS}
         has_check = args.check or any(own.get("check") for own in checks.values())
@@ -323,8 +336,10 @@ def _check(args: argparse.Namespace, backends: list[str]) -> None:
         raise ConfigError(
             "--secret-file and --tls-… are for a cluster, as in --to coterie://HOST:PORT/NAME; clients get --certificate"
         )
+    if args.server_name and not any(re.match(r"https://(\[|[\d.]+:)", each) for each in _split(backends)):
+        raise ConfigError("server_name: it is for https:// backends with an IP address, and there is none")
     if not any(each.startswith("https://") for each in _split(backends)):
-        for name in ("authorities", "server_name", "backend_alpn"):
+        for name in ("authorities", "backend_alpn"):
             if getattr(args, name):
                 raise ConfigError(f"{name}: it is for backends with https:// addresses, and there is none")
 

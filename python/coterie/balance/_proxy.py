@@ -10,6 +10,7 @@ import re
 import socket
 import ssl
 import time
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
@@ -150,12 +151,12 @@ class Proxy(_coterie.Proxy):
         Maximum number of open client connections. At the limit, a new client replaces the HTTP connection that has been
         idle longest, if that is at least a second. Otherwise the new client waits, and the next response closes its connection.
     requests : int, optional
-        Maximum number of open requests for each backend. By default there is no limit.
+        Maximum number of open requests for each backend of a route. By default there is no limit.
     queue_timeout : float, default 5.0
         Seconds that a request waits if all healthy backends have reached `requests`. Then it gets status 503.
     check : str, optional
         Path that healthy backends answer with a status below 400, such as ``/health`` (not with `tcp`). The proxy requests it
-        from every backend each second, and from a failing backend five times a second. The response must begin within 2 seconds,
+        from every backend each second, and from one that is down five times a second. The response must begin within 2 seconds,
         or within `connect_timeout` if that is longer. A new backend gets no requests until it has passed once, and requests
         wait for that check if there is no other backend. A backend that is removed and added again is new.
     check_host : str, optional
@@ -370,7 +371,7 @@ class Proxy(_coterie.Proxy):
         """Replace all backends and routes, and read the certificate and the authorities again. No connection is closed.
 
         The arguments are those of the class; without `certificate`, the present files stay in use. A list of addresses
-        updates the route's present balancer, so the backends that stay keep their health and their connections. After an
+        updates the route's present balancer, unless that is shared, so the backends that stay keep their health and their connections. After an
         error, the backends and routes are unchanged.
 
         Examples
@@ -385,10 +386,18 @@ class Proxy(_coterie.Proxy):
         if files and not self._settings.certificate:
             raise ConfigError("certificate: a proxy that has started without TLS needs a restart for it")
         updates = list[tuple[Balancer[str], list[str]]]()
+        # A balancer that another route has, or gets, must not change.
+        given = [as_route(each).backends for each in (balancer, *(routes or {}).values())]
+        uses = Counter(map(id, (self.balancer, *self.routes.values(), *given)))
 
         def reusing(name: str | None, backends: Backends) -> Route:
             route, kept = as_route(backends), self.balancer if name is None else self.routes.get(name)
-            if kept is None or kept._source is not None or not isinstance(route.backends, (list, tuple)):  # noqa: SLF001 - the same package
+            if (
+                kept is None
+                or uses[id(kept)] > 1
+                or kept._source is not None
+                or not isinstance(route.backends, (list, tuple))
+            ):
                 return route
             updates.append((kept, [*dict.fromkeys(map(checked_backend, route.backends))]))
             return dataclasses.replace(route, backends=kept)

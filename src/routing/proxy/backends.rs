@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::addresses::{Addresses, Choice, session_id};
 use super::endpoints::{Backend, Dialer, Greeting, is_blameless, is_name};
 use super::stream::Stream;
-use super::{Failure, HealthCheck, Upstream, locked};
+use super::{Failure, HealthCheck, Throttle, Upstream, locked};
 use crate::routing::balance::{BackendIndex, RequestOutcome, cell};
 
 /// How often a backend that is down is checked.
@@ -57,6 +57,7 @@ pub(super) struct Backends {
     check: Option<HealthCheck>,
     dialer: Arc<Dialer>,
     lookup_due: Mutex<Instant>,
+    lookup_warnings: Throttle,
     is_checking: AtomicBool,
     /// Whether no route has these backends any more.
     pub(super) is_retired: AtomicBool,
@@ -91,6 +92,7 @@ impl Backends {
             addresses: Addresses::new(chooser),
             check,
             lookup_due: Mutex::new(Instant::now()),
+            lookup_warnings: Throttle::default(),
             is_checking: AtomicBool::new(false),
             is_retired: AtomicBool::new(false),
             dialer: Arc::clone(dialer),
@@ -106,6 +108,19 @@ impl Backends {
     /// Returns whether these are the backends of an upstream, so that a new route can keep what is known about them.
     pub(super) fn are(&self, upstream: &Upstream) -> bool {
         self.addresses.chooser.identity() == upstream.chooser.identity() && self.check == upstream.check
+    }
+
+    /// Has the names looked up in the next round.
+    pub(super) fn expire_lookups(&self) {
+        *locked(&self.lookup_due) = Instant::now();
+    }
+
+    /// Returns whether the backend that the proxy's cookie names is in service, and not down.
+    pub(super) fn keeps_session(&self, id: u64) -> bool {
+        self.addresses
+            .all()
+            .iter()
+            .any(|(slot, address)| session_id(address) == id && !self.has(*slot, Doubt::Down))
     }
 
     /// Chooses a backend for a request, and connects to it or takes an idle connection. While the request waits for a
@@ -197,7 +212,13 @@ impl Backends {
             for name in self.addresses.chooser.addresses().into_iter().filter(|(_, address)| is_name(address))
             {
                 let backends = Arc::clone(self);
-                tokio::spawn(async move { backends.addresses.look_up(&name, LOOKUP_INTERVAL).await });
+                tokio::spawn(async move {
+                    if let Err(error) = backends.addresses.look_up(&name, LOOKUP_INTERVAL).await
+                        && backends.lookup_warnings.allows()
+                    {
+                        tracing::warn!(target: "coterie::proxy", "cannot look up {}, so its last addresses stay: {error}", name.1);
+                    }
+                });
             }
         }
         let in_service: BTreeMap<_, _> = self.addresses.all().into_iter().collect();
@@ -323,6 +344,17 @@ impl Backends {
         let pick = |also: &[BackendIndex], ejected| {
             self.addresses.pick(key, &[failed, full, &new[..], also].concat(), ejected)
         };
+        // A key waits for the first check of its own backend. Otherwise its session would move twice.
+        if self.addresses.chooser.uses_keys()
+            && new.iter().any(|slot| !down.contains(slot))
+            && let Ok(own) = self.addresses.pick(key, &[failed, full, &down[..], &hung[..]].concat(), false)
+        {
+            if !new.contains(&own.0) {
+                return Ok(own);
+            }
+            self.addresses.done(own.0, RequestOutcome::Abandoned(Duration::ZERO));
+            return Err("the backend of the session awaits its first health check".to_owned());
+        }
         let mut choice = pick(&[&down[..], &hung[..]].concat(), false);
         if choice.is_ok() || full.iter().any(|slot| !down.contains(slot) && !hung.contains(slot)) {
             return choice;
@@ -400,6 +432,7 @@ impl Backends {
         }
         let backends = Arc::clone(self);
         if doubt == Doubt::Down {
+            self.expire_lookups(); // its name may have moved
             tracing::warn!(
                 target: "coterie::proxy",
                 "{address} is unhealthy ({error}); until it recovers, it gets requests only if no backend is healthy"

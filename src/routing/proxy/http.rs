@@ -21,7 +21,7 @@ use super::body::{Body, Recoding};
 use super::endpoints::{FRESH, Greeting, IDLE_MAX};
 use super::flow::{Alarm, Flow, FlowError, fill, tunnel};
 use super::head::{self, HEAD_MAX, Peer, RequestHead, ResponseHead};
-use super::routes::cookie;
+use super::routes::cookies;
 use super::spool::Spool;
 use super::stream::{LARGE, SMALL, Stream, StreamBuffer};
 use super::{Counted, Failure, ProxyState};
@@ -165,8 +165,11 @@ impl Conversation<'_> {
         let _open = state.begin_request();
         (self.newcomer, self.is_unlogged, self.progress) = (None, true, Progress::default());
         let route = state.route_for(Some((&request, head)));
-        let pinned =
-            route.cookie.as_deref().and_then(|name| u64::from_str_radix(&cookie(head, name)?, 16).ok());
+        // Browsers send the cookies of longer paths first, and the proxy's own has the shortest.
+        let pinned = route
+            .cookie
+            .as_deref()
+            .and_then(|name| u64::from_str_radix(&cookies(head, name).last()?, 16).ok());
         if self.peer.is_trusted() {
             self.origin = state.settings().trusted_proxies.as_ref().and_then(|proxies| proxies.client(head));
         }
@@ -183,7 +186,7 @@ impl Conversation<'_> {
         let (mut response, mut attempt) = self.ask(&request, upload, &route.backends, (&key, pinned)).await?;
         if let Some(name) = &route.cookie
             && let id = session_id(attempt.open.address())
-            && pinned != Some(id)
+            && !pinned.is_some_and(|own| own == id || route.backends.keeps_session(own))
         {
             let secure = if self.peer.is_encrypted() { "; Secure" } else { "" };
             let field = format!("Set-Cookie: {name}={id:016x}; Path=/; HttpOnly; SameSite=Lax{secure}\r\n");

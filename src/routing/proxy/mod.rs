@@ -331,6 +331,7 @@ impl ProxyState {
         for Route { backends, .. } in old.iter().map(Arc::as_ref) {
             let is_kept = routes.iter().any(|route| Arc::ptr_eq(&route.backends, backends));
             backends.is_retired.store(!is_kept, Ordering::Relaxed);
+            backends.expire_lookups();
         }
     }
 

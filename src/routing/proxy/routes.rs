@@ -82,7 +82,7 @@ impl Stickiness {
     pub(super) fn key(&self, head: &[u8]) -> Option<String> {
         match self {
             Self::Header(name) => text(values(head, name).next()?),
-            Self::Cookie(name) => cookie(head, name),
+            Self::Cookie(name) => cookies(head, name).next(),
             Self::OwnCookie(_) => None,
         }
     }
@@ -99,10 +99,10 @@ impl Stickiness {
     }
 }
 
-/// Returns the value of a request's cookie, unless it is empty.
-pub(super) fn cookie(head: &[u8], name: &str) -> Option<String> {
-    let mut cookies = values(head, "cookie").flat_map(|cookies| cookies.split(|&byte| byte == b';'));
-    text(cookies.find_map(|cookie| cookie.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="))?)
+/// Returns the values of a request's cookies of one name, except empty ones.
+pub(super) fn cookies<'a>(head: &'a [u8], name: &'a str) -> impl Iterator<Item = String> {
+    let all = values(head, "cookie").flat_map(|cookies| cookies.split(|&byte| byte == b';'));
+    all.filter_map(|cookie| text(cookie.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"=")?))
 }
 
 fn text(value: &[u8]) -> Option<String> {

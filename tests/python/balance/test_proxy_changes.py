@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import http.client
 import os
+import re
 import signal
 import socket
 import ssl
 import subprocess
 import sys
 import threading
+import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -19,10 +21,13 @@ from typing import Any
 
 import pytest
 from waiting import TIMEOUT, eventually
+from wire import OK, Wire, until, wire_fixture  # noqa: F401 - a fixture
 
 import coterie
+import coterie.metrics
 from coterie.__main__ import main
 from coterie.balance import Proxy, RoundRobin, Route
+from coterie.ring import Maglev
 
 
 class Named(BaseHTTPRequestHandler):
@@ -142,8 +147,11 @@ def test_reloads_under_load_move_only_the_sessions_of_removed_backends(serve: An
                 (f"--to {first},{second},{third} --route '/new={other} check=none'", "has reloaded"),
                 (f"--to {first} --to nonsense", "is no address"),
                 (f"--to {first} --requests 5", "--requests: a change needs a restart"),
+                (f"--to {first} --access-log a#1 --unknown", "see the error above"),
+                (f"--to '{first}", "no closing quotation in the line"),
+                (f"--to {first} --route '/a={first} check=/a check=none'", "has two values"),
                 (f"--to {first} --unknown", "keeps its configuration"),
-                (f"--to {second},{third} \\\n  --route /new={other}", "has reloaded"),
+                (f"--to {second},{third} --timeout 60 \\\n  --route /new={other}", "has reloaded"),
             ):
                 wait_for_requests()
                 config.write_text(f"{text} --sticky set-cookie:home --check /")
@@ -182,6 +190,46 @@ def test_a_reload_keeps_the_balancer_of_a_list_and_changes_nothing_after_an_erro
         assert proxy.stats().connections == 1
     with pytest.raises(coterie.StoppedError):
         proxy.reload([first])
+
+
+def test_a_reload_parts_routes_that_shared_a_balancer(serve: Any) -> None:
+    first, second = serve(), serve()
+    shared = RoundRobin([first])
+    with Proxy("127.0.0.1:0", shared, routes={"/r": shared}) as proxy, Session(proxy.address) as session:
+        proxy.reload([first], routes={"/r": [second]})
+        assert (session.ask(), session.ask("/r")) == (first, second)
+        with (
+            coterie.metrics.serve("127.0.0.1:0", proxy) as server,
+            urllib.request.urlopen(f"{server.url}/metrics") as page,
+        ):
+            text = page.read().decode()
+        assert ('balancer="Proxy /r"' in text, text.count("# TYPE coterie_balancer_picks")) == (True, 1)
+
+
+def test_a_hashed_session_waits_for_the_first_check_of_its_backend(wire: Wire, serve: Any) -> None:
+    backends = [serve(), wire.address]
+    key = next(key for key in map(str, range(99)) if Maglev(backends).get(key) == wire.address)
+    wire.start(lambda _: backends, check="/", sticky="header:Id", queue_timeout=TIMEOUT)
+    check, other = (
+        wire.accept(),
+        next(key for key in map(str, range(99)) if Maglev(backends).get(key) != wire.address),
+    )
+    until(wire.client(f"GET / HTTP/1.1\r\nHost: a\r\nId: {other}\r\n\r\n".encode()))
+    wire.client(f"GET /mine HTTP/1.1\r\nHost: a\r\nId: {key}\r\n\r\n".encode())
+    eventually(lambda: wire.proxy.stats().requests == 2)
+    check.sendall(OK)
+    while not until(backend := wire.accept()).startswith(b"GET /mine "):
+        backend.sendall(OK)
+
+
+def test_a_retry_does_not_move_a_session(wire: Wire, serve: Any) -> None:
+    wire.start(lambda own: RoundRobin([*own, serve()]), sticky="set-cookie:home")
+    client, backend = wire.ask()
+    backend.sendall(b"HTTP/1.0 204 -\r\n\r\n")
+    cookie = re.search(rb"home=\w+", until(client))[0]
+    client, backend = wire.ask(b"GET / HTTP/1.1\r\nHost: a\r\nCookie: home=1; %s\r\n\r\n" % cookie)
+    backend.close()
+    assert re.fullmatch(rb"HTTP/1.1 200 (?!.*Set-Cookie).*", until(client), re.DOTALL)
 
 
 def test_listeners_with_and_without_tls_share_a_proxy(serve: Any, certificates: Path) -> None:
