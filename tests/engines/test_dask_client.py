@@ -87,6 +87,8 @@ def test_a_persisted_dataset_stays_on_the_workers(client) -> None:
     kept = client.persist(data - data.mean("x"))
     assert len(distributed.wait(kept).done) == 8
     assert isinstance(kept.t.data, da.Array)
+    kept = client.persist(kept * 2)
+    assert client.submit(lambda x: x.shape, kept.t.data).result() == big.shape
     assert float(kept.t.std()) == pytest.approx(client.compute(kept.std()).result().t.item())
     assert traffic() - before < big.nbytes / 10
 
@@ -117,11 +119,14 @@ def test_results_keep_their_order_among_those_of_dask(client) -> None:
 
 
 def test_delayed_objects_and_futures_mix_with_arrays(client) -> None:
-    for x in (on_workers(), client.persist(on_workers()), on_workers().persist(engine=client)):
-        assert dask.delayed(np.sum)(x).compute() == pytest.approx(VALUES.sum())
+    small = VALUES[:200]  # a chunk of a larger NumPy array is computed here, and sent in place of that array
+    lazy = on_workers(small)
+    for x in (lazy, client.persist(lazy), lazy.persist(engine=client)):
+        assert dask.delayed(np.sum)(x).compute() == pytest.approx(small.sum())
         assert da.from_dask(dask.array.negative(x)).sum().compute(engine=client) == pytest.approx(
-            -VALUES.sum()
+            -small.sum()
         )
+    assert dask.delayed(np.sum)(da.from_array(VALUES, 100) + 1).compute() == pytest.approx((VALUES + 1).sum())
     for value in (dask.delayed(np.ones)(3).persist(), dask.delayed(np.abs)(client.submit(np.ones, 3))):
         assert (
             da.from_delayed(value, (3,), float).sum().compute()

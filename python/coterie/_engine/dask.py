@@ -31,7 +31,7 @@ from distributed.deploy.subprocess import SubprocessWorker
 from coterie._engine import dask_plugin, modules
 from coterie._engine.clusters import PERSIST_AGAIN, Cluster, kept, named
 from coterie._engine.graph import Handle, Output, Source, Task, call, calls, constant
-from coterie._engine.scope import task_options
+from coterie._engine.scope import is_submitting, task_options
 from coterie._engine.tasks import ENTRY, VERSIONS, failure_in, size_of, unfit
 from coterie._pool import cpus
 from coterie._pool.progress import INTERVAL, Watcher
@@ -197,6 +197,18 @@ class DaskCluster(Cluster):
     @property
     def is_open(self) -> bool:
         return super().is_open and self._client.status == "running"
+
+    def require_open(self) -> None:
+        super().require_open()
+        if is_submitting(self._client):
+            raise ConfigError(
+                "data on the cluster cannot be fetched while Dask's client sends a graph: compute it first"
+            )
+
+    def is_submitting(self) -> bool:
+        """Whether this thread is pickling a graph for any client of this cluster."""
+        clients = (one for one in list(distributed.Client._instances) if is_submitting(one))
+        return any(one.scheduler.address == self.address or one is self._client for one in clients)
 
     def _count(self) -> int:
         return sum(self._client.nthreads().values())

@@ -30,3 +30,8 @@ def default_client() -> Any:
     with contextlib.suppress(KeyError, ValueError):
         return sys.modules["distributed"].default_client()
     return None
+
+
+def is_submitting(client: Any) -> bool:
+    """Whether this thread is pickling a graph for a client. Its event loop may then be blocked, and answers nothing."""
+    return bool(client._refcount_lock._is_owned())

@@ -495,6 +495,8 @@ class Array(base.BaseArray):
     def __reduce__(self) -> Any:
         from coterie.array._io import pickling  # noqa: PLC0415 - it loads the pool
 
+        if (stand_in := dask.stand_in(self)) is not None:
+            return stand_in.__reduce__()
         if (expression := pickling.expression(self)) is not None:
             return _unpickled, (expression,)
         running.warn_of_pull([self], "a pickle of an array has its elements", {})

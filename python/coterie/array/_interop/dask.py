@@ -342,6 +342,17 @@ def _holders(arrays: Sequence[Array]) -> list[Any]:
     return [home.engine for home in homes_of(arrays) if hasattr(home, "handles")]
 
 
+def stand_in(x: Array) -> Any:
+    """Return Dask's array for one that Dask's client is pickling for the cluster that holds its inputs; otherwise None.
+
+    xarray puts its arrays into the graph beside their tasks, and nothing may be fetched at that moment.
+    """
+    if not any(hasattr(one, "is_submitting") and one.is_submitting() for one in _holders([x])):
+        return None
+    meta = np.ma.empty((0,) * x.ndim, x.dtype) if is_masked(x) else x._meta
+    return import_module("dask.array").Array(tasks(x), token(x), x.chunks, meta=meta)
+
+
 def _is_with_default_client(x: Array) -> bool:
     """Whether an array has persisted inputs, and all are on the cluster where Dask computes by default."""
     addresses = {getattr(one, "address", None) for one in _holders([x])}
