@@ -176,10 +176,8 @@ class _Running:
             if self._args.certificate and not args.certificate:
                 raise ConfigError("certificate: its removal needs a restart")
             present = dict([*self.proxy.routes.items(), (None, self.proxy.balancer)])
-            # The present balancers are updated even if the policy changes, because requests may be waiting in them.
-            for kept in [present] if _policy(args) == self._policy else [present, {}]:
-                default, routes = self._routes(args, kept)
-                self.proxy.reload(default, routes=routes, certificate=args.certificate, key=args.key)
+            default, routes = self._routes(args, present if _policy(args) == self._policy else {})
+            self.proxy.reload(default, routes=routes, certificate=args.certificate, key=args.key)
         except (CoterieError, OSError, SystemExit) as error:
             cause = "see the error above" if isinstance(error, SystemExit) else str(error)
             _log.error("keeps its configuration: %s", with_options(cause, self._args.commands["proxy"]))
@@ -332,7 +330,7 @@ def _check(args: argparse.Namespace, backends: list[str]) -> None:
         raise ConfigError(f"sticky: it needs --policy client, not {args.policy}")
     if any(map(_SERVICE.fullmatch, backends)):
         return
-    if any(trust(args).values()):
+    if args.secret_file or args.tls_certificate or args.tls_key or args.tls_authority:
         raise ConfigError(
             "--secret-file and --tls-… are for a cluster, as in --to coterie://HOST:PORT/NAME; clients get --certificate"
         )

@@ -225,8 +225,9 @@ class Proxy(_coterie.Proxy):
     Notes
     -----
     **Backends.** Each address of a host name has its own health, sessions and limit of `requests`. The balancer and the
-    statistics know only the name, whose share of the requests its addresses divide. If a lookup fails, the last addresses
-    stay. A backend that refuses a connection is down at once, and is tried again every 0.2 seconds.
+    statistics know only the name: its addresses divide its share of the requests, and :class:`Healthy` ejects them
+    together. If a lookup fails, the last addresses stay.
+    A backend that refuses a connection is down at once, and is tried again every 0.2 seconds.
     A backend that passes `check` is always
     preferred to one that does not, even after a timeout or an ejection by :class:`Healthy`. If a service lists an invalid
     address, the proxy logs a warning and skips it.
@@ -392,12 +393,9 @@ class Proxy(_coterie.Proxy):
 
         def reusing(name: str | None, backends: Backends) -> Route:
             route, kept = as_route(backends), self.balancer if name is None else self.routes.get(name)
-            if (
-                kept is None
-                or uses[id(kept)] > 1
-                or kept._source is not None
-                or not isinstance(route.backends, (list, tuple))
-            ):
+            if kept is None or uses[id(kept)] > 1 or kept._source is not None:  # noqa: SLF001 - the same package
+                return route
+            if not isinstance(route.backends, (list, tuple)):
                 return route
             updates.append((kept, [*dict.fromkeys(map(checked_backend, route.backends))]))
             return dataclasses.replace(route, backends=kept)

@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -59,8 +59,8 @@ pub(super) struct Backends {
     lookup_due: Mutex<Instant>,
     lookup_warnings: Throttle,
     is_checking: AtomicBool,
-    /// Whether no route has these backends any more.
-    pub(super) is_retired: AtomicBool,
+    /// Set when no route has these backends any more. It takes the requests that have no backend yet.
+    successor: OnceLock<Arc<Self>>,
     /// The backends that have been used, by slot.
     table: Mutex<Vec<Option<Arc<Backend>>>>,
     doubts: Mutex<Doubts>,
@@ -94,7 +94,7 @@ impl Backends {
             lookup_due: Mutex::new(Instant::now()),
             lookup_warnings: Throttle::default(),
             is_checking: AtomicBool::new(false),
-            is_retired: AtomicBool::new(false),
+            successor: OnceLock::new(),
             dialer: Arc::clone(dialer),
             table: Mutex::default(),
             doubts: Mutex::default(),
@@ -108,6 +108,11 @@ impl Backends {
     /// Returns whether these are the backends of an upstream, so that a new route can keep what is known about them.
     pub(super) fn are(&self, upstream: &Upstream) -> bool {
         self.addresses.chooser.identity() == upstream.chooser.identity() && self.check == upstream.check
+    }
+
+    pub(super) fn retire(&self, successor: &Arc<Self>) {
+        self.successor.get_or_init(|| Arc::clone(successor));
+        self.freed.notify_waiters();
     }
 
     /// Has the names looked up in the next round.
@@ -134,14 +139,21 @@ impl Backends {
         if self.budget.load(Ordering::Relaxed) < BUDGET_MAX {
             self.budget.fetch_add(INCOME, Ordering::Relaxed);
         }
-        let mut errors = Vec::new();
+        let (mut this, mut errors) = (self, Vec::new());
         loop {
-            let choice = match self.choose(demand) {
+            while let Some(successor) = this.successor.get() {
+                this = successor;
+                demand.failed.clear(); // these are slots of another balancer
+            }
+            let choice = match this.choose(demand) {
                 Ok(choice) => Ok(choice),
                 // The rare paths are boxed, so that they do not add to the memory of each connection.
-                Err(NoChoice { is_busy: true, .. }) => Box::pin(self.queue(demand, &mut has_left)).await,
+                Err(NoChoice { is_busy: true, .. }) => Box::pin(this.queue(demand, &mut has_left)).await,
                 Err(NoChoice { reason, .. }) => Err(Failure::new(503, reason)),
             };
+            if choice.is_err() && this.successor.get().is_some() {
+                continue;
+            }
             let (slot, address) = choice.map_err(|failure| {
                 if errors.is_empty() || failure.is_gone() {
                     failure
@@ -149,9 +161,9 @@ impl Backends {
                     Failure::new(502, errors.join("; "))
                 }
             })?;
-            let (backend, is_on_probation) = self.backend(slot, address);
+            let (backend, is_on_probation) = this.backend(slot, address);
             let mut open = OpenRequest {
-                backends: self,
+                backends: this,
                 slot,
                 backend,
                 began: Instant::now(),
@@ -169,13 +181,13 @@ impl Backends {
             let connection = match idle {
                 Some(connection) => Ok(connection),
                 None if is_name(open.address()) => {
-                    let Err(error) = Box::pin(self.probe(slot, &open.backend)).await else {
+                    let Err(error) = Box::pin(this.probe(slot, &open.backend)).await else {
                         open.excuse();
                         continue; // the next choice is one of its addresses
                     };
                     Err(error)
                 }
-                None => Box::pin(open.backend.connect(&self.dialer, demand.greeting)).await,
+                None => Box::pin(open.backend.connect(&this.dialer, demand.greeting)).await,
             };
             match connection {
                 Ok(stream) => return Ok((open, stream)),
@@ -186,7 +198,7 @@ impl Backends {
                 // Nothing was sent, so any request may go to the next backend, without cost to the budget.
                 Err(error) => {
                     open.end(RequestOutcome::Failed);
-                    self.avoid(slot, &open.backend, &error, Doubt::Down);
+                    this.avoid(slot, &open.backend, &error, Doubt::Down);
                     errors.push(format!("{}: {error}", open.address()));
                     demand.failed.push(slot);
                 }
@@ -395,6 +407,9 @@ impl Backends {
         let until = Instant::now() + self.dialer.settings.queue_timeout;
         loop {
             let mut freed = pin!(timeout_at(until, self.freed.notified()));
+            if self.successor.get().is_some() {
+                return Err(Failure::new(503, "the route was replaced"));
+            }
             match self.choose(demand) {
                 Ok(choice) => return Ok(choice),
                 Err(NoChoice { is_busy: false, reason }) => return Err(Failure::new(503, reason)),
@@ -481,7 +496,7 @@ impl Backends {
         let (address, mut successes) = (&backend.address, 0);
         // The task also ends when the backend was removed, which may never answer again.
         while successes < needed
-            && !self.is_retired.load(Ordering::Relaxed)
+            && self.successor.get().is_none()
             && self.addresses.all().iter().any(|(_, other)| Arc::ptr_eq(other, address))
         {
             if has_failed {

@@ -328,10 +328,12 @@ impl ProxyState {
             let cookie = self.settings().stickiness.as_ref().and_then(|sticky| sticky.own_cookie(&requests));
             routes.push(Arc::new(Route { requests, backends, cookie }));
         }
-        for Route { backends, .. } in old.iter().map(Arc::as_ref) {
+        for Route { requests: ProxyRoute { host, prefix }, backends, .. } in old.iter().map(Arc::as_ref) {
             let is_kept = routes.iter().any(|route| Arc::ptr_eq(&route.backends, backends));
-            backends.is_retired.store(!is_kept, Ordering::Relaxed);
-            backends.expire_lookups();
+            match routes.iter().find(|route| route.requests.matches(host.as_bytes(), prefix.as_bytes())) {
+                Some(heir) if !is_kept => backends.retire(&heir.backends),
+                _ => backends.expire_lookups(),
+            }
         }
     }
 

@@ -21,7 +21,7 @@ from typing import Any
 
 import pytest
 from waiting import TIMEOUT, eventually
-from wire import OK, Wire, until, wire_fixture  # noqa: F401 - a fixture
+from wire import GET, OK, Wire, until, wire_fixture  # noqa: F401 - a fixture
 
 import coterie
 import coterie.metrics
@@ -222,6 +222,16 @@ def test_a_hashed_session_waits_for_the_first_check_of_its_backend(wire: Wire, s
         backend.sendall(OK)
 
 
+@pytest.mark.parametrize("settings", [{"requests": 1}, {"check": "/"}])
+def test_a_waiting_request_goes_to_the_backends_of_a_reload(wire: Wire, serve: Any, settings: Any) -> None:
+    proxy = wire.start(queue_timeout=3600, **settings)
+    wire.ask()  # the backend is now full, or hangs in its first check
+    waiting = wire.client(GET)
+    eventually(lambda: proxy.stats().requests_open == 2)
+    proxy.reload(RoundRobin([serve()]))
+    assert until(waiting).startswith(b"HTTP/1.1 200 ")
+
+
 def test_a_retry_does_not_move_a_session(wire: Wire, serve: Any) -> None:
     wire.start(lambda own: RoundRobin([*own, serve()]), sticky="set-cookie:home")
     client, backend = wire.ask()
@@ -273,7 +283,8 @@ def test_a_backend_with_an_ip_address_is_verified_by_name_against_a_directory(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("target", ["-", "/dev/stdout", "/dev/stderr"])
-def test_the_access_log_reaches_a_socket(serve: Any, target: str) -> None:
+def test_the_access_log_reaches_a_socket(serve: Any, target: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COTERIE_SECRET", "a secret for other commands, which is no option")
     with command("--to", serve(), "--access-log", target, "--timeout", "none") as (process, address):
         with Session(address) as session:
             session.ask("/page")
