@@ -8,6 +8,7 @@ import logging
 import math
 import re
 import shutil
+import sys
 import textwrap
 from collections.abc import Sequence
 from typing import Any
@@ -30,7 +31,7 @@ _PYTHON_ADVICE = re.compile(r"pass it as `secret`; `connect` reads COTERIE_SECRE
 
 
 class Parser(argparse.ArgumentParser):
-    """Refuses a second value for an option that takes one. argparse would silently drop the first."""
+    """Warns of a second value for an option that takes one. It is no error, because scripts override options so."""
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
@@ -40,14 +41,16 @@ class Parser(argparse.ArgumentParser):
 class _Once(argparse.Action):
     def __call__(
         self,
-        _parser: argparse.ArgumentParser,
+        parser: argparse.ArgumentParser,
         args: argparse.Namespace,
         value: Any,
         option: str | None = None,
     ) -> None:
         given = vars(args).setdefault("given", {})
         if option is not None and given.setdefault(self.dest, value) != value:
-            raise argparse.ArgumentError(self, "it takes one value, but has two")
+            print(
+                f"{parser.prog}: warning: {option} takes one value, so only its last counts", file=sys.stderr
+            )
         setattr(args, self.dest, value)
 
 

@@ -1,9 +1,8 @@
-"""No command drops the value of an option."""
+"""No command silently drops the value of an option."""
 
 from __future__ import annotations
 
 import argparse
-import contextlib
 import inspect
 import math
 from collections.abc import Iterator
@@ -31,13 +30,15 @@ def options() -> Iterator[Any]:
 
 
 @pytest.mark.parametrize(("parser", "action"), list(options()))
-def test_a_second_value_is_added_or_refused(parser: Any, action: Any) -> None:
+def test_a_second_value_is_added_or_warned_of(
+    parser: Any, action: Any, capsys: pytest.CaptureFixture[str]
+) -> None:
     args, option = argparse.Namespace(), action.option_strings[-1]
     action(parser, args, ["first"], option)
-    with contextlib.suppress(argparse.ArgumentError):
-        action(parser, args, ["second"], option)
-        assert "second" in repr(getattr(args, action.dest))
-    assert "first" in repr(getattr(args, action.dest))
+    action(parser, args, ["second"], option)
+    kept = repr(getattr(args, action.dest))
+    assert "second" in kept
+    assert ("first" in kept) != (f"{option} takes one value" in capsys.readouterr().err)
 
 
 # Each option of the proxy, with the options that it needs, and the argument that it gives.
@@ -88,9 +89,3 @@ def test_an_option_of_the_proxy_becomes_its_argument(words: str, monkeypatch: py
     assert main(["proxy", "--listen", "127.0.0.1:1", "--to", "https://127.0.0.1:3", *words.split()]) == 130
     name, value = PROXY[words]
     assert (given[name] if name in given else getattr(given["balancer"], name)) == value
-
-
-def test_a_repeated_option_is_refused_in_words(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit, match="2"):
-        main(["get", "key", "--timeout", "1", "--timeout", "2"])
-    assert "--timeout: it takes one value, but has two" in capsys.readouterr().err
