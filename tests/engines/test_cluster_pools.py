@@ -33,6 +33,7 @@ from coterie._engine.graph import Task
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(120)]
 
 _LOCAL = {"host": "127.0.0.1", "protocol": "tcp", "dashboard_address": None, "processes": False}
+_LOCAL["scheduler_kwargs"] = {"dashboard_address": "127.0.0.1:0"}  # else it takes the port 8787
 factor = 1
 
 

@@ -30,6 +30,7 @@ VALUES = np.random.default_rng(0).random((600, 500))
 @pytest.fixture(scope="module")
 def client():
     settings = {"host": "127.0.0.1", "dashboard_address": None, "resources": {"slot": 1}}
+    settings["scheduler_kwargs"] = {"dashboard_address": "127.0.0.1:0"}  # else it takes the port 8787
     with distributed.Client(n_workers=2, threads_per_worker=1, **settings) as client:
         yield client
 
