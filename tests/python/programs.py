@@ -1,0 +1,34 @@
+"""Runs Python programs in processes of their own."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+
+def run_python(
+    *arguments: str | os.PathLike[str],
+    env: Mapping[str, str] | None = None,
+    timeout: float = 100,
+    **options: Any,
+) -> subprocess.CompletedProcess[str]:
+    """Run `python *arguments`, with `env` added to the environment. Other options go to `subprocess.run`."""
+    return subprocess.run(
+        [sys.executable, *arguments],
+        env={**os.environ, **(env or {})},
+        timeout=timeout,
+        capture_output=True,
+        text=True,
+        check=False,
+        **options,
+    )
+
+
+def output_of(*arguments: str | os.PathLike[str], **options: Any) -> str:
+    """Like `run_python`, but fail unless the program succeeds, and return its standard output."""
+    done = run_python(*arguments, **options)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
