@@ -34,15 +34,14 @@ CARGO ?= cargo
 CARGO_DENY ?= $(BIN)/cargo-deny
 # Directories are here, too, because their modification time changes when a file is removed.
 SOURCES := Cargo.toml Cargo.lock pyproject.toml README.md $(shell find src macros python -name __pycache__ -prune -o \
-	\( -type d -o -name '*.rs' -o -name '*.py' -o -name '*.pyi' -o -name py.typed -o -name 'page.*' \) -print)
+	\( -type d -o -name '*.rs' -o -name Cargo.toml -o -name '*.py' -o -name '*.pyi' -o -name py.typed -o -name 'page.*' \) -print)
 
 # The Python tests use the wheel if it is current, as it is after `make demo`. Otherwise they use the source tree, and
-# the build of the Rust tests includes the bindings, so that the crate is not compiled a second time.
+# the bindings are built on the crates that the Rust tests use.
 WHEEL_IS_CURRENT := $(shell test -e $(DIST)/.built && test -z "$$(find $(SOURCES) -prune -newer $(DIST)/.built)" && echo yes)
 PACKAGE := $(if $(WHEEL_IS_CURRENT),wheel,dev)
-WITHOUT_BINDINGS := array,member,pool
 # The planted bugs do nothing unless a test turns one on. The wheel has none.
-FEATURES := mutants,$(if $(WHEEL_IS_CURRENT),$(WITHOUT_BINDINGS),python)
+FEATURES := mutants
 
 # A target with `&` runs beside the following ones, because each of them uses one CPU for much of its time.
 TESTS := venv build-tests& set-up-tests build-tests $(PACKAGE) test-rust test-python test-faults
@@ -73,7 +72,7 @@ test-all: test ## then the slow tests, on the wheel
 
 .PHONY: dev
 dev: $(VENV)/.editable ## install the source tree into .venv; run it again after a change in Rust
-	$(CARGO) build $(DEV_BUILD) --lib --test member
+	$(CARGO) build $(DEV_BUILD) --workspace --exclude fuzz --lib --test member
 	cp $(firstword $(CARGO_TARGET_DIR) target)/debug/libcoterie.$(if $(IS_MACOS),dylib,so) $(EXTENSION).new.so
 	@mv $(EXTENSION).new.so $(EXTENSION).so # a new file, because a running program may have mapped the old one
 
@@ -175,9 +174,10 @@ $(VENV)/.editable: pyproject.toml Cargo.toml | $(VENV)/.builder
 LONE_CRATES := benches/raftcore benches/etcdload tests/preload
 
 .PHONY: lint
-lint: set-up ## rustfmt, clippy, ruff, licences, and whether the generated client for threads is up to date
+lint: set-up ## rustfmt, clippy, rustdoc, ruff, licences, and whether the generated client for threads is up to date
 	$(CARGO) fmt --all --check
-	$(CARGO) clippy --quiet --locked --workspace --all-targets --features python -- -D warnings
+	$(CARGO) clippy --quiet --locked --workspace --all-targets -- -D warnings
+	RUSTDOCFLAGS=-Dwarnings $(CARGO) doc --quiet --locked --no-deps
 	for crate in $(LONE_CRATES); do \
 		$(CARGO) fmt --check --manifest-path $$crate/Cargo.toml && $(CARGO) clippy --quiet --locked --no-default-features \
 			--manifest-path $$crate/Cargo.toml --target-dir target/lone -- -D warnings || exit; \
@@ -188,7 +188,7 @@ lint: set-up ## rustfmt, clippy, ruff, licences, and whether the generated clien
 	CARGO_DENY=$(CARGO_DENY) $(BIN)/python scripts/licences.py
 
 DEV_BUILD := --quiet --locked --features $(FEATURES)
-SLOW_BUILD := --quiet --locked --profile slow-tests --features mutants,$(WITHOUT_BINDINGS)
+SLOW_BUILD := --quiet --locked --profile slow-tests --features mutants
 RUST_TESTS := --test rust --test member
 PRELOAD := --quiet --locked --manifest-path tests/preload/Cargo.toml --target-dir target/preload
 # Three processes for two CPUs, because many tests wait for time to pass. `worksteal` spreads the last tests.
@@ -196,7 +196,7 @@ PYTEST = $(BIN)/python -m pytest -q -n 3 --dist worksteal $(PYTEST_OPTIONS)
 
 .PHONY: build-tests
 build-tests:
-	@echo "compiling the crate and its tests: this takes some minutes"
+	@echo "compiling the crates and their tests: this takes some minutes"
 	$(CARGO) test $(DEV_BUILD) $(RUST_TESTS) --no-run
 	$(CARGO) build $(PRELOAD)
 
@@ -204,10 +204,11 @@ build-tests:
 build-slow-tests:
 	$(CARGO) test $(SLOW_BUILD) $(RUST_TESTS) --no-run
 
-# They are not among the quick tests, because they need a build of the whole crate of their own.
+# They are not among the quick tests, because they need another build of each crate.
 .PHONY: test-units
-test-units: ## the unit tests in src/
+test-units: ## the unit tests in src/, and the examples in its comments
 	$(CARGO) test $(DEV_BUILD) --lib
+	$(CARGO) test $(DEV_BUILD) --doc
 
 .PHONY: test-rust
 test-rust: ## the tests in Rust: pure cores, planted bugs, members on real sockets and disks
@@ -275,7 +276,7 @@ quick-lint:
 	$(CARGO) fmt --all --check
 	$(BIN)/ruff check --quiet .
 	$(BIN)/ruff format --quiet --check .
-	$(CARGO) clippy --quiet --locked --features python -- -D warnings
+	$(CARGO) clippy --quiet --locked --package coterie -- -D warnings
 
 .PHONY: quick-examples
 quick-examples:
@@ -285,11 +286,12 @@ quick-examples:
 
 .PHONY: test-mutants
 test-mutants: ## only the planted bugs: the invariants must find each of them
-	$(CARGO) test $(SLOW_BUILD) --lib --test rust -- --include-ignored mutants pool::
+	$(CARGO) test $(SLOW_BUILD) --test rust -- --include-ignored mutants pool::
+	$(CARGO) test $(SLOW_BUILD) --package coterie-pool --lib -- --include-ignored
 
 .PHONY: test-member
 test-member: ## only members: killed, cut off, without room on their disks
-	$(CARGO) test $(DEV_BUILD) --lib -- net:: node::
+	$(CARGO) test $(DEV_BUILD) --lib -- rpc:: node::
 	$(CARGO) test $(SLOW_BUILD) --test member -- --include-ignored
 
 # Each run takes new seeds, and prints them.
@@ -306,7 +308,7 @@ chaos: set-up wheel ## the chaos tests for SECONDS seconds each; COTERIE_CHAOS_S
 
 .PHONY: test-fuzz
 test-fuzz: ## each fuzz target for a moment, on random input
-	$(CARGO) test --quiet --locked -p fuzz --features coterie/array,coterie/member,coterie/pool
+	$(CARGO) test $(DEV_BUILD) --workspace --test targets
 
 .PHONY: test-doctor
 test-doctor: set-up wheel ## on a quiet machine: each planted fault with the doctor's seconds, and 100 healthy clusters
@@ -320,7 +322,7 @@ fuzz: ## fuzz targets, guided by coverage (FUZZ_SECONDS=600 each, FUZZ="frames::
 .PHONY: test-upgrade
 test-upgrade: set-up-tests wheel ## open what each release has stored, and replace its members by those of this build
 	$(BIN)/python -m pytest -q tests/python/test_release.py tests/python/test_stored_releases.py
-	CARGO="$(CARGO)" scripts/test-upgrade.sh mutants,$(WITHOUT_BINDINGS)
+	CARGO="$(CARGO)" scripts/test-upgrade.sh $(FEATURES)
 
 MIXED_SEEDS ?= 10
 PYTHON_BEFORE ?= target/tags/python-8ebf0b9/bin/python
@@ -383,8 +385,8 @@ test-cpython: wheel ## CPython's own tests on our pools and executors; tests/cpy
 # The build is removed afterwards, so that nothing else runs on it by mistake.
 .PHONY: test-portable-pool
 test-portable-pool: set-up-tests ## the tests of pools on a build whose pools use pipes, as on macOS
-	$(CARGO) test --quiet --locked --features portable-pool --lib -- pool::
-	$(MAKE) --no-print-directory dev FEATURES=python,portable-pool
+	$(CARGO) test $(DEV_BUILD),portable-pool --package coterie-pool --lib
+	$(MAKE) --no-print-directory dev FEATURES=mutants,portable-pool
 	$(BIN)/python -c 'from coterie._coterie import PoolCore; assert PoolCore.is_portable()'
 	$(PYTEST) tests/python/pool; status=$$?; rm $(EXTENSION).so; exit $$status
 
@@ -412,8 +414,8 @@ wheels: $(VENV)/.cross ## in wheelhouse/: wheels for Linux on x86-64 and ARM and
 	$(BIN)/maturin sdist --out wheelhouse
 
 .PHONY: check-macos
-check-macos: $(VENV)/.cross ## type-check the crate for macOS; a warning is an error
-	RUSTFLAGS=-Dwarnings scripts/cross.sh $(BIN) cargo-zigbuild check --quiet --locked --features python --target aarch64-apple-darwin
+check-macos: $(VENV)/.cross ## type-check the crates for macOS; a warning is an error
+	RUSTFLAGS=-Dwarnings scripts/cross.sh $(BIN) cargo-zigbuild check --quiet --locked --package coterie --target aarch64-apple-darwin
 
 .PHONY: test-arm
 test-arm: $(VENV)/.cross ## after `make wheels`: the README's examples and the pool's ring buffers on ARM, under qemu-user

@@ -1,16 +1,9 @@
 //! Measures members on this machine: latency, throughput, reads, fail-over and hand-over.
 //!
-//! One member runs in this process and two in processes of their own. `cargo run --release --features member
+//! One member runs in this process and two in processes of their own. `cargo run --release
 //! --example members -- DIRECTORY` writes below that directory, which should be on the disk that is to be measured.
 #![expect(clippy::disallowed_methods, reason = "it measures by the real clock")]
 
-use bytes::Bytes;
-use coterie::base::id::NodeId;
-use coterie::base::wire::Encode;
-use coterie::cluster::node::{Config, Member, MemberPart, SecretSource};
-use coterie::cluster::replica::asks::{MemberAnswer, MemberRequest, MemberResult};
-use coterie::cluster::replica::{Consistency, SessionStamp};
-use coterie::cluster::store::{Put, RangeQuery, StoreCommand, StoreQuery};
 use std::collections::BTreeMap;
 use std::env;
 use std::error::Error;
@@ -19,6 +12,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command as Process, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coterie_core::base::id::NodeId;
+use coterie_core::base::wire::Encode;
+use coterie_core::replica::asks::{MemberAnswer, MemberRequest, MemberResult};
+use coterie_core::replica::{Consistency, SessionStamp};
+use coterie_core::store::{Put, RangeQuery, StoreCommand, StoreQuery};
+use coterie_net::node::{Config, Member, MemberPart, SecretSource};
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
@@ -161,7 +162,7 @@ fn ask(member: &Member, ask: MemberRequest) -> MemberResult {
     member.submit(TIMEOUT, ask, move |reply| {
         let _ = sender.send(reply);
     });
-    receiver.recv().map_err(|_| coterie::cluster::replica::asks::ReplicaError::Unknown)?
+    receiver.recv().map_err(|_| coterie_core::replica::asks::ReplicaError::Unknown)?
 }
 
 fn measure(directory: &Path, lease: bool) -> Outcome {

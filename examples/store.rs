@@ -5,14 +5,15 @@
 //! ```
 #![expect(clippy::disallowed_methods, reason = "a command: it measures")]
 
+use std::time::{Duration, Instant};
+
 use bytes::Bytes;
-use coterie::base::random::Random;
-use coterie::base::wire::Encode;
-use coterie::cluster::store::{
+use coterie_core::base::random::Random;
+use coterie_core::base::wire::Encode;
+use coterie_core::store::{
     KeyRange, MaybeAnswer, Put, PutLease, RangeQuery, Store, StoreCommand, StoreLimits, StoreOperation,
     StoreQuery, WatchQuery,
 };
-use std::time::{Duration, Instant};
 
 struct Options {
     keys: u64,

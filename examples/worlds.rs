@@ -18,17 +18,18 @@
 //! and prints how small they have become.
 #![expect(clippy::disallowed_methods, reason = "a command: it measures, and uses all cores")]
 
-use coterie::cluster::raft::Raft;
-use coterie::cluster::replica::Replica;
-use coterie::verification::sim::standard::replicated::Replicated;
-use coterie::verification::sim::standard::{EPILOGUE, HORIZON, replicated};
-use coterie::verification::sim::{
-    ByteMedium, FaultKind, Fingerprint, Medium, SimulatedHost, World, WorldFailure, WorldLoad, WorldWatch,
-};
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+
+use coterie_core::raft::Raft;
+use coterie_core::replica::Replica;
+use coterie_core::verification::sim::standard::replicated::Replicated;
+use coterie_core::verification::sim::standard::{EPILOGUE, HORIZON, replicated};
+use coterie_core::verification::sim::{
+    ByteMedium, FaultKind, Fingerprint, Medium, SimulatedHost, World, WorldFailure, WorldLoad, WorldWatch,
+};
 
 #[expect(dead_code, unreachable_pub, reason = "the tests need more of it")]
 #[path = "../tests/scenarios/mod.rs"]
@@ -264,8 +265,8 @@ fn mutants(_options: &Options, _which: &str) -> bool {
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug)]
 enum Planted {
-    Raft(coterie::cluster::raft::RaftMutant),
-    Replica(coterie::cluster::replica::ReplicaMutant),
+    Raft(coterie_core::raft::RaftMutant),
+    Replica(coterie_core::replica::ReplicaMutant),
     /// A bug of the store, by its number, counted from 1.
     Store(usize),
 }
@@ -275,18 +276,18 @@ impl Planted {
     /// The bugs to plant in worlds of this kind. Worlds of the store leave Raft's bugs to the other kinds.
     fn all(world: Kindred) -> Vec<Self> {
         if world == Kindred::Store {
-            let replica = coterie::cluster::replica::ReplicaMutant::ALL.iter().copied().map(Self::Replica);
-            let store = (1..=coterie::cluster::store::StoreMutant::ALL.len()).map(Self::Store);
+            let replica = coterie_core::replica::ReplicaMutant::ALL.iter().copied().map(Self::Replica);
+            let store = (1..=coterie_core::store::StoreMutant::ALL.len()).map(Self::Store);
             return replica.chain(store).collect();
         }
-        coterie::cluster::raft::RaftMutant::ALL.iter().copied().map(Self::Raft).collect()
+        coterie_core::raft::RaftMutant::ALL.iter().copied().map(Self::Raft).collect()
     }
 
     fn name(self) -> String {
         match self {
             Self::Raft(mutant) => format!("{mutant:?}"),
             Self::Replica(mutant) => format!("{mutant:?}"),
-            Self::Store(number) => format!("{:?}", coterie::cluster::store::StoreMutant::ALL[number - 1]),
+            Self::Store(number) => format!("{:?}", coterie_core::store::StoreMutant::ALL[number - 1]),
         }
     }
 }
@@ -309,11 +310,12 @@ fn mutants(options: &Options, which: &str) -> bool {
 mod planted {
     use std::collections::BTreeMap;
 
+    use coterie_core::verification::sim::{FaultPlan, ShrinkTrial, shrink};
+
     use super::{
         AtomicU64, Duration, EPILOGUE, HORIZON, Instant, Kindred, Mutex, Options, Ordering, Planted,
         StandardScenario, WorldFailure, replicated, scenarios, stored,
     };
-    use coterie::verification::sim::{FaultPlan, ShrinkTrial, shrink};
 
     /// A planted bug that was seen.
     struct Catch {
@@ -384,14 +386,14 @@ mod planted {
         let begun = Instant::now();
         let plan = plan_of(options, catch.seed);
         let kind = catch.failure.violation.kind();
-        let at = catch.failure.at.since(coterie::base::time::Instant::ZERO);
+        let at = catch.failure.at.since(coterie_core::base::time::Instant::ZERO);
         let trial = |plan: &FaultPlan, length| {
             if begun.elapsed() > timeout {
                 return ShrinkTrial::Stop;
             }
             match run(options, mutant, catch.seed, Some(plan), length) {
                 Err(failure) if failure.violation.kind() == kind => {
-                    ShrinkTrial::Same(failure.at.since(coterie::base::time::Instant::ZERO))
+                    ShrinkTrial::Same(failure.at.since(coterie_core::base::time::Instant::ZERO))
                 }
                 _ => ShrinkTrial::Different,
             }

@@ -15,4 +15,4 @@ export QEMU_EXECVE=$cross/qemu/bin/qemu-execve-aarch64 QEMU_LD_PREFIX=$cross/qem
     --python-version 3.13 --platform manylinux2014_aarch64 --platform manylinux_2_28_aarch64 "$wheel[array]"
 "$QEMU_EXECVE" "$cross/arm/bin/python" scripts/smoke.py
 CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER=$QEMU_EXECVE scripts/cross.sh "$bin" \
-    cargo-zigbuild test --quiet --locked --target aarch64-unknown-linux-gnu --features pool --lib -- --include-ignored pool::ring
+    cargo-zigbuild test --quiet --locked --target aarch64-unknown-linux-gnu --package coterie-pool --lib -- --include-ignored ring::

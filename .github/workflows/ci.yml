@@ -49,7 +49,7 @@ jobs:
     steps:
       - uses: actions/checkout@v6
       - uses: dtolnay/rust-toolchain@1.88
-      - run: cargo check --locked --features python
+      - run: cargo check --locked --package coterie
 
   pythons:
     runs-on: ubuntu-latest

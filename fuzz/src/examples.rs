@@ -1,9 +1,10 @@
 //! Valid bytes: the examples in `tests/data`.
 
-use bytes::Bytes;
-use coterie::base::wire::{Decode, VERSION};
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
+
+use bytes::Bytes;
+use coterie_core::base::wire::{Decode, VERSION};
 
 /// Returns all examples: messages, records, values, commands, answers, a frame, a segment of a write-ahead log, a
 /// snapshot.

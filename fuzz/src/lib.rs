@@ -1,21 +1,19 @@
 //! What the fuzz targets share: valid bytes, ways to damage them, and a limit for the memory that reading
 //! takes.
 //!
-//! The targets modify valid examples, because most random bytes are rejected at once. This crate is built
-//! separately. Its dependencies enable more features of shared crates, so a common build would compile
-//! `coterie` twice.
+//! The targets modify valid examples, because most random bytes are rejected at once.
 
 mod corrupt;
 mod examples;
 mod memory;
 
-pub use corrupt::{Edit, corrupt, number};
-pub use examples::{all, examples};
-pub use memory::bounded;
+use std::fmt::Debug;
 
 use bytes::Bytes;
-use coterie::base::wire::{Decode, Encode, VERSION};
-use std::fmt::Debug;
+pub use corrupt::{Edit, corrupt, number};
+use coterie_core::base::wire::{Decode, Encode, VERSION};
+pub use examples::{all, examples};
+pub use memory::bounded;
 
 /// Reads bytes as a `T`. They must be refused, or be exactly what the value is written as.
 pub fn one_way_to_write_it<T: Decode + Encode + Debug>(bytes: &Bytes) {

@@ -3,8 +3,8 @@
 
 use bolero::TypeGenerator;
 use bytes::Bytes;
-use coterie::base::wire::value::WireValue;
-use coterie::cluster::{raft, replica, store};
+use coterie_core::base::wire::value::WireValue;
+use coterie_core::{raft, replica, store};
 use fuzz::{Edit, all, corrupt, one_way_to_write_it};
 
 /// Bytes to read.

@@ -3,7 +3,7 @@
 
 use bolero::TypeGenerator;
 use bytes::{Bytes, BytesMut};
-use coterie::base::wire::frame::{self, BadFrame, Frame};
+use coterie_core::base::wire::frame::{self, BadFrame, Frame};
 use fuzz::{Edit, bounded, corrupt};
 
 const PAYLOAD_MAX: usize = 200;

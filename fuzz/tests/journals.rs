@@ -1,11 +1,11 @@
 //! The reader of write-ahead logs. Whatever files lie in the directory, the write-ahead log is refused, or it can be continued.
 
 use bolero::TypeGenerator;
-use coterie::base::wal::{DirectoryAccess, MemoryFiles, Recovery, Wal, WalError, WalSettings};
-use coterie::cluster::raft::RaftRecord;
+use coterie_core::base::wal::{DirectoryAccess, MemoryFiles, Recovery, Wal, WalError, WalSettings};
+use coterie_core::raft::RaftRecord;
 use fuzz::{Edit, bounded, corrupt, number};
 
-const SETTINGS: WalSettings = WalSettings { segment_bytes: 1024, version: coterie::base::wire::VERSION };
+const SETTINGS: WalSettings = WalSettings { segment_bytes: 1024, version: coterie_core::base::wire::VERSION };
 
 #[derive(Clone, Debug, TypeGenerator)]
 struct Input {
@@ -182,7 +182,8 @@ fn a_version_that_is_not_ours() {
         };
         let mut files = written(&input);
         input.damages[0].befall(&mut files);
-        let known = (coterie::base::wire::VERSION_MIN..=coterie::base::wire::VERSION).contains(version);
+        let known =
+            (coterie_core::base::wire::VERSION_MIN..=coterie_core::base::wire::VERSION).contains(version);
         match Wal::open(&mut files, SETTINGS) {
             Ok(_) => assert!(known, "version {version}"),
             Err(WalError::UnknownVersion { version: read, .. }) => {

@@ -1,18 +1,19 @@
 //! A member that receives any messages. Malformed messages of a peer must never make it panic.
 
-use bolero::TypeGenerator;
-use bytes::Bytes;
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::protocol::{Effect, Outbox, PeerLink, Protocol};
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::base::wire::{Decode, VERSION};
-use coterie::cluster::raft::{self, Membership};
-use coterie::cluster::replica::{Replica, ReplicaMessage, ReplicaRequest, ReplicaSettings};
-use fuzz::{Edit, corrupt, examples};
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
+
+use bolero::TypeGenerator;
+use bytes::Bytes;
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::{Effect, Outbox, PeerLink, Protocol};
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::{Decode, VERSION};
+use coterie_core::raft::{self, Membership};
+use coterie_core::replica::{Replica, ReplicaMessage, ReplicaRequest, ReplicaSettings};
+use fuzz::{Edit, corrupt, examples};
 
 #[derive(Clone, Debug, TypeGenerator)]
 enum Step {

@@ -1,9 +1,9 @@
 //! Requests, responses and prefaces as a proxy may get them. Whatever is passed on has one meaning.
 
 use bolero::TypeGenerator;
-use coterie::routing::proxy::body::{Body, Recoding};
-use coterie::routing::proxy::head::{self, Peer};
-use coterie::routing::proxy::{normalized, preface};
+use coterie_net::proxy::body::{Body, Recoding};
+use coterie_net::proxy::head::{self, Peer};
+use coterie_net::proxy::{normalized, preface};
 
 /// What requests are made of, so that many of them are nearly valid.
 const PARTS: [&str; 28] = [

@@ -1,21 +1,22 @@
 //! The readers of snapshots: that of the store, and that of a replica's whole machine. (That of the sessions
 //! is tested in `decoders`.)
 
-use bolero::TypeGenerator;
-use bytes::Bytes;
-use coterie::base::id::NodeId;
-use coterie::base::protocol::Application;
-use coterie::base::wire::Encode;
-use coterie::cluster::raft::{
-    self, CommandBatch, Entries, Membership, Position, Run, RunPayload, Snapshot, SnapshotId,
-};
-use coterie::cluster::replica::{
-    self, LogCommand, Machine, ReplicaEvent, SessionStamp, SnapshotStore, StateMachine as _,
-};
-use coterie::cluster::store::{self, ComparedValue, KeyRange, Put, PutLease, Store, StoreOperation};
-use fuzz::{Edit, bounded, corrupt};
 use std::sync::Arc;
 use std::time::Duration;
+
+use bolero::TypeGenerator;
+use bytes::Bytes;
+use coterie_core::base::id::NodeId;
+use coterie_core::base::protocol::Application;
+use coterie_core::base::wire::Encode;
+use coterie_core::raft::{
+    self, CommandBatch, Entries, Membership, Position, Run, RunPayload, Snapshot, SnapshotId,
+};
+use coterie_core::replica::{
+    self, LogCommand, Machine, ReplicaEvent, SessionStamp, SnapshotStore, StateMachine as _,
+};
+use coterie_core::store::{self, ComparedValue, KeyRange, Put, PutLease, Store, StoreOperation};
+use fuzz::{Edit, bounded, corrupt};
 
 /// A small command. There are few keys, so that several commands use the same ones.
 #[derive(Clone, Copy, Debug, TypeGenerator)]

@@ -22,7 +22,7 @@ pub(crate) fn expand(declaration: &Declaration) -> Result<TokenStream> {
         #[automatically_derived]
         impl #name {
             /// The declaration from which the type's Python module is generated.
-            pub const DECLARATION: crate::base::declaration::PythonModule = crate::base::declaration::PythonModule {
+            pub const DECLARATION: coterie_core::base::declaration::PythonModule = coterie_core::base::declaration::PythonModule {
                 module: #module,
                 name: #title,
                 docs: #docs,
@@ -31,24 +31,28 @@ pub(crate) fn expand(declaration: &Declaration) -> Result<TokenStream> {
             };
         }
 
-        #[cfg(feature = "python")]
-        #[automatically_derived]
-        impl crate::bindings::words::PythonValue for #name {
-            fn show<'py>(&self, py: pyo3::Python<'py>) -> pyo3::PyResult<pyo3::Bound<'py, pyo3::PyAny>> {
-                use pyo3::types::PyAnyMethods as _;
-                match self { #(#shown)* }
-            }
+        #[doc(hidden)]
+        #[expect(clippy::crate_in_macro_def, reason = "the bindings are meant")]
+        #[macro_export]
+        macro_rules! #name { () => {
+            #[automatically_derived]
+            impl crate::words::PythonValue for #name {
+                fn show<'py>(&self, py: pyo3::Python<'py>) -> pyo3::PyResult<pyo3::Bound<'py, pyo3::PyAny>> {
+                    use pyo3::types::PyAnyMethods as _;
+                    match self { #(#shown)* }
+                }
 
-            fn read(value: &pyo3::Bound<'_, pyo3::PyAny>) -> pyo3::PyResult<Self> {
-                Self::read_if(value)?.ok_or_else(|| crate::bindings::words::unexpected(value, #wanted))
-            }
+                fn read(value: &pyo3::Bound<'_, pyo3::PyAny>) -> pyo3::PyResult<Self> {
+                    Self::read_if(value)?.ok_or_else(|| crate::words::unexpected(value, #wanted))
+                }
 
-            fn read_if(value: &pyo3::Bound<'_, pyo3::PyAny>) -> pyo3::PyResult<Option<Self>> {
-                use pyo3::types::PyAnyMethods as _;
-                #(#read)*
-                Ok(None)
+                fn read_if(value: &pyo3::Bound<'_, pyo3::PyAny>) -> pyo3::PyResult<Option<Self>> {
+                    use pyo3::types::PyAnyMethods as _;
+                    #(#read)*
+                    Ok(None)
+                }
             }
-        }
+        } }
     })
 }
 
@@ -57,22 +61,21 @@ fn crossing(variant: &Variant, module: &str) -> Result<(TokenStream, TokenStream
     let pattern = variant.pattern();
     let bindings = variant.fields.iter().map(|field| &field.binding);
     if option(&variant.attributes, "python", "itself")?.is_some() {
-        let shown = quote!(#pattern => { #(crate::bindings::words::PythonValue::show(#bindings, py))* });
+        let shown = quote!(#pattern => { #(crate::words::PythonValue::show(#bindings, py))* });
         let value = variant.value(&[quote!(inner)]);
-        let read = quote!(if let Some(inner) = crate::bindings::words::PythonValue::read_if(value)? { return Ok(Some(#value)); });
+        let read = quote!(if let Some(inner) = crate::words::PythonValue::read_if(value)? { return Ok(Some(#value)); });
         return Ok((shown, read));
     }
     let name = class_name(&variant.name, &variant.attributes)?;
     let shown = quote!(#pattern => {
-        let class = crate::bindings::words::class!(py, #module, #name)?;
-        class.call1((#(crate::bindings::words::PythonValue::show(#bindings, py)?,)*))
+        let class = crate::words::class!(py, #module, #name)?;
+        class.call1((#(crate::words::PythonValue::show(#bindings, py)?,)*))
     });
     let names = variant.fields.iter().map(field_name).collect::<Result<Vec<_>>>()?;
-    let value = variant.value(
-        &names.iter().map(|name| quote!(crate::bindings::words::field(value, #name)?)).collect::<Vec<_>>(),
-    );
+    let value = variant
+        .value(&names.iter().map(|name| quote!(crate::words::field(value, #name)?)).collect::<Vec<_>>());
     let read = quote! {
-        if value.is_exact_instance(crate::bindings::words::class!(value.py(), #module, #name)?) {
+        if value.is_exact_instance(crate::words::class!(value.py(), #module, #name)?) {
             return Ok(Some(#value));
         }
     };
@@ -91,11 +94,11 @@ fn class(variant: &Variant) -> Result<TokenStream> {
         // Tokens are printed with spaces between them, as in `Option < NodeId >`.
         let of = field.of.to_token_stream().to_string().replace(' ', "");
         let default = default(field)?;
-        Ok(quote!(crate::base::declaration::PythonField { name: #name, docs: #docs, of: #of, default: #default }))
+        Ok(quote!(coterie_core::base::declaration::PythonField { name: #name, docs: #docs, of: #of, default: #default }))
     });
     let fields = fields.collect::<Result<Vec<_>>>()?;
     Ok(quote! {
-        crate::base::declaration::PythonClass {
+        coterie_core::base::declaration::PythonClass {
             name: #name, formerly: #formerly, docs: #docs, message: #message, is_itself: #is_itself, fields: &[#(#fields),*],
         }
     })

@@ -2,7 +2,8 @@
 //! in Rust, a type gets its wire format ([`Wire`](macro@Wire)), its one-line text ([`Line`](macro@Line)) and
 //! its dataclass in Python ([`Dataclass`](macro@Dataclass)).
 //!
-//! The generated code names modules of `coterie`, and therefore works only there.
+//! Only the bindings depend on PyO3. So `Dataclass` and `Settings` put their code for Python into a macro with the
+//! type's name, which the bindings expand.
 
 #![forbid(unsafe_code)]
 
@@ -49,7 +50,7 @@ pub fn dataclass(input: TokenStream) -> TokenStream {
     expand(input, dataclass::expand)
 }
 
-/// Derives `set(name, value)`, which sets a field to a value of Python. So a setting that is added to the structure
+/// Derives the macro `Type!(settings, name, value)`, which sets a field to a value of Python. So a setting that is added to the structure
 /// needs no further code between Rust and Python.
 #[proc_macro_derive(Settings)]
 pub fn settings(input: TokenStream) -> TokenStream {

@@ -18,7 +18,7 @@ pub(crate) fn expand(declaration: &Declaration) -> Result<TokenStream> {
             }
         }
 
-        crate::base::line::displayed!(#name);
+        coterie_core::base::line::displayed!(#name);
     })
 }
 
@@ -30,7 +30,7 @@ fn line(variant: &Variant, is_enumeration: bool) -> Result<TokenStream> {
         #[allow(unused_variables, reason = "some fields are hidden")]
         #pattern => {
             #[allow(unused_mut, reason = "some variants have no fields")]
-            let mut line = crate::base::line::LineWriter::begin(f, #title)?;
+            let mut line = coterie_core::base::line::LineWriter::begin(f, #title)?;
             #(#fields)*
             Ok(())
         }

@@ -10,18 +10,13 @@ pub(crate) fn expand(declaration: &Declaration) -> TokenStream {
     let fields = declaration.variants.iter().flat_map(|variant| &variant.fields);
     let members = fields.map(|field| &field.member);
     quote! {
-        #[cfg(feature = "python")]
-        #[automatically_derived]
-        impl #name {
-            /// Sets the field with this name to a value of Python.
-            pub(crate) fn set(&mut self, name: &str, value: &pyo3::Bound<'_, pyo3::PyAny>) -> pyo3::PyResult<()> {
-                use pyo3::types::PyAnyMethods as _;
-                match name {
-                    #(stringify!(#members) => self.#members = value.extract()?,)*
-                    _ => return Err(pyo3::exceptions::PyKeyError::new_err(name.to_owned())),
-                }
-                Ok(())
+        #[doc(hidden)]
+        #[macro_export]
+        macro_rules! #name { ($settings:ident, $name:expr, $value:expr) => {
+            match $name {
+                #(stringify!(#members) => $settings.#members = Setting::read($value)?,)*
+                unknown => return Err(pyo3::exceptions::PyKeyError::new_err(unknown.to_owned())),
             }
-        }
+        } }
     }
 }

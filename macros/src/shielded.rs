@@ -29,7 +29,7 @@ fn shield(signature: &mut Signature, body: &mut syn::Block) {
         return;
     }
     if is_fallible(&signature.output) {
-        *body = parse_quote!({ crate::bindings::guard::shielded(|| #body) });
+        *body = parse_quote!({ crate::guard::shielded(|| #body) });
         return;
     }
     let output: Type = match &signature.output {
@@ -39,7 +39,7 @@ fn shield(signature: &mut Signature, body: &mut syn::Block) {
     // A caught panic needs a way out, so a function that could not fail returns a `PyResult`, too.
     signature.output = parse_quote!(-> pyo3::PyResult<#output>);
     // The body has a closure of its own, because a `return` or `?` in the body must leave only that closure.
-    *body = parse_quote!({ crate::bindings::guard::shielded(|| ::core::result::Result::Ok((|| -> #output #body)())) });
+    *body = parse_quote!({ crate::guard::shielded(|| ::core::result::Result::Ok((|| -> #output #body)())) });
 }
 
 fn is_fallible(output: &ReturnType) -> bool {

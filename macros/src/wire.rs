@@ -15,17 +15,17 @@ pub(crate) fn expand(declaration: &Declaration) -> Result<TokenStream> {
     };
     Ok(quote! {
         #[automatically_derived]
-        impl crate::base::wire::Encode for #name {
+        impl coterie_core::base::wire::Encode for #name {
             #[inline]
             fn encode(&self, out: &mut Vec<u8>) { #encode }
         }
 
         #[automatically_derived]
-        impl crate::base::wire::Decode for #name {
+        impl coterie_core::base::wire::Decode for #name {
             const SIZE_MIN: usize = #size;
 
             #[inline]
-            fn decode(input: &mut crate::base::wire::WireReader) -> Result<Self, crate::base::wire::Malformed> { #decode }
+            fn decode(input: &mut coterie_core::base::wire::WireReader) -> Result<Self, coterie_core::base::wire::Malformed> { #decode }
         }
     })
 }
@@ -33,7 +33,7 @@ pub(crate) fn expand(declaration: &Declaration) -> Result<TokenStream> {
 fn structure(fields: &Variant) -> (TokenStream, TokenStream, TokenStream) {
     let (pattern, encode, value) = (fields.pattern(), encode(fields), decode(fields));
     let types = fields.fields.iter().map(|field| &field.of);
-    let size = quote!(0 #(+ <#types as crate::base::wire::Decode>::SIZE_MIN)*);
+    let size = quote!(0 #(+ <#types as coterie_core::base::wire::Decode>::SIZE_MIN)*);
     (quote!(let #pattern = self; #encode), size, quote!(Ok(#value)))
 }
 
@@ -60,11 +60,11 @@ fn enumeration(declaration: &Declaration) -> Result<(TokenStream, TokenStream, T
 
 fn encode(variant: &Variant) -> TokenStream {
     let bindings = variant.fields.iter().map(|field| &field.binding);
-    quote!(#(crate::base::wire::Encode::encode(#bindings, out);)*)
+    quote!(#(coterie_core::base::wire::Encode::encode(#bindings, out);)*)
 }
 
 fn decode(variant: &Variant) -> TokenStream {
-    let field = quote!(crate::base::wire::Decode::decode(input)?);
+    let field = quote!(coterie_core::base::wire::Decode::decode(input)?);
     // Rust evaluates the fields of a structure expression as they are written, which is the order on the
     // wire.
     variant.value(&vec![field; variant.fields.len()])

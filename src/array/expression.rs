@@ -7,6 +7,8 @@ use std::ops::Range;
 use std::slice;
 use std::sync::Arc;
 
+use coterie_core::base::random::Random;
+
 use super::dtype::DType;
 use super::fold::Fold;
 use super::kernel::{self, Kernel};
@@ -14,7 +16,6 @@ use super::memory::{ElementMemory, strides};
 use super::part::DEPTH_MAX;
 use super::program::Address;
 use super::random::Distribution;
-use crate::base::random::Random;
 
 /// A shared, immutable expression.
 pub type Expression = Arc<ExpressionNode>;

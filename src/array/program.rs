@@ -8,6 +8,8 @@ use std::ops::Range;
 use std::slice;
 use std::sync::Arc;
 
+use coterie_core::base::random::Random;
+
 use super::boxes::{BoxIndex, region};
 use super::chunks::{ChunkedArray, read_region};
 use super::dtype::DType;
@@ -17,7 +19,6 @@ use super::memory::{ElementMemory, strides};
 use super::random::Distribution;
 use super::rows;
 use super::site::{SiteInputs, Sites};
-use crate::base::random::Random;
 
 /// Where an element is read, as a function of its index in the box: at `base`, plus an offset for each axis,
 /// which is `steps` times the index and an entry of `tables`.

@@ -1,9 +1,10 @@
 //! Random numbers as a function of the seed and of an element's index: they do not depend on chunks, threads
 //! or the order of computation.
 
+use coterie_core::base::random::{Random, scale};
+
 use super::dtype::DType;
 use super::math;
-use crate::base::random::{Random, scale};
 
 /// The distribution of random numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,6 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use coterie_array::{
+    ArrayPart, Axis, AxisSpan, Block, BlockFunction, Call, ComputeError, ComputeObserver, DType,
+    Distribution, ElementMemory, Expression, ExpressionNode, Fold, FunctionFailure, FunctionInput, Op,
+    SolveSettings, part,
+};
+use coterie_core::base::random::Random;
 use coterie_macros::shielded;
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyMemoryError;
@@ -16,12 +22,6 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyTuple};
 
 use super::errors;
-use crate::array::{
-    self, ArrayPart, Axis, AxisSpan, Block, BlockFunction, Call, ComputeError, ComputeObserver, DType,
-    Distribution, ElementMemory, Expression, ExpressionNode, Fold, FunctionFailure, FunctionInput, Op,
-    SolveSettings, part,
-};
-use crate::base::random::Random;
 
 /// An expression over a whole array. Use `coterie.array.Array`.
 #[pyclass(frozen, module = "coterie._coterie")]
@@ -51,7 +51,7 @@ fn borrowed(array: &Bound<'_, PyAny>) -> PyResult<Block> {
     let strides = match get("strides")? {
         Some(strides) => strides.extract()?,
         // The array interface gives no strides for an array in C order.
-        None => array::strides(&shape, dtype.size()),
+        None => coterie_array::strides(&shape, dtype.size()),
     };
     let owner = Arc::new(Owner(Some(array.clone().unbind())));
     // SAFETY: the array owns that memory or keeps its owner, and is itself kept.
@@ -261,12 +261,12 @@ impl ArrayNode {
     /// Returns where pieces of at least this length begin along an axis, and the end of the last one: between two
     /// blocks of the function or file that gives the elements.
     fn cuts(&self, axis: usize, length: usize) -> Vec<usize> {
-        array::cuts(&self.0, axis, length, 1)
+        coterie_array::cuts(&self.0, axis, length, 1)
     }
 
     /// Returns where the chunks that the expression reads begin and end along each axis, or None if it reads none.
     fn grid(&self) -> Option<Vec<Vec<usize>>> {
-        array::grid(&self.0)
+        coterie_array::grid(&self.0)
     }
 
     /// Whether the elements are in memory, so that nothing has to be computed.
@@ -357,7 +357,7 @@ impl BlockFunction for PyFunction {
         });
         match called? {
             Ok(block) => Ok(block),
-            Err(expression) => Ok(array::compute_block(expression)?),
+            Err(expression) => Ok(coterie_array::compute_block(expression)?),
         }
     }
 
@@ -449,7 +449,7 @@ pub(super) fn array_compute(
     let roots = expressions(&nodes);
     let watch = PyWatch { progress, reported: Mutex::new(Instant::now()) };
     let settings = SolveSettings { threads, remote_threads, limit, spills_results, watch: &watch };
-    let blocks = py.detach(|| array::compute(&roots, settings));
+    let blocks = py.detach(|| coterie_array::compute(&roots, settings));
     if blocks.is_err() {
         // Functions may still run on other threads. The interpreter must not end before they do.
         static REGISTERED: AtomicBool = AtomicBool::new(false);
@@ -466,7 +466,7 @@ pub(super) fn array_compute(
 #[pyfunction]
 pub(super) fn array_wait(py: Python<'_>) -> PyResult<()> {
     // The functions need the interpreter to end, so this waits detached, and briefly, so that Ctrl-C works.
-    while array::functions_run() {
+    while coterie_array::functions_run() {
         py.detach(|| std::thread::sleep(Duration::from_millis(5)));
         py.check_signals()?;
     }
@@ -483,7 +483,7 @@ pub(super) fn array_explain(
     limit: Option<usize>,
 ) -> PyResult<String> {
     let roots = expressions(&nodes);
-    py.detach(|| array::explain(&roots, limit)).map_err(raised)
+    py.detach(|| coterie_array::explain(&roots, limit)).map_err(raised)
 }
 
 /// Counts the numbers in each bin between evenly spaced edges. Returns the counts as the bytes of 64-bit
@@ -506,7 +506,7 @@ pub(super) fn array_bins<'py>(
         Ok(unsafe { std::slice::from_raw_parts(start.cast::<f64>(), block.shape[0]) })
     };
     let (numbers, edges) = (floats(&numbers)?, floats(&edges)?);
-    let counts = py.detach(|| array::count_in_bins(numbers, edges));
+    let counts = py.detach(|| coterie_array::count_in_bins(numbers, edges));
     let bytes: Vec<u8> = counts.into_iter().flat_map(i64::to_ne_bytes).collect();
     Ok(PyBytes::new(py, &bytes))
 }
@@ -526,7 +526,7 @@ pub(super) fn array_sort(py: Python<'_>, numbers: &Bound<'_, PyAny>) -> PyResult
     }
     // SAFETY: NumPy's flag says that the elements are contiguous, aligned and writable, and `memory` keeps them.
     let words = unsafe { std::slice::from_raw_parts_mut(start.cast::<u64>().cast_mut(), count) };
-    py.detach(|| array::sort_lines(words, shape.last().copied().unwrap_or(1), dtype));
+    py.detach(|| coterie_array::sort_lines(words, shape.last().copied().unwrap_or(1), dtype));
     Ok(())
 }
 

@@ -11,14 +11,13 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::thread;
 use std::time::Duration;
 
+use coterie_core::base::time::Instant;
 use coterie_macros::shielded;
+use coterie_net::client::park;
 use pyo3::prelude::*;
 use pyo3_async_runtimes::TaskLocals;
 use pyo3_async_runtimes::generic::{self, ContextExt, JoinError, Runtime};
 use tokio::sync::oneshot;
-
-use crate::base::time::Instant;
-use crate::cluster::client::park;
 
 /// Call ``function`` in a new thread, and return a future of the running event loop for its result.
 #[shielded]

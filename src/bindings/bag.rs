@@ -5,6 +5,7 @@
 use std::borrow::Cow;
 use std::iter;
 
+use coterie_array::bag::{JsonReader, JsonSum, JsonSums, JsonToken, TextTable, WordCounts};
 use coterie_macros::shielded;
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyValueError;
@@ -13,7 +14,6 @@ use pyo3::types::{PyBytes, PyDict, PyInt, PyIterator, PyList, PyString, PyTuple}
 use smallvec::{SmallVec, smallvec};
 
 use super::pool::nested;
-use crate::bag::{JsonReader, JsonSum, JsonSums, JsonToken, TextTable, WordCounts};
 
 /// Return the different words of texts, with spaces between them, and how often each comes, as 64-bit numbers.
 ///

@@ -5,9 +5,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use coterie_macros::shielded;
+use coterie_pool::system::{self, Mapping, WaitResult};
 use pyo3::prelude::*;
-
-use crate::pool::system::{self, Mapping, WaitResult};
 
 /// A signal between processes, in the first four bytes of a file.
 ///

@@ -3,13 +3,12 @@
 use std::fmt::{Display, Write as _};
 use std::path::Path;
 
+use coterie_core::replica::asks::CLIENTS_LIMIT;
+use coterie_core::store::StoreRefusal;
+use coterie_net::client::ClientFailure;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use pyo3::{PyTypeInfo, import_exception};
-
-use crate::cluster::client::ClientFailure;
-use crate::cluster::replica::asks::CLIENTS_LIMIT;
-use crate::cluster::store::StoreRefusal;
 
 import_exception!(coterie.exceptions, _MembersFullError);
 import_exception!(coterie.exceptions, AuthError);

@@ -10,12 +10,11 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use coterie_macros::shielded;
+use coterie_pool::gate;
 use crossbeam_channel::{Receiver, Sender, bounded};
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use pyo3::ffi;
 use pyo3::prelude::*;
-
-use crate::pool::gate;
 
 /// Records below this level are dropped without asking `logging`.
 const LEVEL_MAX: LevelFilter = LevelFilter::Debug;
@@ -115,7 +114,7 @@ impl LogRecord {
         Self {
             level: record.level(),
             // As in earlier releases, loggers have the names of the inner modules: `coterie.node`.
-            target: record.target().replacen("::cluster::", "::", 1),
+            target: record.target().replacen("coterie_net::", "coterie::", 1),
             text: record.args().to_string(),
             module: record.module_path().map(str::to_owned),
             file: record.file().map(str::to_owned),
@@ -154,7 +153,7 @@ impl LogSender {
 }
 
 fn deliver(requests: Receiver<LogRequest>) {
-    crate::pool::system::block_signals();
+    coterie_pool::system::block_signals();
     for request in requests {
         match request {
             LogRequest::Record(record) => {

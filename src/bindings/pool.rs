@@ -19,34 +19,34 @@ mod work;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use coterie_macros::shielded;
-use pyo3::PyTraverseError;
-use pyo3::buffer::PyBuffer;
-use pyo3::gc::PyVisit;
-use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDict, PyMemoryView};
-
-use super::errors::{ConfigError, StoppedError, internal};
-use super::guard;
-use crate::base::time::Instant;
-use crate::pool::arena::THRESHOLD;
-use crate::pool::channel::{PoolMemory, pin_arenas};
-use crate::pool::driver::{Pool, PoolFailure, PoolHost, PoolNotice, PoolState, WaitEnd};
-use crate::pool::gate;
-use crate::pool::message::{BodyKind, Number, handles, split};
-use crate::pool::parcel::PartMode;
-use crate::pool::scheduler::{JobId, PoolSettings};
-use crate::pool::store::{ResultOrder, ResultRun};
-use crate::pool::system;
 use codec::{Arrival, Encoded, LentBytes, Objects, PoolBuffer, Receiver, Sender};
+use coterie_core::base::time::Instant;
+use coterie_macros::shielded;
+use coterie_pool::arena::THRESHOLD;
+use coterie_pool::channel::{PoolMemory, pin_arenas};
+use coterie_pool::driver::{Pool, PoolFailure, PoolHost, PoolNotice, PoolState, WaitEnd};
+use coterie_pool::gate;
+use coterie_pool::message::{BodyKind, Number, handles, split};
+use coterie_pool::parcel::PartMode;
+use coterie_pool::scheduler::{JobId, PoolSettings};
+use coterie_pool::store::{ResultOrder, ResultRun};
+use coterie_pool::system;
 use definition::{CallStyle, DefinitionHeader};
 use held::HeldOffers;
 pub(super) use job::{PoolFunction, PoolJob};
 pub(super) use listen::PoolListener;
 pub(super) use map::PoolMap;
 pub(super) use offer::pool_snapshot;
+use pyo3::PyTraverseError;
+use pyo3::buffer::PyBuffer;
+use pyo3::gc::PyVisit;
+use pyo3::prelude::*;
+use pyo3::types::{PyBytes, PyDict, PyMemoryView};
 use stopwatch::Spent;
 pub(super) use work::{PoolWorkerChannel, pool_follow};
+
+use super::errors::{ConfigError, StoppedError, internal};
+use super::guard;
 
 /// The engine behind a pool. Use `coterie.Pool`.
 #[pyclass(frozen, module = "coterie._coterie")]
@@ -84,7 +84,7 @@ impl PyHost {
     }
 }
 
-impl PoolHost for Arc<PyHost> {
+impl PoolHost for PyHost {
     fn start(&self, worker: usize) -> Result<i32, String> {
         self.attach(|host| {
             host.call_method1("start", (worker,)).and_then(|id| id.extract()).map_err(|error| {
@@ -156,7 +156,7 @@ impl PoolCore {
         let objects = Arc::default();
         let host =
             Arc::new(PyHost { object: host, problem: Mutex::new(None), objects: Arc::downgrade(&objects) });
-        let pool = Pool::new(memory, settings, Box::new(Arc::clone(&host)))?;
+        let pool = Pool::new(memory, settings, Arc::<PyHost>::clone(&host))?;
         Ok(Self {
             pool,
             objects,
@@ -525,9 +525,9 @@ impl PoolCore {
 
 /// Returns the bug that the environment asks for, as only the soak test of a build with planted bugs does.
 #[cfg(feature = "mutants")]
-fn planted() -> Option<crate::pool::scheduler::PoolMutant> {
+fn planted() -> Option<coterie_pool::scheduler::PoolMutant> {
     let name = std::env::var("COTERIE_POOL_MUTANT").ok()?;
-    crate::pool::scheduler::PoolMutant::ALL.iter().copied().find(|mutant| format!("{mutant:?}") == name)
+    coterie_pool::scheduler::PoolMutant::ALL.iter().copied().find(|mutant| format!("{mutant:?}") == name)
 }
 
 /// Returns when a timeout in seconds from now is over; without a timeout, never.

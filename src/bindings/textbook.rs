@@ -4,24 +4,24 @@
 //! The values stay in Python, which passes numbers in their place.
 #![forbid(unsafe_code)]
 
-use bytes::Bytes;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use bytes::Bytes;
+use coterie_core::base::executor::{Executor, ExecutorTask, NoJournal};
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::Protocol;
+use coterie_core::base::time::Instant;
+use coterie_core::textbook::commit::{self, Commit, Phases};
+use coterie_core::textbook::election::Election;
+use coterie_core::textbook::gossip::{self, Gossip};
+use coterie_core::textbook::paxos::{self, Paxos};
+use coterie_core::textbook::replication::{self, PrimaryView, Replication};
+use coterie_core::verification::sim::{Fingerprint, World, WorldSettings};
 use coterie_macros::shielded;
 use pyo3::prelude::*;
 
 use super::guard;
-use crate::base::executor::{Executor, ExecutorTask, NoJournal};
-use crate::base::id::{NodeId, RequestId};
-use crate::base::protocol::Protocol;
-use crate::base::time::Instant;
-use crate::textbook::commit::{self, Commit, Phases};
-use crate::textbook::election::Election;
-use crate::textbook::gossip::{self, Gossip};
-use crate::textbook::paxos::{self, Paxos};
-use crate::textbook::replication::{self, PrimaryView, Replication};
-use crate::verification::sim::{Fingerprint, World, WorldSettings};
 
 /// The simulated time after which a group counts as unable to answer.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);

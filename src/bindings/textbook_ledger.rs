@@ -1,11 +1,24 @@
 //! The bindings of `coterie.textbook.Ledger`, and a recorded run of each protocol, for diagrams.
 #![forbid(unsafe_code)]
 
-use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use bytes::Bytes;
+use coterie_core::base::id::NodeId;
+use coterie_core::base::protocol::Application;
+use coterie_core::base::random::Random;
+use coterie_core::base::wire::{Decode, Encode, VERSION};
+use coterie_core::textbook::commit::{Commit, CommitEvent, CommitRequest, CommitSettings, Phases};
+use coterie_core::textbook::ledger::{
+    BallotKind, BlockId, Ledger, LedgerBallot, LedgerBlock, LedgerCertificate, LedgerEntry, LedgerKeys,
+    LedgerMember, LedgerProof, LedgerRequest, SignatureScheme,
+};
+use coterie_core::textbook::paxos::{Paxos, PaxosRequest};
+use coterie_core::verification::sim::{
+    Fingerprint, Latency, NoApplication, SimulatedHost, World, WorldSettings,
+};
 use coterie_macros::shielded;
 use pyo3::prelude::*;
 use ring::digest;
@@ -14,17 +27,6 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use super::guard;
 use super::textbook::{ANSWER_TIMEOUT, answered, start_group};
 use super::verification::sim::TraceRows;
-use crate::base::id::NodeId;
-use crate::base::protocol::Application;
-use crate::base::random::Random;
-use crate::base::wire::{Decode, Encode, VERSION};
-use crate::textbook::commit::{Commit, CommitEvent, CommitRequest, CommitSettings, Phases};
-use crate::textbook::ledger::{
-    BallotKind, BlockId, Ledger, LedgerBallot, LedgerBlock, LedgerCertificate, LedgerEntry, LedgerKeys,
-    LedgerMember, LedgerProof, LedgerRequest, SignatureScheme,
-};
-use crate::textbook::paxos::{Paxos, PaxosRequest};
-use crate::verification::sim::{Fingerprint, Latency, NoApplication, SimulatedHost, World, WorldSettings};
 
 const SCHEME: SignatureScheme = SignatureScheme {
     hash: sha256,

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use coterie_core::base::wire::value::{DEPTH_MAX, Integer, WireValue};
 use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple, PyType};
 
 use super::guard;
-use crate::base::wire::value::{DEPTH_MAX, Integer, WireValue};
 
 /// The dataclasses of all encoded values, by name. Values are decoded to the same classes, wherever those
 /// were defined.

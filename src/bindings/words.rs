@@ -6,12 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coterie_core::base::id::NodeId;
+use coterie_core::base::time::Instant;
 use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyList, PyString, PyTuple};
-
-use crate::base::id::NodeId;
-use crate::base::time::Instant;
 
 /// A value that can be converted to an object of Python and back.
 pub(crate) trait PythonValue: Sized {
@@ -36,6 +35,12 @@ macro_rules! class {
 }
 pub(crate) use class;
 
+/// Implements [`PythonValue`] for types that derive `Dataclass`, which must be in scope.
+macro_rules! dataclasses {
+    ($($type:ident)*) => { $(coterie_core::$type!();)* };
+}
+pub(crate) use dataclasses;
+
 /// Reads the field `name` of `value`. An error names the class and the field.
 pub(crate) fn field<T: PythonValue>(value: &Bound<'_, PyAny>, name: &str) -> PyResult<T> {
     T::read(&value.getattr(name)?).map_err(|error| wrong_field(value, name, error))
@@ -58,7 +63,7 @@ fn wrong_field(value: &Bound<'_, PyAny>, name: &str, error: PyErr) -> PyErr {
 macro_rules! read_settings {
     ($given:expr, $of:ident: $($name:ident)*) => {{
         let mut settings = $of::default();
-        $( settings.$name = crate::bindings::words::setting($given, stringify!($name))?; )*
+        $( settings.$name = crate::words::setting($given, stringify!($name))?; )*
         settings
     }};
 }
@@ -215,13 +220,13 @@ impl<A: PythonValue, B: PythonValue> PythonValue for (A, B) {
 /// Lets an enumeration without fields, such as a role or a timer, cross to Python as the names of its variants.
 macro_rules! named {
     ($type:ty, $what:literal: $($variant:ident)*) => {
-        impl crate::bindings::words::PythonValue for $type {
+        impl crate::words::PythonValue for $type {
             fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
                 format!("{self:?}").show(py)
             }
 
             fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
-                crate::bindings::words::one_of(value, &[$(Self::$variant),*], $what)
+                crate::words::one_of(value, &[$(Self::$variant),*], $what)
             }
         }
     };

@@ -31,13 +31,13 @@ use std::os::fd::{AsFd, RawFd};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use coterie_core::base::time::Instant;
 use crossbeam_utils::CachePadded;
 
 use super::arena::{Arena, ArenaParty, Layout};
 use super::message::{BodyKind, Header, Number};
 use super::ring::{ByteRing, FragmentReader, FragmentWriter, ReaderResult, publish};
 use super::system::{self, HUGE_PAGE, Mapping, Sleeper, Sleepers, WaitResult};
-use crate::base::time::Instant;
 
 /// Size of one ring in bytes. The two rings of a worker fit into a core's second-level cache.
 pub const RING: usize = 1 << 18;

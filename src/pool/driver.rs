@@ -29,17 +29,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
+use coterie_core::base::time::Instant;
+pub use direct::DirectWait;
+use jobs::JobState;
+pub use statistics::PoolStatistics;
+pub use waiting::SIGNAL_CHECK_INTERVAL;
+
 use super::arena::{Arena, ArenaParty, ExtentKeeper};
 use super::backlog::EncodedLoad;
 use super::channel::PoolMemory;
 use super::outgoing::RingLanes;
 use super::scheduler::{JobId, PoolSettings, Scheduler};
 use super::system::{self, SleepBell};
-use crate::base::time::Instant;
-pub use direct::DirectWait;
-use jobs::JobState;
-pub use statistics::PoolStatistics;
-pub use waiting::SIGNAL_CHECK_INTERVAL;
 
 /// The calls into Python that a pool makes. The core's lock is never held during a call.
 pub trait PoolHost: Send + Sync {
@@ -150,7 +151,7 @@ pub struct Pool {
     has_helper: AtomicBool,
     /// When the dispatcher wakes by itself, in nanoseconds.
     dispatcher_until: AtomicU64,
-    host: Box<dyn PoolHost>,
+    host: Arc<dyn PoolHost>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Held by the thread that waits for the end of these.
     joining: Mutex<()>,
@@ -193,7 +194,7 @@ impl Pool {
     pub fn new(
         memory: PoolMemory,
         settings: PoolSettings,
-        host: Box<dyn PoolHost>,
+        host: Arc<dyn PoolHost>,
     ) -> std::io::Result<Arc<Self>> {
         let memory = Arc::new(memory);
         let arena = memory.arena(ArenaParty::Pool);

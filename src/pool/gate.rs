@@ -7,8 +7,9 @@
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use coterie_core::base::time::Instant;
+
 use super::system::{self, WaitResult};
-use crate::base::time::Instant;
 
 /// Set while a thread keeps the others outside in order to fork. The bits below count the threads that are
 /// inside.

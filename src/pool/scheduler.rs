@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::base::time::Instant;
+use coterie_core::base::time::Instant;
 
 mod job;
 mod worker;

@@ -13,13 +13,12 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::ptr::{self, NonNull};
 use std::time::Duration;
 
+use coterie_core::base::time::Instant;
 use rustix::io::Errno;
 use rustix::mm::{self, MapFlags, ProtFlags};
 pub use rustix::process::Signal;
 use rustix::process::{self, Pid};
 use rustix::time::{ClockId, clock_gettime};
-
-use crate::base::time::Instant;
 
 #[cfg(target_os = "macos")]
 mod darwin;

@@ -1,22 +1,24 @@
 //! Simple clients over a socket.
 
-use crate::group::TIMEOUT;
-use coterie::base::id::NodeId;
-use coterie::base::wire::{Decode, Encode, VERSION, frame};
-use coterie::cluster::net::{
-    Agreement, ConnectionParty, FrameReader, HandshakeError, Hello, Secret, Sending, Statistics, connect,
-    dial_in,
-};
-use coterie::cluster::net::{CLIENT_PAYLOAD_MAX, PEER_PAYLOAD_MAX, PING, Receiving};
-use coterie::cluster::replica::SessionStamp;
-use coterie::cluster::replica::asks::{
-    ASKS, AnswerEnvelope, MemberAnswer, MemberRequest, MemberResult, REPLIES, ReplicaError, RequestEnvelope,
-};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
+
+use coterie_core::base::id::NodeId;
+use coterie_core::base::wire::{Decode, Encode, VERSION, frame};
+use coterie_core::replica::SessionStamp;
+use coterie_core::replica::asks::{
+    ASKS, AnswerEnvelope, MemberAnswer, MemberRequest, MemberResult, REPLIES, ReplicaError, RequestEnvelope,
+};
+use coterie_net::rpc::{
+    Agreement, ConnectionParty, FrameReader, HandshakeError, Hello, Secret, Sending, Statistics, connect,
+    dial_in,
+};
+use coterie_net::rpc::{CLIENT_PAYLOAD_MAX, PEER_PAYLOAD_MAX, PING, Receiving};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::{Builder, Runtime};
+
+use crate::group::TIMEOUT;
 
 pub(crate) const SECRET: &[u8] = b"the secret of these tests";
 
@@ -25,7 +27,7 @@ pub(crate) struct Client {
     runtime: Runtime,
     frames: FrameReader<Receiving>,
     sending: Sending,
-    counters: coterie::cluster::net::Counters,
+    counters: coterie_net::rpc::Counters,
     next: u64,
     pub(crate) member: Hello,
     pub(crate) version: u16,
@@ -63,7 +65,7 @@ impl Client {
         let (receiving, sending) = stream.split();
         let Agreement { hello: member, version, .. } = agreement;
         let frames = FrameReader::new(receiving, PEER_PAYLOAD_MAX, version);
-        let counters = coterie::cluster::net::Counters::default();
+        let counters = coterie_net::rpc::Counters::default();
         Ok(Self { runtime, frames, sending, counters, next: 0, member, version })
     }
 

@@ -1,16 +1,18 @@
 //! Clients over TCP: they find a member, find the leader, and go on when members end.
 
-use crate::group::{Group, TIMEOUT, eventually, free_addresses};
-use bytes::Bytes;
-use coterie::cluster::client::{
-    AcquireOptions, Client, ClientFailure, ClientNetwork, ClientSettings, Endpoints, HeldLock, Transport,
-};
-use coterie::cluster::net::Secret;
-use coterie::cluster::store::{
-    CommandAnswer, KeyRange, OperationResult, Put, RangeQuery, StoreAnswer, StoreCommand, StoreQuery,
-};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coterie_core::store::{
+    CommandAnswer, KeyRange, OperationResult, Put, RangeQuery, StoreAnswer, StoreCommand, StoreQuery,
+};
+use coterie_net::client::{
+    AcquireOptions, Client, ClientFailure, ClientNetwork, ClientSettings, Endpoints, HeldLock, Transport,
+};
+use coterie_net::rpc::Secret;
+
+use crate::group::{Group, TIMEOUT, eventually, free_addresses};
 
 fn wait<T: Send + 'static>(call: impl FnOnce(Box<dyn FnOnce(T) + Send>)) -> T {
     let (sender, receiver) = crossbeam_channel::unbounded();
@@ -50,7 +52,7 @@ fn get(client: &Client, key: &str) -> Option<Bytes> {
 
 fn acquire(client: &Client, name: &str, queues: bool) -> Option<HeldLock> {
     let acquire = AcquireOptions {
-        purpose: coterie::cluster::store::QueuePurpose::Lock,
+        purpose: coterie_core::store::QueuePurpose::Lock,
         name: name.to_owned().into(),
         value: Bytes::new(),
         ttl: TIMEOUT,

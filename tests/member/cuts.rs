@@ -1,16 +1,18 @@
 //! Faulty networks: connections that end although both ends live, and links that fail in one direction only.
 
-use crate::group::{Group, TIMEOUT, ask, ask_within, eventually, get, put, put_command};
-use coterie::cluster::node::{Config, Member, MemberPart};
-use coterie::cluster::raft::RaftRole;
-use coterie::cluster::replica::asks::{MemberAnswer, MemberRequest};
-use coterie::cluster::replica::{Consistency, SessionStamp};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+
+use coterie_core::raft::RaftRole;
+use coterie_core::replica::asks::{MemberAnswer, MemberRequest};
+use coterie_core::replica::{Consistency, SessionStamp};
+use coterie_net::node::{Config, Member, MemberPart};
+
+use crate::group::{Group, TIMEOUT, ask, ask_within, eventually, get, put, put_command};
 
 /// A proxy in front of a member. All connections to the member go through the proxy.
 struct Proxy {
@@ -173,9 +175,8 @@ fn a_leader_that_hears_nobody_is_replaced_and_serves_no_stale_read() {
     let stale = group.members[&leader].lease_read(|store| store.get(b"x").expect("there").value);
     assert!(stale.is_none_or(|value| value == "2"));
     let query = |timeout| {
-        let query =
-            coterie::cluster::store::StoreQuery::Range(coterie::cluster::store::RangeQuery::one("x".into()));
-        let query = coterie::base::wire::Encode::to_bytes(&query);
+        let query = coterie_core::store::StoreQuery::Range(coterie_core::store::RangeQuery::one("x".into()));
+        let query = coterie_core::base::wire::Encode::to_bytes(&query);
         ask_within(
             &group.members[&leader],
             timeout,

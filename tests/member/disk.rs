@@ -1,10 +1,12 @@
 //! What happens to a member whose write-ahead log is damaged, torn or missing, and how snapshots shorten it.
 
-use crate::group::{Group, get, put};
-use coterie::cluster::node::{Member, MemberFailure, StartError};
-use coterie::cluster::replica::Consistency;
 use std::fs;
 use std::path::PathBuf;
+
+use coterie_core::replica::Consistency;
+use coterie_net::node::{Member, MemberFailure, StartError};
+
+use crate::group::{Group, get, put};
 
 fn segments(group: &Group, name: &str) -> Vec<PathBuf> {
     let directory = fs::read_dir(group.scratch.path().join(name).join("wal")).expect("a journal");
@@ -60,7 +62,7 @@ fn a_torn_end_is_repaired_and_a_journal_that_is_gone_is_not() {
 #[test]
 #[ignore = "slow"]
 fn snapshots_end_the_journal_and_bring_a_late_member_up_to_date() {
-    let small = |config: &mut coterie::cluster::node::Config| {
+    let small = |config: &mut coterie_net::node::Config| {
         config.snapshot_entries = 500;
         config.segment_bytes = 1 << 16;
     };

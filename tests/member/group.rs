@@ -1,15 +1,16 @@
 //! Members in this process, each with its own directory and sockets.
 
-use bytes::Bytes;
-use coterie::base::wire::{Decode, Encode, VERSION};
-use coterie::cluster::node::{Config, Member, MemberPart, NodeStatus, SecretSource};
-use coterie::cluster::replica::Consistency;
-use coterie::cluster::replica::asks::{MemberAnswer, MemberRequest, MemberResult, ReplicaError};
-use coterie::cluster::store::{self, OperationResult, Put, RangeQuery, StoreCommand, StoreQuery};
 use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coterie_core::base::wire::{Decode, Encode, VERSION};
+use coterie_core::replica::Consistency;
+use coterie_core::replica::asks::{MemberAnswer, MemberRequest, MemberResult, ReplicaError};
+use coterie_core::store::{self, OperationResult, Put, RangeQuery, StoreCommand, StoreQuery};
+use coterie_net::node::{Config, Member, MemberPart, NodeStatus, SecretSource};
 use tempfile::TempDir;
 
 /// A timeout for everything that should succeed, which is much longer than any success takes.

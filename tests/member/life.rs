@@ -1,9 +1,10 @@
 //! Members start, write, stop and start again.
 
+use coterie_core::replica::Consistency;
+use coterie_core::replica::asks::{MemberAnswer, MemberChange, MemberRequest};
+use coterie_net::node::{Member, MemberPart, StartError};
+
 use crate::group::{Group, ask, eventually, free_addresses, get, put};
-use coterie::cluster::node::{Member, MemberPart, StartError};
-use coterie::cluster::replica::Consistency;
-use coterie::cluster::replica::asks::{MemberAnswer, MemberChange, MemberRequest};
 
 #[test]
 fn three_members_elect_one_and_all_of_them_write_and_read() {

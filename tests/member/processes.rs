@@ -1,13 +1,5 @@
 //! Members in processes of their own, which are killed or stopped, or whose disk is full.
 
-use crate::client::{Client, Persistent, SECRET};
-use crate::group::{eventually, free_peers, get_request, put_command, value};
-use crate::upgrade::writes_are_kept;
-use coterie::cluster::node::{Config, Member, SecretSource};
-use coterie::cluster::raft::RaftRole;
-use coterie::cluster::replica::Consistency;
-use coterie::cluster::replica::asks::{MemberAnswer, MemberRequest, MemberStatus};
-use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeMap;
 use std::env;
 use std::io::{Read, Write};
@@ -15,7 +7,17 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
+
+use coterie_core::raft::RaftRole;
+use coterie_core::replica::Consistency;
+use coterie_core::replica::asks::{MemberAnswer, MemberRequest, MemberStatus};
+use coterie_net::node::{Config, Member, SecretSource};
+use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+
+use crate::client::{Client, Persistent, SECRET};
+use crate::group::{eventually, free_peers, get_request, put_command, value};
+use crate::upgrade::writes_are_kept;
 
 const MEMBER: &str = "COTERIE_TEST_MEMBER";
 

@@ -1,22 +1,24 @@
 //! Members of two releases in one cluster: the newer members send and write what the older ones can read.
 
-use crate::client::{Client, Persistent};
-#[cfg(not(feature = "raised-version"))]
-use crate::group::execute;
-use crate::group::{Group, ask, eventually, get, put};
-use crate::upgrade::writes_are_kept;
-#[cfg(not(feature = "raised-version"))]
-use coterie::base::wire::Encode;
-use coterie::base::wire::VERSION;
-use coterie::cluster::replica::Consistency;
-use coterie::cluster::replica::asks::MemberRequest;
-#[cfg(not(feature = "raised-version"))]
-use coterie::cluster::store;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Mutex};
+
+#[cfg(not(feature = "raised-version"))]
+use coterie_core::base::wire::Encode;
+use coterie_core::base::wire::VERSION;
+use coterie_core::replica::Consistency;
+use coterie_core::replica::asks::MemberRequest;
+#[cfg(not(feature = "raised-version"))]
+use coterie_core::store;
+
+use crate::client::{Client, Persistent};
+#[cfg(not(feature = "raised-version"))]
+use crate::group::execute;
+use crate::group::{Group, ask, eventually, get, put};
+use crate::upgrade::writes_are_kept;
 
 const OLD: u16 = VERSION - 1;
 const NEW: u16 = VERSION;

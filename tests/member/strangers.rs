@@ -1,19 +1,19 @@
 //! Clients send requests over sockets. Strangers are refused and counted, and do no harm.
 
-use crate::client::{Client, SECRET, hello, refused};
-use crate::group::{Group, eventually, get, get_request, put, put_command, result};
-use bytes::Bytes;
-use coterie::base::id::NodeId;
-use coterie::base::wire::{Decode, Encode, VERSION, frame};
-use coterie::cluster::net::{ConnectionParty, HandshakeError, HandshakeRefusal, Hello, MESSAGE, Secret};
-use coterie::cluster::replica::Consistency;
-use coterie::cluster::replica::asks::{AnswerEnvelope, MemberAnswer, MemberRequest, ReplicaError};
-use coterie::cluster::store::{
-    self, CommandAnswer as Said, KeyRange, Put, PutLease, StoreCommand, WatchQuery,
-};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coterie_core::base::id::NodeId;
+use coterie_core::base::wire::{Decode, Encode, VERSION, frame};
+use coterie_core::replica::Consistency;
+use coterie_core::replica::asks::{AnswerEnvelope, MemberAnswer, MemberRequest, ReplicaError};
+use coterie_core::store::{self, CommandAnswer as Said, KeyRange, Put, PutLease, StoreCommand, WatchQuery};
+use coterie_net::rpc::{ConnectionParty, HandshakeError, HandshakeRefusal, Hello, MESSAGE, Secret};
+
+use crate::client::{Client, SECRET, hello, refused};
+use crate::group::{Group, eventually, get, get_request, put, put_command, result};
 
 #[test]
 #[ignore = "slow"]

@@ -1,14 +1,16 @@
 //! TLS in both directions: only certificates of the same authority are accepted.
 
-use crate::client::{hello, refused};
-use crate::group::{Group, eventually, get, put};
-use coterie::base::wire::VERSION;
-use coterie::cluster::net::{Authority, Pem, Tls, connect, dial_in};
-use coterie::cluster::node::{Certificates, Config, Member, SecretSource, StartError};
-use coterie::cluster::replica::Consistency;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
+
+use coterie_core::base::wire::VERSION;
+use coterie_core::replica::Consistency;
+use coterie_net::node::{Certificates, Config, Member, SecretSource, StartError};
+use coterie_net::rpc::{Authority, Pem, Tls, connect, dial_in};
 use tokio::runtime::Builder;
+
+use crate::client::{hello, refused};
+use crate::group::{Group, eventually, get, put};
 
 fn certificates(authority: &Authority, names: &[&str]) -> Certificates {
     let names: Vec<String> = names.iter().map(ToString::to_string).collect();

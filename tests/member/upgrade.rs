@@ -1,11 +1,13 @@
 //! Processes of an earlier build are replaced by processes of this build, which take over their data.
 
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+
+use coterie_core::base::wire::VERSION;
+
 use crate::client::{Client, Persistent};
 use crate::group::{eventually, put_command};
 use crate::processes::{Processes, read};
-use coterie::base::wire::VERSION;
-use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
 /// Clients write numbers under keys of their own while `meddle` disturbs the cluster. Afterwards, all
 /// acknowledged writes must be there.

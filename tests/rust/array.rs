@@ -9,13 +9,13 @@ use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use coterie::array::kernel::{self, Operand};
-use coterie::array::{
-    self, ArrayPart, Axis, AxisSpan, Block, BlockFunction, Call, ComputeError, ComputeObserver, DType,
+use coterie_array::kernel::{self, Operand};
+use coterie_array::{
+    ArrayPart, Axis, AxisSpan, Block, BlockFunction, Call, ComputeError, ComputeObserver, DType,
     Distribution, ElementMemory, Expression, ExpressionNode, Fold, FunctionFailure, FunctionInput,
     SolveSettings,
 };
-use coterie::base::random::Random;
+use coterie_core::base::random::Random;
 
 type OfOne = fn(f64) -> f64;
 type OfTwo = fn(f64, f64) -> f64;
@@ -50,7 +50,8 @@ fn numbers(count: usize) -> Vec<f64> {
 }
 
 fn computed(root: &Expression, threads: usize) -> Vec<f64> {
-    let blocks = array::compute(slice::from_ref(root), settings(threads, None)).expect("nothing fails");
+    let blocks =
+        coterie_array::compute(slice::from_ref(root), settings(threads, None)).expect("nothing fails");
     let block = &blocks[0];
     let (start, _) = block.memory.layout();
     // SAFETY: a result lies without gaps, and has as many elements as its shape.
@@ -223,7 +224,7 @@ impl BlockFunction for Counted {
         let shape: Vec<usize> = region.iter().map(Range::len).collect();
         let expression = ExpressionNode::memory(inputs[0].memory.clone(), shape.clone(), DType::F64);
         let sum = ExpressionNode::map("add", vec![expression, scalar(1.0)], &shape).expect("a sum");
-        Ok(array::compute(&[sum], settings(1, None))?.remove(0))
+        Ok(coterie_array::compute(&[sum], settings(1, None))?.remove(0))
     }
 
     fn name(&self) -> &'static str {
@@ -260,14 +261,14 @@ fn functions_get_each_block_once() {
         ExpressionNode::fold(Fold::Sum, &turned, vec![true, true]),
     ];
     let roots = roots.map(|root| root.expect("a sum"));
-    array::compute(&roots, settings(2, None)).expect("nothing fails");
+    coterie_array::compute(&roots, settings(2, None)).expect("nothing fails");
     assert_eq!(counted.0.load(Ordering::Relaxed), 3);
 }
 
 #[test]
 fn what_does_not_fit_is_refused_with_the_sizes() {
     let large = ExpressionNode::count(vec![1 << 20]);
-    let refused = array::compute(&[large], settings(1, Some(1 << 20)));
+    let refused = coterie_array::compute(&[large], settings(1, Some(1 << 20)));
     assert!(matches!(refused, Err(ComputeError::TooLarge { .. })));
     assert_eq!(
         refused.map(drop).expect_err("too large").to_string(),

@@ -3,19 +3,20 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::wire::hexadecimal;
 use bytes::Bytes;
-use coterie::base::id::NodeId;
-use coterie::base::time::Instant;
-use coterie::base::wire::{Decode, Encode, VERSION};
-use coterie::cluster::raft::RaftRole;
-use coterie::cluster::replica::asks::{
+use coterie_core::base::id::NodeId;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::{Decode, Encode, VERSION};
+use coterie_core::raft::RaftRole;
+use coterie_core::replica::asks::{
     AnswerEnvelope, MemberAnswer, MemberChange, MemberInfo, MemberRequest, MemberResult, MemberStatus,
     ReplicaError, RequestEnvelope,
 };
-use coterie::cluster::replica::{Consistency, ReplicaRequest, SessionStamp};
+use coterie_core::replica::{Consistency, ReplicaRequest, SessionStamp};
 use proptest::collection::vec;
 use proptest::prelude::*;
+
+use crate::wire::hexadecimal;
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]

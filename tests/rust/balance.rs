@@ -1,15 +1,15 @@
-//! What a user of `coterie::routing::balance` may rely on.
+//! What a user of `coterie_core::balance` may rely on.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::routing::balance::{
+use coterie_core::balance::{
     BackendIndex, BackendRefusal, BackendRequest, Balancer, BalancerEvent, HealthSettings, Healthy,
     LayerView, LeastConnections, NoBackend, PeakEwma, Policy, RandomChoice, RequestOutcome, RoundRobin,
     TwoChoices, WeightedRandom, WeightedRoundRobin,
 };
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
 use proptest::prelude::*;
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -3,18 +3,18 @@
 
 use std::time::Duration;
 
-use crate::helpers::ms;
-use crate::scenarios::{self, Standard, StandardScenario};
-use coterie::base::id::NodeId;
-use coterie::base::protocol::Protocol;
-use coterie::base::random::Random;
-use coterie::base::wal::{DirectoryAccess, HighWater};
-use coterie::base::wire::{Decode, Encode};
-use coterie::verification::sim::{
+use coterie_core::base::id::NodeId;
+use coterie_core::base::protocol::Protocol;
+use coterie_core::base::random::Random;
+use coterie_core::base::wal::{DirectoryAccess, HighWater};
+use coterie_core::base::wire::{Decode, Encode};
+use coterie_core::verification::sim::{
     ByteJournal, ByteMedium, Damage, DiskFailed, Fault, FaultKind, FaultPlan, Links, Medium, NoApplication,
     SentFrame, SimulatedJournal, TraceVerb, World, WorldFailure, WorldSettings, replay,
 };
 
+use crate::helpers::ms;
+use crate::scenarios::{self, Standard, StandardScenario};
 use crate::sim::toys::{Keep, Ping, Pinger, Replicator};
 use crate::sim::{Durable, swarm};
 

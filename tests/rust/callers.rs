@@ -1,15 +1,16 @@
 //! Roles and the audit trail, on random commands and queries of a limited user and an administrator.
 
-use crate::store::{command, query};
 use bytes::Bytes;
-use coterie::base::wire::{Decode, Encode, VERSION};
-use coterie::cluster::replica::{EntryAnswer, SessionLimits, SessionTable, StateMachine as _};
-use coterie::cluster::store::{
+use coterie_core::base::wire::{Decode, Encode, VERSION};
+use coterie_core::replica::{EntryAnswer, SessionLimits, SessionTable, StateMachine as _};
+use coterie_core::store::{
     AuditHead, Caller, CommandAnswer, KeyEntry, MaybeAnswer, OperationResult, Put, ROLES_KEY, Right,
     SEMANTICS, Store, StoreAnswer, StoreCommand, StoreRefusal,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
+
+use crate::store::{command, query};
 
 /// Ann may read and write the keys that begin with `k1`, and lock `l0`.
 const ROLES: &str = "on\nrw 6b31 ann\nl 6c30 ann";

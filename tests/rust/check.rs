@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use coterie::base::id::NodeId;
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::verification::check::{
+use coterie_core::base::id::NodeId;
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::verification::check::{
     ConsensusJudge, LeaseJudge, LogEntryDigest, ProgressJudge, RequestJudge, Violation, VoteJudge,
 };
 

@@ -9,15 +9,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::helpers::bytes;
 use bytes::Bytes;
-use coterie::cluster::client::{
-    AcquireOptions, Client, ClientFailure, ClientSettings, EventBatch, HeldLock, MemoryMember, Watcher,
-};
-use coterie::cluster::store::{
+use coterie_core::store::{
     CommandAnswer, EventKind, KeyRange, OperationResult, Put, QueuePurpose, RangeQuery, Revision,
     StoreAnswer, StoreCommand, StoreQuery, StoreRefusal,
 };
+use coterie_net::client::{
+    AcquireOptions, Client, ClientFailure, ClientSettings, EventBatch, HeldLock, MemoryMember, Watcher,
+};
+
+use crate::helpers::bytes;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -44,7 +44,7 @@ fn conversations_go_as_they_are_written() {
 }
 
 fn scripts() -> Vec<PathBuf> {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/raft-scenarios");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("raft-scenarios");
     let mut paths: Vec<PathBuf> = fs::read_dir(directory)
         .expect("tests/raft-scenarios")
         .map(|entry| entry.expect("an entry of tests/raft-scenarios").path())
@@ -137,7 +137,7 @@ fn nonsense_in_a_script_is_reported() {
 #[test]
 #[ignore = "slow"]
 fn each_planted_bug_breaks_a_conversation() {
-    use coterie::cluster::raft::RaftMutant;
+    use coterie_core::raft::RaftMutant;
 
     let scripts: Vec<String> =
         scripts().iter().map(|path| fs::read_to_string(path).expect("a script is UTF-8")).collect();

@@ -6,12 +6,12 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
-use coterie::base::declaration::{PythonClass, PythonField, PythonModule};
-use coterie::cluster::raft::{
+use coterie_core::base::declaration::{PythonClass, PythonField, PythonModule};
+use coterie_core::raft::{
     Checkpoint, HardState, Heartbeat, LeaderLease, MembershipChange, Position, RaftAnswer, RaftError,
     RaftEvent, RaftMessage, RaftRecord, RaftRequest, RaftStatus, Run, Snapshot, SnapshotId,
 };
-use coterie::verification::sim::Links;
+use coterie_core::verification::sim::Links;
 
 /// The declarations in one Python module. The first is the family that gives the module its name and
 /// documentation; the others are classes of their own.
@@ -45,7 +45,7 @@ fn python_has_the_messages_that_rust_declares() {
     let mut behind = Vec::new();
     for module in MODULES {
         let file = format!("python/{}.py", module[0].module.replace('.', "/"));
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(&file);
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(&file);
         let written = Writer::new(module).write();
         if std::env::var_os("COTERIE_REWRITE").is_some() {
             fs::write(path, written).expect("a module can be written");
@@ -75,7 +75,7 @@ const BY_HAND: [(PythonModule, &str); 8] = [
 #[test]
 fn classes_that_are_written_by_hand_have_the_fields_that_rust_declares() {
     for (declared, file) in BY_HAND {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("python/coterie").join(file);
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../python/coterie").join(file);
         let text = fs::read_to_string(path).expect("a module");
         for class in declared.classes {
             let fields: Vec<_> = class.fields.iter().map(|field| field.name).collect();
@@ -123,12 +123,11 @@ impl Writer {
             classes += &self.class(own.map_or(class, |own| &own.classes[0]), Some(family));
         }
         let protocol = family.module.split('.').nth(1).expect("a module of a protocol");
-        let mut text = docstring("", &self.docs(family.docs), &[]);
-        let _ = write!(
-            text,
-            "\n# Written from src/cluster/{protocol}/messages.rs by tests/rust/declarations.rs: what changes, changes there.\n\n\
-             from __future__ import annotations\n\n"
+        let mut text = format!(
+            "# Generated from src/core/{protocol}/messages.rs by tests/rust/declarations.rs. Do not edit.\n"
         );
+        text += &docstring("", &self.docs(family.docs), &[]);
+        text += "\nfrom __future__ import annotations\n\n";
         text += &self.imports(&classes);
         text += "\n__all__ = [\n";
         let public: BTreeSet<_> = self.defined.iter().collect();

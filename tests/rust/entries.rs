@@ -1,13 +1,12 @@
 //! Batches, runs and entries share memory with the buffers that they come from, and must still contain what
 //! was put in.
 
-use bytes::Bytes;
-use coterie::base::id::NodeId;
-use coterie::cluster::raft::{
-    CommandBatch, CommandBatchBuilder, Entries, Membership, Position, Run, RunPayload,
-};
-use proptest::prelude::*;
 use std::sync::Arc;
+
+use bytes::Bytes;
+use coterie_core::base::id::NodeId;
+use coterie_core::raft::{CommandBatch, CommandBatchBuilder, Entries, Membership, Position, Run, RunPayload};
+use proptest::prelude::*;
 
 fn commands() -> impl Strategy<Value = Vec<Vec<u8>>> {
     prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20), 0..12)

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use coterie::base::id::NodeId;
-use coterie::cluster::raft::{self, LeaderLease, Raft, RaftRole, Term};
-use coterie::cluster::replica::{self, Replica};
-use coterie::verification::sim::standard::replicated::{self, Replicated};
-use coterie::verification::sim::{
+use coterie_core::base::id::NodeId;
+use coterie_core::raft::{self, LeaderLease, Raft, RaftRole, Term};
+use coterie_core::replica::{self, Replica};
+use coterie_core::verification::sim::standard::replicated::{self, Replicated};
+use coterie_core::verification::sim::{
     ClientOperation, ClientWorkload, Fault, FaultKind, FaultPlan, LEADER, WorldFailure, WorldSettings,
 };
 
@@ -109,7 +109,7 @@ fn two_survivors_that_campaign_at_the_same_time_rarely_split_the_vote() {
         let (mut gaps, ms) = (Vec::new(), Duration::from_millis);
         for seed in 0..8 {
             let mut settings = WorldSettings::new(seed, 3);
-            settings.network.latency = coterie::verification::sim::Latency::new(ms(1), ms(2));
+            settings.network.latency = coterie_core::verification::sim::Latency::new(ms(1), ms(2));
             let raft = raft::RaftSettings { lease: None, mutant, ..self::settings() };
             let mut world = world_of(settings, &death, raft);
             gaps.extend(watch(&mut world).unwrap_or_else(|failure| panic!("{failure}")).gaps);

@@ -1,4 +1,4 @@
-//! Checks that every protocol keeps the laws of `src/base/protocol.rs`.
+//! Checks that every protocol keeps the laws of `src/core/base/protocol.rs`.
 //!
 //! A few members of one protocol run under a seed: messages are lost, duplicated, late and out of order,
 //! disks lag behind, and members crash at any moment. The laws are checked at every call. A failure names its
@@ -13,10 +13,10 @@ use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::protocol::{Effect, Outbox, PeerLink, Promises, Protocol};
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::{Effect, Outbox, PeerLink, Promises, Protocol};
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
 
 /// What the tests must know of a protocol to check the laws.
 pub(crate) trait Subject: Protocol + Clone + Debug + PartialEq + Promises {
@@ -57,14 +57,14 @@ macro_rules! hold_to_the_laws {
 
 // A new protocol gets a line here, and an implementation of `Subject`.
 hold_to_the_laws! {
-    raft_keeps_the_laws: coterie::cluster::raft::Raft, 300, 2000;
-    replica_keeps_the_laws: coterie::cluster::replica::Replica, 200, 2000;
-    paxos_keeps_the_laws: coterie::textbook::paxos::Paxos, 500, 400;
-    commit_keeps_the_laws: coterie::textbook::commit::Commit, 500, 400;
-    election_keeps_the_laws: coterie::textbook::election::Election, 200, 1000;
-    gossip_keeps_the_laws: coterie::textbook::gossip::Gossip, 200, 1000;
-    ledger_keeps_the_laws: coterie::textbook::ledger::Ledger, 200, 1000;
-    replication_keeps_the_laws: coterie::textbook::replication::Replication, 200, 1000;
+    raft_keeps_the_laws: coterie_core::raft::Raft, 300, 2000;
+    replica_keeps_the_laws: coterie_core::replica::Replica, 200, 2000;
+    paxos_keeps_the_laws: coterie_core::textbook::paxos::Paxos, 500, 400;
+    commit_keeps_the_laws: coterie_core::textbook::commit::Commit, 500, 400;
+    election_keeps_the_laws: coterie_core::textbook::election::Election, 200, 1000;
+    gossip_keeps_the_laws: coterie_core::textbook::gossip::Gossip, 200, 1000;
+    ledger_keeps_the_laws: coterie_core::textbook::ledger::Ledger, 200, 1000;
+    replication_keeps_the_laws: coterie_core::textbook::replication::Replication, 200, 1000;
 }
 
 fn hold<P: Subject>(seeds: u64, steps: usize) {
@@ -95,7 +95,7 @@ fn hold<P: Subject>(seeds: u64, steps: usize) {
 #[test]
 #[ignore = "slow"]
 fn the_laws_see_planted_bugs() {
-    use coterie::cluster::raft::RaftMutant;
+    use coterie_core::raft::RaftMutant;
 
     let visible = [
         RaftMutant::VoteBeforeItsRecord,
@@ -112,7 +112,7 @@ fn the_laws_see_planted_bugs() {
             RaftMutant::ALL.iter().position(|other| *other == mutant).expect("one of all") as u64 + 1;
         let breaks = |seed: &u64| {
             let run = || {
-                let mut world = World::<coterie::cluster::raft::Raft>::new(number << 32 | seed);
+                let mut world = World::<coterie_core::raft::Raft>::new(number << 32 | seed);
                 (0..3000).for_each(|_| world.step());
             };
             catch_unwind(AssertUnwindSafe(run)).is_err()

@@ -1,28 +1,29 @@
 //! Compares the checker of histories with a naive search, and with known verdicts.
 
-use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;
 use std::time::Duration;
 
-use crate::scenarios;
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::random::Random;
-use coterie::base::wire::{Decode, Encode, VERSION};
-use coterie::cluster::raft::{Membership, RaftRequest};
-use coterie::cluster::replica::{Consistency, Machine, MemberAnswer, Replica, ReplicaError, ReplicaRequest};
-use coterie::cluster::store::{
+use bytes::Bytes;
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::random::Random;
+use coterie_core::base::wire::{Decode, Encode, VERSION};
+use coterie_core::raft::{Membership, RaftRequest};
+use coterie_core::replica::{Consistency, Machine, MemberAnswer, Replica, ReplicaError, ReplicaRequest};
+use coterie_core::store::{
     CommandAnswer, KeyEntry, OperationResult, Put, RangeQuery, Store, StoreAnswer, StoreCommand, StoreQuery,
 };
-use coterie::verification::check::linearizability::{
+use coterie_core::verification::check::linearizability::{
     Conflict, ConflictRole, Counter, CounterAction, Judge, JudgeLimits, JudgeProgress, Lock, LockAction,
     Model, NEVER, Operation, Queue, QueueAction, Register, RegisterAction, SequenceKind, Sequences, Set,
     SetAction, UnknownReason, Verdict,
 };
-use coterie::verification::sim::standard::HORIZON;
-use coterie::verification::sim::standard::replicated::ReplicatedScenario;
-use coterie::verification::sim::{LoadRequests, World, WorldLoad};
+use coterie_core::verification::sim::standard::HORIZON;
+use coterie_core::verification::sim::standard::replicated::ReplicatedScenario;
+use coterie_core::verification::sim::{LoadRequests, World, WorldLoad};
 use proptest::prelude::*;
+
+use crate::scenarios;
 
 /// An object in its most obvious implementation.
 trait Object: Clone {

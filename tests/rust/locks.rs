@@ -2,14 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use coterie::base::random::Random;
-use coterie::verification::check::linearizability::{
+use LockAction::{Acquire, AcquireRefused, Release, ReleaseRefused};
+use coterie_core::base::random::Random;
+use coterie_core::verification::check::linearizability::{
     Conflict, ConflictRole, Judge, JudgeLimits, JudgeProgress, Lock, LockAction, Model, NEVER, Operation,
     StateNumber, UnknownReason, Verdict,
 };
 use proptest::prelude::*;
-
-use LockAction::{Acquire, AcquireRefused, Release, ReleaseRefused};
 
 /// A lock and its clients, which acquire, release and give up at random.
 struct Simulated {

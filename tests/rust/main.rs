@@ -1,14 +1,12 @@
 //! The one binary of Rust tests that look at the crate from outside: one link, one run.
 
 mod architecture;
-#[cfg(feature = "array")]
 mod array;
 mod asks;
 mod balance;
 mod bytes;
 mod callers;
 mod check;
-#[cfg(feature = "member")]
 mod client;
 mod conversations;
 mod declarations;
@@ -18,7 +16,7 @@ mod helpers;
 mod laws;
 mod linearizability;
 mod locks;
-#[cfg(all(feature = "pool", any(target_os = "linux", target_os = "macos")))]
+#[cfg(any(target_os = "linux", target_os = "macos"))]
 mod pool;
 mod power;
 mod quorum;

@@ -8,14 +8,14 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::thread;
 use std::time::Duration;
 
-use coterie::base::random::Random;
-use coterie::pool::channel::{NextTask, PoolMemory, WorkerChannel};
-use coterie::pool::driver::{ItemOffer, Pool, PoolHost, PoolNotice, WaitEnd};
-use coterie::pool::message::{BodyKind, append, split};
-use coterie::pool::ring::ReaderResult;
-use coterie::pool::scheduler::PoolSettings;
-use coterie::pool::store::{ResultOrder, ResultRun};
-use coterie::pool::system;
+use coterie_core::base::random::Random;
+use coterie_pool::channel::{NextTask, PoolMemory, WorkerChannel};
+use coterie_pool::driver::{ItemOffer, Pool, PoolHost, PoolNotice, WaitEnd};
+use coterie_pool::message::{BodyKind, append, split};
+use coterie_pool::ring::ReaderResult;
+use coterie_pool::scheduler::PoolSettings;
+use coterie_pool::store::{ResultOrder, ResultRun};
+use coterie_pool::system;
 
 /// Decides when workers die, and counts what happens to each item.
 struct Fates {
@@ -129,7 +129,7 @@ fn soak(
 ) -> Result<(), String> {
     let fates = Fates::new(seed, items, deaths);
     let memory = PoolMemory::private(settings.workers).expect("memory");
-    let pool = Pool::new(memory, settings, Box::new(Workers(Arc::clone(&fates)))).expect("a pool");
+    let pool = Pool::new(memory, settings, Arc::new(Workers(Arc::clone(&fates)))).expect("a pool");
     fates.pool.set(Arc::downgrade(&pool)).expect("once");
     pool.populate(usize::MAX)?;
     pool.watch().expect("threads");
@@ -250,7 +250,7 @@ fn a_pool_whose_own_thread_panics_says_so_and_nobody_waits_for_ever() {
     const ITEMS: usize = 1000;
     let fates = Fates::new(1, ITEMS, 1);
     let memory = PoolMemory::private(2).expect("memory");
-    let host = Box::new(Unaskable(Arc::clone(&fates)));
+    let host = Arc::new(Unaskable(Arc::clone(&fates)));
     let pool = Pool::new(memory, settings(2, 0), host).expect("a pool");
     fates.pool.set(Arc::downgrade(&pool)).expect("once");
     pool.populate(usize::MAX).expect("threads start");
@@ -272,7 +272,7 @@ fn a_pool_whose_own_thread_panics_says_so_and_nobody_waits_for_ever() {
 #[test]
 #[ignore = "slow"]
 fn mutants_of_the_pool_are_seen() {
-    for &mutant in coterie::pool::scheduler::PoolMutant::ALL {
+    for &mutant in coterie_pool::scheduler::PoolMutant::ALL {
         let settings = PoolSettings { mutant: Some(mutant), ..settings(3, 1) };
         // If the pool checks its own counts, a mutant may also make it panic. Then the mutant is found, too.
         let judged = catch_unwind(AssertUnwindSafe(|| soak(ResultOrder::Arrival, 1, 20_000, 50, settings)));

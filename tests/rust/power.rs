@@ -2,20 +2,21 @@
 
 use std::cell::Cell;
 
-use crate::helpers::ms;
-use crate::stores::{self as stored, Disk, Judge, Patrons, Scenario, StoreHost, Stored};
-use coterie::base::id::NodeId;
-use coterie::base::protocol::{Application, Protocol};
-use coterie::base::random::Random;
-use coterie::base::wal::FileAction;
-use coterie::base::wire::{Decode, Encode};
-use coterie::cluster::raft::SnapshotId;
-use coterie::cluster::replica::{Machine, Replica, ReplicaEvent, ReplicaRequest};
-use coterie::cluster::store::Store;
-use coterie::verification::sim::{
+use coterie_core::base::id::NodeId;
+use coterie_core::base::protocol::{Application, Protocol};
+use coterie_core::base::random::Random;
+use coterie_core::base::wal::FileAction;
+use coterie_core::base::wire::{Decode, Encode};
+use coterie_core::raft::SnapshotId;
+use coterie_core::replica::{Machine, Replica, ReplicaEvent, ReplicaRequest};
+use coterie_core::store::Store;
+use coterie_core::verification::sim::{
     ByteJournal, ByteMedium, Damage, Fault, FaultKind, FaultPlan, Medium, SentFrame, SimulatedHost, World,
     WorldFailure,
 };
+
+use crate::helpers::ms;
+use crate::stores::{self as stored, Disk, Judge, Patrons, Scenario, StoreHost, Stored};
 
 #[test]
 #[ignore = "slow"]

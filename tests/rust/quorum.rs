@@ -6,13 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coterie::base::id::NodeId;
-use coterie::base::quorum::{VoteResult, both, majority, majority_vote, reached_by_majority};
-use coterie::cluster::raft::{InvalidChange, MEMBERS_MAX, Membership, MembershipChange, WEIGHT, Weight};
-use proptest::prelude::*;
-
 use MembershipChange::{AddLearner, AddVoter, Demote, Remove};
 use VoteResult::{Lost, Pending, Won};
+use coterie_core::base::id::NodeId;
+use coterie_core::base::quorum::{VoteResult, both, majority, majority_vote, reached_by_majority};
+use coterie_core::raft::{InvalidChange, MEMBERS_MAX, Membership, MembershipChange, WEIGHT, Weight};
+use proptest::prelude::*;
 
 const fn n(id: u64) -> NodeId {
     NodeId(id)

@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::protocol::{Effect, Outbox, Protocol};
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::cluster::raft::{
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::{Effect, Outbox, Protocol};
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::raft::{
     CommandBatch, Membership, Raft, RaftAnswer, RaftEvent, RaftMessage, RaftRecord, RaftRequest, RaftRole,
     RaftSettings, RaftTimer, RunPayload,
 };
@@ -17,7 +17,7 @@ struct Member {
     records: Vec<RaftRecord>,
     alarms: Vec<(RaftTimer, Instant)>,
     applied: Vec<String>,
-    answers: Vec<(RequestId, Result<RaftAnswer, coterie::cluster::raft::RaftError>)>,
+    answers: Vec<(RequestId, Result<RaftAnswer, coterie_core::raft::RaftError>)>,
 }
 
 struct Cluster {

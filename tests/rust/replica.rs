@@ -1,26 +1,28 @@
 //! Replicas in a small simulated world, whose network and disks the tests control.
 
-use crate::helpers::ms;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
 use bytes::Bytes;
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::protocol::{Application, Effect, Outbox, PeerLink, Protocol};
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::base::wire::{Decode, Encode, Malformed, VERSION};
-use coterie::cluster::raft::{
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::{Application, Effect, Outbox, PeerLink, Protocol};
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::{Decode, Encode, Malformed, VERSION};
+use coterie_core::raft::{
     self, CommandBatch, Index, LeaderLease, Membership, MembershipChange, RaftRecord, RaftRole,
 };
-use coterie::cluster::replica::{
+use coterie_core::replica::{
     Consistency, EntryAnswer, ForwardReply, Machine, MemberAnswer, Replica, ReplicaError, ReplicaEvent,
     ReplicaMessage, ReplicaRequest, ReplicaSettings, ReplicaTimer, RequestToken, SessionId, SessionLimits,
     SessionStamp, SnapshotStore, StateMachine,
 };
-use coterie::cluster::store::MaybeAnswer;
+use coterie_core::store::MaybeAnswer;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+
+use crate::helpers::ms;
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
@@ -646,7 +648,7 @@ fn a_member_that_does_not_lead_refuses_with_a_hint_and_sends_nothing_on() {
     world.watching = true;
     let term = world.members[&A].replica.raft().term();
     let mut entry = Vec::new();
-    coterie::cluster::replica::LogCommand::Plain(b"x").encode(&mut entry);
+    coterie_core::replica::LogCommand::Plain(b"x").encode(&mut entry);
     let commands = CommandBatch::new([entry]);
     let forward = ReplicaMessage::Forward {
         term,
@@ -904,8 +906,7 @@ fn dragonboat_25_what_an_earlier_life_asked_answers_nothing_in_this_one() {
     for message in replies {
         if matches!(
             message,
-            ReplicaMessage::Forwarded(_)
-                | ReplicaMessage::Raft(coterie::cluster::raft::RaftMessage::Read { .. })
+            ReplicaMessage::Forwarded(_) | ReplicaMessage::Raft(coterie_core::raft::RaftMessage::Read { .. })
         ) {
             world.send(A, B, &message);
         }
@@ -1058,7 +1059,7 @@ fn message() -> impl Strategy<Value = ReplicaMessage> {
     });
     prop_oneof![
         any::<[u64; 3]>().prop_map(|[term, token, index]| {
-            ReplicaMessage::Raft(coterie::cluster::raft::RaftMessage::Read { term, token, index })
+            ReplicaMessage::Raft(coterie_core::raft::RaftMessage::Read { term, token, index })
         }),
         forward,
         vec((any::<u64>(), reply()), 0..5).prop_map(ReplicaMessage::Forwarded),

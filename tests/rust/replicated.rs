@@ -1,27 +1,28 @@
 //! Standard worlds of a replica hold, and their checker finds planted bugs.
 
-use bytes::Bytes;
 use std::cell::Cell;
 use std::time::Duration;
 
-use crate::scenarios;
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::protocol::{Application, Effect, Outbox, PeerLink, Protocol};
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::base::wire::{Decode, Encode, VERSION};
-use coterie::cluster::raft::{self, CommandBatch, Entries, Raft, RaftRecord, Run, RunPayload};
-use coterie::cluster::replica::{
+use bytes::Bytes;
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::{Application, Effect, Outbox, PeerLink, Protocol};
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::{Decode, Encode, VERSION};
+use coterie_core::raft::{self, CommandBatch, Entries, Raft, RaftRecord, Run, RunPayload};
+use coterie_core::replica::{
     self, Consistency, EntryAnswer, LogCommand, Machine, MemberAnswer, Replica, ReplicaError, ReplicaEvent,
     ReplicaMessage, ReplicaRequest, ReplicaTimer, SessionLimits, SnapshotStore,
 };
-use coterie::cluster::store::{CommandAnswer, Store, StoreAnswer};
-use coterie::verification::sim::standard::replicated::{self, LIMITS, ReplicatedScenario};
-use coterie::verification::sim::standard::{LogEvent, RaftInside};
-use coterie::verification::sim::{
+use coterie_core::store::{CommandAnswer, Store, StoreAnswer};
+use coterie_core::verification::sim::standard::replicated::{self, LIMITS, ReplicatedScenario};
+use coterie_core::verification::sim::standard::{LogEvent, RaftInside};
+use coterie_core::verification::sim::{
     ClientOperation, ClientWorkload, Fingerprint, SimulatedHost, ValueMedium, WorldFailure, WorldSettings,
     replay,
 };
+
+use crate::scenarios;
 
 // ── Worlds ─────────────────────────────────────────────────────────────────────────────────────────────────
 

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use ::md5::{Digest, Md5};
-use coterie::routing::ring::bounded::BoundedLoad;
-use coterie::routing::ring::jump::jump;
-use coterie::routing::ring::md5;
-use coterie::routing::ring::{
+use coterie_core::ring::bounded::BoundedLoad;
+use coterie_core::ring::jump::jump;
+use coterie_core::ring::md5;
+use coterie_core::ring::{
     Anchor, ConsistentHash, HashFunction, Jump, Ketama, Maglev, Rendezvous, Ring, RingError, RingKey,
     RingNode, Variant, moved,
 };
@@ -15,7 +15,7 @@ use serde_json::Value;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 fn data(file: &str) -> Value {
-    let path = format!("{}/tests/data/{file}", env!("CARGO_MANIFEST_DIR"));
+    let path = format!("{}/data/{file}", env!("CARGO_MANIFEST_DIR"));
     serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap()
 }
 
@@ -328,7 +328,8 @@ mod rendezvous {
     /// Returns the node with the greatest `-w / ln(u)`, computed for every node.
     fn naive(nodes: &[RingNode], key: &str) -> u32 {
         let bid = |node: &RingNode| {
-            let word = coterie::base::random::mix(xxh3_64(key.as_bytes()) ^ xxh3_64(node.name.as_bytes()));
+            let word =
+                coterie_core::base::random::mix(xxh3_64(key.as_bytes()) ^ xxh3_64(node.name.as_bytes()));
             let unit = ((word >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
             -node.weight / libm::log(unit)
         };
@@ -432,8 +433,8 @@ mod anchor {
             let scale = |word: u64, bound: usize| ((u128::from(word) * bound as u128) >> 64) as usize;
             let mut bucket = scale(hash, self.capacity as usize) as u32;
             while let Some((_, left)) = self.removed.iter().find(|(removed, _)| *removed == bucket) {
-                let salt = (u64::from(bucket) + 1).wrapping_mul(coterie::base::random::GOLDEN);
-                bucket = left[scale(coterie::base::random::mix(hash.wrapping_add(salt)), left.len())];
+                let salt = (u64::from(bucket) + 1).wrapping_mul(coterie_core::base::random::GOLDEN);
+                bucket = left[scale(coterie_core::base::random::mix(hash.wrapping_add(salt)), left.len())];
             }
             bucket
         }

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use coterie::base::id::NodeId;
-use coterie::base::time::Instant;
-use coterie::verification::check::pattern;
-use coterie::verification::sim::{Fault, FaultKind, FaultPlan, Links, ShrinkTrial, Shrunk, Swarm, shrink};
+use coterie_core::base::id::NodeId;
+use coterie_core::base::time::Instant;
+use coterie_core::verification::check::pattern;
+use coterie_core::verification::sim::{
+    Fault, FaultKind, FaultPlan, Links, ShrinkTrial, Shrunk, Swarm, shrink,
+};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -155,11 +157,12 @@ fn failures_of_a_kind_differ_in_names_and_numbers_alone() {
 /// Shrinks failures that planted bugs cause.
 #[cfg(feature = "mutants")]
 mod mutants {
+    use coterie_core::raft::RaftMutant;
+    use coterie_core::verification::sim::WorldFailure;
+    use coterie_core::verification::sim::standard::{EPILOGUE, HORIZON};
+
     use super::*;
     use crate::scenarios::{StandardScenario, finish_within};
-    use coterie::cluster::raft::RaftMutant;
-    use coterie::verification::sim::WorldFailure;
-    use coterie::verification::sim::standard::{EPILOGUE, HORIZON};
 
     /// The limit is a number of runs, so that slow and fast machines get the same result.
     const TRIALS: u64 = 800;

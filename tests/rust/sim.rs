@@ -5,17 +5,18 @@ pub(crate) mod toys;
 
 use std::time::Duration;
 
-use crate::helpers::ms;
-use coterie::base::id::NodeId;
-use coterie::base::protocol::{Effect, PeerLink, Protocol};
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::verification::check::Violation;
-use coterie::verification::sim::{
+use coterie_core::base::id::NodeId;
+use coterie_core::base::protocol::{Effect, PeerLink, Protocol};
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::verification::check::Violation;
+use coterie_core::verification::sim::{
     Fault, FaultKind, FaultPlan, LEADER, Latency, Links, NoApplication, ProcessView, Swarm, TraceVerb, VOTER,
     World, WorldSettings, WorldWatch, replay,
 };
 use toys::{Keep, PING_INTERVAL, Pinger, Replicator};
+
+use crate::helpers::ms;
 
 fn pingers(settings: WorldSettings) -> World<Pinger> {
     let members = settings.members;
@@ -180,7 +181,7 @@ fn watched_replicators(seed: u64, hasty: bool) -> World<Replicator, NoApplicatio
 
 fn run_with_requests(
     world: &mut World<Replicator, NoApplication, Durable>,
-) -> Result<(), coterie::verification::sim::WorldFailure> {
+) -> Result<(), coterie_core::verification::sim::WorldFailure> {
     for value in 0..300 {
         world.request(NodeId(1), value);
         world.run(ms(10))?;
@@ -630,26 +631,33 @@ fn an_answer_given_twice_is_a_violation() {
             _: Instant,
             _: Random,
             _: Vec<()>,
-            _: &mut coterie::base::protocol::Outbox<Self>,
+            _: &mut coterie_core::base::protocol::Outbox<Self>,
         ) {
         }
 
-        fn receive(&mut self, _: Instant, _: NodeId, (): (), _: &mut coterie::base::protocol::Outbox<Self>) {}
+        fn receive(
+            &mut self,
+            _: Instant,
+            _: NodeId,
+            (): (),
+            _: &mut coterie_core::base::protocol::Outbox<Self>,
+        ) {
+        }
 
-        fn expire(&mut self, _: Instant, (): (), _: &mut coterie::base::protocol::Outbox<Self>) {}
+        fn expire(&mut self, _: Instant, (): (), _: &mut coterie_core::base::protocol::Outbox<Self>) {}
 
         fn request(
             &mut self,
             _: Instant,
-            id: coterie::base::id::RequestId,
+            id: coterie_core::base::id::RequestId,
             (): (),
-            out: &mut coterie::base::protocol::Outbox<Self>,
+            out: &mut coterie_core::base::protocol::Outbox<Self>,
         ) {
             out.answer(id, Ok(()));
             out.answer(id, Ok(()));
         }
     }
-    impl coterie::verification::sim::Fingerprint for Echo {}
+    impl coterie_core::verification::sim::Fingerprint for Echo {}
     let mut world = World::<Echo>::new(WorldSettings::new(15, 1), |_| Echo);
     world.request(NodeId(1), ());
     let failure = world.run(ms(1)).expect_err("twice");

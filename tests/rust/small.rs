@@ -10,11 +10,11 @@ mod replication;
 
 use std::time::Duration;
 
-use coterie::base::id::NodeId;
-use coterie::base::protocol::Protocol;
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::verification::sim::{Latency, LoadRequests, Swarm, WorldLoad, WorldSettings};
+use coterie_core::base::id::NodeId;
+use coterie_core::base::protocol::Protocol;
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::verification::sim::{Latency, LoadRequests, Swarm, WorldLoad, WorldSettings};
 
 /// Faults occur until this time, and then heal.
 const HORIZON: Duration = Duration::from_secs(3);

@@ -1,13 +1,14 @@
 //! Compares the store with a simple model, repeats the bugs of other implementations, and checks its
 //! encoding.
 
-use crate::helpers::bytes;
-use crate::stores::Plain;
-use crate::wire::{bytes_of, hexadecimal};
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::time::Duration;
+
 use bytes::Bytes;
-use coterie::base::wire::{Decode, Encode, VERSION};
-use coterie::cluster::replica::{SnapshotPieces as _, StateMachine as _};
-use coterie::cluster::store::{
+use coterie_core::base::wire::{Decode, Encode, VERSION};
+use coterie_core::replica::{SnapshotPieces as _, StateMachine as _};
+use coterie_core::store::{
     CommandAnswer, Compare, ComparedValue, Comparison, EntryField, EventKind, HistoryExcess, ItemRequest,
     KeyEntry, KeyRange, LeaseTerms, MaybeAnswer, OperationResult, Put, PutLease, QueuePurpose, RangeQuery,
     ReadAt, SEMANTICS, Sort, SortDirection, Store, StoreAnswer, StoreCommand, StoreLimits, StoreOperation,
@@ -16,9 +17,10 @@ use coterie::cluster::store::{
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
-use std::collections::BTreeMap;
-use std::fmt::Debug;
-use std::time::Duration;
+
+use crate::helpers::bytes;
+use crate::stores::Plain;
+use crate::wire::{bytes_of, hexadecimal};
 
 // ── Random commands and queries ────────────────────────────────────────────────────────────────────────────
 

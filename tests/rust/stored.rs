@@ -1,31 +1,32 @@
 //! Standard worlds of a store hold, and their checker finds planted bugs. Further tests check single guarantees
 //! for clients.
 
-use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::helpers::{bytes, ms};
-use crate::stores::{self as stored, Scenario, StoreHost};
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::protocol::Application;
-use coterie::base::wire::{Decode, Encode, VERSION};
-use coterie::cluster::raft::{self, CommandBatch, Entries, Membership, RaftRole, Run, RunPayload, Snapshot};
-use coterie::cluster::replica::{
+use bytes::Bytes;
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::Application;
+use coterie_core::base::wire::{Decode, Encode, VERSION};
+use coterie_core::raft::{self, CommandBatch, Entries, Membership, RaftRole, Run, RunPayload, Snapshot};
+use coterie_core::replica::{
     self, Consistency, Machine, MemberAnswer, Replica, ReplicaError, ReplicaEvent, ReplicaRequest, SessionId,
     SessionStamp, SnapshotStore,
 };
-use coterie::cluster::store::{
+use coterie_core::store::{
     self, CommandAnswer, KeyRange, LeaseId, Put, RangeQuery, Store, StoreCommand, StoreQuery, StoreRefusal,
     WatchQuery, lock_key,
 };
-use coterie::verification::sim::standard::PROGRESS_BOUND;
-use coterie::verification::sim::standard::replicated::LIMITS;
+use coterie_core::verification::sim::standard::PROGRESS_BOUND;
+use coterie_core::verification::sim::standard::replicated::LIMITS;
 #[cfg(feature = "mutants")]
-use coterie::verification::sim::standard::{EPILOGUE, HORIZON};
-use coterie::verification::sim::{
+use coterie_core::verification::sim::standard::{EPILOGUE, HORIZON};
+use coterie_core::verification::sim::{
     ClockSettings, Fault, FaultKind, Latency, Links, World, WorldSettings, replay,
 };
+
+use crate::helpers::{bytes, ms};
+use crate::stores::{self as stored, Scenario, StoreHost};
 
 // ── Worlds ─────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -118,7 +119,7 @@ fn a_world_of_a_store_is_the_same_twice() {
 fn a_renewal_is_worth_what_it_was_when_it_was_asked() {
     let mut scenario = Scenario::through_bytes(21_801);
     scenario.clients.deeds.retain(|deed| *deed != stored::Deed::Share);
-    let mut world = scenario.build_over::<coterie::verification::sim::ByteMedium>();
+    let mut world = scenario.build_over::<coterie_core::verification::sim::ByteMedium>();
     stored::finish_within(&mut world, Duration::from_secs(20)).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
@@ -129,7 +130,8 @@ fn a_renewal_is_worth_what_it_was_when_it_was_asked() {
 fn mutants_of_the_store_are_found() {
     const LIMIT: u64 = 300;
     let find =
-        |name: String, run: &dyn Fn(Scenario) -> Result<(), coterie::verification::sim::WorldFailure>| {
+        |name: String,
+         run: &dyn Fn(Scenario) -> Result<(), coterie_core::verification::sim::WorldFailure>| {
             let caught =
                 (0..LIMIT).find_map(|seed| run(Scenario::new(seed)).err().map(|failure| (seed + 1, failure)));
             let (worlds, failure) = caught.unwrap_or_else(|| panic!("{name} is not seen in {LIMIT} worlds"));
@@ -177,8 +179,8 @@ impl Cluster {
         let mut cluster = Self { world, leader: A, session: 0, sequence: 0 };
         cluster.run(ms(900));
         cluster.leader = cluster.find_leader();
-        let asked =
-            cluster.ask(A, ReplicaRequest::OpenSession { deadline: coterie::base::time::Instant::NEVER });
+        let asked = cluster
+            .ask(A, ReplicaRequest::OpenSession { deadline: coterie_core::base::time::Instant::NEVER });
         cluster.run(ms(90));
         match cluster.answer(asked) {
             Some(Ok(MemberAnswer::Session(session))) => cluster.session = session,
@@ -219,7 +221,7 @@ impl Cluster {
         let (session, command) = (Some(session), command.to_bytes());
         self.ask(
             node,
-            ReplicaRequest::Command { session, command, deadline: coterie::base::time::Instant::NEVER },
+            ReplicaRequest::Command { session, command, deadline: coterie_core::base::time::Instant::NEVER },
         )
     }
 
@@ -255,7 +257,7 @@ impl Cluster {
     fn renew(&mut self, node: NodeId, lease: LeaseId) -> RequestId {
         self.ask(
             node,
-            ReplicaRequest::Lease { lease, renew: true, deadline: coterie::base::time::Instant::NEVER },
+            ReplicaRequest::Lease { lease, renew: true, deadline: coterie_core::base::time::Instant::NEVER },
         )
     }
 
@@ -263,7 +265,7 @@ impl Cluster {
         let (query, consistency) = (query.to_bytes(), Consistency::Stale);
         self.ask(
             node,
-            ReplicaRequest::Query { query, consistency, deadline: coterie::base::time::Instant::NEVER },
+            ReplicaRequest::Query { query, consistency, deadline: coterie_core::base::time::Instant::NEVER },
         )
     }
 
@@ -463,7 +465,7 @@ fn a_query_that_waits_ends_at_its_deadline_and_is_forgotten() {
 #[test]
 fn malformed_commands_are_answered_and_change_nothing() {
     let mut cluster = Cluster::new(None);
-    let deadline = coterie::base::time::Instant::NEVER;
+    let deadline = coterie_core::base::time::Instant::NEVER;
     let asked =
         cluster.ask(A, ReplicaRequest::Command { session: None, command: bytes("nonsense"), deadline });
     cluster.run(ms(100));

@@ -1,18 +1,18 @@
 //! Checks the claims of Ongaro's thesis one by one. Each test names the section of its claim.
 //!
 //! Each test drives a single member and compares its effects as text, in the notation of
-//! `src/cluster/raft/display.rs`: `→2 …` is sent at once, and `⇒2 …` once the disk has what was persisted before.
+//! `src/core/raft/display.rs`: `→2 …` is sent at once, and `⇒2 …` once the disk has what was persisted before.
 //! Tests that need several members are in `tests/raft-scenarios`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::protocol::{Effect, Outbox, Protocol};
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::cluster::raft::{
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::{Effect, Outbox, Protocol};
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::raft::{
     Checkpoint, CommandBatch, Entries, HardState, Heartbeat, Membership, MembershipChange, Position, Raft,
     RaftMessage, RaftRecord, RaftRequest, RaftRole, RaftSettings, RaftTimer, Run, RunPayload, Snapshot,
     SnapshotId, Term,
@@ -216,7 +216,7 @@ mod lost_entries {
     #[cfg(feature = "mutants")]
     #[test]
     fn a_member_that_forgets_them_elects_a_log_without_them() {
-        let mutant = Some(coterie::cluster::raft::RaftMutant::LostEntriesAreForgotten);
+        let mutant = Some(coterie_core::raft::RaftMutant::LostEntriesAreForgotten);
         assert!(votes_for(reminded(RaftSettings { mutant, ..settings() }), at(1, 2)));
     }
 }
@@ -1054,7 +1054,7 @@ mod pre_vote {
         assert!(campaigns_beside_a_deaf_candidate(careful()));
         #[cfg(feature = "mutants")]
         {
-            let mutant = Some(coterie::cluster::raft::RaftMutant::EveryPreVoteCountsAsAnElection);
+            let mutant = Some(coterie_core::raft::RaftMutant::EveryPreVoteCountsAsAnElection);
             assert!(!campaigns_beside_a_deaf_candidate(RaftSettings { mutant, ..careful() }));
         }
     }

@@ -4,20 +4,22 @@
 //! `tests/data/member-v1.json` has what a member of version 1 leaves on its disk: the files of its write-ahead log,
 //! and a snapshot. `member-v2.json` has the same for version 2.
 
-use crate::wire::{bytes_of, hexadecimal};
-use bytes::Bytes;
-use coterie::base::id::NodeId;
-use coterie::base::protocol::Application;
-use coterie::base::wal::{DirectoryAccess, MemoryFiles, Wal, WalError, WalSettings};
-use coterie::base::wire::frame::{self, BadFrame};
-use coterie::base::wire::{Decode, Encode, VERSION, VERSION_MIN};
-use coterie::cluster::raft::{
-    self, CommandBatch, Entries, Membership, RaftMessage, RaftRecord, Run, RunPayload, Snapshot, SnapshotId,
-};
-use coterie::cluster::replica::{self, LogCommand, Machine, ReplicaEvent, SessionStamp, SnapshotStore};
-use coterie::cluster::store::Store;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+use bytes::Bytes;
+use coterie_core::base::id::NodeId;
+use coterie_core::base::protocol::Application;
+use coterie_core::base::wal::{DirectoryAccess, MemoryFiles, Wal, WalError, WalSettings};
+use coterie_core::base::wire::frame::{self, BadFrame};
+use coterie_core::base::wire::{Decode, Encode, VERSION, VERSION_MIN};
+use coterie_core::raft::{
+    self, CommandBatch, Entries, Membership, RaftMessage, RaftRecord, Run, RunPayload, Snapshot, SnapshotId,
+};
+use coterie_core::replica::{self, LogCommand, Machine, ReplicaEvent, SessionStamp, SnapshotStore};
+use coterie_core::store::Store;
+
+use crate::wire::{bytes_of, hexadecimal};
 
 /// The segments are so small that a few records fill several of them.
 const SETTINGS: WalSettings = WalSettings { segment_bytes: 512, version: VERSION };

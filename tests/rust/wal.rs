@@ -1,13 +1,13 @@
 //! After any crash the write-ahead log has everything that was synced, and damage is reported.
 
-use coterie::base::id::NodeId;
-use coterie::base::random::Random;
-use coterie::base::wal::{
+use coterie_core::base::id::NodeId;
+use coterie_core::base::random::Random;
+use coterie_core::base::wal::{
     DirectoryAccess, FileAction, FileError, FileErrorReason, FileOperation, HighWater, MemoryFiles, Recovery,
     SyncPlan, Wal, WalError, WalSettings,
 };
-use coterie::base::wire::{Encode, VERSION};
-use coterie::cluster::raft::RaftRecord;
+use coterie_core::base::wire::{Encode, VERSION};
+use coterie_core::raft::RaftRecord;
 
 const SMALL: WalSettings = WalSettings { segment_bytes: 2048, version: VERSION };
 

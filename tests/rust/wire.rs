@@ -1,21 +1,22 @@
 //! Values are read back as they were written, and nothing else is accepted.
 
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::sync::Arc;
+
 use bytes::{Bytes, BytesMut};
-use coterie::base::id::NodeId;
-use coterie::base::time::Instant;
-use coterie::base::wal::{FileOperation, MemoryFiles, Wal, WalSettings};
-use coterie::base::wire::frame::{self, BadFrame, Frame};
-use coterie::base::wire::value::{DEPTH_MAX, Integer, WireValue};
-use coterie::base::wire::{Decode, Encode, VERSION};
-use coterie::cluster::raft::{
+use coterie_core::base::id::NodeId;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wal::{FileOperation, MemoryFiles, Wal, WalSettings};
+use coterie_core::base::wire::frame::{self, BadFrame, Frame};
+use coterie_core::base::wire::value::{DEPTH_MAX, Integer, WireValue};
+use coterie_core::base::wire::{Decode, Encode, VERSION};
+use coterie_core::raft::{
     Checkpoint, CommandBatch, Entries, HardState, Heartbeat, MEMBERS_MAX, Membership, Position, RaftMessage,
     RaftRecord, Run, RunPayload, Snapshot, SnapshotId,
 };
 use proptest::collection::{btree_map, btree_set, vec};
 use proptest::prelude::*;
-use std::collections::BTreeMap;
-use std::fmt::Debug;
-use std::sync::Arc;
 
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
@@ -341,10 +342,15 @@ impl Example {
             }
             Self::Segment(records) => {
                 let mut files = MemoryFiles::new();
-                coterie::base::wal::DirectoryAccess::create(&mut files, "0000000000000001.wal", 0)
+                coterie_core::base::wal::DirectoryAccess::create(&mut files, "0000000000000001.wal", 0)
                     .expect("created");
-                coterie::base::wal::DirectoryAccess::write(&mut files, "0000000000000001.wal", 0, &bytes)
-                    .expect("written");
+                coterie_core::base::wal::DirectoryAccess::write(
+                    &mut files,
+                    "0000000000000001.wal",
+                    0,
+                    &bytes,
+                )
+                .expect("written");
                 let (_, recovery) = Wal::open(&mut files, WalSettings::default()).expect("a sound journal");
                 assert_eq!(recovery.decode::<RaftRecord>().as_ref(), Ok(records), "{name}");
             }

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use crate::scenarios::{self, Standard, StandardScenario};
-use coterie::base::id::NodeId;
-use coterie::cluster::raft::{Raft, RaftAnswer, RaftRequest, RaftSettings};
-use coterie::verification::sim::standard::{EPILOGUE, HORIZON};
-use coterie::verification::sim::{
+use coterie_core::base::id::NodeId;
+use coterie_core::raft::{Raft, RaftAnswer, RaftRequest, RaftSettings};
+use coterie_core::verification::sim::standard::{EPILOGUE, HORIZON};
+use coterie_core::verification::sim::{
     ByteMedium, DiskSettings, Fault, FaultKind, FaultPlan, Latency, NetworkSettings, replay,
 };
+
+use crate::scenarios::{self, Standard, StandardScenario};
 
 #[test]
 #[ignore = "slow"]
@@ -131,14 +132,14 @@ fn a_standard_world_is_the_same_twice() {
 #[ignore = "slow"]
 fn mutants_are_found() {
     const LIMIT: u64 = 1_000;
-    let range = |mutant: coterie::cluster::raft::RaftMutant| {
+    let range = |mutant: coterie_core::raft::RaftMutant| {
         (0..LIMIT).find_map(|seed| {
             let mut scenario = StandardScenario::new(seed);
             scenario.raft.mutant = Some(mutant);
             scenarios::run_scenario(scenario).err().map(|failure| (seed + 1, failure.violation.invariant))
         })
     };
-    for &mutant in coterie::cluster::raft::RaftMutant::ALL {
+    for &mutant in coterie_core::raft::RaftMutant::ALL {
         let (worlds, invariant) =
             range(mutant).unwrap_or_else(|| panic!("{mutant:?} is not seen in {LIMIT} worlds"));
         println!("{mutant:?}: seen in world {worlds}: {invariant}");
@@ -158,14 +159,14 @@ fn one_world() {
         .faults
         .faults
         .iter()
-        .filter(|fault| fault.end() > coterie::base::time::Instant::ZERO + HORIZON)
+        .filter(|fault| fault.end() > coterie_core::base::time::Instant::ZERO + HORIZON)
     {
         println!("{fault:?}");
     }
     let mut world = scenario.build();
     let verdict = world.run(HORIZON + EPILOGUE);
     for node in world.nodes() {
-        println!("{node:?} {:?}", world.machine(node).map(coterie::cluster::raft::Raft::status));
+        println!("{node:?} {:?}", world.machine(node).map(coterie_core::raft::Raft::status));
     }
     for row in world.trace().rows().rev().take(60).collect::<Vec<_>>().into_iter().rev() {
         println!("{row}");

@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
+use coterie_core::base::id::NodeId;
+use coterie_core::base::random::{Random, mix};
+use coterie_core::base::time::Instant;
+use coterie_core::raft::{CommandBatch, RaftAnswer, RaftError, RaftRequest};
+use coterie_core::verification::sim::LoadRequests;
+use coterie_core::verification::sim::standard::Operator;
+use coterie_core::verification::sim::standard::PutKey;
+use coterie_core::verification::sim::standard::{LoadGenerator, PendingRequest, Serves, SimulatedClient};
+
 use super::{StandardScenario, Workload};
-use coterie::base::id::NodeId;
-use coterie::base::random::{Random, mix};
-use coterie::base::time::Instant;
-use coterie::cluster::raft::{CommandBatch, RaftAnswer, RaftError, RaftRequest};
-use coterie::verification::sim::LoadRequests;
-use coterie::verification::sim::standard::Operator;
-use coterie::verification::sim::standard::PutKey;
-use coterie::verification::sim::standard::{LoadGenerator, PendingRequest, Serves, SimulatedClient};
 
 /// The clients of the standard world, and its operator.
 pub type RaftClients = LoadGenerator<RaftClient>;

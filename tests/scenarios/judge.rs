@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::protocol::Effect;
-use coterie::base::time::Instant;
-use coterie::cluster::raft::{
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::Effect;
+use coterie_core::base::time::Instant;
+use coterie_core::raft::{
     Entries, Index, Raft, RaftAnswer, RaftError, RaftEvent, RaftMessage, RaftRecord, RaftRequest, RunPayload,
 };
-use coterie::verification::check::{ProgressJudge, RequestJudge, Violation};
-use coterie::verification::sim::standard::PutKey;
-use coterie::verification::sim::standard::RaftJudge;
-use coterie::verification::sim::standard::{KeyWrites, PROGRESS_BOUND};
-use coterie::verification::sim::{ProcessView, WorldWatch};
+use coterie_core::verification::check::{ProgressJudge, RequestJudge, Violation};
+use coterie_core::verification::sim::standard::PutKey;
+use coterie_core::verification::sim::standard::RaftJudge;
+use coterie_core::verification::sim::standard::{KeyWrites, PROGRESS_BOUND};
+use coterie_core::verification::sim::{ProcessView, WorldWatch};
 
 /// Passes events to other judges, as plain values.
 #[derive(Clone, Debug)]

@@ -5,18 +5,17 @@ mod judge;
 
 use std::time::Duration;
 
-use coterie::base::random::{Random, mix};
-use coterie::base::time::Instant;
-use coterie::cluster::raft::{LeaderLease, Raft, RaftSettings};
-use coterie::cluster::replica::ReplicaSettings;
-use coterie::verification::sim::standard::replicated::{self, Replicated, ReplicatedScenario};
-use coterie::verification::sim::standard::{EPILOGUE, HORIZON, KeyWrites, Orders};
-use coterie::verification::sim::{
+pub use clients::RaftClients;
+use coterie_core::base::random::{Random, mix};
+use coterie_core::base::time::Instant;
+use coterie_core::raft::{LeaderLease, Raft, RaftSettings};
+use coterie_core::replica::ReplicaSettings;
+use coterie_core::verification::sim::standard::replicated::{self, Replicated, ReplicatedScenario};
+use coterie_core::verification::sim::standard::{EPILOGUE, HORIZON, KeyWrites, Orders};
+use coterie_core::verification::sim::{
     ByteMedium, ClientOperation, ClientWorkload, FaultKind, FaultPlan, Latency, Medium, Swarm, ValueMedium,
     World, WorldFailure, WorldSettings,
 };
-
-pub use clients::RaftClients;
 pub use judge::StandardJudge;
 
 /// The standard world of the bare Raft.

@@ -3,25 +3,26 @@
 //! The clients retry, abandon requests and close sessions. Without that, the tests found planted bugs late or
 //! never.
 
-use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::Clients;
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::random::{Random, mix};
-use coterie::base::time::Instant;
-use coterie::base::wire::{Decode, Encode, VERSION};
-use coterie::cluster::replica::{self, Consistency, ReplicaError, ReplicaRequest, SessionId, SessionStamp};
-use coterie::cluster::store::{
+use bytes::Bytes;
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::random::{Random, mix};
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::{Decode, Encode, VERSION};
+use coterie_core::replica::{self, Consistency, ReplicaError, ReplicaRequest, SessionId, SessionStamp};
+use coterie_core::store::{
     CommandAnswer, Compare, ComparedValue, Comparison, KeyRange, LeaseId, Put, PutLease, QueuePurpose,
     RangeQuery, Revision, SEMANTICS, StoreAnswer, StoreCommand, StoreOperation, StoreQuery, StoreRefusal,
     WatchQuery,
 };
-use coterie::verification::sim::LoadRequests;
-use coterie::verification::sim::standard::{
+use coterie_core::verification::sim::LoadRequests;
+use coterie_core::verification::sim::standard::{
     LoadGenerator, Operator, PendingRequest, Serves, SimulatedClient, own_alarm,
 };
+
+use super::Clients;
 
 /// A kind of operation of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

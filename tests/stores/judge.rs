@@ -4,29 +4,30 @@
 //! one applies the log to a plain store as well (`Plain`), which defines the meaning of each entry. From time to time
 //! the two stores are compared in full. Locks, leases, watches and sessions are judged by what their holders believe.
 
-use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::time::Duration;
 
-use super::clients::NAMED;
-use super::plain::{excludes, permits, read_place};
-use super::{Plain, Scenario, limits};
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::protocol;
-use coterie::base::time::Instant;
-use coterie::base::wire::{Decode, Encode, VERSION};
-use coterie::cluster::raft::{Entries, Index, RaftRecord, Run};
-use coterie::cluster::replica::{
+use bytes::Bytes;
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::{Decode, Encode, VERSION};
+use coterie_core::raft::{Entries, Index, RaftRecord, Run};
+use coterie_core::replica::{
     self, EntryAnswer, LogCommand as Entry, Machine, ReplicaError, ReplicaEvent, ReplicaRequest, SessionId,
 };
-use coterie::cluster::store::{
+use coterie_core::store::{
     self, CommandAnswer, LeaseId, OperationResult, QueuePurpose, RangeQuery, ReadAt, Revision, Store,
     StoreAnswer, StoreCommand, StoreQuery, StoreRefusal, place_key,
 };
-use coterie::verification::check::{Asked, ProgressJudge, Violation};
-use coterie::verification::sim::standard::replicated::{ReplicatedJudge, Replicates, heals};
-use coterie::verification::sim::{Fault, FaultKind, ProcessView, SimulatedHost, WorldWatch};
+use coterie_core::verification::check::{Asked, ProgressJudge, Violation};
+use coterie_core::verification::sim::standard::replicated::{ReplicatedJudge, Replicates, heals};
+use coterie_core::verification::sim::{Fault, FaultKind, ProcessView, SimulatedHost, WorldWatch};
+
+use super::clients::NAMED;
+use super::plain::{excludes, permits, read_place};
+use super::{Plain, Scenario, limits};
 
 /// Compares each answer and the state of each member with the log, and with what clients may rely on.
 #[derive(Clone, Debug)]

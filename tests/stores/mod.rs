@@ -7,27 +7,27 @@ mod plain;
 
 use std::time::Duration;
 
-use crate::scenarios::{StandardScenario, rot};
-use coterie::base::id::NodeId;
-use coterie::base::protocol::{Application, Protocol};
-use coterie::base::random::{Random, mix};
-use coterie::cluster::replica::{self, Machine, Replica, ReplicaEvent, ReplicaRequest, SnapshotStore};
-#[cfg(feature = "mutants")]
-use coterie::cluster::store::StoreMutant;
-use coterie::cluster::store::{SEMANTICS, Store, StoreLimits};
-use coterie::verification::sim::Fingerprint;
-use coterie::verification::sim::SimulatedHost;
-use coterie::verification::sim::WorldSettings;
-use coterie::verification::sim::standard::replicated::{LIMITS, Replicates};
-use coterie::verification::sim::standard::{EPILOGUE, HORIZON, PROGRESS_BOUND};
-use coterie::verification::sim::standard::{Operator, Orders};
-use coterie::verification::sim::{Fault, FaultKind};
-use coterie::verification::sim::{Medium, ValueMedium};
-use coterie::verification::sim::{World, WorldFailure};
-
 pub use clients::{Deed, Patrons};
+use coterie_core::base::id::NodeId;
+use coterie_core::base::protocol::{Application, Protocol};
+use coterie_core::base::random::{Random, mix};
+use coterie_core::replica::{self, Machine, Replica, ReplicaEvent, ReplicaRequest, SnapshotStore};
+#[cfg(feature = "mutants")]
+use coterie_core::store::StoreMutant;
+use coterie_core::store::{SEMANTICS, Store, StoreLimits};
+use coterie_core::verification::sim::Fingerprint;
+use coterie_core::verification::sim::SimulatedHost;
+use coterie_core::verification::sim::WorldSettings;
+use coterie_core::verification::sim::standard::replicated::{LIMITS, Replicates};
+use coterie_core::verification::sim::standard::{EPILOGUE, HORIZON, PROGRESS_BOUND};
+use coterie_core::verification::sim::standard::{Operator, Orders};
+use coterie_core::verification::sim::{Fault, FaultKind};
+use coterie_core::verification::sim::{Medium, ValueMedium};
+use coterie_core::verification::sim::{World, WorldFailure};
 pub use judge::Judge;
 pub use plain::Plain;
+
+use crate::scenarios::{StandardScenario, rot};
 
 /// The world of a replicated store.
 pub type Stored<M = ValueMedium> = World<Replica, StoreHost, Judge, Patrons, M>;

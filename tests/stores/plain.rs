@@ -1,12 +1,12 @@
 //! A simple and slow model of the store, which keeps a map of all keys for every revision. It implements the
 //! documentation of [`StoreCommand`], independently of the store's code.
 
-use bytes::Bytes;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coterie::cluster::store::{
+use bytes::Bytes;
+use coterie_core::store::{
     CommandAnswer, CommandTicket, Compare, ComparedValue, Comparison, Contents, EntryField, EventKind,
     KeyEntry, KeyEvent, KeyRange, LeaseId, LeaseTerms, OperationResult, Put, PutLease, QueuePurpose,
     RangeQuery, ReadAt, Revision, SortDirection, StoreAnswer, StoreCommand, StoreLimits, StoreOperation,

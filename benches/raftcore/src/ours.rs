@@ -4,12 +4,12 @@ use crate::contestant::{
     Applied, Contestant, ELECTION_TICKS, MESSAGE_BYTES, MESSAGES_IN_FLIGHT, TAIL, TICK_MILLIS,
 };
 use bytes::BytesMut;
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::protocol::{Effect, Outbox, Protocol};
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::base::wire::{Decode, Encode, WireReader};
-use coterie::cluster::raft::{
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::{Effect, Outbox, Protocol};
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::{Decode, Encode, WireReader};
+use coterie_core::raft::{
     CommandBatchBuilder, Membership, Raft, RaftEvent, RaftMessage, RaftRecord, RaftRequest, RaftRole,
     RaftSettings, RaftTimer, RunPayload,
 };
@@ -168,7 +168,7 @@ impl Contestant for Ours {
             buffer.extend_from_slice(bytes);
             buffer.split().freeze()
         });
-        let mut reader = WireReader::new(frame, coterie::base::wire::VERSION);
+        let mut reader = WireReader::new(frame, coterie_core::base::wire::VERSION);
         RaftMessage::decode(&mut reader).expect("what was encoded")
     }
 }

@@ -1,12 +1,12 @@
 //! The entries of backups, from which Python builds the state of an archive.
 
 use bytes::Bytes;
+use coterie_core::store::{self, KeyEntry};
 use coterie_macros::shielded;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
-use crate::bindings::errors;
-use crate::cluster::store::{self, KeyEntry};
+use crate::errors;
 
 /// Key, value, create revision, modification revision and version.
 type BackupEntry<'py> = (Bound<'py, PyBytes>, Bound<'py, PyBytes>, u64, u64, u64);
@@ -14,10 +14,7 @@ type BackupEntry<'py> = (Bound<'py, PyBytes>, Bound<'py, PyBytes>, u64, u64, u64
 /// Return the revision of a full backup, and each key with its value, create revision, modification revision and version.
 #[shielded]
 #[pyfunction]
-pub(in crate::bindings) fn decode_backup<'py>(
-    py: Python<'py>,
-    content: &[u8],
-) -> PyResult<(u64, Vec<BackupEntry<'py>>)> {
+pub(crate) fn decode_backup<'py>(py: Python<'py>, content: &[u8]) -> PyResult<(u64, Vec<BackupEntry<'py>>)> {
     let decoded = py.detach(|| store::decode_backup(&Bytes::copy_from_slice(content)));
     let (revision, entries) = decoded.map_err(errors::config)?;
     let shown = |KeyEntry { key, value, create_revision, mod_revision, version, .. }| {
@@ -29,7 +26,7 @@ pub(in crate::bindings) fn decode_backup<'py>(
 /// Return the full backup with these entries, which are in the order of their keys.
 #[shielded]
 #[pyfunction]
-pub(in crate::bindings) fn encode_backup(
+pub(crate) fn encode_backup(
     py: Python<'_>,
     revision: u64,
     entries: Vec<BackupEntry<'_>>,

@@ -19,38 +19,39 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use convert::{bytes, keys, text};
+use coterie_core::base::id::NodeId;
+use coterie_core::base::time::Instant;
+use coterie_core::replica::asks::{MemberChange, MemberRequest};
+use coterie_core::store::{
+    ComparedValue, EntryField, KeyRange, LeaseId, LeaseTerms, Put, PutLease, QueuePurpose, RangeQuery,
+    ReadAt, Revision, Sort, SortDirection, StoreAnswer, StoreCommand, StoreQuery,
+};
 use coterie_macros::shielded;
+use coterie_net::client::{
+    self, AcquireOptions, Client, ClientFailure, ClientNetwork, ClientSettings, MemoryMember, Transport,
+    WaitingCall,
+};
+use coterie_net::node::{Certificates, SecretSource};
+use coterie_net::rpc::forks;
+use coterie_net::system::{is_main_thread, locked};
+pub(crate) use handles::{ClientAcquisition, ClientHold, ClientWatch};
 use pyo3::exceptions::{PyResourceWarning, PyValueError};
 use pyo3::inspect::PyStaticExpr;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 use pyo3::{Borrowed, IntoPyObjectExt as _, type_hint_union};
+use queue::AnswerTicket;
+pub(crate) use queue::ClientQueue;
 
 use super::member;
-use crate::base::id::NodeId;
-use crate::base::system::{is_main_thread, locked};
-use crate::base::time::Instant;
-use crate::bindings::errors;
-use crate::bindings::errors::StoppedError;
-use crate::cluster::client::{
-    self, AcquireOptions, Client, ClientFailure, ClientNetwork, ClientSettings, MemoryMember, Transport,
-    WaitingCall,
-};
-use crate::cluster::net::forks;
-use crate::cluster::node::{Certificates, SecretSource};
-use crate::cluster::replica::asks::{MemberChange, MemberRequest};
-use crate::cluster::store::{
-    ComparedValue, EntryField, KeyRange, LeaseId, LeaseTerms, Put, PutLease, QueuePurpose, RangeQuery,
-    ReadAt, Revision, Sort, SortDirection, StoreAnswer, StoreCommand, StoreQuery,
-};
-use convert::{bytes, keys, text};
-pub(in crate::bindings) use handles::{ClientAcquisition, ClientHold, ClientWatch};
-use queue::AnswerTicket;
-pub(in crate::bindings) use queue::ClientQueue;
+use super::member::Setting as _;
+use crate::errors;
+use crate::errors::StoppedError;
 
 /// The compiled half of a client. Use `coterie.connect`.
 #[pyclass(frozen, module = "coterie._coterie")]
-pub(in crate::bindings) struct ClientCore {
+pub(crate) struct ClientCore {
     client: ProcessBound<Client>,
 }
 
@@ -336,7 +337,7 @@ impl ClientCore {
     }
 
     /// Returns a client that sends its requests through `transport`.
-    pub(in crate::bindings) fn over(transport: Arc<dyn Transport>, grace: Option<f64>) -> Self {
+    pub(crate) fn over(transport: Arc<dyn Transport>, grace: Option<f64>) -> Self {
         let settings = ClientSettings { grace: grace.map(duration) };
         Self { client: ProcessBound::new(Client::new(transport, settings)) }
     }
@@ -355,12 +356,13 @@ impl ClientCore {
         py: Python<'_>,
         addresses: Vec<String>,
         cluster: String,
-        secret: SecretSource,
-        tls: Option<Certificates>,
+        secret: &Bound<'_, PyAny>,
+        tls: &Bound<'_, PyAny>,
         grace: Option<f64>,
         waits: bool,
         stays: bool,
     ) -> PyResult<Self> {
+        let (secret, tls) = (SecretSource::read(secret)?, Option::<Certificates>::read(tls)?);
         // Detached, because a name server may take seconds.
         let endpoints = py.detach(|| member::endpoints(addresses, cluster, &secret, tls.as_ref()))?;
         let endpoints = client::Endpoints { stays, ..endpoints };

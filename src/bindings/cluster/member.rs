@@ -6,60 +6,72 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coterie_core::store;
 use coterie_macros::shielded;
-use pyo3::Borrowed;
+use coterie_net::client::{Endpoints, Local};
+use coterie_net::node::{
+    self, Certificates, Config, Member, MemberFailure, MemberPart, SecretSource, StartError,
+};
+use coterie_net::rpc::{Authority, CertificateSummary, Pem};
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyDict, PyList};
 
 use super::client::ClientCore;
-use crate::bindings::errors;
-use crate::cluster::client::{Endpoints, Local};
-use crate::cluster::net::{Authority, CertificateSummary, Pem};
-use crate::cluster::node::{
-    self, Certificates, Config, Member, MemberFailure, MemberPart, SecretSource, StartError,
-};
-use crate::cluster::store;
+use crate::errors;
 
-/// None: the secret of this user on loopback; bytes or a path: that secret; False: no secret.
-impl FromPyObject<'_, '_> for SecretSource {
-    type Error = PyErr;
+/// The type of a member's setting. `FromPyObject` cannot serve, because some of the types are another crate's.
+pub(crate) trait Setting: Sized {
+    fn read(value: &Bound<'_, PyAny>) -> PyResult<Self>;
+}
 
-    fn extract(secret: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
+macro_rules! extracted {
+    ($($type:ty),*) => { $(
+        impl Setting for $type {
+            fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
+                value.extract()
+            }
+        }
+    )* };
+}
+extracted!(bool, u16, u64, usize, Duration, String, PathBuf, BTreeMap<String, String>);
+
+impl<T: Setting> Setting for Option<T> {
+    fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
+        if value.is_none() { Ok(None) } else { T::read(value).map(Some) }
+    }
+}
+
+/// None or True: the secret of this user on loopback; bytes or a path: that secret; False: no secret.
+impl Setting for SecretSource {
+    fn read(secret: &Bound<'_, PyAny>) -> PyResult<Self> {
         if secret.is_none() || secret.is(PyBool::new(secret.py(), true)) {
             return Ok(Self::Automatic);
         }
-        // True was handled above, so this is False.
         if secret.is_instance_of::<PyBool>() {
             return Ok(Self::None);
         }
-        Ok(match secret.extract()? {
+        Ok(match pem(secret)? {
             Pem::Bytes(bytes) => Self::Bytes(bytes),
             Pem::File(path) => Self::File(path),
         })
     }
 }
 
-/// The content of a file, or its path.
-impl FromPyObject<'_, '_> for Pem {
-    type Error = PyErr;
-
-    fn extract(file: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
-        let bytes = file.cast::<PyBytes>().map(|bytes| Self::Bytes(bytes.as_bytes().to_vec()));
-        bytes.or_else(|_| file.extract().map(Self::File))
+impl Setting for Certificates {
+    fn read(files: &Bound<'_, PyAny>) -> PyResult<Self> {
+        let (certificate, key, authority) = files.extract()?;
+        Ok(Self { certificate: pem(&certificate)?, key: pem(&key)?, authority: pem(&authority)? })
     }
 }
 
-impl FromPyObject<'_, '_> for Certificates {
-    type Error = PyErr;
-
-    fn extract(files: Borrowed<'_, '_, PyAny>) -> PyResult<Self> {
-        let (certificate, key, authority) = files.extract()?;
-        Ok(Self { certificate, key, authority })
-    }
+/// Reads the content of a file, or its path.
+fn pem(file: &Bound<'_, PyAny>) -> PyResult<Pem> {
+    let bytes = file.cast::<PyBytes>().map(|bytes| Pem::Bytes(bytes.as_bytes().to_vec()));
+    bytes.or_else(|_| file.extract().map(Pem::File))
 }
 
 /// Returns the addresses of a cluster's members, and what a client needs to authenticate to them.
-pub(in crate::bindings) fn endpoints(
+pub(crate) fn endpoints(
     addresses: Vec<String>,
     cluster: String,
     secret: &SecretSource,
@@ -80,7 +92,7 @@ pub(in crate::bindings) fn endpoints(
 
 /// A running member.
 #[pyclass(frozen, module = "coterie._coterie")]
-pub(in crate::bindings) struct MemberCore {
+pub(crate) struct MemberCore {
     member: Arc<Member>,
 }
 
@@ -90,7 +102,9 @@ impl MemberCore {
     #[new]
     fn new(py: Python<'_>, settings: BTreeMap<String, Bound<'_, PyAny>>) -> PyResult<Self> {
         let mut config = Config::new("", "");
-        settings.iter().try_for_each(|(name, value)| config.set(name, value))?;
+        for (name, value) in &settings {
+            coterie_net::Config!(config, name.as_str(), value);
+        }
         let member = py.detach(|| Member::start(&config)).map_err(|error| start_error(py, &error))?;
         Ok(Self { member: Arc::new(member) })
     }
@@ -226,20 +240,17 @@ fn failed(py: Python<'_>, failure: &MemberFailure) -> PyErr {
 /// Discard everything behind the first damage in a member's write-ahead log. Return where that was, if anywhere.
 #[shielded]
 #[pyfunction]
-pub(in crate::bindings) fn accept_loss(
-    py: Python<'_>,
-    data_dir: PathBuf,
-) -> PyResult<Option<(PathBuf, u64)>> {
+pub(crate) fn accept_loss(py: Python<'_>, data_dir: PathBuf) -> PyResult<Option<(PathBuf, u64)>> {
     py.detach(|| node::accept_loss(&data_dir)).map_err(|error| start_error(py, &error))
 }
 
 /// The data of a stopped member, read from its directory.
-#[pyclass(frozen, module = "coterie._coterie")]
-pub(in crate::bindings) struct StoppedMember(node::StoppedMember);
+#[pyclass(frozen, name = "StoppedMember", module = "coterie._coterie")]
+pub(crate) struct PyStoppedMember(node::StoppedMember);
 
 #[shielded]
 #[pymethods]
-impl StoppedMember {
+impl PyStoppedMember {
     #[new]
     fn new(py: Python<'_>, data_dir: PathBuf, quota: Option<u64>) -> PyResult<Self> {
         py.detach(|| node::StoppedMember::read(&data_dir, quota))
@@ -270,7 +281,7 @@ impl StoppedMember {
 /// Create a member's directory from a backup, and return the revision at which the member begins.
 #[shielded]
 #[pyfunction]
-pub(in crate::bindings) fn restore(
+pub(crate) fn restore(
     py: Python<'_>,
     file: PathBuf,
     data_dir: PathBuf,
@@ -286,7 +297,7 @@ pub(in crate::bindings) fn restore(
 /// Create an authority, and return its certificate and its key, in PEM.
 #[shielded]
 #[pyfunction]
-pub(in crate::bindings) fn make_authority(py: Python<'_>) -> PyResult<(String, String)> {
+pub(crate) fn make_authority(py: Python<'_>) -> PyResult<(String, String)> {
     let made = py.detach(Authority::new).map_err(errors::config)?;
     Ok((made.certificate().to_owned(), made.key().to_owned()))
 }
@@ -296,7 +307,7 @@ pub(in crate::bindings) fn make_authority(py: Python<'_>) -> PyResult<(String, S
 /// The certificate and key in the arguments are those of an authority that `make_authority` has made.
 #[shielded]
 #[pyfunction]
-pub(in crate::bindings) fn make_certificate(
+pub(crate) fn make_certificate(
     py: Python<'_>,
     certificate: &str,
     key: &str,
@@ -312,15 +323,15 @@ pub(in crate::bindings) fn make_certificate(
 /// Nothing is verified. Damaged certificates, keys, revocation lists and comments are skipped.
 #[shielded]
 #[pyfunction]
-pub(in crate::bindings) fn read_certificates(pem: &[u8]) -> Vec<(Vec<u8>, Vec<u8>, i64)> {
+pub(crate) fn read_certificates(pem: &[u8]) -> Vec<(Vec<u8>, Vec<u8>, i64)> {
     CertificateSummary::all_in(pem).into_iter().map(|it| (it.subject, it.issuer, it.expires)).collect()
 }
 
 /// Return the named secret of a user, from the secret of the cluster.
 #[shielded]
 #[pyfunction]
-pub(in crate::bindings) fn named_secret(user: &str, cluster: &str, secret: SecretSource) -> PyResult<String> {
-    match secret.load(cluster, true).map_err(errors::config)? {
+pub(crate) fn named_secret(user: &str, cluster: &str, secret: &Bound<'_, PyAny>) -> PyResult<String> {
+    match SecretSource::read(secret)?.load(cluster, true).map_err(errors::config)? {
         // Members derive named secrets from the cluster's own, so one derived from another named secret would
         // fit none.
         Some(secret) if secret.user().is_none() => Ok(secret.named(user)),
@@ -331,7 +342,7 @@ pub(in crate::bindings) fn named_secret(user: &str, cluster: &str, secret: Secre
 /// Return a differential backup from two full ones or, with ``combines``, a full one from its base and a differential one.
 #[shielded]
 #[pyfunction]
-pub(in crate::bindings) fn compare_backups(
+pub(crate) fn compare_backups(
     py: Python<'_>,
     base: PathBuf,
     other: PathBuf,

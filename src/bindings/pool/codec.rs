@@ -10,6 +10,14 @@ use std::mem;
 use std::sync::{Arc, Mutex};
 
 use coterie_macros::shielded;
+use coterie_pool::arena::{
+    Arena, ArenaLocation, ArenaParty, ExtentKeeper, ExtentView, OwnedExtent, SharedExtent, THRESHOLD,
+    ViewedExtent,
+};
+use coterie_pool::channel::BODY_MAX;
+use coterie_pool::driver::ItemOffer;
+use coterie_pool::message::{BodyKind, Number, append};
+use coterie_pool::parcel::{self, MessageOutline, MessagePart, PartMode, ReadMessage};
 use pyo3::PyTraverseError;
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyValueError;
@@ -20,14 +28,6 @@ use pyo3::types::{IntoPyDict, PyByteArray, PyBytes, PyFloat, PyInt, PyMemoryView
 
 use super::super::{errors, guard};
 use super::nested;
-use crate::pool::arena::{
-    Arena, ArenaLocation, ArenaParty, ExtentKeeper, ExtentView, OwnedExtent, SharedExtent, THRESHOLD,
-    ViewedExtent,
-};
-use crate::pool::channel::BODY_MAX;
-use crate::pool::driver::ItemOffer;
-use crate::pool::message::{BodyKind, Number, append};
-use crate::pool::parcel::{self, MessageOutline, MessagePart, PartMode, ReadMessage};
 
 /// Objects that are passed between threads of this process, by handle. The lower half of a handle is a slot in
 /// the table, and the upper half counts the uses of that slot: a stale handle never means a later object.

@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use coterie_pool::scheduler::JobId;
 use pyo3::prelude::*;
 
 use super::super::guard;
 use super::offer::{ItemSource, Offering};
 use super::{PoolCore, PoolFunction};
-use crate::pool::scheduler::JobId;
 
 /// Offers that wait, in the order in which they enter. Single calls are ordered by their indices.
 ///

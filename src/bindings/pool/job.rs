@@ -4,6 +4,9 @@
 use std::sync::{Arc, Weak};
 
 use coterie_macros::shielded;
+use coterie_pool::driver::Pool;
+use coterie_pool::scheduler::JobId;
+use coterie_pool::store::ResultOrder;
 use pyo3::PyTraverseError;
 use pyo3::exceptions::PyValueError;
 use pyo3::gc::PyVisit;
@@ -12,9 +15,6 @@ use pyo3::types::PyList;
 
 use super::offer::ItemSource;
 use super::{PoolCore, is_in_time};
-use crate::pool::driver::Pool;
-use crate::pool::scheduler::JobId;
-use crate::pool::store::ResultOrder;
 
 /// A function that tasks call. Workers keep it as long as this object or an unfinished item refers to it.
 #[pyclass(frozen, module = "coterie._coterie")]

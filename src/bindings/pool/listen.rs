@@ -5,13 +5,13 @@ use std::os::fd::RawFd;
 use std::sync::Mutex;
 use std::thread::{JoinHandle, ThreadId};
 
+use coterie_core::base::time::Instant;
 use coterie_macros::shielded;
+use coterie_pool::system;
 use crossbeam_channel::{Receiver, RecvTimeoutError, bounded};
 use pyo3::prelude::*;
 
 use super::super::guard;
-use crate::base::time::Instant;
-use crate::pool::system;
 
 /// Calls a function whenever a descriptor can be read, until the function returns False. Python does not know
 /// the thread while it sleeps, so that a check whether this process may fork does not find it.

@@ -2,7 +2,12 @@
 
 use std::sync::Mutex;
 
+use coterie_core::base::time::Instant;
 use coterie_macros::shielded;
+use coterie_pool::driver::{SIGNAL_CHECK_INTERVAL, WaitEnd};
+use coterie_pool::message::handles;
+use coterie_pool::store::ResultRun;
+use coterie_pool::system;
 use pyo3::PyTraverseError;
 use pyo3::exceptions::PyValueError;
 use pyo3::ffi;
@@ -13,11 +18,6 @@ use pyo3::types::PyList;
 use super::super::{errors, guard};
 use super::offer::{ItemSource, Offering};
 use super::{PoolCore, PoolFunction, PoolJob, check_signals, is_in_time};
-use crate::base::time::Instant;
-use crate::pool::driver::{SIGNAL_CHECK_INTERVAL, WaitEnd};
-use crate::pool::message::handles;
-use crate::pool::store::ResultRun;
-use crate::pool::system;
 
 type MapValues<'py> = (Bound<'py, PyList>, Option<Bound<'py, PyAny>>);
 

@@ -6,13 +6,13 @@
 
 use std::ptr;
 
+use coterie_pool::message::{BodyKind, Number};
 use pyo3::ffi::{self, Py_ssize_t};
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyList, PyString, PyTuple};
 
 use super::super::errors;
 use super::codec::{self, PlainObject};
-use crate::pool::message::{BodyKind, Number};
 
 /// The largest encoding in bytes. For larger objects pickle pays, because it sends an object that occurs
 /// twice only once.

@@ -2,6 +2,10 @@
 #![forbid(unsafe_code)]
 
 use coterie_macros::shielded;
+use coterie_pool::channel::RING;
+use coterie_pool::driver::{ItemOffer, Pool};
+use coterie_pool::message::{BodyKind, Number};
+use coterie_pool::scheduler::JobId;
 use pyo3::PyTraverseError;
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
@@ -10,10 +14,6 @@ use pyo3::types::{PyBool, PyDict, PyIterator, PyList, PyRange, PyRangeMethods, P
 use super::codec::{self, Encoded, Sender};
 use super::stopwatch::Spent;
 use super::{PoolCore, PoolFunction};
-use crate::pool::channel::RING;
-use crate::pool::driver::{ItemOffer, Pool};
-use crate::pool::message::{BodyKind, Number};
-use crate::pool::scheduler::JobId;
 
 /// Items are encoded and handed out in slices of this many bytes, so that workers begin while others are
 /// encoded. Half of a ring: smaller slices wake the workers more often.

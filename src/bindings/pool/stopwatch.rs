@@ -3,8 +3,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::base::time::Instant;
-use crate::pool::system;
+use coterie_core::base::time::Instant;
+use coterie_pool::system;
 
 /// At most this many items are measured together, so that reading the clock costs a nanosecond or two per
 /// item.

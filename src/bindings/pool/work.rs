@@ -5,6 +5,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
 use coterie_macros::shielded;
+use coterie_pool::arena::{Arena, ArenaParty, ExtentKeeper};
+use coterie_pool::channel::{BODY_MAX, NextTask, PoolMemory, WorkerChannel};
+use coterie_pool::message::BodyKind;
+use coterie_pool::parcel::PartMode;
+use coterie_pool::ring::{FragmentWriter, ReaderResult};
+use coterie_pool::system::{self, WaitResult};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyTuple};
@@ -14,12 +20,6 @@ use super::call;
 use super::codec::{self, Arrival, Objects, PackedObject, Receiver, Sender};
 use super::definition::{CallStyle, DefinitionHeader};
 use super::stopwatch::Stopwatch;
-use crate::pool::arena::{Arena, ArenaParty, ExtentKeeper};
-use crate::pool::channel::{BODY_MAX, NextTask, PoolMemory, WorkerChannel};
-use crate::pool::message::BodyKind;
-use crate::pool::parcel::PartMode;
-use crate::pool::ring::{FragmentWriter, ReaderResult};
-use crate::pool::system::{self, WaitResult};
 
 /// What a worker knows of a function.
 enum WorkerFunction {

@@ -1,4 +1,4 @@
-//! The compiled part of `coterie.balance`, on top of `crate::routing::balance`.
+//! The compiled part of `coterie.balance`, on top of `coterie_core::balance`.
 //!
 //! `pick` and `done`, like a ring's `get`, are methods of the compiled class. A Python wrapper would double
 //! their cost.
@@ -13,27 +13,27 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use coterie_macros::shielded;
-use pyo3::gc::{PyTraverseError, PyVisit};
-use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyString};
-
-use super::ring::PyRing;
-use crate::base::descriptors::forks;
-use crate::base::time::Instant;
-use crate::bindings::words::read_settings;
-use crate::bindings::{errors, guard};
-use crate::routing::balance::{
+use coterie_core::balance::{
     self, BackendIndex, BackendRefusal, BackendRequest, HealthSettings, Healthy, LayerView, NOWHERE, Policy,
     PolicySettings, RequestCounters, RequestOutcome, RingBackends, Stateless, cell,
 };
+use coterie_core::base::time::Instant;
+use coterie_macros::shielded;
+use coterie_net::descriptors::forks;
 use identities::Identities;
-pub(in crate::bindings) use lease::PyLease;
+pub(crate) use lease::PyLease;
+use pyo3::gc::{PyTraverseError, PyVisit};
+use pyo3::prelude::*;
+use pyo3::types::{PyDict, PyString};
 use shared::{new_lock, random_seed};
+
+use super::ring::PyRing;
+use crate::words::read_settings;
+use crate::{errors, guard};
 
 /// The compiled base class of all balancers of `coterie.balance`: a policy, or a layer over another balancer.
 #[pyclass(frozen, subclass, name = "Balancer", module = "coterie._coterie")]
-pub(in crate::bindings) struct PyBalancer {
+pub(crate) struct PyBalancer {
     pub(super) shared: Arc<SharedBalancer>,
     pub(super) view: LayerView,
     /// The balancer below a layer; `None` for the lowest balancer, which alone reports the shared objects to the

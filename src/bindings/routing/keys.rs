@@ -3,13 +3,12 @@
 use std::os::raw::c_int;
 use std::sync::Mutex;
 
+use coterie_core::ring::RingKey;
 use pyo3::buffer::{Element, ElementType, PyUntypedBuffer};
 use pyo3::exceptions::PyTypeError;
 use pyo3::ffi;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyInt, PyList, PyString};
-
-use crate::routing::ring::RingKey;
 
 /// The keys of a batch, independent of the Python objects from which they were read: other threads may change those
 /// during the lookups, which run detached.

@@ -1,4 +1,4 @@
-//! The compiled part of `coterie.balance.Proxy`, on top of `crate::routing::proxy`.
+//! The compiled part of `coterie.balance.Proxy`, on top of `coterie_net::proxy`.
 #![forbid(unsafe_code)]
 
 use std::net::{IpAddr, SocketAddr};
@@ -7,19 +7,19 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use coterie_core::balance::{BackendIndex, LayerView, RequestOutcome};
 use coterie_macros::shielded;
+use coterie_net::descriptors::forks;
+use coterie_net::proxy::{
+    CertificateFiles, Chooser, HealthCheck, Listener, Proxy, ProxyCounters, ProxyRoute, ProxySettings,
+    Stickiness, TrustedProxies, Upstream,
+};
+use coterie_pool::gate;
 use crossbeam_channel::{Sender, bounded};
 use pyo3::prelude::*;
 
 use super::balance::{PyBalancer, SharedBalancer};
-use crate::base::descriptors::forks;
-use crate::bindings::errors;
-use crate::pool::gate;
-use crate::routing::balance::{BackendIndex, LayerView, RequestOutcome};
-use crate::routing::proxy::{
-    CertificateFiles, Chooser, HealthCheck, Listener, Proxy, ProxyCounters, ProxyRoute, ProxySettings,
-    Stickiness, TrustedProxies, Upstream,
-};
+use crate::errors;
 
 /// The settings of `coterie.balance.Proxy`, which has checked them. Times are in seconds.
 #[derive(FromPyObject)]
@@ -161,7 +161,7 @@ impl Chooser for ProxyBalancer {
 
 /// The compiled base class of `coterie.balance.Proxy`.
 #[pyclass(frozen, subclass, name = "Proxy", module = "coterie._coterie")]
-pub(in crate::bindings) struct PyProxy {
+pub(crate) struct PyProxy {
     /// The addresses at which the proxy listens.
     #[pyo3(get, name = "_addresses")]
     addresses: Vec<String>,

@@ -10,6 +10,10 @@ use std::any::Any;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use arc_swap::ArcSwap;
+use coterie_core::ring::{
+    Anchor, BoundedLoad, ConsistentHash, HashFunction, Jump, Ketama, Maglev, Rendezvous, Ring, RingError,
+    RingKey, RingMemory, RingNode, Variant, downcast, moved, position,
+};
 use coterie_macros::shielded;
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyModuleNotFoundError;
@@ -19,12 +23,8 @@ use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
 
 use super::keys::{KeyBatch, read_key};
-use crate::bindings::errors::{ConfigError, EmptyRingError, UnknownNodeError};
-use crate::bindings::guard;
-use crate::routing::ring::{
-    Anchor, BoundedLoad, ConsistentHash, HashFunction, Jump, Ketama, Maglev, Rendezvous, Ring, RingError,
-    RingKey, RingMemory, RingNode, Variant, downcast, moved, position,
-};
+use crate::errors::{ConfigError, EmptyRingError, UnknownNodeError};
+use crate::guard;
 
 import_exception!(coterie.exceptions, RequestError);
 
@@ -35,7 +35,7 @@ const THREADS_MAX: usize = 8;
 
 /// The compiled part of a ring. Use the classes of `coterie.ring`.
 #[pyclass(name = "Ring", module = "coterie._coterie", frozen, subclass)]
-pub(in crate::bindings) struct PyRing {
+pub(crate) struct PyRing {
     snapshot: ArcSwap<RingSnapshot>,
     /// Whether integer keys beyond 64 bits are taken modulo 2^64, as [`Ring::wraps`] says.
     wraps: bool,
@@ -72,7 +72,7 @@ struct RingSettings {
 }
 
 /// The placement of a ring, and its nodes by position.
-pub(in crate::bindings) type RingParts = (Arc<dyn Ring>, Vec<Py<PyAny>>);
+pub(crate) type RingParts = (Arc<dyn Ring>, Vec<Py<PyAny>>);
 
 /// The state of a ring for pickling: nodes, names, weights and [`RingMemory`].
 type RingState = (Vec<Py<PyAny>>, Vec<String>, Vec<f64>, RingMemory);
@@ -354,7 +354,7 @@ impl PyRing {
     }
 
     /// Returns the placement, and new references to the nodes by position.
-    pub(in crate::bindings) fn parts(&self, py: Python<'_>) -> PyResult<RingParts> {
+    pub(crate) fn parts(&self, py: Python<'_>) -> PyResult<RingParts> {
         let (ring, snapshot) = self.current(py)?;
         Ok((ring, snapshot.objects(py)))
     }

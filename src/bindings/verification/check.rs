@@ -6,16 +6,16 @@ mod python_model;
 
 use std::time::{Duration, Instant};
 
+use coterie_core::verification::check::linearizability::{
+    Conflict, ConflictRole, Judge, JudgeLimits, JudgeProgress, Model, Operation, UnknownReason, Verdict,
+};
 use coterie_macros::shielded;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
 use self::history::HistoryTable;
 use self::models::{Rows, with_model};
-use crate::bindings::errors;
-use crate::verification::check::linearizability::{
-    Conflict, ConflictRole, Judge, JudgeLimits, JudgeProgress, Model, Operation, UnknownReason, Verdict,
-};
+use crate::errors;
 
 /// How many configurations are searched between two checks of the clock and for Ctrl-C, which takes a few
 /// milliseconds.
@@ -23,13 +23,13 @@ const SLICE: u64 = 50_000;
 
 /// The compiled half of `coterie.check.History`.
 #[pyclass(frozen, module = "coterie._coterie")]
-pub(in crate::bindings) struct CheckHistory {
+pub(crate) struct CheckHistory {
     table: HistoryTable,
 }
 
 /// The operations on one object that no order explains, and the position in the history where the search ended.
 #[pyclass(frozen, module = "coterie._coterie")]
-pub(in crate::bindings) struct CheckPart {
+pub(crate) struct CheckPart {
     /// The part's records, in the order of their calls.
     records: Vec<u32>,
     position: Option<u32>,
@@ -117,7 +117,7 @@ impl CheckHistory {
 }
 
 /// A model that may raise an exception in Python.
-pub(in crate::bindings) trait Raises: Model {
+pub(crate) trait Raises: Model {
     /// Returns the exception that the model has raised, if any.
     fn raised(&self, _py: Python<'_>) -> Option<PyErr> {
         None

@@ -1,11 +1,11 @@
 //! The bindings of `coterie.protocol`: effects as dataclasses.
 
+use coterie_core::base::protocol::{Effect, PeerLink};
 use pyo3::prelude::*;
 
 use super::process::{WorldMember, show, show_answer};
-use crate::base::protocol::{Effect, PeerLink};
-use crate::bindings::values::Classes;
-use crate::bindings::words::{class, named, seconds_of};
+use crate::values::Classes;
+use crate::words::{class, named, seconds_of};
 
 const PROTOCOL: &str = "coterie.protocol";
 

@@ -1,13 +1,15 @@
-//! Faults of `crate::verification::sim` as the dataclasses of `coterie.sim`.
+//! Faults of `coterie_core::verification::sim` as the dataclasses of `coterie.sim`.
 
 use std::time::Duration;
 
+use coterie_core::base::time::Instant;
+use coterie_core::verification::sim::{Fault, FaultKind, Links};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyDictMethods};
 
-use crate::base::time::Instant;
-use crate::bindings::words::{PythonValue, field, span};
-use crate::verification::sim::{Fault, FaultKind};
+use crate::words::{PythonValue, dataclasses, field, span};
+
+dataclasses!(FaultKind Links);
 
 impl PythonValue for Duration {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {

@@ -4,6 +4,15 @@ use std::fmt::{self, Debug, Display};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::{Application, Effect, Outbox, PeerLink, Protocol};
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::Encode;
+use coterie_core::base::wire::value::WireValue;
+use coterie_core::raft::{self, Raft, RaftRequest};
+use coterie_core::verification::sim::standard::{KeySnapshots, KeyWrites};
+use coterie_core::verification::sim::{Fingerprint, ProcessRole, SimulatedHost, of_debug};
 use coterie_macros::shielded;
 use pyo3::exceptions::{PyRuntimeError, PyTypeError, PyValueError};
 use pyo3::prelude::*;
@@ -12,29 +21,20 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::effects::show_effect;
 use super::simulation::RequestResult;
-use crate::base::id::{NodeId, RequestId};
-use crate::base::protocol::{Application, Effect, Outbox, PeerLink, Protocol};
-use crate::base::random::Random;
-use crate::base::time::Instant;
-use crate::base::wire::Encode;
-use crate::base::wire::value::WireValue;
-use crate::bindings::values::Classes;
-use crate::bindings::words::{PythonValue, class, instant};
-use crate::bindings::{errors, guard};
-use crate::cluster::raft::{self, Raft, RaftRequest};
-use crate::verification::sim::standard::{KeySnapshots, KeyWrites};
-use crate::verification::sim::{Fingerprint, ProcessRole, SimulatedHost, of_debug};
+use crate::values::Classes;
+use crate::words::{PythonValue, class, instant};
+use crate::{errors, guard};
 
 /// A message, record, event or other value in such a world: one of Raft's, or any value from Python.
 #[derive(Clone, PartialEq, Hash)]
-pub(in crate::bindings) enum WorldMessage<N> {
+pub(crate) enum WorldMessage<N> {
     Native(N),
     Value(WireValue),
 }
 
 impl<N> WorldMessage<N> {
     /// Returns the value if it is one of Raft's.
-    pub(in crate::bindings) const fn native(&self) -> Option<&N> {
+    pub(crate) const fn native(&self) -> Option<&N> {
         match self {
             Self::Native(word) => Some(word),
             Self::Value(_) => None,
@@ -42,7 +42,7 @@ impl<N> WorldMessage<N> {
     }
 
     /// Like [`WorldMessage::native`], by value.
-    pub(in crate::bindings) fn into_native(self) -> Option<N> {
+    pub(crate) fn into_native(self) -> Option<N> {
         match self {
             Self::Native(word) => Some(word),
             Self::Value(_) => None,
@@ -66,23 +66,16 @@ impl<N: Display> Debug for WorldMessage<N> {
     }
 }
 
-/// Requests have no form of a line; traces show their `Debug` form.
-impl Display for RaftRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Debug::fmt(self, f)
-    }
-}
-
 /// The name of a timer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(in crate::bindings) enum AlarmName {
+pub(crate) enum AlarmName {
     Native(raft::RaftTimer),
     Named(ShortName),
 }
 
 /// A string of at most 31 bytes that implements `Copy`, as the name of a timer must.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(in crate::bindings) struct ShortName {
+pub(crate) struct ShortName {
     bytes: [u8; ShortName::LENGTH_MAX],
     length: u8,
 }
@@ -121,8 +114,8 @@ fn read_alarm(timer: &Bound<'_, PyAny>) -> PyResult<AlarmName> {
 }
 
 /// The state that all processes of one world share.
-pub(in crate::bindings) struct WorldShared {
-    pub(in crate::bindings) classes: Arc<Classes>,
+pub(crate) struct WorldShared {
+    pub(crate) classes: Arc<Classes>,
     /// By process, from id 1 on: the time on its clock when it started for the first time.
     first_starts: Vec<OnceLock<Instant>>,
     /// Whether an exception that is to end the program, such as `KeyboardInterrupt`, was passed on.
@@ -131,14 +124,14 @@ pub(in crate::bindings) struct WorldShared {
 }
 
 /// An exception that a process has raised.
-pub(in crate::bindings) struct RaisedError {
-    pub(in crate::bindings) node: NodeId,
-    pub(in crate::bindings) verb: &'static str,
-    pub(in crate::bindings) error: PyErr,
+pub(crate) struct RaisedError {
+    pub(crate) node: NodeId,
+    pub(crate) verb: &'static str,
+    pub(crate) error: PyErr,
 }
 
 impl WorldShared {
-    pub(in crate::bindings) fn new(members: u64) -> Arc<Self> {
+    pub(crate) fn new(members: u64) -> Arc<Self> {
         Arc::new(Self {
             classes: Arc::default(),
             first_starts: vec![OnceLock::new(); members as usize],
@@ -148,12 +141,12 @@ impl WorldShared {
     }
 
     /// Whether a process has raised an exception, which ends the world.
-    pub(in crate::bindings) fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.failure().is_some()
     }
 
     /// Keeps the exception of a process, unless there was an earlier one.
-    pub(in crate::bindings) fn fail(&self, node: NodeId, verb: &'static str, error: PyErr) {
+    pub(crate) fn fail(&self, node: NodeId, verb: &'static str, error: PyErr) {
         // The first exception is the cause, and later ones may only follow from it.
         let _ = self.failure.set(RaisedError { node, verb, error });
     }
@@ -161,7 +154,7 @@ impl WorldShared {
     /// Returns the error to raise after a process was interrupted (Ctrl-C, `sys.exit()`): the first time the
     /// exception itself, and then a `StoppedError`. The interrupted method may have done half of its work, so
     /// the world cannot go on.
-    pub(in crate::bindings) fn stop(&self, py: Python<'_>, raised: &RaisedError) -> PyErr {
+    pub(crate) fn stop(&self, py: Python<'_>, raised: &RaisedError) -> PyErr {
         if self.passed_on.swap(true, Ordering::Relaxed) {
             let RaisedError { node, verb, .. } = raised;
             let message =
@@ -172,13 +165,13 @@ impl WorldShared {
     }
 
     /// Returns the first exception of a process, with the process and its method.
-    pub(in crate::bindings) fn failure(&self) -> Option<&RaisedError> {
+    pub(crate) fn failure(&self) -> Option<&RaisedError> {
         self.failure.get()
     }
 }
 
 /// A member of a world with processes in Python.
-pub(in crate::bindings) enum WorldMember {
+pub(crate) enum WorldMember {
     Native(Box<Raft>),
     Python(PyProcess),
     /// The member could not be made, and the world has failed.
@@ -186,7 +179,7 @@ pub(in crate::bindings) enum WorldMember {
 }
 
 /// A process in Python.
-pub(in crate::bindings) struct PyProcess {
+pub(crate) struct PyProcess {
     id: NodeId,
     object: Py<PyAny>,
     shared: Arc<WorldShared>,
@@ -203,11 +196,7 @@ pub(in crate::bindings) struct PyProcess {
 const INPUTS_AT_ONCE_MAX: u32 = 100_000;
 
 impl PyProcess {
-    pub(in crate::bindings) fn new(
-        id: NodeId,
-        object: &Bound<'_, PyAny>,
-        shared: Arc<WorldShared>,
-    ) -> PyResult<Self> {
+    pub(crate) fn new(id: NodeId, object: &Bound<'_, PyAny>, shared: Arc<WorldShared>) -> PyResult<Self> {
         let base = class!(object.py(), "coterie.sim", "Process")?;
         let overrides = |verb| PyResult::Ok(!object.get_type().getattr(verb)?.is(base.getattr(verb)?));
         // Both are called very often, and a call that does nothing would still take the interpreter.
@@ -215,7 +204,7 @@ impl PyProcess {
         Ok(Self { id, object: object.clone().unbind(), shared, flushes, links, last: (Instant::ZERO, 0) })
     }
 
-    pub(in crate::bindings) const fn object(&self) -> &Py<PyAny> {
+    pub(crate) const fn object(&self) -> &Py<PyAny> {
         &self.object
     }
 
@@ -454,7 +443,7 @@ fn of_value(value: &WireValue) -> u64 {
 }
 
 /// The keys of a native member. A process in Python keeps its own state.
-pub(in crate::bindings) struct NativeKeys(KeyWrites);
+pub(crate) struct NativeKeys(KeyWrites);
 
 impl Application<WorldMember> for NativeKeys {
     fn hear(&mut self, event: WorldMessage<raft::RaftEvent>) -> Vec<WorldMessage<RaftRequest>> {
@@ -490,7 +479,7 @@ impl SimulatedHost<WorldMember> for NativeKeys {
 /// >>> out.effects
 /// [Persist(record={'vote': 2}), Promise(to=2, message='you have my vote')]
 #[pyclass(frozen, name = "SimOutbox", module = "coterie._coterie")]
-pub(in crate::bindings) struct SimOutbox {
+pub(crate) struct SimOutbox {
     classes: Arc<Classes>,
     /// The number of processes. An outbox without a world accepts every receiver.
     members: u64,
@@ -676,7 +665,7 @@ impl SimOutbox {
 }
 
 /// Converts the answer to a request for Python: to a value and an error, one of which is None.
-pub(in crate::bindings) fn show_answer<'py>(
+pub(crate) fn show_answer<'py>(
     py: Python<'py>,
     classes: &Classes,
     answer: &RequestResult,
@@ -689,7 +678,7 @@ pub(in crate::bindings) fn show_answer<'py>(
 }
 
 /// Converts a request from Python.
-pub(in crate::bindings) fn read_request(
+pub(crate) fn read_request(
     classes: &Classes,
     value: &Bound<'_, PyAny>,
 ) -> PyResult<WorldMessage<RaftRequest>> {
@@ -710,7 +699,7 @@ pub(in crate::bindings) fn read_request(
 /// >>> [random.below(6) for _ in range(8)]
 /// [2, 0, 5, 3, 2, 1, 2, 1]
 #[pyclass(frozen, name = "SimRandom", module = "coterie._coterie")]
-pub(in crate::bindings) struct SimRandom {
+pub(crate) struct SimRandom {
     random: Mutex<Random>,
 }
 

@@ -3,6 +3,14 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::{Outbox, PeerLink, Protocol};
+use coterie_core::base::random::Random;
+use coterie_core::raft::{
+    Checkpoint, CommandBatch, Entries, HardState, Heartbeat, InvalidChange, LeaderLease, Membership,
+    MembershipChange, Position, Raft, RaftAnswer, RaftError, RaftEvent, RaftMessage, RaftRecord, RaftRequest,
+    RaftRole, RaftSettings, RaftStatus, RaftTimer, Run, RunPayload, Snapshot, SnapshotId, Weight,
+};
 use coterie_macros::shielded;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
@@ -10,19 +18,14 @@ use pyo3::types::{PyBytes, PyDict, PyString, PyTuple};
 
 use super::effects::show_effect;
 use super::process::native;
-use crate::base::id::{NodeId, RequestId};
-use crate::base::protocol::{Outbox, PeerLink, Protocol};
-use crate::base::random::Random;
-use crate::bindings::values::Classes;
-use crate::bindings::words::{PythonValue, class, field, instant, named, read_settings, unexpected};
-use crate::bindings::{errors, guard};
-use crate::cluster::raft::{
-    CommandBatch, Entries, Heartbeat, InvalidChange, Membership, MembershipChange, Raft, RaftAnswer,
-    RaftEvent, RaftMessage, RaftRecord, RaftRequest, RaftRole, RaftSettings, RaftTimer, Run, RunPayload,
-    Snapshot, Weight,
-};
+use crate::values::Classes;
+use crate::words::{PythonValue, class, dataclasses, field, instant, named, read_settings, unexpected};
+use crate::{errors, guard};
 
 const MEMBERSHIP: &str = "coterie.raft.membership";
+
+dataclasses!(Checkpoint HardState Heartbeat LeaderLease MembershipChange Position Run Snapshot SnapshotId);
+dataclasses!(RaftAnswer RaftError RaftEvent RaftMessage RaftRecord RaftRequest RaftStatus);
 
 impl PythonValue for Membership {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
@@ -117,7 +120,7 @@ impl PythonValue for InvalidChange {
 /// Return the one-line form of a Raft value, the same as in Rust. ``kind`` names the family of the value.
 #[shielded]
 #[pyfunction]
-pub(in crate::bindings) fn raft_line(kind: &str, value: &Bound<'_, PyAny>) -> PyResult<String> {
+pub(crate) fn raft_line(kind: &str, value: &Bound<'_, PyAny>) -> PyResult<String> {
     Ok(match kind {
         "message" => RaftMessage::read(value)?.to_string(),
         "record" => RaftRecord::read(value)?.to_string(),
@@ -134,7 +137,7 @@ pub(in crate::bindings) fn raft_line(kind: &str, value: &Bound<'_, PyAny>) -> Py
 /// Return the joint membership that begins a change.
 #[shielded]
 #[pyfunction]
-pub(in crate::bindings) fn raft_begin<'py>(
+pub(crate) fn raft_begin<'py>(
     membership: &Bound<'py, PyAny>,
     changes: &Bound<'py, PyAny>,
 ) -> PyResult<Bound<'py, PyAny>> {
@@ -147,7 +150,7 @@ pub(in crate::bindings) fn raft_begin<'py>(
 
 /// The compiled half of `coterie.raft.Node`: the state machine of Raft, which acts only when it is called.
 #[pyclass(frozen, subclass, module = "coterie._coterie")]
-pub(in crate::bindings) struct RaftNode {
+pub(crate) struct RaftNode {
     machine: Mutex<Raft>,
     id: NodeId,
     settings: RaftSettings,
@@ -155,7 +158,7 @@ pub(in crate::bindings) struct RaftNode {
 
 impl RaftNode {
     /// Returns a new machine with the id and the settings of this one.
-    pub(in crate::bindings) fn fresh(&self) -> Raft {
+    pub(crate) fn fresh(&self) -> Raft {
         // A world never runs the machine of the user's node, which stays as it is.
         Raft::new(self.id, self.settings.clone()).expect("settings that were checked when the node was made")
     }

@@ -1,13 +1,13 @@
-//! The bindings of `crate::verification::sim::shrink`, for `World.shrink` and the test plugin. Python runs the trials.
+//! The bindings of `coterie_core::verification::sim::shrink`, for `World.shrink` and the test plugin. Python runs the trials.
 
 use std::time::Duration;
 
+use coterie_core::verification::sim::{Fault, FaultPlan, ShrinkTrial, Shrunk, shrink};
 use coterie_macros::shielded;
 use pyo3::exceptions::PyStopIteration;
 use pyo3::prelude::*;
 
-use crate::bindings::words::{PythonValue, span};
-use crate::verification::sim::{Fault, FaultPlan, ShrinkTrial, Shrunk, shrink};
+use crate::words::{PythonValue, span};
 
 /// The smaller plan, the time of its failure in seconds, the number of trials, and whether there was time for
 /// all trials.
@@ -19,7 +19,7 @@ type ShrinkResult<'py> = (Bound<'py, PyAny>, f64, u64, bool);
 /// None. It raises `StopIteration` to end the search.
 #[shielded]
 #[pyfunction]
-pub(in crate::bindings) fn sim_shrink<'py>(
+pub(crate) fn sim_shrink<'py>(
     py: Python<'py>,
     faults: &Bound<'py, PyAny>,
     seconds: f64,

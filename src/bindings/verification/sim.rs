@@ -4,6 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::random::mix;
+use coterie_core::raft::{Membership, Raft, RaftRequest, RaftSettings};
+use coterie_core::replica;
+use coterie_core::verification::check::Violation;
+use coterie_core::verification::sim::standard::replicated::ReplicatedScenario;
+use coterie_core::verification::sim::standard::{KeyWrites, Orders, RaftWatcher};
+use coterie_core::verification::sim::{
+    ByteMedium, ClientOperation, ClientWorkload, Fault, FaultKind, FaultPlan, Latency, Row, Swarm, Trace,
+    World, WorldFailure, WorldSettings,
+};
 use coterie_macros::shielded;
 use pyo3::PyTraverseError;
 use pyo3::exceptions::{PyException, PyTypeError};
@@ -16,19 +27,8 @@ use super::process::{
 };
 use super::raft::RaftNode;
 use super::simulation::{PythonMembers as _, Simulation};
-use crate::base::id::{NodeId, RequestId};
-use crate::base::random::mix;
-use crate::bindings::words::{PythonValue, class, field, instant, seconds_of, span};
-use crate::bindings::{errors, guard};
-use crate::cluster::raft::{Membership, Raft, RaftRequest, RaftSettings};
-use crate::cluster::replica;
-use crate::verification::check::Violation;
-use crate::verification::sim::standard::replicated::ReplicatedScenario;
-use crate::verification::sim::standard::{KeyWrites, Orders, RaftWatcher};
-use crate::verification::sim::{
-    ByteMedium, ClientOperation, ClientWorkload, Fault, FaultKind, FaultPlan, Latency, Row, Swarm, Trace,
-    World, WorldFailure, WorldSettings,
-};
+use crate::words::{PythonValue, class, field, instant, seconds_of, span};
+use crate::{errors, guard};
 
 type BoxedSimulation = Box<dyn Simulation>;
 
@@ -37,7 +37,7 @@ type NativeSettings = BTreeMap<NodeId, RaftSettings>;
 
 /// The compiled half of `coterie.sim.World`.
 #[pyclass(frozen, subclass, module = "coterie._coterie")]
-pub(in crate::bindings) struct SimWorld {
+pub(crate) struct SimWorld {
     /// `None` while a thread runs the world.
     world: Mutex<Option<BoxedSimulation>>,
     shared: Arc<WorldShared>,
@@ -479,7 +479,7 @@ fn world_settings(seed: u64, members: u64, given: &Bound<'_, PyDict>) -> PyResul
 #[shielded]
 #[pyfunction]
 #[pyo3(signature = (seed, settings, *, members, start, horizon, everybody))]
-pub(in crate::bindings) fn sim_swarm<'py>(
+pub(crate) fn sim_swarm<'py>(
     py: Python<'py>,
     seed: u64,
     settings: &Bound<'py, PyAny>,
@@ -509,18 +509,18 @@ pub(in crate::bindings) fn sim_swarm<'py>(
 }
 
 /// The rows of a trace, and the state before the first one.
-pub(in crate::bindings) struct TraceRows {
+pub(crate) struct TraceRows {
     rows: Vec<Row>,
     before: Vec<Row>,
 }
 
 impl TraceRows {
-    pub(in crate::bindings) fn of(trace: &Trace) -> Self {
+    pub(crate) fn of(trace: &Trace) -> Self {
         Self { rows: trace.rows().cloned().collect(), before: trace.before().cloned().collect() }
     }
 
     /// Converts the trace to a `Trace` of Python, with the violation at its end.
-    pub(in crate::bindings) fn show<'py>(
+    pub(crate) fn show<'py>(
         self,
         py: Python<'py>,
         failure: Option<&WorldFailure>,

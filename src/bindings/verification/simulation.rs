@@ -3,20 +3,20 @@
 
 use std::borrow::Cow;
 
-use pyo3::prelude::*;
-
-use super::process::{WorldMember, WorldMessage, WorldShared};
-use crate::base::id::{NodeId, RequestId};
-use crate::base::time::Instant;
-use crate::cluster::raft::{self, Raft, RaftRequest};
-use crate::cluster::replica::asks::RefusalReason;
-use crate::cluster::replica::{self, Replica};
-use crate::verification::check::Violation;
-use crate::verification::sim::standard::{RaftWatcher, replicated};
-use crate::verification::sim::{
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::time::Instant;
+use coterie_core::raft::{self, Raft, RaftRequest};
+use coterie_core::replica::asks::RefusalReason;
+use coterie_core::replica::{self, Replica};
+use coterie_core::verification::check::Violation;
+use coterie_core::verification::sim::standard::{RaftWatcher, replicated};
+use coterie_core::verification::sim::{
     Fault, FaultKind, FaultPlan, Fingerprint, LEADER, Medium, SimulatedHost, Trace, World, WorldFailure,
     WorldLoad, WorldStatistics, WorldWatch,
 };
+use pyo3::prelude::*;
+
+use super::process::{WorldMember, WorldMessage, WorldShared};
 
 /// Why a request is refused in a world with clients.
 const NOT_OF_CLIENTS: &str =
@@ -24,11 +24,10 @@ const NOT_OF_CLIENTS: &str =
 const NOT_OF_RAFT: &str = "a raft.Node takes only the requests of coterie.raft.requests";
 
 /// The result of a request.
-pub(in crate::bindings) type RequestResult =
-    Result<WorldMessage<raft::RaftAnswer>, WorldMessage<raft::RaftError>>;
+pub(crate) type RequestResult = Result<WorldMessage<raft::RaftAnswer>, WorldMessage<raft::RaftError>>;
 
 /// Members that Python can control.
-pub(in crate::bindings) trait PythonMembers: Fingerprint {
+pub(crate) trait PythonMembers: Fingerprint {
     /// The number of steps between two checks for Ctrl-C, which take some 20 ms.
     const SLICE: u32 = 20_000;
 
@@ -128,7 +127,7 @@ impl PythonMembers for WorldMember {
 }
 
 /// Watchers that may expect progress.
-pub(in crate::bindings) trait ExpectsProgress {
+pub(crate) trait ExpectsProgress {
     /// Expects progress from then on, because a quorum is healthy.
     fn expect_progress(&mut self, _from: Instant) {}
 
@@ -151,7 +150,7 @@ impl ExpectsProgress for replicated::ReplicatedJudge {
 }
 
 /// A world with any kind of members.
-pub(in crate::bindings) trait Simulation: Send {
+pub(crate) trait Simulation: Send {
     /// Runs a slice of steps, but not beyond `end`. Returns whether there may be more; if not, the time is `end`,
     /// unless the world has failed.
     fn slice(&mut self, end: Instant, shared: &WorldShared) -> bool;

@@ -1,9 +1,10 @@
 //! What the watcher of Raft's invariants sees of members in a world with processes in Python.
 
+use coterie_core::raft::{Raft, RaftEvent, RaftRecord};
+use coterie_core::verification::sim::standard::SpeaksRaft;
+
 use super::process::{WorldMember, WorldMessage};
 use super::simulation::PythonMembers as _;
-use crate::cluster::raft::{Raft, RaftEvent, RaftRecord};
-use crate::verification::sim::standard::SpeaksRaft;
 
 impl SpeaksRaft for WorldMember {
     fn record(record: &WorldMessage<RaftRecord>) -> Option<&RaftRecord> {

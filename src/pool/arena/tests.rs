@@ -2,10 +2,10 @@
 
 use std::thread;
 
+use coterie_core::base::random::Random;
 use proptest::prelude::*;
 
 use super::*;
-use crate::base::random::Random;
 
 const GRANULES: usize = 96;
 

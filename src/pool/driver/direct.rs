@@ -4,11 +4,12 @@
 //! The result stays among those of its job until the thread has accepted a copy. So whatever interrupts the
 //! thread, the host still gets the result in the usual way.
 
+use coterie_core::base::time::Instant;
+
 use super::{LockedPool, Pool, PoolState};
-use crate::base::time::Instant;
-use crate::pool::message::{BodyKind, split};
-use crate::pool::scheduler::JobId;
-use crate::pool::store::ResultRun;
+use crate::message::{BodyKind, split};
+use crate::scheduler::JobId;
+use crate::store::ResultRun;
 
 /// A thread's wait for the only unfinished call of a job. When it is dropped, the host is told of the result,
 /// unless that was removed.

@@ -2,11 +2,11 @@
 
 use super::direct::is_plain;
 use super::{ItemOffer, LockedPool, Pool, PoolNotice, PoolState};
-use crate::pool::arena::ExtentKeeper;
-use crate::pool::backlog::Backlog;
-use crate::pool::message::{BodyKind, handles};
-use crate::pool::scheduler::JobId;
-use crate::pool::store::{PendingItems, PendingResults, ResultOrder, ResultRun, single};
+use crate::arena::ExtentKeeper;
+use crate::backlog::Backlog;
+use crate::message::{BodyKind, handles};
+use crate::scheduler::JobId;
+use crate::store::{PendingItems, PendingResults, ResultOrder, ResultRun, single};
 
 pub(super) struct JobState {
     pub(super) results: PendingResults,

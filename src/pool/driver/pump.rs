@@ -2,15 +2,16 @@
 
 use std::collections::VecDeque;
 
+use coterie_core::base::time::Instant;
+
 use super::{LockedPool, Pool, PoolFailure, PoolState};
-use crate::base::time::Instant;
-use crate::pool::arena::{ArenaParty, OwnedExtent};
-use crate::pool::channel::ReadRun;
-use crate::pool::message::{BodyKind, append, split};
-use crate::pool::parcel::{self, PartMode};
-use crate::pool::ring::ReaderResult;
-use crate::pool::store::ResultRun;
-use crate::pool::system;
+use crate::arena::{ArenaParty, OwnedExtent};
+use crate::channel::ReadRun;
+use crate::message::{BodyKind, append, split};
+use crate::parcel::{self, PartMode};
+use crate::ring::ReaderResult;
+use crate::store::ResultRun;
+use crate::system;
 
 impl Pool {
     /// Pumps once: reads new results, and tells the host if waiting offers may enter.

@@ -1,7 +1,7 @@
 //! The counts and times that a pool reports.
 
 use super::Pool;
-use crate::pool::system;
+use crate::system;
 
 /// Statistics of a pool.
 #[derive(Clone, Debug, Default)]

@@ -7,9 +7,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
+use coterie_core::base::time::Instant;
+
 use super::{Pool, PoolFailure, PoolState, WorkerProcess};
-use crate::base::time::Instant;
-use crate::pool::system::{self, Signal};
+use crate::system::{self, Signal};
 
 /// How often an arena that is in use returns its free memory to the operating system. Memory that is reused
 /// sooner needs no new pages.

@@ -8,11 +8,12 @@ use std::sync::PoisonError;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use coterie_core::base::time::Instant;
+
 use super::{LockedPool, Pool, PoolState, WaitEnd};
-use crate::base::time::Instant;
-use crate::pool::channel::LONG_SPIN_PERIOD;
-use crate::pool::scheduler::JobId;
-use crate::pool::system::{self, Sleeper, WaitResult};
+use crate::channel::LONG_SPIN_PERIOD;
+use crate::scheduler::JobId;
+use crate::system::{self, Sleeper, WaitResult};
 
 impl Pool {
     /// Waits until the result of a single `call` may be fetched. Without `call`, waits until any result may be

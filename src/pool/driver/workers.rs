@@ -1,13 +1,14 @@
 //! Registers the start and the end of workers, and sends them signals.
 
+use coterie_core::base::time::Instant;
+
 use super::statistics::add;
 use super::{LockedPool, Pool, PoolFailure, WorkerProcess};
-use crate::base::time::Instant;
-use crate::pool::channel::WorkerLane;
-use crate::pool::outgoing::OutgoingItems;
-use crate::pool::scheduler::{ItemVerdict, JobId, WorkerStage};
-use crate::pool::store::{died, timed_out};
-use crate::pool::system::{self, Signal};
+use crate::channel::WorkerLane;
+use crate::outgoing::OutgoingItems;
+use crate::scheduler::{ItemVerdict, JobId, WorkerStage};
+use crate::store::{died, timed_out};
+use crate::system::{self, Signal};
 
 impl Pool {
     /// Interrupts the running items of this job, or only `item`, by SIGINT. Without `item`, no further item
@@ -195,7 +196,7 @@ impl LockedPool {
     /// Handles the end of a worker: reads its last results, and settles the item that it was running.
     pub(super) fn handle_exit(&mut self, worker: usize, status: Option<i32>, now: Instant) {
         #[cfg(feature = "mutants")]
-        let reads = self.scheduler.mutant() != Some(crate::pool::scheduler::PoolMutant::Unread);
+        let reads = self.scheduler.mutant() != Some(crate::scheduler::PoolMutant::Unread);
         #[cfg(not(feature = "mutants"))]
         let reads = true;
         // A worker may have published results just before it died. Unread, their items would run again.

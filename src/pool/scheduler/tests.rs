@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use coterie_core::base::random::Random;
 use proptest::prelude::*;
 
 use super::*;
-use crate::base::random::Random;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 

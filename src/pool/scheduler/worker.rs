@@ -4,8 +4,9 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
+use coterie_core::base::time::Instant;
+
 use super::JobId;
-use crate::base::time::Instant;
 
 /// Consecutive items of a job that were handed to a worker together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

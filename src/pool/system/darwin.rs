@@ -6,13 +6,13 @@ use std::os::fd::{BorrowedFd, OwnedFd, RawFd};
 use std::ptr::{self, NonNull};
 use std::time::Duration;
 
+use coterie_core::base::time::Instant;
 use rustix::buffer::spare_capacity;
 use rustix::event::kqueue::{Event, EventFilter, EventFlags, ProcessEvents, kevent, kqueue};
 use rustix::io::Errno;
 use rustix::process::{Signal, test_kill_process};
 
 use super::{checked, now, pid, poll, send_signal};
-use crate::base::time::Instant;
 
 pub(super) fn leave_out_of_children(memory: NonNull<u8>, length: usize) -> io::Result<()> {
     inherit(memory, length, libc::VM_INHERIT_NONE)

@@ -8,6 +8,7 @@ use std::ptr::{self, NonNull};
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
+use coterie_core::base::time::Instant;
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
@@ -19,7 +20,6 @@ use rustix::thread::futex::{self, Timespec};
 use super::{
     HUGE_PAGE, READ_WRITE, Sleeper, WaitResult, non_null, now, physical_memory, pid, readable, send_signal,
 };
-use crate::base::time::Instant;
 
 pub(super) fn memory_file() -> io::Result<OwnedFd> {
     Ok(memfd_create(c"coterie-pool", MemfdFlags::CLOEXEC)?)

@@ -14,6 +14,9 @@ use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
 
+use coterie_core::base::time::Instant;
+pub use own::{Process, ended, release};
+pub(super) use own::{keep_for_children, leave_out_of_children};
 use rustix::fs::{Mode, OFlags, fcntl_setfl};
 use rustix::io::{Errno, FdFlags, fcntl_setfd};
 use rustix::shm;
@@ -22,12 +25,8 @@ use rustix::shm;
 use super::darwin as own;
 #[cfg(target_os = "linux")]
 use super::linux as own;
-use super::{Mapping, Sleeper, WaitResult, duplicate, now, physical_memory, poll, process_id};
-use crate::base::time::Instant;
-
 pub(super) use super::map_anywhere as map;
-pub use own::{Process, ended, release};
-pub(super) use own::{keep_for_children, leave_out_of_children};
+use super::{Mapping, Sleeper, WaitResult, duplicate, now, physical_memory, poll, process_id};
 
 pub(super) fn memory_file() -> io::Result<OwnedFd> {
     let mut number = now().as_nanos();

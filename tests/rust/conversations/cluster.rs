@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::protocol::{Effect, Outbox, PeerLink, Protocol};
-use coterie::base::random::{Random, mix};
-use coterie::base::time::Instant;
-use coterie::cluster::raft::{
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::{Effect, Outbox, PeerLink, Protocol};
+use coterie_core::base::random::{Random, mix};
+use coterie_core::base::time::Instant;
+use coterie_core::raft::{
     Raft, RaftAnswer, RaftError, RaftEvent, RaftMessage, RaftRecord, RaftRequest, RaftSettings, RaftTimer,
 };
 

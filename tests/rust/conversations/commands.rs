@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::protocol::PeerLink;
-use coterie::base::time::Instant;
-use coterie::cluster::raft::{
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::PeerLink;
+use coterie_core::base::time::Instant;
+use coterie_core::raft::{
     Checkpoint, CommandBatch, Entries, HardState, LeaderLease, Membership, MembershipChange, Position,
     RaftRecord, RaftRequest, RaftRole, RaftTimer, Run, RunPayload, WEIGHT, Weight,
 };
@@ -378,7 +378,7 @@ fn member(cluster: &mut Cluster, id: NodeId) -> Result<&mut Member, String> {
     cluster.members.get_mut(&id).ok_or_else(|| format!("{id} is nobody here"))
 }
 
-fn machine(cluster: &mut Cluster, id: NodeId) -> Result<&coterie::cluster::raft::Raft, String> {
+fn machine(cluster: &mut Cluster, id: NodeId) -> Result<&coterie_core::raft::Raft, String> {
     member(cluster, id)?.machine.as_ref().ok_or_else(|| format!("{id} is down"))
 }
 

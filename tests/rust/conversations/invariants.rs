@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use coterie::base::id::NodeId;
-use coterie::cluster::raft::{Entries, Index, RaftRole, Term};
+use coterie_core::base::id::NodeId;
+use coterie_core::raft::{Entries, Index, RaftRole, Term};
 
 use super::member::{Entry, Member, one_by_one};
 

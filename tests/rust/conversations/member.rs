@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use coterie::base::id::NodeId;
-use coterie::base::time::Instant;
-use coterie::cluster::raft::{
+use coterie_core::base::id::NodeId;
+use coterie_core::base::time::Instant;
+use coterie_core::raft::{
     Entries, Index, Position, Raft, RaftEvent, RaftMessage, RaftRecord, RaftRequest, RaftTimer, Run,
     RunPayload, Snapshot, SnapshotId, Term,
 };

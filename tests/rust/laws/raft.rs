@@ -3,17 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie::base::id::NodeId;
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::cluster::raft::{
+use coterie_core::base::id::NodeId;
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+#[cfg(feature = "mutants")]
+use coterie_core::raft::RaftMutant;
+use coterie_core::raft::{
     CommandBatch, Entries, HardState, Heartbeat, LeaderLease, Membership, MembershipChange, Position, Raft,
     RaftError, RaftEvent, RaftMessage, RaftRecord, RaftRequest, RaftSettings, RaftTimer, Run, RunPayload,
     Snapshot, SnapshotId,
 };
-
-#[cfg(feature = "mutants")]
-use coterie::cluster::raft::RaftMutant;
 
 use super::{MEMBERS, Subject};
 

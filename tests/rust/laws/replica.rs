@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use coterie::base::id::NodeId;
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::cluster::raft::{self, Membership, Raft, RunPayload};
-use coterie::cluster::replica::{
+use coterie_core::base::id::NodeId;
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::raft::{self, Membership, Raft, RunPayload};
+use coterie_core::replica::{
     Consistency, EntryAnswer, ForwardReply, LeaseReply, Replica, ReplicaError, ReplicaEvent, ReplicaMessage,
     ReplicaRequest, ReplicaSettings, ReplicaTimer, SessionStamp,
 };
-use coterie::cluster::store::{LeaseChange, LeaseTerms};
+use coterie_core::store::{LeaseChange, LeaseTerms};
 
 use super::Subject;
 

@@ -1,19 +1,20 @@
 //! What the tests of the laws must know of the small protocols.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use coterie::base::id::NodeId;
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::textbook::commit::{self, Commit, CommitState, Phases};
-use coterie::textbook::election::{self, Election};
-use coterie::textbook::gossip::{self, Gossip, GossipVersion, Versioned};
-use coterie::textbook::ledger::{
+use coterie_core::base::id::NodeId;
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::textbook::commit::{self, Commit, CommitState, Phases};
+use coterie_core::textbook::election::{self, Election};
+use coterie_core::textbook::gossip::{self, Gossip, GossipVersion, Versioned};
+use coterie_core::textbook::ledger::{
     self, BallotKind, BlockId, CertifiedHeight, Ledger, LedgerBallot, LedgerBlock, LedgerCertificate,
     LedgerEntry,
 };
-use coterie::textbook::paxos::{self, Ballot, Paxos};
-use coterie::textbook::replication::{self, PrimaryView, Replication};
-use std::time::Duration;
+use coterie_core::textbook::paxos::{self, Ballot, Paxos};
+use coterie_core::textbook::replication::{self, PrimaryView, Replication};
 
 use super::{FIRST, MEMBERS, Subject};
 use crate::small::ledger::{plain_keys, plain_secret};

@@ -3,17 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use crate::scenarios::StandardScenario;
-use coterie::base::id::NodeId;
-use coterie::base::time::Instant;
-use coterie::cluster::raft::{self, Raft};
-use coterie::verification::sim::standard::KeyWrites;
-use coterie::verification::sim::{
+use coterie_core::base::id::NodeId;
+use coterie_core::base::time::Instant;
+use coterie_core::raft::{self, Raft};
+use coterie_core::verification::sim::standard::KeyWrites;
+use coterie_core::verification::sim::{
     Fault, FaultKind, FaultPlan, Links, ProcessRole, Row, Swarm, Trace, TraceVerb, World, WorldSettings,
 };
 
 use super::toys::Pinger;
 use super::{ms, pingers, replicators, swarm};
+use crate::scenarios::StandardScenario;
 
 type Said = (Option<NodeId>, Option<NodeId>, String);
 
@@ -71,7 +71,7 @@ fn a_message_that_arrives_knows_when_it_left() {
 fn a_message_is_under_way_as_long_as_the_network_says() {
     let mut settings = WorldSettings::new(3, 2);
     settings.poll = ms(0);
-    settings.network.latency = coterie::verification::sim::Latency::fixed(ms(7));
+    settings.network.latency = coterie_core::verification::sim::Latency::fixed(ms(7));
     let mut world = pingers(settings);
     world.run(ms(500)).expect("nothing is watched");
     let took: BTreeSet<_> = (world.trace().rows())

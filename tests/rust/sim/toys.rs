@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::protocol::{Outbox, PeerLink, Protocol};
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::base::wire::{Decode, Encode, Malformed, WireReader};
-use coterie::verification::sim::{Fingerprint, of_hash};
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::{Outbox, PeerLink, Protocol};
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::{Decode, Encode, Malformed, WireReader};
+use coterie_core::verification::sim::{Fingerprint, of_hash};
 
 /// Each process pings all others again and again. A process that is pinged answers.
 #[derive(Debug)]

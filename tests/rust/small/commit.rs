@@ -3,13 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coterie::base::id::NodeId;
-use coterie::base::protocol::{Application, Effect};
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::textbook::commit::{Commit, CommitEvent, CommitRequest, CommitSettings, CommitState, Phases};
-use coterie::verification::check::Violation;
-use coterie::verification::sim::{
+use coterie_core::base::id::NodeId;
+use coterie_core::base::protocol::{Application, Effect};
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::textbook::commit::{
+    Commit, CommitEvent, CommitRequest, CommitSettings, CommitState, Phases,
+};
+use coterie_core::verification::check::Violation;
+use coterie_core::verification::sim::{
     self, Fault, FaultKind, FaultPlan, Links, LoadRequests, ProcessView, SimulatedHost, World, WorldLoad,
     WorldWatch,
 };
@@ -224,7 +226,7 @@ fn a_partition_breaks_three_phases_and_not_two() {
 #[test]
 #[ignore = "slow"]
 fn planted_bugs_of_commit_are_found() {
-    use coterie::textbook::commit::CommitMutant::{
+    use coterie_core::textbook::commit::CommitMutant::{
         self, AbortsWhenInDoubt, DecidesBeforeItsRecord, OneVoteIsMissing, VotesBeforeItsRecord,
     };
     let all = [OneVoteIsMissing, VotesBeforeItsRecord, AbortsWhenInDoubt, DecidesBeforeItsRecord];

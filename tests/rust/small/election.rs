@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coterie::base::id::NodeId;
-use coterie::base::protocol::Effect;
-use coterie::textbook::election::{Election, ElectionEvent, ElectionRequest, ElectionTerm};
-use coterie::verification::check::Violation;
-use coterie::verification::sim::{NoApplication, ProcessView, World, WorldWatch};
+use coterie_core::base::id::NodeId;
+use coterie_core::base::protocol::Effect;
+use coterie_core::textbook::election::{Election, ElectionEvent, ElectionRequest, ElectionTerm};
+use coterie_core::verification::check::Violation;
+use coterie_core::verification::sim::{NoApplication, ProcessView, World, WorldWatch};
 
 use super::{CALM, Callers, HORIZON, broken};
 
@@ -65,7 +65,7 @@ fn one_leads_a_term_and_in_the_end_the_heaviest() {
 #[test]
 #[ignore = "slow"]
 fn planted_bugs_of_the_election_are_found() {
-    use coterie::textbook::election::ElectionMutant::{
+    use coterie_core::textbook::election::ElectionMutant::{
         HalfIsEnough, LighterLeaderStays, VotesBeforeItsRecord, VotesTwice,
     };
     let all = [VotesTwice, VotesBeforeItsRecord, HalfIsEnough, LighterLeaderStays];

@@ -1,15 +1,15 @@
 //! All members end with the same value, and no member gives up a newer value for an older one.
 
-use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coterie::base::id::NodeId;
-use coterie::base::protocol::Effect;
-use coterie::base::time::Instant;
-use coterie::textbook::gossip::{Gossip, GossipEvent, GossipRequest, GossipVersion, ROUND, Versioned};
-use coterie::verification::check::Violation;
-use coterie::verification::sim::{NoApplication, ProcessView, World, WorldSettings, WorldWatch};
+use bytes::Bytes;
+use coterie_core::base::id::NodeId;
+use coterie_core::base::protocol::Effect;
+use coterie_core::base::time::Instant;
+use coterie_core::textbook::gossip::{Gossip, GossipEvent, GossipRequest, GossipVersion, ROUND, Versioned};
+use coterie_core::verification::check::Violation;
+use coterie_core::verification::sim::{NoApplication, ProcessView, World, WorldSettings, WorldWatch};
 
 use super::{CALM, Callers, HORIZON, broken};
 
@@ -41,7 +41,7 @@ impl WorldWatch<Gossip, NoApplication> for Judge {
                 }
             }
             // A value that is sent to other members.
-            Effect::Send(_, coterie::textbook::gossip::GossipMessage::Value(value)) => {
+            Effect::Send(_, coterie_core::textbook::gossip::GossipMessage::Value(value)) => {
                 return self.tells(value);
             }
             _ => {}
@@ -53,11 +53,11 @@ impl WorldWatch<Gossip, NoApplication> for Judge {
         &mut self,
         _seen: &ProcessView<'_, Gossip, NoApplication>,
         _to: NodeId,
-        message: &coterie::textbook::gossip::GossipMessage,
+        message: &coterie_core::textbook::gossip::GossipMessage,
     ) -> Result<(), Violation> {
         match message {
-            coterie::textbook::gossip::GossipMessage::Value(value) => self.tells(value),
-            coterie::textbook::gossip::GossipMessage::Offer(_) => Ok(()),
+            coterie_core::textbook::gossip::GossipMessage::Value(value) => self.tells(value),
+            coterie_core::textbook::gossip::GossipMessage::Offer(_) => Ok(()),
         }
     }
 }
@@ -133,7 +133,7 @@ fn a_value_spreads_in_rounds_like_the_logarithm_of_the_members() {
 #[cfg(feature = "mutants")]
 #[test]
 fn planted_bugs_of_gossip_are_found() {
-    use coterie::textbook::gossip::GossipMutant::{
+    use coterie_core::textbook::gossip::GossipMutant::{
         CountsItsOwnWrites, KeepsItsOwnOfTwo, KeepsWhatIsNewer, SpreadsBeforeItsRecord,
     };
     let all = [KeepsItsOwnOfTwo, CountsItsOwnWrites, SpreadsBeforeItsRecord, KeepsWhatIsNewer];

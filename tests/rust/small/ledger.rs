@@ -1,18 +1,18 @@
 //! No height ever has two final blocks, while fewer than a third of the members lie; and entries become final once
 //! messages arrive in time.
 
-use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::protocol::Effect;
-use coterie::base::time::Instant;
-use coterie::textbook::ledger::{
+use bytes::Bytes;
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::Effect;
+use coterie_core::base::time::Instant;
+use coterie_core::textbook::ledger::{
     LedgerBlock, LedgerEntry, LedgerEvent, LedgerKeys, LedgerMember, LedgerRequest, SignatureScheme,
 };
-use coterie::verification::check::Violation;
-use coterie::verification::sim::{NoApplication, ProcessView, World, WorldWatch};
+use coterie_core::verification::check::Violation;
+use coterie_core::verification::sim::{NoApplication, ProcessView, World, WorldWatch};
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{CALM, Callers, HORIZON, broken};
@@ -156,7 +156,7 @@ fn members_disagree_once_a_third_lies() {
 #[test]
 #[ignore = "slow"]
 fn planted_bugs_of_the_ledger_are_found() {
-    use coterie::textbook::ledger::LedgerMutant::{
+    use coterie_core::textbook::ledger::LedgerMutant::{
         CountsAVoteTwice, FinalizesAfterSkip, SignsNoHeight, SignsNoKind,
     };
     let all = [CountsAVoteTwice, SignsNoHeight, SignsNoKind, FinalizesAfterSkip];

@@ -1,16 +1,16 @@
 //! One value is chosen, and it is one that was proposed.
 
-use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::protocol::Effect;
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::textbook::paxos::{Paxos, PaxosEvent, PaxosRequest};
-use coterie::verification::check::Violation;
-use coterie::verification::sim::{Latency, NoApplication, ProcessView, World, WorldWatch};
+use bytes::Bytes;
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::Effect;
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::textbook::paxos::{Paxos, PaxosEvent, PaxosRequest};
+use coterie_core::verification::check::Violation;
+use coterie_core::verification::sim::{Latency, NoApplication, ProcessView, World, WorldWatch};
 
 use super::{CALM, Callers, HORIZON, broken};
 
@@ -89,7 +89,9 @@ fn one_value_is_chosen_whatever_breaks() {
 #[test]
 #[ignore = "slow"]
 fn planted_bugs_of_paxos_are_found() {
-    use coterie::textbook::paxos::PaxosMutant::{AcceptsBelowItsPromise, HalfIsEnough, InsistsOnItsValue};
+    use coterie_core::textbook::paxos::PaxosMutant::{
+        AcceptsBelowItsPromise, HalfIsEnough, InsistsOnItsValue,
+    };
     let all = [InsistsOnItsValue, AcceptsBelowItsPromise, HalfIsEnough];
     super::find(&all, 5_000, |seed, mutant| run(seed, move |machine| machine.with(mutant)));
 }

@@ -1,19 +1,21 @@
 //! Acknowledged writes survive each change of the primary, and no read returns an older value.
 
-use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coterie::base::id::{NodeId, RequestId};
-use coterie::base::protocol::Effect;
-use coterie::base::random::Random;
-use coterie::base::time::Instant;
-use coterie::textbook::replication::{
+use bytes::Bytes;
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::Effect;
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::textbook::replication::{
     PrimaryView, Replication, ReplicationAnswer, ReplicationError, ReplicationEvent, ReplicationRequest,
     WriteVersion,
 };
-use coterie::verification::check::Violation;
-use coterie::verification::sim::{LoadRequests, NoApplication, ProcessView, World, WorldLoad, WorldWatch};
+use coterie_core::verification::check::Violation;
+use coterie_core::verification::sim::{
+    LoadRequests, NoApplication, ProcessView, World, WorldLoad, WorldWatch,
+};
 
 use super::{CALM, HORIZON, broken};
 
@@ -172,7 +174,7 @@ fn nothing_acknowledged_is_lost_whoever_is_primary() {
 #[test]
 #[ignore = "slow"]
 fn planted_bugs_of_replication_are_found() {
-    use coterie::textbook::replication::ReplicationMutant::{
+    use coterie_core::textbook::replication::ReplicationMutant::{
         HeldBeforeItsRecord, OneBackupIsEnough, ReadsAlone, TakesFromEarlierEpochs,
     };
     let all = [OneBackupIsEnough, TakesFromEarlierEpochs, HeldBeforeItsRecord, ReadsAlone];

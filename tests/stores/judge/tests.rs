@@ -1,8 +1,9 @@
 //! What the checker accepts and what it reports, in short scenarios.
 
+use coterie_core::raft::{CommandBatch, RunPayload};
+use coterie_core::replica::{Replica, SessionStamp};
+
 use super::*;
-use coterie::cluster::raft::{CommandBatch, RunPayload};
-use coterie::cluster::replica::{Replica, SessionStamp};
 
 const MEMBER: NodeId = NodeId(1);
 const LOCK: Bytes = Bytes::from_static(b"l0");

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use coterie_core::base::time::Instant;
+use coterie_net::client::Client;
+use coterie_net::node::{BackupWriter, SavedBackup};
 use pyo3::prelude::*;
 
 use super::{BlockedCall, duration, errors};
-use crate::base::time::Instant;
-use crate::cluster::client::Client;
-use crate::cluster::node::{BackupWriter, SavedBackup};
 
 /// Writes all keys, as of one revision, into a file, page by page.
 pub(super) fn save(py: Python<'_>, client: &Client, path: &Path, timeout: f64) -> PyResult<SavedBackup> {

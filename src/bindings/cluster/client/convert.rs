@@ -7,6 +7,13 @@
 )]
 
 use bytes::Bytes;
+use coterie_core::raft::RaftRole;
+use coterie_core::replica::MemberAnswer;
+use coterie_core::store::{
+    CommandAnswer, Compare, ComparedValue, Comparison, EventKind, ItemRequest, KeyEntry, KeyRange,
+    OperationResult, Put, RangeQuery, StoreAnswer, StoreOperation, WorkOffer,
+};
+use coterie_net::client::HeldLock;
 use pyo3::IntoPyObjectExt as _;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
@@ -14,14 +21,7 @@ use pyo3::types::{PyByteArray, PyBytes, PyList, PyString, PyTuple};
 
 use super::ClientHold;
 use super::handles::WatchedEvents;
-use crate::bindings::errors::{self, ConfigError};
-use crate::cluster::client::HeldLock;
-use crate::cluster::raft::RaftRole;
-use crate::cluster::replica::MemberAnswer;
-use crate::cluster::store::{
-    CommandAnswer, Compare, ComparedValue, Comparison, EventKind, ItemRequest, KeyEntry, KeyRange,
-    OperationResult, Put, RangeQuery, StoreAnswer, StoreOperation, WorkOffer,
-};
+use crate::errors::{self, ConfigError};
 
 /// Reads a key or a name. A str stands for its UTF-8.
 pub(super) fn text(key: &Bound<'_, PyAny>) -> PyResult<Bytes> {

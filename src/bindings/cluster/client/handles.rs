@@ -2,18 +2,18 @@
 
 use std::sync::{Arc, Mutex};
 
+use coterie_core::store::{LeaseId, Revision};
 use coterie_macros::shielded;
+use coterie_net::client::{Acquisition, EventBatch, HeldLock, Lost, Watcher};
 use pyo3::prelude::*;
 use pyo3::types::PyList;
 
 use super::{AnswerTarget, BlockedCall, CallMode, CallWaiter, ProcessBound, call, convert, deadline};
-use crate::bindings::guard;
-use crate::cluster::client::{Acquisition, EventBatch, HeldLock, Lost, Watcher};
-use crate::cluster::store::{LeaseId, Revision};
+use crate::guard;
 
 /// A lock that is held.
 #[pyclass(frozen, module = "coterie._coterie")]
-pub(in crate::bindings) struct ClientHold {
+pub(crate) struct ClientHold {
     held: ProcessBound<Mutex<Option<HeldLock>>>,
     lost: ProcessBound<Arc<Lost>>,
     token: Revision,
@@ -100,7 +100,7 @@ impl ClientHold {
 
 /// An acquisition that is under way.
 #[pyclass(frozen, module = "coterie._coterie")]
-pub(in crate::bindings) struct ClientAcquisition {
+pub(crate) struct ClientAcquisition {
     pub(super) under_way: ProcessBound<Arc<Acquisition>>,
 }
 
@@ -115,7 +115,7 @@ impl ClientAcquisition {
 
 /// A watch.
 #[pyclass(frozen, module = "coterie._coterie")]
-pub(in crate::bindings) struct ClientWatch {
+pub(crate) struct ClientWatch {
     pub(super) watcher: ProcessBound<Arc<Watcher>>,
 }
 

@@ -5,7 +5,10 @@ use std::os::fd::{AsRawFd, RawFd};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use coterie_core::store::{Revision, StoreCommand};
 use coterie_macros::shielded;
+use coterie_net::client::{Client, ClientFailure};
+use coterie_net::system::locked;
 use pyo3::PyTraverseError;
 use pyo3::gc::PyVisit;
 use pyo3::intern;
@@ -13,10 +16,7 @@ use pyo3::prelude::*;
 use rustix::io::ioctl_fionbio;
 
 use super::{CallWaiter, ProcessBound};
-use crate::base::system::locked;
-use crate::bindings::guard;
-use crate::cluster::client::{Client, ClientFailure};
-use crate::cluster::store::{Revision, StoreCommand};
+use crate::guard;
 
 /// The result of a call, which the event loop's thread converts to a Python object or an exception.
 type QueuedResult = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
@@ -24,7 +24,7 @@ type QueuedResult = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 /// The results for one event loop, which reads from a descriptor when there are some, and takes all of them
 /// at once.
 #[pyclass(frozen, module = "coterie._coterie")]
-pub(in crate::bindings) struct ClientQueue {
+pub(crate) struct ClientQueue {
     shared: ProcessBound<Arc<SharedFutures>>,
     futures: Mutex<Futures>,
 }

@@ -2,10 +2,9 @@
 
 use std::hash::{BuildHasherDefault, Hasher};
 
+use coterie_core::balance::{BackendIndex, cell};
+use coterie_core::base::random::GOLDEN;
 use pyo3::prelude::*;
-
-use crate::base::random::GOLDEN;
-use crate::routing::balance::{BackendIndex, cell};
 
 /// The slot of each backend, found by object identity. `done` usually gets the same object that `pick` returned, so the
 /// lookup needs no call of `__hash__` or `__eq__`.

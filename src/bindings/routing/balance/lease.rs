@@ -1,17 +1,17 @@
 //! The compiled part of `coterie.balance.Lease`.
 
+use coterie_core::balance::{BackendRequest, OpenRequestId, RequestOutcome};
+use coterie_core::base::time::Instant;
 use coterie_macros::shielded;
 use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 
 use super::{PyBalancer, seconds};
-use crate::base::time::Instant;
-use crate::bindings::guard;
-use crate::routing::balance::{BackendRequest, OpenRequestId, RequestOutcome};
+use crate::guard;
 
 /// An open request. Closing the lease reports the end of the request, as `done` does.
 #[pyclass(frozen, subclass, name = "Lease", module = "coterie._coterie")]
-pub(in crate::bindings) struct PyLease {
+pub(crate) struct PyLease {
     balancer: Py<PyBalancer>,
     backend: Py<PyAny>,
     id: OpenRequestId,

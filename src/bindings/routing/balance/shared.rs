@@ -4,20 +4,20 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, PoisonError};
 use std::time::Duration;
 
+use coterie_core::balance::{
+    BackendIndex, BackendRefusal, BackendRequest, BalancerEvent, LayerView, NoBackend, RequestOutcome,
+};
+use coterie_core::base::time::Instant;
+use coterie_core::ring::RingKey;
+use coterie_net::descriptors::forks;
+use coterie_pool::gate;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyString};
 
 use super::{BalancerTable, FastBalancer, Identities, SharedBalancer};
-use crate::base::descriptors::forks;
-use crate::base::time::Instant;
-use crate::bindings::routing::keys::read_key;
-use crate::bindings::{errors, guard};
-use crate::pool::gate;
-use crate::routing::balance::{
-    BackendIndex, BackendRefusal, BackendRequest, BalancerEvent, LayerView, NoBackend, RequestOutcome,
-};
-use crate::routing::ring::RingKey;
+use crate::routing::keys::read_key;
+use crate::{errors, guard};
 
 /// A guard that holds a `threading.RLock`, and releases it when dropped.
 pub(super) struct Changing<'py>(Bound<'py, PyAny>);

@@ -1,14 +1,14 @@
 //! A history as a table of numbers. Each value, key and process is interned once, whichever model judges the
 //! history.
 
+use coterie_core::verification::check::linearizability::{NEVER, NOTHING, SequenceKind, ValueNumber};
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyDict, PyFrozenSet, PyInt, PyList, PySet, PyString, PyTuple};
 use pyo3::{PyTraverseError, intern};
 
 use super::malformed;
-use crate::bindings::errors;
-use crate::verification::check::linearizability::{NEVER, NOTHING, SequenceKind, ValueNumber};
+use crate::errors;
 
 /// How a record ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use coterie_core::verification::check::linearizability::{
+    Counter, CounterAction, Lock, LockAction, NOTHING, Operation, Queue, QueueAction, Register,
+    RegisterAction, SequenceKind, Sequences, Set, SetAction, ValueNumber,
+};
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyTuple};
 
 use super::history::{HistoryRecord, HistoryTable, RecordOutcome};
 use super::python_model::PythonModel;
 use super::{Raises, malformed};
-use crate::verification::check::linearizability::{
-    Counter, CounterAction, Lock, LockAction, NOTHING, Operation, Queue, QueueAction, Register,
-    RegisterAction, SequenceKind, Sequences, Set, SetAction, ValueNumber,
-};
 
 /// Builds the model of this kind, with its settings from Python, and the operations of these rows. Evaluates `$body` with
 /// them, whatever their types are.

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use coterie_core::verification::check::linearizability::{Model, StateNumber, ValueNumber};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
 
 use super::Raises;
-use crate::bindings::errors;
-use crate::verification::check::linearizability::{Model, StateNumber, ValueNumber};
+use crate::errors;
 
 /// A record as the model sees it: the number of the operation's name, the value, and the result if it is
 /// known.

@@ -1,0 +1,109 @@
+//! The Python bindings. `PyO3` is named only here, and no other module imports this one; code that the
+//! derives generate uses `words` and `guard`.
+//!
+//! The compiled module `coterie._coterie` is flat; the Python modules give it shape, documentation and types.
+
+#![expect(
+    clippy::doc_link_with_quotes,
+    clippy::doc_markdown,
+    reason = "what stands above a `pyclass` or a `pymethod` is a Python docstring, in numpydoc's markup"
+)]
+
+mod array;
+mod awaitables;
+mod bag;
+#[cfg(any(target_os = "linux", target_os = "macos"))]
+mod bell;
+mod cluster;
+mod errors;
+mod guard;
+mod logger;
+#[cfg(any(target_os = "linux", target_os = "macos"))]
+mod pool;
+mod routing;
+mod textbook;
+mod textbook_ledger;
+mod values;
+mod verification;
+pub(crate) mod words;
+
+use coterie_macros::shielded;
+use pyo3::prelude::*;
+
+/// The compiled half of Coterie. Import `coterie` instead: the names here may change in any release.
+#[pymodule(gil_used = false)]
+mod _coterie {
+    #[pymodule_export]
+    use super::array::{
+        ArrayBlock, ArrayNode, array_bins, array_compute, array_explain, array_part, array_replace,
+        array_sort, array_steps, array_wait,
+    };
+    #[pymodule_export]
+    use super::awaitables::{awaitable_call, awaitable_join};
+    #[pymodule_export]
+    use super::bag::{
+        bag_json, bag_json_sums, bag_merged_words, bag_packed, bag_sums, bag_unpacked, bag_words,
+    };
+    #[cfg(any(target_os = "linux", target_os = "macos"))]
+    #[pymodule_export]
+    use super::bell::Bell;
+    #[cfg(unix)]
+    #[pymodule_export]
+    use super::cluster::backup::{decode_backup, encode_backup};
+    #[pymodule_export]
+    use super::cluster::client::{ClientAcquisition, ClientCore, ClientHold, ClientQueue, ClientWatch};
+    #[pymodule_export]
+    use super::cluster::member::{
+        MemberCore, PyStoppedMember, accept_loss, compare_backups, make_authority, make_certificate,
+        named_secret, read_certificates, restore,
+    };
+    #[cfg(any(target_os = "linux", target_os = "macos"))]
+    #[pymodule_export]
+    use super::pool::{
+        PoolCore, PoolFunction, PoolJob, PoolListener, PoolMap, PoolWorkerChannel, pool_await_end,
+        pool_follow, pool_hold, pool_pin, pool_resume, pool_snapshot,
+    };
+    #[pymodule_export]
+    use super::routing::balance::{PyBalancer, PyLease};
+    #[pymodule_export]
+    use super::routing::proxy::PyProxy;
+    #[pymodule_export]
+    use super::routing::ring::PyRing;
+    #[pymodule_export]
+    use super::textbook::{
+        TextbookCommit, TextbookElection, TextbookGossip, TextbookPaxos, TextbookReplication,
+    };
+    #[pymodule_export]
+    use super::textbook_ledger::{TextbookLedger, TextbookLedgerKeys, textbook_trace};
+    #[pymodule_export]
+    use super::verification::check::{CheckHistory, CheckPart};
+    #[pymodule_export]
+    use super::verification::process::{SimOutbox, SimRandom};
+    #[pymodule_export]
+    use super::verification::raft::{RaftNode, raft_begin, raft_line};
+    #[pymodule_export]
+    use super::verification::shrink::sim_shrink;
+    #[pymodule_export]
+    use super::verification::sim::{SimWorld, sim_swarm};
+    #[pymodule_export]
+    use super::{provoke_panic, version};
+
+    #[pymodule_init]
+    fn init() {
+        super::logger::install();
+    }
+}
+
+/// Panic, so that a test can check how a panic is reported.
+#[shielded]
+#[pyfunction]
+fn provoke_panic() -> PyResult<()> {
+    panic!("provoked by a test")
+}
+
+/// Return the version of the crate, which is also the version of the package.
+#[shielded]
+#[pyfunction]
+fn version() -> &'static str {
+    env!("CARGO_PKG_VERSION")
+}

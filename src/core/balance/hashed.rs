@@ -1,0 +1,130 @@
+//! Policies that place requests by key, on a ring.
+
+use std::fmt;
+use std::sync::Arc;
+
+use super::policy::{BackendRequest, Policy, RequestOutcome};
+use super::{BackendIndex, Stateless};
+use crate::base::time::Instant;
+use crate::ring::{BoundedLoad, Ring, RingKey, downcast};
+
+/// A ring, and the balancer's slot for each of its nodes.
+pub struct RingBackends {
+    /// The ring that places keys on nodes.
+    pub ring: Arc<dyn Ring>,
+    /// The slot of the node at each position on the ring; [`NOWHERE`] for a node without a slot.
+    pub slots: Vec<BackendIndex>,
+}
+
+/// In place of a slot: the node is on the ring, but is just being added to the balancer or removed from it.
+pub const NOWHERE: BackendIndex = BackendIndex::MAX;
+
+impl RingBackends {
+    /// Returns a policy that places requests on this ring by their keys.
+    pub fn policy(self) -> Box<dyn Policy> {
+        match self.bounded() {
+            Some(ring) => Box::new(BoundedHashed { ring, slots: self.slots }),
+            None => Box::new(Hashed { backends: Arc::new(self) }),
+        }
+    }
+
+    /// Returns a copy of the ring if it bounds the loads of its nodes.
+    fn bounded(&self) -> Option<BoundedLoad> {
+        downcast::<BoundedLoad>(&*self.ring).cloned()
+    }
+}
+
+impl fmt::Debug for RingBackends {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.debug_struct("RingBackends").field("slots", &self.slots).finish_non_exhaustive()
+    }
+}
+
+/// Returns the first candidate among the nodes of a key, its owner first.
+fn first_candidate(
+    (ring, key): (&dyn Ring, RingKey<'_>),
+    slots: &[BackendIndex],
+    candidates: &[BackendIndex],
+) -> Option<BackendIndex> {
+    let slot = |position: u32| {
+        slots.get(position as usize).copied().filter(|slot| *slot != NOWHERE && candidates.contains(slot))
+    };
+    if let Some(slot) = ring.owner(key).and_then(slot) {
+        return Some(slot);
+    }
+    // The owner is no candidate. Choose the node that would own the key if the owner were removed from the
+    // ring.
+    let mut count = 2;
+    loop {
+        let positions = ring.several(key, count);
+        if let Some(slot) = positions.iter().copied().find_map(slot) {
+            return Some(slot);
+        }
+        if positions.len() < count {
+            // These were all nodes of the ring, and no candidate is among them, so any candidate will do.
+            return candidates.first().copied();
+        }
+        // Each round begins again at the owner. Growing by a factor keeps the total work close to that of the
+        // last round.
+        count *= 4;
+    }
+}
+
+/// Chooses the owner of the request's key, or the next available node if the owner is unavailable.
+#[derive(Clone, Debug)]
+struct Hashed {
+    backends: Arc<RingBackends>,
+}
+
+impl Stateless for Hashed {
+    fn pick(&self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
+        first_candidate((&*self.backends.ring, request.key?), &self.backends.slots, candidates)
+    }
+
+    fn set_ring(&mut self, backends: RingBackends) {
+        self.backends = Arc::new(backends);
+    }
+}
+
+/// Like [`Hashed`], on a ring with bounded loads: an open request counts as load of its node, and keys of a full node
+/// go to the next one.
+#[derive(Debug)]
+struct BoundedHashed {
+    ring: BoundedLoad,
+    slots: Vec<BackendIndex>,
+}
+
+impl BoundedHashed {
+    fn position(&self, slot: BackendIndex) -> Option<u32> {
+        self.slots.iter().position(|&other| other == slot).map(|position| position as u32)
+    }
+}
+
+impl Policy for BoundedHashed {
+    fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
+        let slot = first_candidate((&self.ring, request.key?), &self.slots, candidates)?;
+        // Not `acquire`: the node that takes the request may differ from the one that the ring would choose.
+        if let Some(position) = self.position(slot) {
+            self.ring.charge(position);
+        }
+        Some(slot)
+    }
+
+    fn done(&mut self, _now: Instant, slot: BackendIndex, _outcome: RequestOutcome) {
+        if let Some(position) = self.position(slot) {
+            self.ring.discharge(position);
+        }
+    }
+
+    fn set_ring(&mut self, backends: RingBackends) {
+        let Some(ring) = backends.bounded() else { return };
+        // Open requests carry over by slot, because positions change with the ring.
+        let load = |slot: BackendIndex| match self.position(slot) {
+            Some(before) if slot != NOWHERE => self.ring.loads()[before as usize],
+            _ => 0,
+        };
+        let loads = backends.slots.iter().map(|&slot| load(slot)).collect();
+        let Ok(ring) = ring.with_loads(loads) else { return };
+        (self.ring, self.slots) = (ring, backends.slots);
+    }
+}

@@ -1,0 +1,71 @@
+//! Client-side load balancing: chooses a backend for each request.
+//!
+//! ```text
+//!   pick(key) ──► layers narrow the candidates ──► the policy chooses one of them ──► slot
+//!                 Trusted: labels satisfy a policy       RoundRobin, LeastConnections, PeakEwma, …
+//!                 Healthy: not ejected, warmed up
+//!   done(slot, outcome) ──► the policy learns the load, the layers learn the health
+//! ```
+//!
+//! A [`Balancer`] has a table of backends, a [`Policy`], and any number of layers. Each call says which layers apply to
+//! it (its *view*), so a policy can be used both directly and through `Healthy`, with common counters. Backends are
+//! identified by *slot*, a small number that is reused only after its backend was removed. The caller keeps the mapping
+//! from slots to the actual backends.
+//!
+//! Callers pass the time, and random numbers are seeded, so simulated requests always give the same result.
+use std::time::Duration;
+
+mod alias;
+mod balancer;
+mod hashed;
+mod healthy;
+mod least_connections;
+mod peak_ewma;
+mod policy;
+mod stateless;
+mod trusted;
+mod two_choices;
+mod weighted_round_robin;
+
+pub use alias::Alias;
+pub use balancer::{
+    BackendRefusal, Balancer, BalancerEvent, LayerView, NoBackend, OpenRequestId, RequestCounters, SlotState,
+};
+pub use hashed::{NOWHERE, RingBackends};
+pub use healthy::{HealthSettings, Healthy};
+pub use least_connections::LeastConnections;
+pub use peak_ewma::PeakEwma;
+pub use policy::{BackendRequest, Policy, RequestOutcome, cell};
+pub use stateless::{RandomChoice, RoundRobin, Stateless, WeightedRandom};
+pub use trusted::Trusted;
+pub use two_choices::TwoChoices;
+pub use weighted_round_robin::WeightedRoundRobin;
+
+/// The settings of policies. Each policy uses only its own.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PolicySettings {
+    /// The seed of random choices.
+    pub seed: u64,
+    /// The time after which [`PeakEwma`] has forgotten an observation but for the 1/e-th part.
+    pub decay: Duration,
+    /// The least latency that [`PeakEwma`] assumes of a failed request.
+    pub penalty: Duration,
+}
+
+/// Returns the policy of this name, which is that of its class in Python.
+pub fn policy(name: &str, settings: PolicySettings) -> Option<Box<dyn Policy>> {
+    let PolicySettings { seed, decay, penalty } = settings;
+    Some(match name {
+        "RoundRobin" => Box::new(RoundRobin::default()),
+        "WeightedRoundRobin" => Box::new(WeightedRoundRobin::default()),
+        "Random" => Box::new(RandomChoice::new(seed)),
+        "WeightedRandom" => Box::new(WeightedRandom::new(seed)),
+        "LeastConnections" => Box::new(LeastConnections::default()),
+        "PowerOfTwoChoices" => Box::new(TwoChoices::new(seed)),
+        "PeakEwma" => Box::new(PeakEwma::new(seed, decay, penalty)),
+        _ => return None,
+    })
+}
+
+/// Index of a backend in its balancer's table.
+pub type BackendIndex = u32;

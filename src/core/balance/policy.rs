@@ -1,0 +1,82 @@
+//! The interface of the policies that choose a backend.
+//!
+//! The candidates of a pick never include backends that were removed, ejected or excluded. `Policy::forget`
+//! is called only when the balancer no longer tracks any request of the removed backend.
+
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{BackendIndex, RingBackends, Stateless};
+use crate::base::time::Instant;
+use crate::ring::RingKey;
+
+/// A request that needs a backend.
+#[derive(Clone, Copy, Debug)]
+pub struct BackendRequest<'a> {
+    /// The current time; only [timed](Policy::timed) policies and layers use it.
+    pub now: Instant,
+    /// The request's key, for policies that place requests by key.
+    pub key: Option<RingKey<'a>>,
+    /// Backends that must not get the request, such as the one that failed a first attempt.
+    pub exclude: &'a [BackendIndex],
+}
+
+/// How a request ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestOutcome {
+    /// The backend answered after this time.
+    Answered(Duration),
+    /// The request failed after this time.
+    Failed(Duration),
+    /// The outcome is unknown, because the request was cancelled or its lease was never closed. It would have taken
+    /// longer than this time.
+    Abandoned(Duration),
+}
+
+/// A policy that chooses one of several candidates.
+pub trait Policy: Debug + Send {
+    /// Sets the weight of a new or existing backend. Weights are finite and positive.
+    fn weigh(&mut self, _slot: BackendIndex, _weight: f64) {}
+
+    /// Forgets a removed backend. Its slot may be reused for another backend.
+    fn forget(&mut self, _slot: BackendIndex) {}
+
+    /// Chooses one of `candidates`, which are slots in the order in which their backends were added, at least one.
+    /// Returns `None` if the request lacks the key that the policy needs.
+    fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex>;
+
+    /// Records the end of a request that was picked for `slot`.
+    fn done(&mut self, _now: Instant, _slot: BackendIndex, _outcome: RequestOutcome) {}
+
+    /// Replaces the ring of a policy that places requests by key.
+    fn set_ring(&mut self, _backends: RingBackends) {}
+
+    /// Starts the random choices anew from `seed`, if the policy makes any.
+    fn reseed(&mut self, _seed: u64) {}
+
+    /// Returns whether `pick` and `done` use the time.
+    fn timed(&self) -> bool {
+        false
+    }
+
+    /// Returns the latency that the policy expects of a backend; `None` if the policy does not measure latency.
+    fn latency(&self, _now: Instant, _slot: BackendIndex) -> Option<Duration> {
+        None
+    }
+
+    /// Returns a lock-free form of the policy that makes the same choices, if the policy keeps no state between picks
+    /// except a counter.
+    fn stateless(&self) -> Option<Arc<dyn Stateless>> {
+        None
+    }
+}
+
+/// Returns the element for `slot` in `column`, which is indexed by slot and grows if necessary.
+pub fn cell<T: Default>(column: &mut Vec<T>, slot: BackendIndex) -> &mut T {
+    let slot = slot as usize;
+    if column.len() <= slot {
+        column.resize_with(slot + 1, T::default);
+    }
+    &mut column[slot]
+}

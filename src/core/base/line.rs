@@ -1,0 +1,156 @@
+//! The one-line text of protocol messages: compact, stable, and the same in Rust and Python.
+//!
+//! `derive(Line)` writes the text of most types. Types with a notation of their own, such as `2/9` for a
+//! position in a log, implement [`LineValue`] themselves. The conversations in `tests/raft-scenarios` use the same
+//! notation.
+
+use std::fmt::{Display, Formatter, Result};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::base::id::NodeId;
+use crate::base::time::Instant;
+
+/// A value that can stand in a line.
+pub trait LineValue {
+    /// Writes the value.
+    fn line(&self, f: &mut Formatter<'_>) -> Result;
+
+    /// Whether the value is empty, so that the line omits its field.
+    fn is_nothing(&self) -> bool {
+        false
+    }
+}
+
+/// Writes a line, with a space between its parts.
+pub(crate) struct LineWriter<'a, 'f> {
+    f: &'a mut Formatter<'f>,
+    is_begun: bool,
+}
+
+impl<'a, 'f> LineWriter<'a, 'f> {
+    /// Begins a line with a title, or without a title if that is empty.
+    pub(crate) fn begin(f: &'a mut Formatter<'f>, title: &str) -> std::result::Result<Self, std::fmt::Error> {
+        f.write_str(title)?;
+        Ok(Self { f, is_begun: !title.is_empty() })
+    }
+
+    /// Writes a word, unless it is empty.
+    pub(crate) fn word(&mut self, word: &str) -> Result {
+        if !word.is_empty() {
+            self.space()?;
+            self.f.write_str(word)?;
+        }
+        Ok(())
+    }
+
+    /// Writes a field, unless its value is empty. Without a name, writes the value alone.
+    pub(crate) fn field(&mut self, name: &str, value: &impl LineValue) -> Result {
+        if value.is_nothing() {
+            return Ok(());
+        }
+        self.space()?;
+        if !name.is_empty() {
+            write!(self.f, "{name}=")?;
+        }
+        value.line(self.f)
+    }
+
+    fn space(&mut self) -> Result {
+        if std::mem::replace(&mut self.is_begun, true) { self.f.write_str(" ") } else { Ok(()) }
+    }
+}
+
+/// Implements `LineValue` for types whose `Display` is their text in a line.
+macro_rules! displayed {
+    ($($type:ty),* $(,)?) => {$(
+        impl $crate::base::line::LineValue for $type {
+            fn line(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                std::fmt::Display::fmt(self, f)
+            }
+        }
+    )*};
+}
+pub(crate) use displayed;
+
+displayed!(u8, u16, u32, u64, usize, NodeId, String, &'static str);
+
+/// Written in milliseconds, with as many decimals as needed.
+impl LineValue for Instant {
+    fn line(&self, f: &mut Formatter<'_>) -> Result {
+        const NANOSECONDS: u64 = 1_000_000;
+        let (whole, rest) = (self.as_nanos() / NANOSECONDS, self.as_nanos() % NANOSECONDS);
+        if rest == 0 {
+            return write!(f, "{whole}ms");
+        }
+        write!(f, "{whole}.{}ms", format!("{rest:06}").trim_end_matches('0'))
+    }
+}
+
+/// Written as an escaped string in quotes. A long value is cut, and followed by its length in bytes.
+impl LineValue for [u8] {
+    fn line(&self, f: &mut Formatter<'_>) -> Result {
+        const SHOWN: usize = 32;
+        match self.get(..SHOWN) {
+            Some(start) if self.len() > SHOWN => write!(f, "\"{}…\"({})", start.escape_ascii(), self.len()),
+            _ => write!(f, "\"{}\"", self.escape_ascii()),
+        }
+    }
+}
+
+impl LineValue for Bytes {
+    fn line(&self, f: &mut Formatter<'_>) -> Result {
+        self[..].line(f)
+    }
+}
+
+impl<T: LineValue> LineValue for Option<T> {
+    fn line(&self, f: &mut Formatter<'_>) -> Result {
+        self.as_ref().map_or(Ok(()), |value| value.line(f))
+    }
+
+    fn is_nothing(&self) -> bool {
+        self.is_none()
+    }
+}
+
+impl<T: LineValue> LineValue for Arc<T> {
+    fn line(&self, f: &mut Formatter<'_>) -> Result {
+        self.as_ref().line(f)
+    }
+}
+
+impl<T: LineValue> LineValue for Box<T> {
+    fn line(&self, f: &mut Formatter<'_>) -> Result {
+        self.as_ref().line(f)
+    }
+}
+
+impl<A: LineValue, B: LineValue> LineValue for (A, B) {
+    fn line(&self, f: &mut Formatter<'_>) -> Result {
+        self.0.line(f)?;
+        f.write_str(":")?;
+        self.1.line(f)
+    }
+}
+
+/// Displays a value as it stands in a line.
+pub(crate) struct LineDisplay<'a, T: ?Sized>(pub(crate) &'a T);
+
+impl<T: LineValue + ?Sized> Display for LineDisplay<'_, T> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        self.0.line(f)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_bytes_are_cut_and_counted() {
+        assert_eq!(LineDisplay(&[b'a'; 40][..]).to_string(), format!("\"{}…\"(40)", "a".repeat(32)));
+        assert_eq!(LineDisplay(&b"\""[..]).to_string(), r#""\"""#);
+    }
+}

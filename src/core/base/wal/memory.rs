@@ -1,0 +1,434 @@
+//! A simulated directory in memory, which loses data in a crash as a real disk does.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::segment::SECTOR;
+use super::{DirectoryAccess, FileAction, FileError, FileErrorReason, HighWater};
+
+/// Files in memory that separate durable data from data that is not synced yet, and simulate the faults of
+/// disks.
+///
+/// Random choices come from a closure that returns a number below its argument, so that any seeded generator
+/// can be used: `memory.crash(|bound| random.below(bound))`.
+#[derive(Clone, Debug, Default)]
+pub struct MemoryFiles {
+    files: BTreeMap<FileId, MemoryFile>,
+    /// The names that survive a power failure.
+    durable: BTreeMap<String, FileId>,
+    /// The present names.
+    names: BTreeMap<String, FileId>,
+    /// The changes of names since the directory was last synced: the file that was created, or `None` for a
+    /// removal.
+    name_changes: Vec<(String, Option<FileId>)>,
+    high_water: HighWater,
+    /// The high-water mark that certainly survives a power failure.
+    durable_high_water: HighWater,
+    born: u64,
+    preallocates: bool,
+    capacity: Option<u64>,
+    failing: BTreeSet<FileAction>,
+    ignored: BTreeSet<FileAction>,
+    operations: u64,
+    halts_at: Option<u64>,
+}
+
+type FileId = u64;
+
+#[derive(Clone, Debug, Default)]
+struct MemoryFile {
+    /// The contents that survive a power failure.
+    durable: Vec<u8>,
+    /// The present contents, as a read returns them.
+    bytes: Vec<u8>,
+    /// The writes since the last sync.
+    pending: Vec<FileWrite>,
+    /// The writes before a failed sync. Reads return them, but no later sync makes them durable, because
+    /// their pages are marked clean.
+    abandoned: Vec<FileWrite>,
+    /// The length with which the file was created, in bytes.
+    room: usize,
+    /// Whether that length was synced.
+    has_length: bool,
+    /// The disk space that was allocated for the file, in bytes.
+    reserved: usize,
+}
+
+/// Bytes that were written at an offset.
+#[derive(Clone, Debug)]
+struct FileWrite {
+    offset: usize,
+    bytes: Vec<u8>,
+}
+
+impl MemoryFiles {
+    /// Returns an empty directory.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Returns an empty directory on a disk that allocates the space of its files in advance.
+    pub fn preallocating() -> Self {
+        Self { preallocates: true, ..Self::default() }
+    }
+
+    /// Simulates a power failure. A random part of the data that was not synced survives: of each file,
+    /// either a prefix of the writes with the last one torn, or any sectors of any writes; of the changes of
+    /// names, any. (A killed process loses nothing: to simulate that, just drop the write-ahead log.)
+    pub fn crash(&mut self, mut below: impl FnMut(u64) -> u64) {
+        for file in self.files.values_mut() {
+            file.lose(&mut below);
+        }
+        for (name, file) in std::mem::take(&mut self.name_changes) {
+            if below(2) == 0 {
+                set(&mut self.durable, name, file);
+            }
+        }
+        // Not a random draw, which would change all later ones of a seeded world.
+        if self.operations.is_multiple_of(2) {
+            self.high_water = self.durable_high_water;
+        }
+        self.durable_high_water = self.high_water;
+        self.names = self.durable.clone();
+        self.forget_the_unnamed();
+        self.resume();
+    }
+
+    /// Flips a random bit on the disk. All writes have reached the disk by then. Returns the file and the
+    /// offset, or `None` if the disk is empty.
+    pub fn rot(&mut self, mut below: impl FnMut(u64) -> u64) -> Option<(String, u64)> {
+        for file in self.files.values_mut() {
+            file.write_back();
+        }
+        let length = |id: &FileId| self.files[id].durable.len();
+        let lengths: Vec<(String, usize)> =
+            self.durable.iter().map(|(name, id)| (name.clone(), length(id))).collect();
+        let all: usize = lengths.iter().map(|(_, length)| length).sum();
+        let mut at = below(u64::try_from(all).ok().filter(|all| *all > 0)?) as usize;
+        for (name, length) in lengths {
+            if at < length {
+                self.flip(&name, at as u64, below(8) as u8);
+                return Some((name, at as u64));
+            }
+            at -= length;
+        }
+        None
+    }
+
+    /// Destroys the end of the newest file: deletes the file, or truncates or zeroes it from its beginning or from a
+    /// random offset on.
+    pub fn lose_end(&mut self, mut below: impl FnMut(u64) -> u64) {
+        let Some((name, id)) = self.names.last_key_value().map(|(name, id)| (name.clone(), *id)) else {
+            return;
+        };
+        let file = self.files.entry(id).or_default();
+        let from = if below(4) == 0 { 0 } else { below(file.bytes.len() as u64 + 1) };
+        match below(4) {
+            0 => {
+                self.names.remove(&name);
+                self.name_changes.push((name, None));
+            }
+            1 => drop(self.cut(&name, from)),
+            _ => {
+                file.bytes[from as usize..].fill(0);
+                file.pending.clear();
+                file.durable.clone_from(&file.bytes);
+            }
+        }
+    }
+
+    /// Truncates a file, like an interrupted copy. Returns whether the file exists.
+    pub fn cut(&mut self, file: &str, length: u64) -> bool {
+        let Some(file) = self.names.get(file).and_then(|id| self.files.get_mut(id)) else { return false };
+        file.bytes.truncate(length as usize);
+        file.pending.clear();
+        file.room = file.room.min(length as usize);
+        file.durable.clone_from(&file.bytes);
+        true
+    }
+
+    /// Flips one bit of a file, durably. Returns whether the file has a byte at this offset.
+    pub fn flip(&mut self, file: &str, offset: u64, bit: u8) -> bool {
+        let Some(file) = self.durable.get(file).and_then(|id| self.files.get_mut(id)) else { return false };
+        let mut is_flipped = false;
+        for bytes in [&mut file.durable, &mut file.bytes] {
+            if let Some(byte) = bytes.get_mut(offset as usize) {
+                *byte ^= 1 << (bit % 8);
+                is_flipped = true;
+            }
+        }
+        is_flipped
+    }
+
+    /// Sets the capacity of the disk, in bytes; `None`: unlimited. A write that does not fit takes effect in
+    /// part.
+    pub const fn set_capacity(&mut self, bytes: Option<u64>) {
+        self.capacity = bytes;
+    }
+
+    /// Returns the disk space that all files take, in bytes.
+    pub fn used(&self) -> u64 {
+        self.names.values().map(|id| self.files[id].takes() as u64).sum()
+    }
+
+    /// Makes the next operation of this kind fail. Reads return the data that a failed sync should have made
+    /// durable, but no later sync makes it durable unless it is written again. This is how fsync behaves
+    /// (Rebello and others, "Can Applications Recover from fsync Failures?", ATC 2020).
+    pub fn fail_next(&mut self, action: FileAction) {
+        self.failing.insert(action);
+    }
+
+    /// Makes the disk report success for operations of this kind without doing them. Affects only
+    /// [`FileAction::Sync`], [`FileAction::SyncDirectory`] and [`FileAction::Mark`], because other omissions are noticed
+    /// at once. This lets a test check that its own checks notice lost data.
+    pub fn ignore(&mut self, action: FileAction) {
+        self.ignored.insert(action);
+    }
+
+    /// Makes all operations fail after this many more, until [`MemoryFiles::crash`] or
+    /// [`MemoryFiles::resume`] is called. Simulates a killed process.
+    pub const fn halt_after(&mut self, operations: u64) {
+        self.halts_at = Some(self.operations + operations);
+    }
+
+    /// Ends [`MemoryFiles::halt_after`] and [`MemoryFiles::fail_next`].
+    pub fn resume(&mut self) {
+        self.halts_at = None;
+        self.failing.clear();
+    }
+
+    /// Returns the number of operations that were tried so far.
+    pub const fn operations(&self) -> u64 {
+        self.operations
+    }
+
+    fn begin(&mut self, action: FileAction, file: &str) -> Result<(), FileError> {
+        if self.is_halted() {
+            return Err(failed(action, file, "halted"));
+        }
+        self.operations += 1;
+        if self.failing.remove(&action) {
+            return Err(failed(action, file, "an input or output error"));
+        }
+        Ok(())
+    }
+
+    fn is_halted(&self) -> bool {
+        self.halts_at.is_some_and(|at| self.operations >= at)
+    }
+
+    fn find(&mut self, action: FileAction, name: &str) -> Result<&mut MemoryFile, FileError> {
+        let stored = self.names.get(name).and_then(|id| self.files.get_mut(id));
+        stored.ok_or_else(|| failed(action, name, "no such file"))
+    }
+
+    fn free(&self) -> u64 {
+        self.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(self.used()))
+    }
+
+    /// Drops the files that have no name any more, neither now nor after a power failure.
+    fn forget_the_unnamed(&mut self) {
+        let renamed = self.name_changes.iter().filter_map(|(_, file)| *file);
+        let named: BTreeSet<FileId> =
+            self.names.values().chain(self.durable.values()).copied().chain(renamed).collect();
+        self.files.retain(|id, _| named.contains(id));
+    }
+}
+
+impl DirectoryAccess for MemoryFiles {
+    fn list(&mut self) -> Result<Vec<String>, FileError> {
+        self.begin(FileAction::List, "")?;
+        Ok(self.names.keys().cloned().collect())
+    }
+
+    fn read(&mut self, file: &str) -> Result<Bytes, FileError> {
+        self.begin(FileAction::Read, file)?;
+        Ok(self.find(FileAction::Read, file)?.bytes.clone().into())
+    }
+
+    fn length(&mut self, file: &str) -> Result<u64, FileError> {
+        self.begin(FileAction::Read, file)?;
+        let stored = self.find(FileAction::Read, file)?;
+        Ok(stored.bytes.len().max(stored.room) as u64)
+    }
+
+    fn create(&mut self, file: &str, room: u64) -> Result<(), FileError> {
+        self.begin(FileAction::Create, file)?;
+        if self.names.contains_key(file) {
+            return Err(failed(FileAction::Create, file, "the file exists"));
+        }
+        let reserved = if self.preallocates { room } else { 0 };
+        if reserved > self.free() {
+            return Err(full(FileAction::Create, file));
+        }
+        self.born += 1;
+        self.files.insert(
+            self.born,
+            MemoryFile { room: room as usize, reserved: reserved as usize, ..MemoryFile::default() },
+        );
+        self.names.insert(file.to_owned(), self.born);
+        self.name_changes.push((file.to_owned(), Some(self.born)));
+        Ok(())
+    }
+
+    fn write(&mut self, file: &str, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
+        self.begin(FileAction::Write, file)?;
+        let free = self.free();
+        let stored = self.find(FileAction::Write, file)?;
+        let end = (stored.takes() as u64).saturating_add(free);
+        // Disks allocate whole sectors.
+        let fits = if end < offset + bytes.len() as u64 { end - end % SECTOR as u64 } else { end };
+        let fitting = bytes.len().min(fits.saturating_sub(offset) as usize);
+        stored.change(FileWrite { offset: offset as usize, bytes: bytes[..fitting].to_vec() });
+        if fitting < bytes.len() { Err(full(FileAction::Write, file)) } else { Ok(()) }
+    }
+
+    fn sync(&mut self, file: &str) -> Result<(), FileError> {
+        let (halted, lies) = (self.is_halted(), self.ignored.contains(&FileAction::Sync));
+        let begun = self.begin(FileAction::Sync, file);
+        let stored = self.find(FileAction::Sync, file)?;
+        if let Err(error) = begun {
+            // A killed process has not called sync, so its writes are still pending.
+            if !halted {
+                stored.abandon();
+            }
+            return Err(error);
+        }
+        if lies {
+            return Ok(());
+        }
+        // This sync skips them, because their pages count as clean.
+        stored.abandoned.clear();
+        stored.write_back();
+        Ok(())
+    }
+
+    fn sync_directory(&mut self) -> Result<(), FileError> {
+        self.begin(FileAction::SyncDirectory, "")?;
+        if self.ignored.contains(&FileAction::SyncDirectory) {
+            return Ok(());
+        }
+        for (name, file) in std::mem::take(&mut self.name_changes) {
+            set(&mut self.durable, name, file);
+        }
+        self.forget_the_unnamed();
+        Ok(())
+    }
+
+    fn remove(&mut self, file: &str) -> Result<(), FileError> {
+        self.begin(FileAction::Remove, file)?;
+        self.find(FileAction::Remove, file)?;
+        // The contents stay, because a power failure may bring the name back.
+        self.names.remove(file);
+        self.name_changes.push((file.to_owned(), None));
+        Ok(())
+    }
+
+    fn high_water(&mut self) -> Result<HighWater, FileError> {
+        Ok(self.high_water)
+    }
+
+    fn set_high_water(&mut self, mark: HighWater, syncs: bool) -> Result<(), FileError> {
+        if !self.ignored.contains(&FileAction::Mark) {
+            self.high_water = mark;
+        }
+        if syncs {
+            self.durable_high_water = self.high_water;
+        }
+        Ok(())
+    }
+}
+
+impl MemoryFile {
+    /// Returns the disk space that the file takes, in bytes.
+    fn takes(&self) -> usize {
+        self.bytes.len().max(self.reserved)
+    }
+
+    /// Makes all pending writes durable.
+    fn write_back(&mut self) {
+        for change in std::mem::take(&mut self.pending) {
+            change.apply(&mut self.durable);
+        }
+        self.has_length = true;
+    }
+
+    /// Handles a failed sync as fsync on Linux does: dirty pages become clean, whether or not they reached
+    /// the disk.
+    fn abandon(&mut self) {
+        self.abandoned.append(&mut self.pending);
+    }
+
+    fn change(&mut self, change: FileWrite) {
+        change.apply(&mut self.bytes);
+        self.pending.push(change);
+    }
+
+    /// Simulates a power failure: keeps a random part of the pending writes.
+    fn lose(&mut self, below: &mut impl FnMut(u64) -> u64) {
+        // Writes before a failed sync may have reached the disk all the same.
+        let mut pending = std::mem::take(&mut self.abandoned);
+        pending.append(&mut self.pending);
+        let in_order = below(2) == 0;
+        let kept = below(pending.len() as u64 + 1) as usize;
+        for (position, mut change) in pending.into_iter().enumerate() {
+            if !in_order {
+                change.scatter(&mut self.durable, below);
+            } else if position < kept {
+                change.apply(&mut self.durable);
+            } else if position == kept {
+                // The write is torn between two sectors.
+                let end = change.offset + below(change.bytes.len() as u64 + 1) as usize;
+                change.bytes.truncate((end - end % SECTOR).saturating_sub(change.offset));
+                change.apply(&mut self.durable);
+            }
+        }
+        self.bytes.clone_from(&self.durable);
+        // The length that a file was created with is as uncertain as its contents, until it is synced.
+        if !self.has_length && below(2) == 0 {
+            (self.room, self.reserved) = (0, 0);
+        }
+    }
+}
+
+impl FileWrite {
+    fn apply(&self, to: &mut Vec<u8>) {
+        let end = self.offset + self.bytes.len();
+        if self.bytes.is_empty() {
+            return;
+        }
+        if to.len() < end {
+            to.resize(end, 0);
+        }
+        to[self.offset..end].copy_from_slice(&self.bytes);
+    }
+
+    /// Writes a random selection of the sectors that the write covers, each with a chance of one half.
+    fn scatter(&self, to: &mut Vec<u8>, below: &mut impl FnMut(u64) -> u64) {
+        let mut done = 0;
+        while done < self.bytes.len() {
+            let offset = self.offset + done;
+            let length = (SECTOR - offset % SECTOR).min(self.bytes.len() - done);
+            if below(2) == 0 {
+                Self { offset, bytes: self.bytes[done..done + length].to_vec() }.apply(to);
+            }
+            done += length;
+        }
+    }
+}
+
+fn set(names: &mut BTreeMap<String, FileId>, name: String, file: Option<FileId>) {
+    match file {
+        Some(file) => drop(names.insert(name, file)),
+        None => drop(names.remove(&name)),
+    }
+}
+
+fn failed(action: FileAction, file: &str, why: &str) -> FileError {
+    FileError { action, file: file.to_owned(), reason: FileErrorReason::Failed(why.to_owned()) }
+}
+
+fn full(action: FileAction, file: &str) -> FileError {
+    FileError { action, file: file.to_owned(), reason: FileErrorReason::Full }
+}

@@ -1,0 +1,357 @@
+//! The write-ahead log, which survives crashes. It consists of segments of checksummed batches,
+//! which it reads and writes through a small [`DirectoryAccess`] trait. The write-ahead log itself opens no files and
+//! never blocks.
+//!
+//! ```text
+//!   append append checkpoint append …      the queue, in memory
+//!        └─────── begin_sync ──► Sync      file operations, a value: the driver does them, one after the other,
+//!                                 │        where and when it likes (a thread of its own, virtual time)
+//!   durable: 1 … n  ◄── end_sync ─┘        what it covered is safe: promises may leave
+//! ```
+//!
+//! **Operations are values.** After [`Wal::open`], the write-ahead log itself never touches a file.
+//! [`Wal::begin_sync`] takes all queued records (group commit) and returns a [`SyncPlan`]: the operations
+//! that make them durable, in order. A member's sync thread runs the plan; a simulated disk runs it step by
+//! step, chooses how long each step takes, and may crash between any two steps. Only one plan runs at a time.
+//! A failed plan is never retried, because after a failed fsync the contents of the disk are unknown (Rebello
+//! and others, "Can Applications Recover from fsync Failures?", ATC 2020). The write-ahead log is then
+//! [poisoned](WalError::Poisoned), and only a restart can read what is on the disk.
+//!
+//! # On disk
+//!
+//! ```text
+//!  0000000000000003.wal                                         all integers little-endian
+//!  │ "coterwal" │ CRC32C │ version u16 │ 0 u16 │ segment u64 │ first batch u64 │     a header of 32 bytes
+//!  │ number u64 │ length u32 │ count u32 │ CRC32C of the body │ CRC32C of the 20 bytes before it │
+//!  │ length u32, record │ length u32, record │ … zeros, to a multiple of 8 │         batches, one for each sync
+//!  │ number u64 │ 0 │ 0 │ … │           a mark: the header of the next batch, empty, until that takes its place
+//!  │ zeros: room that was reserved ahead, 24 bytes at least
+//! ```
+//!
+//! The checksum of a batch's header is seeded with the number of its segment, and the batches are numbered
+//! without gaps. So stale bytes (a reused block, an old file of the same name, the remains of a torn write)
+//! are never read as valid. The top bit of `count` says that the batch begins with a checkpoint; such a batch
+//! always opens a segment.
+//!
+//! # What recovery may conclude
+//!
+//! A batch is written only when all batches before it are durable. Therefore:
+//! - a damaged batch that is followed by the header of a later batch had been durable: this is **rot**, and
+//!   an error ([`WalError::Rotten`]), because cutting it off would break promises. A mark is such a header.
+//!   It is written when the sync is done, but no sync waits for it, so a power failure may lose it;
+//! - without such a header, a damaged last batch is a **torn tail** if one of its sectors still has its
+//!   previous contents: nothing in the batch was promised, and it is overwritten with zeros. If all its
+//!   sectors were written, it is rot;
+//! - a file that ends directly after its last batch, or earlier, was cut short. (Files of version 1 may be
+//!   that short.)
+//! - a log that ends before its [high-water mark](HighWater) has **lost its end** ([`WalError::LostEnd`]), which would
+//!   otherwise look like a crash before those batches. This mark is kept apart from the segments, and written after
+//!   each sync, so it never claims too much. It is synced itself only when a segment is begun.
+//!
+//! A checkpoint opens a new segment. Older segments are removed once the checkpoint is durable and the directory
+//! is synced, so one complete write-ahead log exists at every moment, the old or the new. Recovery begins at the
+//! newest valid checkpoint. Before it returns the records, it writes the last batch again and syncs it,
+//! because the batch may exist only in the page cache: a killed process may not have synced it, or its sync
+//! may have failed.
+
+mod error;
+mod files;
+mod memory;
+mod recovery;
+mod segment;
+mod sync;
+
+use bytes::Bytes;
+pub use error::WalError;
+pub use files::{DirectoryAccess, FileAction, FileError, FileErrorReason, HighWater};
+pub use memory::MemoryFiles;
+pub use recovery::{Recovery, StoredRecord, TornEnd};
+use segment::{BatchHeader, SegmentHeader};
+pub use sync::{FileOperation, SyncPlan};
+
+use crate::base::wire::{Encode, VERSION};
+
+/// The greatest size of the queue, in bytes, because the length of a batch must fit its header.
+const QUEUE_BYTES_MAX: usize = 1 << 30;
+
+/// The settings of the write-ahead log's files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WalSettings {
+    /// The size at which the next segment is begun, in bytes, which is also allocated for each segment in
+    /// advance. A segment may be larger, because a batch is never split. Default 64 MiB.
+    pub segment_bytes: u64,
+    /// The version in which new records are encoded, which is stored in new segments. Existing segments may
+    /// have any version that this build knows. Default: the version of this build.
+    pub version: u16,
+}
+
+impl Default for WalSettings {
+    fn default() -> Self {
+        Self { segment_bytes: 64 << 20, version: VERSION }
+    }
+}
+
+/// A write-ahead log. An appended record is durable once a [`SyncPlan`] that covers it is done.
+#[derive(Debug)]
+pub struct Wal {
+    settings: WalSettings,
+    disk: DiskContents,
+    queue: NextBatch,
+    /// The number of records that were appended since the write-ahead log was opened.
+    appended: u64,
+    /// The number of these records that are durable.
+    durable: u64,
+    /// The number of records that are durable once the running sync is done; `None` without a sync.
+    under_way: Option<u64>,
+    poisoned: bool,
+}
+
+/// The extent of the write-ahead log on the disk, including the running sync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct DiskContents {
+    /// The oldest segment.
+    oldest: u64,
+    /// The newest segment, which is written to. 0 before the first sync, when there is no segment.
+    newest: u64,
+    /// The offset of the next batch in the newest segment.
+    end: u64,
+    /// The number of the next batch.
+    batch: u64,
+    /// Whether the next batch must open a new segment, because the newest one has another version.
+    roll: bool,
+}
+
+impl DiskContents {
+    const fn high_water(&self) -> HighWater {
+        HighWater { segment: self.newest, end: self.end }
+    }
+}
+
+/// The queue, which becomes the next batch: space for the header, then the records.
+#[derive(Debug)]
+struct NextBatch {
+    bytes: Vec<u8>,
+    count: u32,
+    /// Whether the first record is a checkpoint.
+    checkpoint: bool,
+}
+
+impl Wal {
+    /// Opens a write-ahead log: reads its records, repairs a torn tail, and makes sure that all returned records are
+    /// durable. For this it writes the last batch again, because its sync may never have finished.
+    pub fn open(
+        files: &mut impl DirectoryAccess,
+        settings: WalSettings,
+    ) -> Result<(Self, Recovery), WalError> {
+        let (disk, recovery) = recovery::recover(files, settings.version)?;
+        let wal = Self {
+            settings,
+            disk,
+            queue: NextBatch::new(),
+            appended: 0,
+            durable: 0,
+            under_way: None,
+            poisoned: false,
+        };
+        Ok((wal, recovery))
+    }
+
+    /// Discards everything after the first damage, so that [`Wal::open`] can succeed with the records before
+    /// it. Promises are lost by this. Returns where the write-ahead log was cut off, or `None` if nothing is damaged.
+    /// Fails if nothing usable would be left.
+    pub fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<TornEnd>, WalError> {
+        recovery::accept_loss(files)
+    }
+
+    /// Queues a record. Returns its position: the record is durable once [`Wal::durable`] has reached this
+    /// position. Positions count from 1 each time the write-ahead log is opened.
+    pub fn append(&mut self, record: &[u8]) -> Result<u64, WalError> {
+        self.push(record.len(), |out| out.extend_from_slice(record))
+    }
+
+    /// As [`Wal::append`], but encodes the record directly into the queue.
+    pub fn append_encoded(&mut self, record: &impl Encode) -> Result<u64, WalError> {
+        self.push(0, |out| record.encode(out))
+    }
+
+    /// Queues a record that replaces all records before it. Queued records that no sync covers yet are never
+    /// written.
+    pub fn checkpoint(&mut self, record: &[u8]) -> Result<u64, WalError> {
+        self.replace(|wal| wal.append(record))
+    }
+
+    /// As [`Wal::checkpoint`], but encodes the record directly into the queue.
+    pub fn checkpoint_encoded(&mut self, record: &impl Encode) -> Result<u64, WalError> {
+        self.replace(|wal| wal.append_encoded(record))
+    }
+
+    /// Returns the operations that make all queued records durable. Returns `None` if the queue is empty,
+    /// another sync is running, or the write-ahead log is poisoned.
+    pub fn begin_sync(&mut self) -> Option<SyncPlan> {
+        // One plan at a time: recovery relies on a batch being written only when all before it are durable.
+        if self.poisoned || self.under_way.is_some() || self.queue.count == 0 {
+            return None;
+        }
+        // The next batch is likely to have about the same size.
+        let next = NextBatch::with_capacity(self.queue.bytes.len());
+        let queue = std::mem::replace(&mut self.queue, next);
+        let mut sync = SyncPlan::new(self.appended);
+        let length = queue.length();
+        // A checkpoint needs a new segment, so that all before it can be removed as whole files. The header
+        // of a segment gives the version of all its records.
+        let opens = queue.checkpoint
+            || self.disk.roll
+            || self.disk.newest == 0
+            || self.disk.end + length + segment::MARK_BYTES > self.settings.segment_bytes;
+        let before = self.disk;
+        if opens {
+            self.open_segment(length, &mut sync);
+        }
+        let name = segment::name(self.disk.newest);
+        let checkpoint = queue.checkpoint;
+        let batch = queue.seal(self.disk.newest, self.disk.batch);
+        sync.push(FileOperation::Write { file: name.clone(), offset: self.disk.end, bytes: batch });
+        sync.push(FileOperation::Sync { file: name });
+        if opens {
+            // Without its name in the directory, a power failure may lose the new file although it was synced.
+            sync.push(FileOperation::SyncDirectory);
+        }
+        // The order matters: the checkpoint must be durable, and its name in the directory, before the old
+        // segments go.
+        if checkpoint && before.newest > 0 {
+            for old in before.oldest..=before.newest {
+                sync.push(FileOperation::Remove { file: segment::name(old) });
+            }
+            self.disk.oldest = self.disk.newest;
+        }
+        self.disk.end += length;
+        self.disk.batch += 1;
+        // The mark claims that the batch is durable, so it must be written after the sync.
+        let mark = Bytes::copy_from_slice(&segment::mark(self.disk.newest, self.disk.batch));
+        sync.push(FileOperation::Mark { at: self.disk.high_water(), bytes: mark, syncs: opens });
+        self.under_way = Some(self.appended);
+        Some(sync)
+    }
+
+    /// Handles the outcome of the running sync. Returns [`Wal::durable`]. An error poisons the write-ahead log for
+    /// good.
+    pub fn end_sync(&mut self, outcome: Result<(), FileError>) -> Result<u64, WalError> {
+        if self.poisoned {
+            return Err(WalError::Poisoned);
+        }
+        // Records that were appended while the sync ran are not covered by it.
+        let covered = self.under_way.take();
+        if let Err(error) = outcome {
+            self.poisoned = true;
+            return Err(error.into());
+        }
+        self.durable = covered.unwrap_or(self.durable);
+        Ok(self.durable)
+    }
+
+    /// Returns the position up to which the records are durable.
+    pub const fn durable(&self) -> u64 {
+        self.durable
+    }
+
+    /// Returns the position of the last appended record.
+    pub const fn appended(&self) -> u64 {
+        self.appended
+    }
+
+    /// Returns the number of queued bytes that no sync covers yet.
+    pub const fn queued_bytes(&self) -> usize {
+        self.queue.bytes.len() - BatchHeader::SIZE
+    }
+
+    fn push(&mut self, at_least: usize, write: impl FnOnce(&mut Vec<u8>)) -> Result<u64, WalError> {
+        const LENGTH: usize = size_of::<u32>();
+        if self.poisoned {
+            return Err(WalError::Poisoned);
+        }
+        if self.disk.newest.max(self.disk.batch) >= segment::NUMBER_MAX {
+            return Err(WalError::Exhausted);
+        }
+        let start = self.queue.bytes.len();
+        // A record that is known to be too large is not copied at all. The size of an encoded one is known
+        // only afterwards.
+        if start + at_least <= QUEUE_BYTES_MAX {
+            self.queue.bytes.extend_from_slice(&[0; LENGTH]);
+            write(&mut self.queue.bytes);
+        }
+        let bytes = self.queue.bytes.len().saturating_sub(start + LENGTH).max(at_least);
+        if start + LENGTH + bytes > QUEUE_BYTES_MAX {
+            self.queue.bytes.truncate(start);
+            return Err(WalError::TooLarge { bytes, queued: self.queued_bytes(), limit: QUEUE_BYTES_MAX });
+        }
+        self.queue.bytes[start..start + LENGTH].copy_from_slice(&(bytes as u32).to_le_bytes());
+        self.queue.count += 1;
+        self.appended += 1;
+        Ok(self.appended)
+    }
+
+    fn replace(&mut self, append: impl FnOnce(&mut Self) -> Result<u64, WalError>) -> Result<u64, WalError> {
+        let before = std::mem::replace(&mut self.queue, NextBatch { checkpoint: true, ..NextBatch::new() });
+        let appended = append(self);
+        if appended.is_err() {
+            // A checkpoint that is refused must not cost the records that it would have replaced.
+            self.queue = before;
+        }
+        appended
+    }
+
+    fn open_segment(&mut self, length: u64, sync: &mut SyncPlan) {
+        let segment = self.disk.newest + 1;
+        let file = segment::name(segment);
+        // A batch is never split, so a large one gets a larger segment.
+        let room = self.settings.segment_bytes.max(SegmentHeader::SIZE + length + segment::MARK_BYTES);
+        let header = SegmentHeader { version: self.settings.version, segment, first: self.disk.batch };
+        sync.push(FileOperation::Create { file: file.clone(), room });
+        // The length is synced before the header is written, so that a file with a header that is too short
+        // was certainly cut.
+        sync.push(FileOperation::Sync { file: file.clone() });
+        sync.push(FileOperation::Write { file, offset: 0, bytes: header.to_bytes() });
+        // A new write-ahead log has no oldest segment until here.
+        self.disk.oldest = self.disk.oldest.max(1);
+        self.disk.newest = segment;
+        self.disk.end = SegmentHeader::SIZE;
+        self.disk.roll = false;
+    }
+}
+
+impl NextBatch {
+    fn new() -> Self {
+        Self::with_capacity(BatchHeader::SIZE)
+    }
+
+    fn with_capacity(bytes: usize) -> Self {
+        // After one large batch, the next need not begin as large.
+        const KEPT_MAX: usize = 1 << 20;
+        let mut queue = Vec::with_capacity(bytes.min(KEPT_MAX));
+        queue.resize(BatchHeader::SIZE, 0);
+        Self { bytes: queue, count: 0, checkpoint: false }
+    }
+
+    /// Returns the length of the batch on the disk, in bytes.
+    const fn length(&self) -> u64 {
+        self.bytes.len().next_multiple_of(segment::ALIGNMENT) as u64
+    }
+
+    /// Returns the encoded batch, with space for the mark after it. So a file never ends directly after a
+    /// batch, even if it was shorter before.
+    fn seal(mut self, segment: u64, number: u64) -> Bytes {
+        let end = self.length() as usize;
+        self.bytes.resize(end + segment::MARK_BYTES as usize, 0);
+        let (head, rest) = self.bytes.split_at_mut(BatchHeader::SIZE);
+        let body = &rest[..end - BatchHeader::SIZE];
+        let header = BatchHeader {
+            number,
+            length: body.len() as u32,
+            count: self.count,
+            checkpoint: self.checkpoint,
+            checksum: crc32c::crc32c(body),
+        };
+        head.copy_from_slice(&header.to_array(segment));
+        self.bytes.into()
+    }
+}

@@ -1,0 +1,397 @@
+//! Recovery: reads and repairs a write-ahead log after a crash.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::segment::{
+    MARK_BYTES, RecordBatch, SegmentHeader, has_later, is_torn, length_min, mark, name, number,
+};
+use super::{DirectoryAccess, DiskContents, HighWater, WalError};
+use crate::base::wire::{Decode, VERSION, VERSION_MIN};
+
+/// The records of a write-ahead log that was opened.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Recovery {
+    /// The records from the newest checkpoint on, in order, including the checkpoint. All are durable.
+    pub records: Vec<StoredRecord>,
+    /// The torn end that was cut off, if there was one.
+    pub repaired: Option<TornEnd>,
+}
+
+/// A record that was written before the write-ahead log was opened.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredRecord {
+    /// The version of the encoding in which it was written.
+    pub version: u16,
+    /// The file that holds it.
+    pub segment: Arc<str>,
+    /// The offset of the record in this file, in bytes.
+    pub offset: u64,
+    /// The record.
+    pub bytes: Bytes,
+}
+
+/// The incomplete end of a write-ahead log, whose write a crash interrupted. None of it was acknowledged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TornEnd {
+    /// The file.
+    pub segment: String,
+    /// The offset at which the file was cut off; 0: the file was removed.
+    pub offset: u64,
+}
+
+impl Recovery {
+    /// Decodes all records.
+    pub fn decode<R: Decode>(&self) -> Result<Vec<R>, WalError> {
+        self.records.iter().map(StoredRecord::decode).collect()
+    }
+}
+
+impl StoredRecord {
+    /// Decodes the record.
+    pub fn decode<R: Decode>(&self) -> Result<R, WalError> {
+        R::from_bytes(self.bytes.clone(), self.version).map_err(|malformed| WalError::Malformed {
+            segment: self.segment.to_string(),
+            offset: self.offset,
+            malformed,
+        })
+    }
+}
+
+/// Reads the write-ahead log, repairs a torn end, and makes the records durable.
+pub(super) fn recover(
+    files: &mut impl DirectoryAccess,
+    version: u16,
+) -> Result<(DiskContents, Recovery), WalError> {
+    let present: BTreeSet<u64> = files.list()?.iter().filter_map(|file| number(file)).collect();
+    let chain = chain(files, &present)?;
+    let walk = ChainWalk::new(&chain)?;
+    let oldest = chain.first().map_or(0, |first| first.number);
+    let disk = walk.disk_contents(oldest, &chain, version);
+    if let Some(TornEnd { segment, offset }) = lost_end(files, &disk)? {
+        return Err(WalError::LostEnd { segment, offset });
+    }
+    // Nothing is changed before the whole chain was found valid. The sync in `write_again` also makes these
+    // zeros durable.
+    if let Some(torn) = &walk.torn {
+        zero_torn_end(files, torn)?;
+    }
+    if let Some(tail) = &walk.tail {
+        write_again(files, &chain[tail.position], tail, walk.batch)?;
+    }
+    // A killed process may have created the newest segment without syncing the directory.
+    if !present.is_empty() {
+        files.sync_directory()?;
+        files.set_high_water(disk.high_water(), true)?;
+    }
+    // Removes the segments that the checkpoint has replaced. Only now is the checkpoint certainly durable.
+    for old in present.range(..oldest) {
+        files.remove(&name(*old))?;
+    }
+    Ok((disk, Recovery { records: walk.records, repaired: walk.torn }))
+}
+
+/// Returns where the valid batches end, if that is before the high-water mark. Returns an error if none is left.
+fn lost_end(files: &mut impl DirectoryAccess, disk: &DiskContents) -> Result<Option<TornEnd>, WalError> {
+    let mark = files.high_water()?;
+    match disk.newest {
+        _ if disk.high_water() >= mark => Ok(None),
+        0 => Err(WalError::Missing { segment: name(mark.segment) }),
+        newest if newest == mark.segment => Ok(Some(TornEnd { segment: name(newest), offset: disk.end })),
+        newest => Ok(Some(TornEnd { segment: name(newest + 1), offset: 0 })),
+    }
+}
+
+/// Overwrites a torn end with zeros. The file keeps its length and has room for a mark, because recovery treats a
+/// short file as damage.
+fn zero_torn_end(files: &mut impl DirectoryAccess, torn: &TornEnd) -> Result<(), WalError> {
+    match torn.offset {
+        0 => files.remove(&torn.segment)?,
+        offset => {
+            let written = files.read(&torn.segment)?.len() as u64;
+            let zeros = vec![0; written.saturating_sub(offset).max(MARK_BYTES) as usize];
+            files.write(&torn.segment, offset, &zeros)?;
+        }
+    }
+    Ok(())
+}
+
+/// See [`Wal::accept_loss`](super::Wal::accept_loss).
+pub(super) fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<TornEnd>, WalError> {
+    let present: BTreeSet<u64> = files.list()?.iter().filter_map(|file| number(file)).collect();
+    let mut chain = chain(files, &present)?;
+    let mut lost = None;
+    loop {
+        let (segment, offset) = match ChainWalk::new(&chain) {
+            Ok(walk) => {
+                let end = lost_end(files, &walk.disk_contents(0, &chain, VERSION))?;
+                if end.is_some() {
+                    files.set_high_water(HighWater::default(), true)?;
+                }
+                return Ok(lost.or(end));
+            }
+            Err(WalError::Rotten { segment, offset, .. }) => (segment, offset),
+            Err(other) => return Err(other),
+        };
+        let position = chain.iter().position(|candidate| name(candidate.number) == segment).unwrap_or(0);
+        let is_first_batch = offset <= SegmentHeader::SIZE;
+        // Nothing would be left, not even the identity of this member.
+        if position == 0 && is_first_batch {
+            return Err(chain[0].rotten(offset as usize, "the beginning of all that is there"));
+        }
+        let torn = TornEnd { segment, offset: if is_first_batch { 0 } else { offset } };
+        // The later segments depend on the lost records, so they are removed, too: newest first and each durably,
+        // because a crash in between must not leave a gap, which recovery refuses.
+        for later in chain.drain(position + 1..).rev() {
+            files.remove(&name(later.number))?;
+            files.sync_directory()?;
+        }
+        zero_torn_end(files, &torn)?;
+        if torn.offset > 0 {
+            files.sync(&torn.segment)?;
+        }
+        files.sync_directory()?;
+        // The repaired segment is read again, and the next round checks the result.
+        let damaged = chain.remove(position);
+        if torn.offset > 0 {
+            chain.push(StoredSegment::read(files, damaged.number)?);
+        }
+        lost = Some(torn);
+    }
+}
+
+/// Makes the last batch durable by writing it again. A sync alone is not enough: after a failed sync in an
+/// earlier run, the system may have marked the pages clean although they never reached the disk, and the
+/// batch was read from the page cache (Rebello and others, ATC 2020, §3.4). The batches before it were synced
+/// before it was begun. A torn write of the same bytes over themselves changes nothing.
+fn write_again(
+    files: &mut impl DirectoryAccess,
+    segment: &StoredSegment,
+    tail: &ValidTail,
+    next: u64,
+) -> Result<(), WalError> {
+    let file = name(segment.number);
+    files.write(&file, tail.start as u64, &segment.bytes[tail.start..tail.end])?;
+    files.sync(&file)?;
+    // As after any sync, the mark comes last and is not synced itself.
+    files.write(&file, tail.end as u64, &mark(segment.number, next))?;
+    Ok(())
+}
+
+/// A segment that was read from the disk.
+struct StoredSegment {
+    number: u64,
+    bytes: Bytes,
+    /// The length of the file, with the zeros at its end.
+    length: u64,
+    header: Option<SegmentHeader>,
+}
+
+impl StoredSegment {
+    fn read(files: &mut impl DirectoryAccess, number: u64) -> Result<Self, WalError> {
+        let (bytes, length) = (files.read(&name(number))?, files.length(&name(number))?);
+        let header = SegmentHeader::read(&bytes, number);
+        if let Some(SegmentHeader { version, .. }) = header
+            && !(VERSION_MIN..=VERSION).contains(&version)
+        {
+            return Err(WalError::UnknownVersion { segment: name(number), version });
+        }
+        Ok(Self { number, bytes, length, header })
+    }
+
+    fn batch(&self, at: usize, number: u64) -> Option<RecordBatch> {
+        RecordBatch::read(&self.bytes, at, self.number, number)
+    }
+
+    fn begins_with_checkpoint(&self) -> bool {
+        let first = self.header.and_then(|header| self.batch(SegmentHeader::SIZE as usize, header.first));
+        first.is_some_and(|first| first.checkpoint)
+    }
+
+    /// Returns whether the bytes from `at` on contain the header of a batch with a higher `number`.
+    fn has_later(&self, at: usize, number: u64) -> bool {
+        has_later(&self.bytes, at, self.number, number)
+    }
+
+    /// Returns whether the creation of this segment was never finished: it has no header.
+    fn lacks_header(&self) -> bool {
+        let head = &self.bytes[..self.bytes.len().min(SegmentHeader::SIZE as usize)];
+        head.len() < SegmentHeader::SIZE as usize || head.iter().all(|byte| *byte == 0)
+    }
+
+    /// Returns whether the file is too short for the batch `number` at `end` and the mark after it, and so
+    /// was cut. Files of version 1 may be that short.
+    fn is_cut_short(&self, end: usize, number: u64) -> bool {
+        let is_whole = self.length >= length_min(&self.bytes, end, self.number, number);
+        !is_whole && self.header.is_some_and(|header| header.version > 1)
+    }
+
+    /// Returns whether there is at most a part of a mark from `at` on. Every batch is longer than a mark.
+    fn is_unwritten(&self, at: usize) -> bool {
+        self.bytes.iter().skip(at + MARK_BYTES as usize).all(|byte| *byte == 0)
+    }
+
+    fn rotten(&self, offset: usize, what: &'static str) -> WalError {
+        WalError::Rotten { segment: name(self.number), offset: offset as u64, what }
+    }
+}
+
+/// Returns the segments from the newest checkpoint on, or all segments if there is no checkpoint.
+fn chain(files: &mut impl DirectoryAccess, present: &BTreeSet<u64>) -> Result<Vec<StoredSegment>, WalError> {
+    let mut chain: Vec<StoredSegment> = Vec::new();
+    // The search goes backwards, so that segments before the newest checkpoint are never read. They may be
+    // damaged or partly removed.
+    for &segment in present.iter().rev() {
+        if let Some(later) = chain.last()
+            && segment + 1 != later.number
+        {
+            return Err(WalError::Missing { segment: name(later.number - 1) });
+        }
+        chain.push(StoredSegment::read(files, segment)?);
+        if chain.last().is_some_and(StoredSegment::begins_with_checkpoint) {
+            break;
+        }
+    }
+    chain.reverse();
+    match chain.first() {
+        // Older segments are removed only once a checkpoint is durable, so without one the write-ahead log begins
+        // with the first segment.
+        Some(first) if first.number > 1 && !first.begins_with_checkpoint() => {
+            Err(first.rotten(0, "a checkpoint, because nothing before it is there"))
+        }
+        _ => Ok(chain),
+    }
+}
+
+/// The valid part of a chain of segments.
+struct ChainWalk {
+    records: Vec<StoredRecord>,
+    /// The number of the next batch.
+    batch: u64,
+    /// The last valid batch.
+    tail: Option<ValidTail>,
+    torn: Option<TornEnd>,
+}
+
+/// The last valid batch of a write-ahead log.
+struct ValidTail {
+    /// The index in the chain of the last segment that is kept.
+    position: usize,
+    /// The offset of the last batch. 0 if it is the first batch of its segment, because the segment's header
+    /// was written together with it.
+    start: usize,
+    /// The offset at which the valid part ends.
+    end: usize,
+}
+
+impl ChainWalk {
+    fn new(chain: &[StoredSegment]) -> Result<Self, WalError> {
+        let first = chain.first().and_then(|segment| segment.header);
+        // The first segment always begins with batch 1. For a later one, only its header can tell.
+        let batch = first.filter(|header| header.segment > 1).map_or(1, |header| header.first);
+        let mut walk = Self { records: Vec::new(), batch, tail: None, torn: None };
+        for (position, segment) in chain.iter().enumerate() {
+            let is_last = position + 1 == chain.len();
+            match segment.header.filter(|header| header.first == walk.batch) {
+                Some(header) => {
+                    let Range { start, end } = walk.read(segment, header);
+                    if is_last {
+                        walk.check_end(segment, end)?;
+                    } else {
+                        walk.check_complete(segment, end, &chain[position + 1], position + 2 == chain.len())?;
+                    }
+                    if is_last && end == SegmentHeader::SIZE as usize {
+                        // The segment has no valid batch and is removed: its length was chosen for its first
+                        // batch, and may be too short for the next one.
+                        walk.torn = Some(TornEnd { segment: name(segment.number), offset: 0 });
+                    } else {
+                        walk.tail = Some(ValidTail { position, start, end });
+                    }
+                }
+                // A crash came between the creation of the file and its first sync with data.
+                None if is_last && segment.lacks_header() && !segment.has_later(0, walk.batch) => {
+                    walk.torn = Some(TornEnd { segment: name(segment.number), offset: 0 });
+                }
+                None => return Err(segment.rotten(0, "the header of the segment that follows")),
+            }
+        }
+        Ok(walk)
+    }
+
+    /// Adds the records of the valid batches of a segment. Returns the range of the last valid batch.
+    fn read(&mut self, segment: &StoredSegment, header: SegmentHeader) -> Range<usize> {
+        let file: Arc<str> = name(segment.number).into();
+        let (mut start, mut at) = (0, SegmentHeader::SIZE as usize);
+        while let Some(batch) = segment.batch(at, self.batch) {
+            if batch.records.is_empty() && segment.batch(batch.end, self.batch + 1).is_none() {
+                // A mark ends the batches. (The first release read a mark as an empty batch, and continued
+                // after it. In that case a valid batch follows.)
+                break;
+            }
+            start = if self.batch == header.first { 0 } else { at };
+            self.records.extend(batch.records.into_iter().map(|(offset, bytes)| StoredRecord {
+                version: header.version,
+                segment: file.clone(),
+                offset,
+                bytes,
+            }));
+            at = batch.end;
+            self.batch += 1;
+        }
+        start..at
+    }
+
+    /// Examines the rest of the last segment after its valid batches: unused space, a torn batch, or damage.
+    fn check_end(&mut self, segment: &StoredSegment, end: usize) -> Result<(), WalError> {
+        if segment.has_later(end, self.batch) {
+            // A later batch or mark is written only when this batch is durable, so it is not torn.
+            return Err(segment.rotten(end, "a batch, because a later one is there"));
+        }
+        if segment.is_cut_short(end, self.batch) {
+            return Err(segment.rotten(end, "more, because no file ends here: it was cut short"));
+        }
+        if !segment.is_unwritten(end) {
+            if !is_torn(&segment.bytes, end, segment.number, self.batch) {
+                return Err(segment.rotten(end, "a batch, because all its sectors were written"));
+            }
+            self.torn = Some(TornEnd { segment: name(segment.number), offset: end as u64 });
+        }
+        Ok(())
+    }
+
+    /// Checks that a segment which is followed by another is complete. All of it was durable before the next
+    /// segment was begun.
+    fn check_complete(
+        &self,
+        segment: &StoredSegment,
+        end: usize,
+        next: &StoredSegment,
+        next_is_last: bool,
+    ) -> Result<(), WalError> {
+        let whole = match next.header {
+            // The next header tells how many batches came before it.
+            Some(header) => header.first <= self.batch,
+            // The next segment was never finished, so the number of batches in this one is not known from its
+            // header.
+            None if next_is_last => segment.is_unwritten(end),
+            None => true,
+        };
+        if whole { Ok(()) } else { Err(segment.rotten(end, "a batch, because a later segment is there")) }
+    }
+
+    fn disk_contents(&self, oldest: u64, chain: &[StoredSegment], version: u16) -> DiskContents {
+        match &self.tail {
+            Some(tail) => DiskContents {
+                oldest,
+                newest: chain[tail.position].number,
+                end: tail.end as u64,
+                batch: self.batch,
+                roll: chain[tail.position].header.is_none_or(|header| header.version != version),
+            },
+            None => DiskContents { oldest: 0, newest: 0, end: 0, batch: 1, roll: false },
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! The operations that make queued records durable, as a value.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::{DirectoryAccess, FileError, HighWater, segment};
+
+/// One operation on the write-ahead log's files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FileOperation {
+    /// [`DirectoryAccess::create`].
+    Create {
+        /// The file's name.
+        file: String,
+        /// The expected size of the file, in bytes.
+        room: u64,
+    },
+    /// [`DirectoryAccess::write`].
+    Write {
+        /// The file's name.
+        file: String,
+        /// The offset in the file.
+        offset: u64,
+        /// The bytes to write.
+        bytes: Bytes,
+    },
+    /// [`DirectoryAccess::sync`].
+    Sync {
+        /// The file's name.
+        file: String,
+    },
+    /// [`DirectoryAccess::write`] of a mark, then [`DirectoryAccess::set_high_water`]. Without them, a damaged or lost
+    /// batch is harder to tell from a torn one. So only a failure of the sync is an error.
+    Mark {
+        /// Where the last batch ends.
+        at: HighWater,
+        /// The bytes to write there.
+        bytes: Bytes,
+        /// Whether the high-water mark is synced.
+        syncs: bool,
+    },
+    /// [`DirectoryAccess::sync_directory`].
+    SyncDirectory,
+    /// [`DirectoryAccess::remove`].
+    Remove {
+        /// The file's name.
+        file: String,
+    },
+}
+
+/// The operations that make all records up to [`SyncPlan::covers`] durable when they are run in order. If an
+/// operation fails, run no further one, and report the error to [`Wal::end_sync`](super::Wal::end_sync).
+#[derive(Debug)]
+#[must_use = "nothing becomes durable until its operations are done"]
+pub struct SyncPlan {
+    covers: u64,
+    operations: VecDeque<FileOperation>,
+}
+
+impl SyncPlan {
+    pub(super) const fn new(covers: u64) -> Self {
+        Self { covers, operations: VecDeque::new() }
+    }
+
+    pub(super) fn push(&mut self, operation: FileOperation) {
+        self.operations.push_back(operation);
+    }
+
+    /// Returns the position of the last record that is durable when the plan is done.
+    pub const fn covers(&self) -> u64 {
+        self.covers
+    }
+
+    /// Returns the remaining operations, in order.
+    pub fn operations(&self) -> impl ExactSizeIterator<Item = &FileOperation> {
+        self.operations.iter()
+    }
+
+    /// Runs the next operation. Returns whether there are more.
+    pub fn step(&mut self, files: &mut impl DirectoryAccess) -> Result<bool, FileError> {
+        if let Some(operation) = self.operations.pop_front() {
+            operation.run(files)?;
+        }
+        Ok(!self.operations.is_empty())
+    }
+
+    /// Runs all remaining operations.
+    pub fn run(mut self, files: &mut impl DirectoryAccess) -> Result<(), FileError> {
+        while self.step(files)? {}
+        Ok(())
+    }
+}
+
+impl FileOperation {
+    fn run(&self, files: &mut impl DirectoryAccess) -> Result<(), FileError> {
+        match self {
+            Self::Create { file, room } => files.create(file, *room),
+            Self::Write { file, offset, bytes } => files.write(file, *offset, bytes),
+            Self::Mark { at, bytes, syncs } => {
+                let _ = files.write(&segment::name(at.segment), at.end, bytes);
+                files.set_high_water(*at, *syncs).or_else(|error| if *syncs { Err(error) } else { Ok(()) })
+            }
+            Self::Sync { file } => files.sync(file),
+            Self::SyncDirectory => files.sync_directory(),
+            Self::Remove { file } => files.remove(file),
+        }
+    }
+}

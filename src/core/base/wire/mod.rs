@@ -1,0 +1,444 @@
+//! The binary encoding of messages and stored records: frames, and the traits by which each protocol encodes
+//! its own messages and records.
+//!
+//! Integers are little-endian and of fixed width; a range of bytes is preceded by its length (u32). Decoding
+//! slices the frame instead of copying, checks every length against the remaining bytes, and never panics.
+//! The encoding is canonical: a decoded value that is encoded again gives the same bytes.
+//!
+//! **Versions.** Frames use the newest version that both ends of a connection support, and frames of any
+//! other version are rejected. Snapshots use the newest version that all members support, because any member
+//! may need them. The write-ahead log uses the newest version of its own member, because no other member
+//! reads it. A member's setting `format_version` limits only the versions that it writes.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::base::id::{NodeId, RequestId};
+
+pub mod frame;
+pub mod value;
+
+/// The version of the encoding that this build writes. The feature `raised-version` increases it, to test
+/// upgrades to a next release.
+pub const VERSION: u16 = if cfg!(feature = "raised-version") { 7 } else { 6 };
+/// The oldest version that this build still reads.
+pub const VERSION_MIN: u16 = 1;
+
+/// A value that can be encoded.
+pub trait Encode {
+    /// Appends the encoded value to `out`.
+    fn encode(&self, out: &mut Vec<u8>);
+
+    /// Returns the encoded value.
+    fn to_bytes(&self) -> Bytes {
+        // Enough for most messages, so that a short one is not reallocated while it is written.
+        let mut out = Vec::with_capacity(128);
+        self.encode(&mut out);
+        out.into()
+    }
+}
+
+/// A value that can be decoded.
+pub trait Decode: Sized {
+    /// The least number of bytes that an encoded value takes. It bounds how many values the remaining bytes
+    /// can contain.
+    const SIZE_MIN: usize;
+
+    /// Decodes a value from the next bytes of `input`.
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed>;
+
+    /// Decodes a value from `bytes`, which were written in this version of the encoding. Fails if bytes are
+    /// left over.
+    fn from_bytes(bytes: Bytes, version: u16) -> Result<Self, Malformed> {
+        let mut input = WireReader::new(bytes, version);
+        let value = Self::decode(&mut input)?;
+        input.finish()?;
+        Ok(value)
+    }
+}
+
+/// The error of decoding bytes that do not encode a valid value.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("malformed at byte {at}: expected {what}")]
+pub struct Malformed {
+    /// The offset in the frame.
+    pub at: usize,
+    /// What was expected there.
+    pub what: &'static str,
+}
+
+impl Malformed {
+    /// The value of [`Malformed::what`] for an unknown version: the data is not damaged, but was written by
+    /// another build.
+    pub const UNKNOWN_VERSION: &str = "a version that this build reads before this";
+}
+
+/// Decodes the values of a frame in order. Ranges of bytes share the frame's memory.
+#[derive(Clone, Debug)]
+pub struct WireReader {
+    bytes: Bytes,
+    at: usize,
+    version: u16,
+}
+
+impl WireReader {
+    /// Returns a reader of `bytes`, which were written in this version of the encoding.
+    pub const fn new(bytes: Bytes, version: u16) -> Self {
+        Self { bytes, at: 0, version }
+    }
+
+    /// Returns a reader of bytes that begin with their version. Fails if this build does not know the
+    /// version.
+    pub fn versioned(bytes: Bytes) -> Result<Self, Malformed> {
+        let mut reader = Self::new(bytes, VERSION);
+        reader.version = reader.u16()?;
+        if (VERSION_MIN..=VERSION).contains(&reader.version) {
+            Ok(reader)
+        } else {
+            Err(reader.malformed(Malformed::UNKNOWN_VERSION))
+        }
+    }
+
+    /// Returns the version in which the bytes were written.
+    pub const fn version(&self) -> u16 {
+        self.version
+    }
+
+    /// Returns the number of bytes that are left.
+    pub fn remaining(&self) -> usize {
+        self.bytes.len() - self.at
+    }
+
+    /// Returns the error that `what` was expected here.
+    pub const fn malformed(&self, what: &'static str) -> Malformed {
+        Malformed { at: self.at, what }
+    }
+
+    #[inline]
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], Malformed> {
+        let Some(array) = self.bytes.get(self.at..).and_then(<[u8]>::first_chunk::<N>) else {
+            return Err(self.malformed("more bytes"));
+        };
+        self.at += N;
+        Ok(*array)
+    }
+
+    /// Reads one byte.
+    #[inline]
+    pub fn u8(&mut self) -> Result<u8, Malformed> {
+        self.array().map(u8::from_le_bytes)
+    }
+
+    /// Reads two bytes.
+    #[inline]
+    pub fn u16(&mut self) -> Result<u16, Malformed> {
+        self.array().map(u16::from_le_bytes)
+    }
+
+    /// Reads four bytes.
+    #[inline]
+    pub fn u32(&mut self) -> Result<u32, Malformed> {
+        self.array().map(u32::from_le_bytes)
+    }
+
+    /// Reads eight bytes.
+    #[inline]
+    pub fn u64(&mut self) -> Result<u64, Malformed> {
+        self.array().map(u64::from_le_bytes)
+    }
+
+    /// Reads a byte that must be 0 or 1.
+    #[inline]
+    pub fn bool(&mut self) -> Result<bool, Malformed> {
+        match self.u8()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            // Other bytes would decode to a value that is encoded differently.
+            _ => Err(self.malformed("0 or 1 before this")),
+        }
+    }
+
+    /// Reads the next `length` bytes, which share the frame's memory.
+    #[inline]
+    pub fn take(&mut self, length: usize) -> Result<Bytes, Malformed> {
+        if length > self.remaining() {
+            return Err(self.malformed("more bytes"));
+        }
+        let taken = self.bytes.slice(self.at..self.at + length);
+        self.at += length;
+        Ok(taken)
+    }
+
+    /// Reads a range of bytes that is preceded by its length.
+    #[inline]
+    pub fn range(&mut self) -> Result<Bytes, Malformed> {
+        let length = self.u32()? as usize;
+        self.take(length)
+    }
+
+    /// Reads the number of values that follow, each of which takes at least `each` bytes. Refuses a number
+    /// that the remaining bytes cannot contain, so that a false count allocates nothing.
+    #[inline]
+    pub fn count(&mut self, each: usize) -> Result<usize, Malformed> {
+        let count = self.u32()? as usize;
+        // A value of no bytes counts as one, so that a false count cannot cause billions of rounds.
+        if count.saturating_mul(each.max(1)) > self.remaining() {
+            return Err(self.malformed("a count of what is here"));
+        }
+        Ok(count)
+    }
+
+    /// Reads a count and that many values, each of which takes at least `each` bytes.
+    #[inline]
+    fn sequence<T>(
+        &mut self,
+        each: usize,
+        mut read: impl FnMut(&mut Self) -> Result<T, Malformed>,
+    ) -> Result<Vec<T>, Malformed> {
+        let count = self.count(each)?;
+        // A value may be larger in memory than when encoded, so the memory that is allocated in advance is
+        // bounded by the remaining bytes.
+        let mut values = Vec::with_capacity(count.min(self.remaining() / size_of::<T>().max(1)));
+        for _ in 0..count {
+            values.push(read(self)?);
+        }
+        Ok(values)
+    }
+
+    /// Checks that no bytes are left.
+    pub fn finish(self) -> Result<(), Malformed> {
+        if self.remaining() > 0 { Err(self.malformed("the end")) } else { Ok(()) }
+    }
+}
+
+/// Appends a range of bytes, preceded by its length, for [`WireReader::range`]. The range must be shorter
+/// than 4 GiB, which the limits on entries, chunks and records ensure.
+#[inline]
+pub fn write_range(range: &[u8], out: &mut Vec<u8>) {
+    write_count(range.len(), out);
+    out.extend_from_slice(range);
+}
+
+/// Appends a count, for [`WireReader::count`].
+#[inline]
+pub fn write_count(count: usize, out: &mut Vec<u8>) {
+    debug_assert!(u32::try_from(count).is_ok(), "a count of {count} has no encoding");
+    (count as u32).encode(out);
+}
+
+macro_rules! integers {
+    ($($integer:ident),*) => {$(
+        impl Encode for $integer {
+            #[inline]
+            fn encode(&self, out: &mut Vec<u8>) {
+                out.extend_from_slice(&self.to_le_bytes());
+            }
+        }
+
+        impl Decode for $integer {
+            const SIZE_MIN: usize = size_of::<Self>();
+
+            #[inline]
+            fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+                input.$integer()
+            }
+        }
+    )*};
+}
+
+integers!(u8, u16, u32, u64);
+
+impl Encode for bool {
+    #[inline]
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.push(u8::from(*self));
+    }
+}
+
+impl Decode for bool {
+    const SIZE_MIN: usize = 1;
+
+    #[inline]
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        input.bool()
+    }
+}
+
+macro_rules! identities {
+    ($($identity:ident),*) => {$(
+        impl Encode for $identity {
+            #[inline]
+            fn encode(&self, out: &mut Vec<u8>) {
+                self.0.encode(out);
+            }
+        }
+
+        impl Decode for $identity {
+            const SIZE_MIN: usize = u64::SIZE_MIN;
+
+            #[inline]
+            fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+                input.u64().map(Self)
+            }
+        }
+    )*};
+}
+
+identities!(NodeId, RequestId);
+
+/// Encoded in nanoseconds. A duration of more than 584 years is encoded as the greatest value.
+impl Encode for Duration {
+    fn encode(&self, out: &mut Vec<u8>) {
+        u64::try_from(self.as_nanos()).unwrap_or(u64::MAX).encode(out);
+    }
+}
+
+impl Decode for Duration {
+    const SIZE_MIN: usize = u64::SIZE_MIN;
+
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        input.u64().map(Self::from_nanos)
+    }
+}
+
+impl Encode for Bytes {
+    #[inline]
+    fn encode(&self, out: &mut Vec<u8>) {
+        write_range(self, out);
+    }
+}
+
+impl Decode for Bytes {
+    const SIZE_MIN: usize = u32::SIZE_MIN;
+
+    #[inline]
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        input.range()
+    }
+}
+
+impl Encode for str {
+    fn encode(&self, out: &mut Vec<u8>) {
+        write_range(self.as_bytes(), out);
+    }
+}
+
+impl Encode for String {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.as_str().encode(out);
+    }
+}
+
+impl Decode for String {
+    const SIZE_MIN: usize = u32::SIZE_MIN;
+
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        let range = input.range()?;
+        let text = std::str::from_utf8(&range).map_err(|_| input.malformed("UTF-8 before this"))?;
+        Ok(text.to_owned())
+    }
+}
+
+impl Encode for Cow<'_, str> {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.as_ref().encode(out);
+    }
+}
+
+impl Decode for Cow<'static, str> {
+    const SIZE_MIN: usize = String::SIZE_MIN;
+
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        String::decode(input).map(Self::Owned)
+    }
+}
+
+impl<T: Encode> Encode for Option<T> {
+    #[inline]
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.is_some().encode(out);
+        if let Some(value) = self {
+            value.encode(out);
+        }
+    }
+}
+
+impl<T: Decode> Decode for Option<T> {
+    const SIZE_MIN: usize = bool::SIZE_MIN;
+
+    #[inline]
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        if input.bool()? { T::decode(input).map(Some) } else { Ok(None) }
+    }
+}
+
+impl<T: Encode> Encode for Arc<T> {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.as_ref().encode(out);
+    }
+}
+
+impl<T: Decode> Decode for Arc<T> {
+    const SIZE_MIN: usize = T::SIZE_MIN;
+
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        T::decode(input).map(Self::new)
+    }
+}
+
+impl<T: Encode> Encode for Box<T> {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.as_ref().encode(out);
+    }
+}
+
+impl<T: Decode> Decode for Box<T> {
+    const SIZE_MIN: usize = T::SIZE_MIN;
+
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        T::decode(input).map(Self::new)
+    }
+}
+
+impl<T: Encode> Encode for [T] {
+    fn encode(&self, out: &mut Vec<u8>) {
+        write_count(self.len(), out);
+        for value in self {
+            value.encode(out);
+        }
+    }
+}
+
+impl<T: Encode> Encode for Vec<T> {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.as_slice().encode(out);
+    }
+}
+
+impl<T: Decode> Decode for Vec<T> {
+    const SIZE_MIN: usize = u32::SIZE_MIN;
+
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        input.sequence(T::SIZE_MIN, T::decode)
+    }
+}
+
+impl<A: Encode, B: Encode> Encode for (A, B) {
+    #[inline]
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.0.encode(out);
+        self.1.encode(out);
+    }
+}
+
+impl<A: Decode, B: Decode> Decode for (A, B) {
+    const SIZE_MIN: usize = A::SIZE_MIN + B::SIZE_MIN;
+
+    #[inline]
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        Ok((A::decode(input)?, B::decode(input)?))
+    }
+}

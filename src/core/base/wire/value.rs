@@ -1,0 +1,331 @@
+//! The values of protocols that are written in Python: messages, records and answers, encoded as bytes that
+//! are independent of the interpreter.
+//!
+//! Supported are `None`, `bool`, `int` of any size, `float` by its bits, `str`, `bytes`, `list`, `tuple`,
+//! `dict` in the order of insertion, and frozen dataclasses. A value is displayed as Python displays it.
+
+use std::fmt::{self, Debug, Display};
+
+use bytes::Bytes;
+
+use super::{Decode, Encode, Malformed, WireReader};
+
+/// The greatest depth of nested values. Decoding is recursive, and without a bound a peer could exhaust the
+/// stack.
+pub const DEPTH_MAX: usize = 64;
+
+/// A value of a Python protocol.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub enum WireValue {
+    /// `None`.
+    None,
+    /// `True` or `False`.
+    Bool(bool),
+    /// An integer.
+    Int(Integer),
+    /// A float, by its bits, so that NaN equals itself and -0.0 differs from 0.0.
+    Float(u64),
+    /// A string.
+    Str(String),
+    /// Bytes.
+    Bytes(Bytes),
+    /// `[…]`.
+    List(Vec<WireValue>),
+    /// `(…)`.
+    Tuple(Vec<WireValue>),
+    /// `{…}`, in the order of insertion.
+    Dict(Vec<(WireValue, WireValue)>),
+    /// A frozen dataclass.
+    Record {
+        /// The class's name.
+        name: String,
+        /// Its fields, in the order of their declaration.
+        fields: Vec<(String, WireValue)>,
+    },
+}
+
+/// An integer of any size, in its canonical form: no leading zeros, and no negative zero.
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
+pub struct Integer {
+    negative: bool,
+    /// The absolute value, little-endian. The last byte is not 0.
+    magnitude: Bytes,
+}
+
+impl Integer {
+    /// Returns the number with this sign and absolute value (little-endian).
+    pub fn new(negative: bool, magnitude: impl Into<Bytes>) -> Self {
+        let mut magnitude: Bytes = magnitude.into();
+        let significant = magnitude.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+        magnitude.truncate(significant);
+        Self { negative: negative && !magnitude.is_empty(), magnitude }
+    }
+
+    /// Returns whether the number is negative.
+    pub const fn is_negative(&self) -> bool {
+        self.negative
+    }
+
+    /// Returns the absolute value, little-endian, without leading zeros.
+    pub const fn magnitude(&self) -> &Bytes {
+        &self.magnitude
+    }
+
+    /// Returns the number as an `i64`, if it fits.
+    pub fn to_i64(&self) -> Option<i64> {
+        // The absolute value of `i64::MIN` does not fit an `i64`, so the sign is applied in 128 bits.
+        let mut bytes = [0; 16];
+        bytes
+            .get_mut(..self.magnitude.len())
+            .filter(|low_bytes| low_bytes.len() <= 8)?
+            .copy_from_slice(&self.magnitude);
+        let magnitude = i128::from_le_bytes(bytes);
+        i64::try_from(if self.negative { -magnitude } else { magnitude }).ok()
+    }
+}
+
+impl From<i64> for Integer {
+    fn from(number: i64) -> Self {
+        Self::new(number < 0, number.unsigned_abs().to_le_bytes().to_vec())
+    }
+}
+
+impl From<u64> for Integer {
+    fn from(number: u64) -> Self {
+        Self::new(false, number.to_le_bytes().to_vec())
+    }
+}
+
+impl WireValue {
+    /// Returns the value for a float.
+    pub const fn float(number: f64) -> Self {
+        Self::Float(number.to_bits())
+    }
+
+    /// Returns the value for an integer.
+    pub fn int(number: i64) -> Self {
+        Self::Int(number.into())
+    }
+
+    /// Returns the number of nested levels; 1 for a value that contains no other.
+    pub fn depth(&self) -> usize {
+        let deepest = match self {
+            Self::List(items) | Self::Tuple(items) => items.iter().map(Self::depth).max(),
+            Self::Dict(pairs) => pairs.iter().map(|(key, value)| key.depth().max(value.depth())).max(),
+            Self::Record { fields, .. } => fields.iter().map(|(_, value)| value.depth()).max(),
+            _ => None,
+        };
+        1 + deepest.unwrap_or(0)
+    }
+}
+
+/// The tags of the kinds of values. A tag is never reused for another kind.
+mod tag {
+    pub(super) const NONE: u8 = 0;
+    pub(super) const FALSE: u8 = 1;
+    pub(super) const TRUE: u8 = 2;
+    pub(super) const INT: u8 = 3;
+    pub(super) const NEGATIVE: u8 = 4;
+    pub(super) const FLOAT: u8 = 5;
+    pub(super) const STR: u8 = 6;
+    pub(super) const BYTES: u8 = 7;
+    pub(super) const LIST: u8 = 8;
+    pub(super) const TUPLE: u8 = 9;
+    pub(super) const DICT: u8 = 10;
+    pub(super) const RECORD: u8 = 11;
+}
+
+impl Encode for WireValue {
+    /// Also encodes values that are deeper than [`DEPTH_MAX`], but decoding refuses them: check
+    /// [`WireValue::depth`] before.
+    fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::None => out.push(tag::NONE),
+            Self::Bool(truth) => out.push(if *truth { tag::TRUE } else { tag::FALSE }),
+            Self::Int(number) => {
+                out.push(if number.negative { tag::NEGATIVE } else { tag::INT });
+                number.magnitude.encode(out);
+            }
+            Self::Float(bits) => {
+                out.push(tag::FLOAT);
+                bits.encode(out);
+            }
+            Self::Str(text) => {
+                out.push(tag::STR);
+                text.encode(out);
+            }
+            Self::Bytes(bytes) => {
+                out.push(tag::BYTES);
+                bytes.encode(out);
+            }
+            Self::List(items) => {
+                out.push(tag::LIST);
+                items.encode(out);
+            }
+            Self::Tuple(items) => {
+                out.push(tag::TUPLE);
+                items.encode(out);
+            }
+            Self::Dict(pairs) => {
+                out.push(tag::DICT);
+                pairs.encode(out);
+            }
+            Self::Record { name, fields } => {
+                out.push(tag::RECORD);
+                name.encode(out);
+                fields.encode(out);
+            }
+        }
+    }
+}
+
+impl Decode for WireValue {
+    const SIZE_MIN: usize = 1;
+
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        decode_nested(input, DEPTH_MAX)
+    }
+}
+
+/// Decodes a value of at most `depth` levels.
+fn decode_nested(input: &mut WireReader, depth: usize) -> Result<WireValue, Malformed> {
+    let Some(below) = depth.checked_sub(1) else { return Err(input.malformed("a value less deep")) };
+    let pair = |input: &mut WireReader| Ok((decode_nested(input, below)?, decode_nested(input, below)?));
+    let field = |input: &mut WireReader| Ok((String::decode(input)?, decode_nested(input, below)?));
+    match input.u8()? {
+        tag::NONE => Ok(WireValue::None),
+        tag::FALSE => Ok(WireValue::Bool(false)),
+        tag::TRUE => Ok(WireValue::Bool(true)),
+        tag::INT => integer(input, false).map(WireValue::Int),
+        tag::NEGATIVE => integer(input, true).map(WireValue::Int),
+        tag::FLOAT => input.u64().map(WireValue::Float),
+        tag::STR => String::decode(input).map(WireValue::Str),
+        tag::BYTES => input.range().map(WireValue::Bytes),
+        tag::LIST => input.sequence(1, |input| decode_nested(input, below)).map(WireValue::List),
+        tag::TUPLE => input.sequence(1, |input| decode_nested(input, below)).map(WireValue::Tuple),
+        tag::DICT => input.sequence(2, pair).map(WireValue::Dict),
+        tag::RECORD => {
+            // A field takes at least five bytes: the length of its name, and the tag of its value.
+            Ok(WireValue::Record { name: String::decode(input)?, fields: input.sequence(5, field)? })
+        }
+        _ => Err(input.malformed("the tag of a value before this")),
+    }
+}
+
+fn integer(input: &mut WireReader, negative: bool) -> Result<Integer, Malformed> {
+    let magnitude = input.range()?;
+    // Each number has one encoding, so that equal values have equal bytes. Zero has no bytes and no sign.
+    let canonical = magnitude.last().map_or(!negative, |last| *last != 0);
+    if canonical {
+        Ok(Integer { negative, magnitude })
+    } else {
+        Err(input.malformed("a number without leading zeros before this"))
+    }
+}
+
+impl Display for Integer {
+    /// Writes decimal digits up to 16 bytes, and hexadecimal digits, which Python also reads, beyond: the
+    /// conversion to decimal takes quadratic time.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.negative {
+            f.write_str("-")?;
+        }
+        let mut bytes = [0; 16];
+        if let Some(low_bytes) = bytes.get_mut(..self.magnitude.len()) {
+            low_bytes.copy_from_slice(&self.magnitude);
+            return Display::fmt(&u128::from_le_bytes(bytes), f);
+        }
+        f.write_str("0x")?;
+        self.magnitude.iter().rev().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+impl Debug for Integer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Display::fmt(self, f)
+    }
+}
+
+impl Display for WireValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::None => f.write_str("None"),
+            Self::Bool(truth) => f.write_str(if *truth { "True" } else { "False" }),
+            Self::Int(number) => Display::fmt(number, f),
+            Self::Float(bits) => write_float(f64::from_bits(*bits), f),
+            Self::Str(text) => write_text(text, f),
+            Self::Bytes(bytes) => write!(f, "b'{}'", bytes.escape_ascii().to_string().replace("\\\"", "\"")),
+            Self::List(items) => write_items("[", items, "]", f, Display::fmt),
+            Self::Tuple(items) if items.len() == 1 => write_items("(", items, ",)", f, Display::fmt),
+            Self::Tuple(items) => write_items("(", items, ")", f, Display::fmt),
+            Self::Dict(pairs) => {
+                write_items("{", pairs, "}", f, |(key, value), f| write!(f, "{key}: {value}"))
+            }
+            Self::Record { name, fields } => {
+                f.write_str(name)?;
+                write_items("(", fields, ")", f, |(field, value), f| write!(f, "{field}={value}"))
+            }
+        }
+    }
+}
+
+impl Debug for WireValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        Display::fmt(self, f)
+    }
+}
+
+fn write_items<T>(
+    open: &str,
+    items: &[T],
+    close: &str,
+    f: &mut fmt::Formatter<'_>,
+    mut write_item: impl FnMut(&T, &mut fmt::Formatter<'_>) -> fmt::Result,
+) -> fmt::Result {
+    f.write_str(open)?;
+    for (position, item) in items.iter().enumerate() {
+        if position > 0 {
+            f.write_str(", ")?;
+        }
+        write_item(item, f)?;
+    }
+    f.write_str(close)
+}
+
+/// Writes a float as Python does (`nan`, `inf`, `1.0`, `1e+16`), with the fewest digits that read back as the
+/// same float.
+fn write_float(number: f64, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    if number.is_nan() {
+        return f.write_str("nan");
+    }
+    if number.is_infinite() {
+        return f.write_str(if number > 0.0 { "inf" } else { "-inf" });
+    }
+    let magnitude = number.abs();
+    // In this range Python writes no exponent.
+    if number == 0.0 || (1e-4..1e16).contains(&magnitude) {
+        return write!(f, "{number:?}");
+    }
+    // Rust writes 1e-7 where Python writes 1e-07.
+    let text = format!("{number:e}");
+    let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
+    let (sign, exponent) = exponent.strip_prefix('-').map_or(('+', exponent), |exponent| ('-', exponent));
+    write!(f, "{digits}e{sign}{exponent:0>2}")
+}
+
+fn write_text(text: &str, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    let quote = if text.contains('\'') && !text.contains('"') { '"' } else { '\'' };
+    write!(f, "{quote}")?;
+    for character in text.chars() {
+        match character {
+            '\n' => f.write_str("\\n")?,
+            '\r' => f.write_str("\\r")?,
+            '\t' => f.write_str("\\t")?,
+            '\\' => f.write_str("\\\\")?,
+            quoted if quoted == quote => write!(f, "\\{quoted}")?,
+            control if control.is_control() => write!(f, "\\x{:02x}", u32::from(control))?,
+            plain => write!(f, "{plain}")?,
+        }
+    }
+    write!(f, "{quote}")
+}

@@ -1,0 +1,150 @@
+//! The age of the store's history, by the leader's clock.
+//!
+//! The leader proposes each compaction as a log entry, so all members keep the same history even if their
+//! settings differ.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::base::time::Instant;
+use crate::state::{HistoryExcess, Revision};
+
+/// When each of some revisions was reached here, recorded at intervals of a fraction of the time for which
+/// history is kept. Every member records them, because a leader may lead for a shorter time than history is kept. A
+/// follower reaches a revision later than the leader, so history is kept longer, never shorter.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct RevisionAges {
+    leads: bool,
+    revision: Revision,
+    reached: VecDeque<(Instant, Revision)>,
+    /// History for which there is no room, and when it is dropped.
+    excess: Option<(Instant, HistoryExcess)>,
+    /// The latest revision that watches have had time to deliver.
+    delivered: Revision,
+}
+
+/// The time that watches get to deliver the latest revisions, before these are dropped for lack of room.
+const DELIVERY_TIME: Duration = Duration::from_secs(3);
+
+/// The number of intervals in the time for which history is kept.
+const PARTS: u32 = 64;
+
+impl RevisionAges {
+    /// Notes whether this member leads. Only a leader compacts.
+    #[inline]
+    pub(crate) fn lead(&mut self, leads: bool) {
+        self.leads = leads;
+    }
+
+    /// Notes that the history has reached `revision`.
+    pub(crate) fn note(&mut self, now: Instant, revision: Revision, kept: Option<Duration>) {
+        let Some(kept) = kept else { return };
+        // One record for each interval bounds the memory. A revision without a record becomes old with a
+        // later one.
+        let recent = self.reached.back().is_some_and(|(at, _)| *at + kept / PARTS > now);
+        if revision > self.revision && !recent {
+            self.reached.push_back((now, revision));
+            // Of the old ones the latest is enough. Only a follower has several.
+            while self.reached.get(1).is_some_and(|(at, _)| *at + kept <= now) {
+                self.reached.pop_front();
+            }
+        }
+        self.revision = revision;
+    }
+
+    /// Notes history for which there is no room. Returns the revision before which to compact now, if any.
+    pub(crate) fn note_excess(&mut self, now: Instant, excess: HistoryExcess) -> Option<Revision> {
+        if !self.leads {
+            // The report is not repeated, and the leader may end before it has compacted.
+            self.excess = Some((now + DELIVERY_TIME, excess));
+            return None;
+        }
+        if excess.awaited.is_none() || excess.revision <= self.delivered {
+            self.excess = None;
+            return Some(excess.revision);
+        }
+        // A report that waits already keeps its time, or steady writes would put it off forever. This one is
+        // granted as far as that time covers it.
+        let (_, waiting) = self.excess.get_or_insert((now + DELIVERY_TIME, excess));
+        waiting.revision = excess.revision.min(waiting.awaited.unwrap_or(excess.revision));
+        None
+    }
+
+    /// Returns when the oldest recorded revision becomes old, or history is dropped for lack of room.
+    pub(crate) fn next_due(&self, kept: Option<Duration>) -> Option<Instant> {
+        let kept = kept.filter(|_| self.leads)?;
+        let old = self.reached.front().map(|(at, _)| *at + kept);
+        old.into_iter().chain(self.excess.map(|(due, _)| due)).min()
+    }
+
+    /// Returns the latest revision that is old enough, and forgets it with the earlier ones.
+    pub(crate) fn take_old(&mut self, now: Instant, kept: Option<Duration>) -> Option<Revision> {
+        let kept = kept.filter(|_| self.leads)?;
+        let mut old = None;
+        while let Some(&(_, revision)) = self.reached.front().filter(|(at, _)| *at + kept <= now) {
+            self.reached.pop_front();
+            old = Some(revision);
+        }
+        if let Some((_, excess)) = self.excess.take_if(|(due, _)| *due <= now) {
+            self.delivered = excess.awaited.unwrap_or(self.delivered);
+            old = old.max(Some(excess.revision));
+        }
+        old
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> Instant {
+        Instant::ZERO + Duration::from_secs(seconds)
+    }
+
+    #[test]
+    fn what_was_reached_long_ago_is_old() {
+        let kept = Some(Duration::from_secs(64));
+        let mut ages = RevisionAges::default();
+        ages.note(at(0), 5, kept);
+        assert_eq!(ages.next_due(kept), None, "it does not lead");
+        ages.lead(true);
+        for (seconds, revision) in [(1, 10), (1, 11), (2, 20), (3, 20), (50, 50)] {
+            ages.note(at(seconds), revision, kept);
+        }
+        assert_eq!(ages.next_due(kept), Some(at(64)));
+        assert_eq!(ages.take_old(at(63), kept), None);
+        assert_eq!(ages.take_old(at(70), kept), Some(20));
+        assert_eq!(ages.next_due(kept), Some(at(114)));
+        ages.lead(false);
+        assert_eq!(ages.next_due(kept), None);
+    }
+
+    #[test]
+    fn recent_history_without_room_waits_for_watches_once_and_also_goes_under_a_new_leader() {
+        let kept = Some(Duration::from_secs(64));
+        let excess = |revision, latest| HistoryExcess { revision, awaited: Some(latest) };
+        let mut ages = RevisionAges::default();
+        assert_eq!(ages.note_excess(at(0), excess(5, 10)), None);
+        ages.lead(true);
+        assert_eq!(ages.note_excess(at(2), excess(12, 24)), None);
+        assert_eq!(ages.next_due(kept), Some(at(3)));
+        assert_eq!(ages.take_old(at(3), kept), Some(10), "later revisions have not waited");
+        assert_eq!(ages.note_excess(at(3), excess(17, 24)), None);
+        assert_eq!(ages.take_old(at(6), kept), Some(17));
+        assert_eq!(ages.note_excess(at(6), excess(21, 24)), Some(21));
+        assert_eq!(ages.note_excess(at(6), HistoryExcess { revision: 30, awaited: None }), Some(30));
+    }
+
+    #[test]
+    fn a_new_leader_knows_what_is_old() {
+        let kept = Some(Duration::from_secs(64));
+        let mut ages = RevisionAges::default();
+        for second in 1..=1000 {
+            ages.note(at(second), second, kept);
+        }
+        assert_eq!(ages.take_old(at(1000), kept), None, "it does not lead");
+        assert!(ages.reached.len() <= 66, "{} records", ages.reached.len());
+        ages.lead(true);
+        assert_eq!(ages.take_old(at(1000), kept), Some(936));
+    }
+}

@@ -1,0 +1,79 @@
+//! The connections by which a client holds its leases.
+//!
+//! When a connection closes, neither end can tell whether the other has died or something in between has. So a client
+//! holds each attachment of a lease by two connections to two members: the one that carries its requests, and an idle one
+//! to a *witness*. If it can reach no second member, it holds the attachment by one connection.
+//!
+//! - The members end the lease `grace` after they have seen the client's end close on all these connections.
+//! - The client stops relying on the lease a little earlier ([`cut_off_at`]), unless it has a new attachment by then.
+//!
+//! So the client gives up first, if the two ends of a connection close at about the same time. And while one of the two
+//! members runs, the other one's death costs no lease.
+//!
+//! The client can tell in one case: a member has closed its end first, with no proxy in between. That member has no
+//! evidence, so the attachment lasts for the lease's time to live, even if all members die.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::base::time::Instant;
+use crate::state::LeaseId;
+
+/// Returns when a client must stop relying on an attachment; `None` while one of its connections is open. For each
+/// connection, `closed` has when it closed and the grace that its member grants, or `None` if it is open.
+pub fn cut_off_at(closed: impl IntoIterator<Item = Option<(Instant, Duration)>>) -> Option<Instant> {
+    // The last quarter allows for a member that sees the end before the client does, and for the client's coarse time of
+    // the end.
+    let end = |(at, grace): (Instant, Duration)| at + grace / 4 * 3;
+    closed.into_iter().try_fold(Instant::ZERO, |latest, closed| Some(latest.max(end(closed?))))
+}
+
+/// The attachments that end with a connection, by lease.
+#[derive(Debug, Default)]
+pub struct ConnectionLeases {
+    attachments: BTreeMap<LeaseId, u64>,
+    /// The number of leases that were left when outdated ones were last dropped.
+    kept: usize,
+}
+
+impl ConnectionLeases {
+    /// Adds a lease. Clients do not report the end of a lease, so outdated ones are dropped from time to time.
+    pub fn insert(&mut self, lease: LeaseId, attachment: u64, is_outdated: impl Fn(LeaseId, u64) -> bool) {
+        self.attachments.insert(lease, attachment);
+        // Only when their number has doubled, so that each lease pays for two checks on average.
+        if self.attachments.len() > 2 * self.kept {
+            self.drop_outdated(is_outdated);
+        }
+    }
+
+    /// Drops the leases that have ended, or have a later attachment.
+    pub fn drop_outdated(&mut self, is_outdated: impl Fn(LeaseId, u64) -> bool) {
+        self.attachments.retain(|lease, attachment| !is_outdated(*lease, *attachment));
+        self.kept = self.attachments.len();
+    }
+
+    /// Returns the number of leases. Some may be outdated.
+    pub fn count(&self) -> usize {
+        self.attachments.len()
+    }
+
+    /// Returns the leases with their attachments. Some may be outdated.
+    pub fn iter(&self) -> impl Iterator<Item = (LeaseId, u64)> {
+        self.attachments.iter().map(|(lease, attachment)| (*lease, *attachment))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_connection_keeps_its_living_leases_and_few_others() {
+        let mut leases = ConnectionLeases::default();
+        for latest in 0..10_000 {
+            leases.insert(latest, latest, |lease, _| lease != 0 && lease != latest);
+        }
+        let left: Vec<LeaseId> = leases.iter().map(|(lease, _)| lease).collect();
+        assert!(left.len() <= 4 && left.contains(&0) && left.contains(&9_999), "{left:?}");
+    }
+}

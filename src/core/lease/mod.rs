@@ -1,0 +1,556 @@
+//! The leases that this member's application has reported and, while this member leads, when each of them
+//! expires.
+//!
+//! ```text
+//!   granted, attached, renewed, or come to lead ──► ttl ────┐
+//!                                                           ├──► over: proposed, and asked about in vain meanwhile
+//!   evidence that the holder is dead ─────────────► grace ──┘
+//! ```
+//!
+//! There are two kinds of evidence. Either the holder's end has closed every connection by which it held the lease
+//! ([`connection`]), or the holder ran inside a member's process, and nothing listens any more at the address at which that
+//! member was connected without a proxy.
+//! The death, restart or isolation of a member says nothing about its other clients.
+//!
+//! The leader measures time by its own clock alone. A new leader grants each lease its full time again,
+//! because it cannot know which renewals the previous leader has confirmed. So does a leader that
+//! was suspended, because no holder could renew meanwhile.
+
+mod ages;
+mod connection;
+mod renewals;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+pub(crate) use ages::RevisionAges;
+pub use connection::{ConnectionLeases, cut_off_at};
+pub(crate) use renewals::{Renewal, Renewals};
+
+use crate::base::id::NodeId;
+use crate::base::protocol::PeerLink;
+use crate::base::time::Instant;
+use crate::raft::Term;
+use crate::state::{LeaseChange, LeaseId, LeaseTerms};
+
+/// The times of all leases, as one member knows them.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct LeaseTimes {
+    terms: BTreeMap<LeaseId, LeaseTerms>,
+    /// The greatest attachment that the application has reported, of any lease.
+    attachment_max: u64,
+    /// For each lease whose holder has disconnected without releasing it: the attachment that has ended.
+    /// Includes connections to other members while this member leads.
+    detached: BTreeMap<LeaseId, u64>,
+    /// The part of `detached` that concerns connections to this member. Every new leader must be told of
+    /// them.
+    ended_here: BTreeMap<LeaseId, u64>,
+    /// Whether the leader is yet to be told of `ended_here`.
+    pub(crate) unreported: bool,
+    /// For each lease whose holder has closed one of its two connections: the attachment, and whether it was the
+    /// connection to this member.
+    half_closed: BTreeMap<LeaseId, (u64, bool)>,
+    /// The members whose process has ended, each with the commit index at that time. A later attachment may belong to
+    /// the member's next process.
+    dead: BTreeMap<NodeId, u64>,
+    /// The longest time that a client of each member needs to connect again, as members of release 0.4.0 report it. They
+    /// name themselves as the home of their clients' leases.
+    pub(crate) graces: BTreeMap<NodeId, Duration>,
+    /// When the latest outage ended, and the last index of the log then, which no earlier attachment exceeds.
+    resumed: Option<(Instant, u64)>,
+    lead: Option<LeaderCounts>,
+}
+
+/// The deadlines that only a leader keeps.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct LeaderCounts {
+    term: Term,
+    due: BTreeMap<LeaseId, Instant>,
+    queue: BTreeSet<(Instant, LeaseId)>,
+    /// The leases whose end is proposed.
+    ending: BTreeSet<LeaseId>,
+    /// The members whose process has ended, with the time at which the leases in that process end.
+    lost: BTreeMap<NodeId, Instant>,
+}
+
+/// The status of a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LeaseStatus {
+    /// The lease lasts until this time, unless it is renewed.
+    Alive(LeaseTerms, Instant),
+    /// The end of the lease is proposed, but not committed yet.
+    Ending,
+    /// There is no such lease.
+    Over,
+}
+
+/// The greatest number of ended attachments to remember: peers may report leases that are not known here yet.
+const DETACHED_MAX: usize = 1 << 14;
+
+/// The grace after an outage, during which clients have backed off or looked for other members.
+const OUTAGE_GRACE: Duration = Duration::from_secs(2);
+
+impl LeaseTimes {
+    /// Takes over the changes that the application has reported. With `anew`, they replace all known leases.
+    pub(crate) fn note(
+        &mut self,
+        now: Instant,
+        anew: bool,
+        changes: Vec<LeaseChange>,
+        grace: Option<Duration>,
+    ) {
+        if anew {
+            for lease in std::mem::take(&mut self.terms).into_keys() {
+                self.change(now, LeaseChange { lease, terms: None }, grace);
+            }
+        }
+        for change in changes {
+            self.change(now, change, grace);
+        }
+    }
+
+    fn change(&mut self, now: Instant, LeaseChange { lease, terms }: LeaseChange, grace: Option<Duration>) {
+        if let Some(lead) = &mut self.lead {
+            lead.forget(lease);
+        }
+        let Some(terms) = terms else {
+            self.terms.remove(&lease);
+            self.detached.remove(&lease);
+            self.ended_here.remove(&lease);
+            self.half_closed.remove(&lease);
+            return;
+        };
+        self.terms.insert(lease, terms);
+        self.attachment_max = self.attachment_max.max(terms.attachment);
+        for ended in [&mut self.detached, &mut self.ended_here] {
+            // The holder has connected again. A report about this attachment or a later one stays: it may
+            // arrive before the entry is applied here.
+            if ended.get(&lease).is_some_and(|attachment| *attachment < terms.attachment) {
+                ended.remove(&lease);
+            }
+        }
+        if self.half_closed.get(&lease).is_some_and(|(attachment, _)| *attachment < terms.attachment) {
+            self.half_closed.remove(&lease);
+        }
+        self.count(now, lease, terms, grace);
+    }
+
+    /// Starts the time of a lease, if this member leads.
+    fn count(&mut self, now: Instant, lease: LeaseId, terms: LeaseTerms, grace: Option<Duration>) {
+        let ended = self.detached.get(&lease) == Some(&terms.attachment);
+        // The grace only ever shortens the time to live.
+        let span = grace.filter(|_| ended).map_or(terms.ttl, |grace| grace.min(terms.ttl));
+        if let Some(lead) = &mut self.lead {
+            lead.set(lease, now + span);
+        }
+    }
+
+    /// Notes the term that this member leads; `None` if it does not lead. A new leader grants each lease its
+    /// full time.
+    pub(crate) fn lead(&mut self, now: Instant, term: Option<Term>, grace: Option<Duration>, no_time: bool) {
+        if self.lead.as_ref().map(|lead| lead.term) == term {
+            return;
+        }
+        // Reports are not in the log, so they are lost with the leader that has received them.
+        self.unreported = !self.ended_here.is_empty();
+        // The reports of other members were meant for the leader of an earlier term.
+        self.detached = self.ended_here.clone();
+        self.lead = term.map(|term| LeaderCounts { term, ..LeaderCounts::default() });
+        if self.lead.is_none() {
+            return;
+        }
+        for (lease, terms) in self.terms.clone() {
+            let terms = if no_time { LeaseTerms { ttl: terms.ttl / 16, ..terms } } else { terms };
+            self.count(now, lease, terms, grace);
+        }
+        // Among them may be the previous leader, whose leases get their grace from now on.
+        for peer in self.dead.clone().into_keys() {
+            self.lose(now, peer, grace);
+        }
+    }
+
+    /// Notes the end of a time in which no holder could renew or attach. Each lease gets its full
+    /// time again, and those that were attached by the entries up to `last_index` a longer grace.
+    pub(crate) fn resume(&mut self, now: Instant, last_index: u64, grace: Option<Duration>) {
+        // A follower notes it, too, because it may be elected in a moment.
+        self.resumed = Some((now, last_index));
+        for (lease, terms) in self.terms.clone() {
+            if self.lead.as_ref().is_some_and(|lead| !lead.ending.contains(&lease)) {
+                self.count(now, lease, terms, grace);
+            }
+        }
+    }
+
+    /// Whether no lease exists.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.terms.is_empty()
+    }
+
+    /// Whether a lease has ended, or has a later attachment. A lease that is not applied yet has not ended.
+    pub(crate) fn is_outdated(&self, lease: LeaseId, attachment: u64) -> bool {
+        // Attachments are indexes of the log, so an unknown lease with an old one has ended.
+        self.attachment(lease).map_or(attachment <= self.attachment_max, |latest| attachment < latest)
+    }
+
+    /// Notes that the holder of a lease has closed one of its two connections: that to this member, or that to the peer
+    /// that reports it. Returns whether it has closed both now.
+    pub(crate) fn close_half(&mut self, (lease, attachment): (LeaseId, u64), here: bool) -> bool {
+        match self.half_closed.get(&lease).copied() {
+            _ if self.is_outdated(lease, attachment) => false,
+            Some(half) if half == (attachment, !here) => self.half_closed.remove(&lease).is_some(),
+            Some((later, _)) if later > attachment => false,
+            _ => {
+                if self.half_closed.len() < DETACHED_MAX {
+                    self.half_closed.insert(lease, (attachment, here));
+                }
+                false
+            }
+        }
+    }
+
+    /// Notes that the holder of a lease has closed all its connections without releasing it, as this member or a peer
+    /// has found.
+    pub(crate) fn detach(
+        &mut self,
+        now: Instant,
+        (lease, attachment): (LeaseId, u64),
+        here: bool,
+        grace: Option<Duration>,
+    ) {
+        let known = self.terms.get(&lease).copied();
+        // A connection also reports leases that have ended. Nothing would ever remove them here, and they would
+        // fill `detached`.
+        if self.is_outdated(lease, attachment) || self.detached.len() >= DETACHED_MAX {
+            return;
+        }
+        if self.detached.get(&lease).is_some_and(|later| *later > attachment) {
+            return;
+        }
+        let news = self.detached.insert(lease, attachment) != Some(attachment);
+        if here {
+            self.ended_here.insert(lease, attachment);
+            self.unreported = true;
+        }
+        // A repeated report changes nothing, and neither does one about an attachment that is not applied
+        // yet: `count` gives that one its grace.
+        if news
+            && let (Some(terms), Some(grace)) = (known, grace)
+            && terms.attachment == attachment
+            && let Some(lead) = &mut self.lead
+        {
+            lead.set_if_earlier(lease, now + grace);
+        }
+    }
+
+    /// Returns the latest attachment of a lease, if the lease exists.
+    pub(crate) fn attachment(&self, lease: LeaseId) -> Option<u64> {
+        self.terms.get(&lease).map(|terms| terms.attachment)
+    }
+
+    /// The ended attachments to this member, for a new leader.
+    pub(crate) fn ended_here(&self) -> Vec<(LeaseId, u64)> {
+        self.ended_here.iter().map(|(lease, attachment)| (*lease, *attachment)).collect()
+    }
+
+    /// Notes a change of the connection to a peer, when the log is committed up to `commit`.
+    pub(crate) fn link(
+        &mut self,
+        now: Instant,
+        (peer, link): (NodeId, PeerLink),
+        commit: u64,
+        grace: Option<Duration>,
+    ) {
+        match link {
+            PeerLink::Up => self.heard(peer),
+            // Only the first report starts the grace. Each failed attempt to connect would start it anew otherwise.
+            PeerLink::Refused if !self.dead.contains_key(&peer) => {
+                self.dead.insert(peer, commit);
+                self.lose(now, peer, grace);
+            }
+            // A connection also ends when the network fails, and then the peer's process goes on using its locks.
+            PeerLink::Refused | PeerLink::Down => {}
+        }
+    }
+
+    /// Notes a message from a peer, which is therefore not lost.
+    #[inline]
+    pub(crate) fn heard(&mut self, peer: NodeId) {
+        if !self.dead.is_empty()
+            && self.dead.remove(&peer).is_some()
+            && let Some(lead) = &mut self.lead
+        {
+            lead.lost.remove(&peer);
+        }
+    }
+
+    fn lose(&mut self, now: Instant, peer: NodeId, grace: Option<Duration>) {
+        if let (Some(lead), Some(grace)) = (&mut self.lead, grace) {
+            // The peer's clients may have been promised more time than usual to connect to another member.
+            let needed = self.graces.get(&peer).copied().unwrap_or_default();
+            lead.lost.insert(peer, now + grace.max(needed));
+        }
+    }
+
+    /// Returns the status of a lease by the leader's clock; `None` if this member does not lead.
+    pub(crate) fn standing(&self, lease: LeaseId) -> Option<LeaseStatus> {
+        let lead = self.lead.as_ref()?;
+        Some(match (self.terms.get(&lease), lead.due.get(&lease)) {
+            (Some(_), _) if lead.ending.contains(&lease) => LeaseStatus::Ending,
+            (Some(terms), Some(due)) => LeaseStatus::Alive(*terms, *due),
+            _ => LeaseStatus::Over,
+        })
+    }
+
+    /// Extends a lease whose holder wants to renew it. The holder is promised nothing yet, but the lease does
+    /// not end in the meantime.
+    pub(crate) fn renew(&mut self, now: Instant, lease: LeaseId) {
+        let Some(terms) = self.terms.get(&lease) else { return };
+        // After a connection has ended, the holder must attach again: a renewal may have been sent before the
+        // end.
+        let ended = self.detached.get(&lease) == Some(&terms.attachment);
+        if let Some(lead) = &mut self.lead
+            && !ended
+            // A proposed end may be committed at any moment, so no renewal can be promised any more.
+            && !lead.ending.contains(&lease)
+            && lead.due.get(&lease).is_some_and(|due| *due < now + terms.ttl)
+        {
+            lead.set(lease, now + terms.ttl);
+        }
+    }
+
+    /// Returns when the next lease may expire, or the loss of a member counts as certain.
+    pub(crate) fn next_due(&self) -> Option<Instant> {
+        let lead = self.lead.as_ref()?;
+        let lost = lead.lost.values().min().copied();
+        lead.queue.first().map(|(due, _)| *due).into_iter().chain(lost).min()
+    }
+
+    /// Returns the leases that are over, with their attachments. They are returned again after `timeout`,
+    /// unless something changes.
+    pub(crate) fn take_due(&mut self, now: Instant, timeout: Duration) -> Vec<(LeaseId, u64)> {
+        let Some(lead) = &mut self.lead else { return Vec::new() };
+        let lost: Vec<NodeId> =
+            lead.lost.iter().filter(|(_, at)| **at <= now).map(|(peer, _)| *peer).collect();
+        for peer in lost {
+            lead.lost.remove(&peer);
+            let before = self.dead.get(&peer).copied().unwrap_or_default();
+            let has_died = |terms: &LeaseTerms| terms.home == peer.0 && terms.attachment <= before;
+            for (lease, _) in self.terms.iter().filter(|(_, terms)| has_died(terms)) {
+                lead.set_if_earlier(*lease, now);
+            }
+        }
+        let mut over = Vec::new();
+        while let Some(&(due, lease)) = lead.queue.first().filter(|(due, _)| *due <= now) {
+            lead.queue.remove(&(due, lease));
+            let Some(terms) = self.terms.get(&lease) else { continue };
+            if let Some((resumed, last_index)) = self.resumed
+                && terms.attachment <= last_index
+                && let spared_until = resumed + OUTAGE_GRACE.min(terms.ttl)
+                && now < spared_until
+            {
+                lead.set(lease, spared_until);
+                continue;
+            }
+            // The lease ends only with its entry in the log, and that proposal may be refused or lost.
+            lead.set(lease, now + timeout);
+            lead.ending.insert(lease);
+            over.push((lease, terms.attachment));
+        }
+        over
+    }
+}
+
+impl LeaderCounts {
+    fn set(&mut self, lease: LeaseId, due: Instant) {
+        if let Some(before) = self.due.insert(lease, due) {
+            self.queue.remove(&(before, lease));
+        }
+        self.queue.insert((due, lease));
+    }
+
+    fn set_if_earlier(&mut self, lease: LeaseId, due: Instant) {
+        if self.due.get(&lease).is_none_or(|before| due < *before) {
+            self.set(lease, due);
+        }
+    }
+
+    fn forget(&mut self, lease: LeaseId) {
+        if let Some(due) = self.due.remove(&lease) {
+            self.queue.remove(&(due, lease));
+        }
+        self.ending.remove(&lease);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TTL: Duration = Duration::from_secs(10);
+    const GRACE: Option<Duration> = Some(Duration::from_millis(30));
+    const AGAIN_AFTER: Duration = Duration::from_millis(300);
+    const HOME: NodeId = NodeId(2);
+
+    fn at(milliseconds: u64) -> Instant {
+        Instant::ZERO + Duration::from_millis(milliseconds)
+    }
+
+    fn granted(lease: LeaseId, attachment: u64) -> LeaseChange {
+        LeaseChange { lease, terms: Some(LeaseTerms { ttl: TTL, home: HOME.0, attachment }) }
+    }
+
+    fn leading() -> LeaseTimes {
+        let mut leases = LeaseTimes::default();
+        leases.lead(at(0), Some(1), GRACE, false);
+        leases.note(at(0), false, vec![granted(7, 3)], GRACE);
+        leases
+    }
+
+    #[test]
+    fn a_lease_is_over_when_it_was_not_renewed_for_its_time_to_live() {
+        let mut leases = leading();
+        leases.renew(at(9_000), 7);
+        assert_eq!(leases.take_due(at(10_000), AGAIN_AFTER), []);
+        assert_eq!(leases.next_due(), Some(at(19_000)));
+        assert_eq!(leases.take_due(at(19_000), AGAIN_AFTER), [(7, 3)]);
+        assert_eq!(leases.standing(7), Some(LeaseStatus::Ending));
+        leases.renew(at(19_100), 7);
+        assert_eq!(leases.take_due(at(19_300), AGAIN_AFTER), [(7, 3)], "the proposal may be lost");
+        leases.note(at(19_400), false, vec![LeaseChange { lease: 7, terms: None }], GRACE);
+        assert_eq!(leases.standing(7), Some(LeaseStatus::Over));
+        assert_eq!(leases.next_due(), None);
+    }
+
+    #[test]
+    fn a_new_leader_grants_full_time() {
+        let mut leases = leading();
+        leases.lead(at(9_999), None, GRACE, false);
+        assert_eq!((leases.standing(7), leases.next_due()), (None, None));
+        leases.lead(at(12_000), Some(3), GRACE, false);
+        assert_eq!(leases.next_due(), Some(at(22_000)));
+    }
+
+    #[test]
+    fn a_leader_that_resumes_grants_full_time() {
+        let mut leases = leading();
+        leases.resume(at(60_000), 3, GRACE);
+        assert_eq!(leases.take_due(at(60_000), AGAIN_AFTER), []);
+        assert_eq!(leases.next_due(), Some(at(70_000)));
+    }
+
+    #[test]
+    fn only_holders_from_before_an_outage_have_a_longer_grace_after_it() {
+        let mut leases = leading();
+        leases.resume(at(60_000), 3, GRACE);
+        leases.note(at(60_000), false, vec![granted(8, 4)], GRACE);
+        leases.link(at(60_000), (HOME, PeerLink::Refused), 4, GRACE);
+        assert_eq!(leases.take_due(at(60_030), TTL), [(8, 4)]);
+        assert_eq!(leases.take_due(at(61_999), TTL), []);
+        assert_eq!(leases.take_due(at(62_000), TTL), [(7, 3)]);
+    }
+
+    #[test]
+    fn who_went_without_goodbye_has_the_grace_to_come_back() {
+        let mut leases = leading();
+        leases.detach(at(100), (7, 3), true, GRACE);
+        assert_eq!(leases.next_due(), Some(at(130)));
+        leases.renew(at(110), 7);
+        assert_eq!(leases.next_due(), Some(at(130)), "that may have left before the connection ended");
+        leases.note(at(120), false, vec![granted(7, 5)], GRACE);
+        assert_eq!(leases.next_due(), Some(at(10_120)));
+        leases.detach(at(200), (7, 3), false, GRACE);
+        assert_eq!(leases.next_due(), Some(at(10_120)), "that is an old story");
+        leases.detach(at(300), (7, 9), false, GRACE);
+        leases.note(at(310), false, vec![granted(7, 9)], GRACE);
+        assert_eq!(leases.next_due(), Some(at(340)), "it ended before the leader knew that it began");
+    }
+
+    #[test]
+    fn every_new_leader_hears_of_what_ended_here() {
+        let mut leases = LeaseTimes::default();
+        leases.note(at(0), false, vec![granted(7, 3), granted(8, 4)], GRACE);
+        leases.detach(at(5), (7, 3), true, GRACE);
+        assert!(leases.unreported);
+        assert_eq!(leases.ended_here(), [(7, 3)]);
+        leases.lead(at(10), Some(4), GRACE, false);
+        assert_eq!(leases.take_due(at(40), AGAIN_AFTER), [(7, 3)]);
+        leases.note(at(50), true, vec![granted(8, 4)], GRACE);
+        assert_eq!(leases.ended_here(), []);
+    }
+
+    #[test]
+    fn leases_that_ended_before_their_connection_take_no_room() {
+        let mut leases = leading();
+        for lease in 10..10 + DETACHED_MAX as u64 {
+            let changes = vec![granted(lease, lease), LeaseChange { lease, terms: None }];
+            leases.note(at(0), false, changes, GRACE);
+            leases.detach(at(0), (lease, lease), true, GRACE);
+        }
+        leases.detach(at(100), (7, 3), true, GRACE);
+        assert_eq!(leases.next_due(), Some(at(130)));
+        assert_eq!(leases.ended_here(), [(7, 3)]);
+    }
+
+    #[test]
+    fn a_holder_is_gone_only_when_both_its_members_have_seen_the_same_attachment_close() {
+        let mut leases = leading();
+        assert!(!leases.close_half((7, 3), true));
+        assert!(!leases.close_half((7, 3), true), "the same connection");
+        assert!(!leases.close_half((7, 5), false), "another pair of connections");
+        assert!(!leases.close_half((7, 3), false), "the earlier pair");
+        assert!(leases.close_half((7, 5), true));
+        assert!(!leases.close_half((7, 5), true));
+        leases.note(at(0), false, vec![granted(7, 9)], GRACE);
+        assert!(leases.half_closed.is_empty());
+    }
+
+    #[test]
+    fn a_lost_connection_to_a_member_ends_no_lease() {
+        let mut leases = leading();
+        leases.link(at(1_000), (HOME, PeerLink::Down), 3, GRACE);
+        assert_eq!(leases.next_due(), Some(at(10_000)));
+    }
+
+    #[test]
+    fn the_death_of_a_member_ends_no_lease_of_its_next_process() {
+        let mut leases = leading();
+        leases.link(at(1_000), (HOME, PeerLink::Refused), 3, GRACE);
+        leases.lead(at(1_000), None, GRACE, false);
+        leases.note(at(2_000), false, vec![granted(8, 4)], GRACE);
+        leases.lead(at(3_000), Some(3), GRACE, false);
+        assert_eq!(leases.take_due(at(3_030), AGAIN_AFTER), [(7, 3)]);
+    }
+
+    #[test]
+    fn leases_in_the_process_of_a_dead_member_end_unless_it_is_heard_of() {
+        let mut leases = leading();
+        leases.link(at(1_000), (HOME, PeerLink::Refused), 3, GRACE);
+        assert_eq!(leases.next_due(), Some(at(1_030)));
+        leases.heard(HOME);
+        assert_eq!(leases.next_due(), Some(at(10_000)));
+        leases.link(at(2_000), (HOME, PeerLink::Refused), 3, GRACE);
+        leases.lead(at(2_010), Some(2), GRACE, false);
+        assert_eq!(leases.next_due(), Some(at(2_040)), "a new leader knows it, too, and waits as long");
+        assert_eq!(leases.take_due(at(2_040), AGAIN_AFTER), [(7, 3)]);
+    }
+
+    #[test]
+    fn clients_of_a_lost_member_have_the_time_that_they_need() {
+        let mut leases = leading();
+        leases.graces.insert(HOME, Duration::from_millis(200));
+        leases.link(at(1_000), (HOME, PeerLink::Refused), 3, GRACE);
+        assert_eq!(leases.next_due(), Some(at(1_200)));
+        leases.heard(HOME);
+        leases.graces.insert(HOME, Duration::ZERO);
+        leases.link(at(2_000), (HOME, PeerLink::Refused), 3, GRACE);
+        assert_eq!(leases.next_due(), Some(at(2_030)));
+    }
+
+    #[test]
+    fn without_a_grace_only_time_counts() {
+        let mut leases = leading();
+        leases.detach(at(100), (7, 3), true, None);
+        leases.link(at(100), (HOME, PeerLink::Refused), 3, None);
+        assert_eq!(leases.next_due(), Some(at(10_000)));
+    }
+}

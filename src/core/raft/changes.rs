@@ -1,0 +1,261 @@
+//! Changes of the membership (thesis §4.3) and leadership transfers (§3.10).
+
+use std::sync::Arc;
+
+use super::leader::Transfer;
+use super::machine::Raft;
+use super::progress::ProgressState;
+use super::{Membership, MembershipChange, RaftAnswer, RaftError, RaftMessage, RaftTimer, RunPayload};
+use crate::base::id::{NodeId, RequestId};
+use crate::base::protocol::Outbox;
+use crate::base::time::Instant;
+
+/// The greatest number of entries that a learner may lack when it becomes a voter: a commit may have to wait
+/// until the new voter has them (§4.2.1).
+const BEHIND_MAX: u64 = 4096;
+
+impl Raft {
+    pub(super) fn request_change(
+        &mut self,
+        id: RequestId,
+        changes: &[MembershipChange],
+        deadline: Instant,
+        out: &mut Outbox<Self>,
+    ) {
+        // A deferred change waits for newcomers that may never come, so a request to remove one of them must
+        // get through.
+        if !self.deferred_changes.is_empty() && !self.gives_up_newcomers(changes) {
+            out.answer(id, Err(RaftError::ChangeInProgress));
+            return;
+        }
+        // Before the deferred changes are taken, because the error names the newcomer that is behind.
+        let why = self.timeout_error();
+        let given_up = std::mem::take(&mut self.deferred_changes);
+        match self.begin_change(changes, out) {
+            Ok(()) => {
+                if let Some((before, _)) = self.change.replace((id, deadline)) {
+                    out.answer(before, Err(why));
+                }
+                self.await_deadline(deadline, out);
+            }
+            // The pending change goes on: a refused request changes nothing.
+            Err(error) => {
+                self.deferred_changes = given_up;
+                out.answer(id, Err(error));
+            }
+        }
+    }
+
+    /// Appends the joint membership that begins a change.
+    fn begin_change(
+        &mut self,
+        changes: &[MembershipChange],
+        out: &mut Outbox<Self>,
+    ) -> Result<(), RaftError> {
+        self.check_leadership()?;
+        let (index, membership) = self.membership_entry().clone();
+        // One change at a time, and only once an entry of this term is committed: then no change of an
+        // earlier leader can come back (Ongaro's correction of the single-server change, raft-dev 2015).
+        let settled = !membership.is_joint() && index <= self.commit && self.commit >= self.term_start;
+        if !settled && !mutant!(self, ChangeOverChange) {
+            return Err(RaftError::ChangeInProgress);
+        }
+        // The whole change is checked first, also if only its learners are added for now.
+        let joint = membership.begin(changes).map_err(RaftError::InvalidChange)?;
+        self.learners_have_caught_up(changes)?;
+        let strangers = Self::strangers(&membership, changes);
+        let voters = joint.voters().len();
+        // New members may not be reachable. If the other voters were no quorum without them, nothing could be
+        // committed any more, not even their removal. So the new members get the log as learners first, and
+        // vote once they have it.
+        let joint = if strangers.len() > (voters - 1) / 2 {
+            self.deferred_changes = changes.to_vec();
+            membership.begin(&strangers).map_err(RaftError::InvalidChange)?
+        } else {
+            joint
+        };
+        #[cfg(feature = "mutants")]
+        let joint = if mutant!(self, ChangeOverChange) { joint.leave() } else { joint };
+        self.append_entry(RunPayload::Membership(Arc::new(joint)), out);
+        Ok(())
+    }
+
+    /// Returns the new voters that are not members yet, as learners.
+    fn strangers(membership: &Membership, changes: &[MembershipChange]) -> Vec<MembershipChange> {
+        let stranger = |change: &MembershipChange| match *change {
+            MembershipChange::AddVoter(id, _) if !membership.contains(id) => {
+                Some(MembershipChange::AddLearner(id))
+            }
+            _ => None,
+        };
+        changes.iter().filter_map(stranger).collect()
+    }
+
+    /// Continues a change whose new voters had to catch up as learners, once they have.
+    pub(super) fn newcomers_may_vote(&mut self, out: &mut Outbox<Self>) {
+        if self.deferred_changes.is_empty() {
+            return;
+        }
+        let changes = std::mem::take(&mut self.deferred_changes);
+        match self.begin_change(&changes, out) {
+            Ok(()) => {}
+            // Tried again when the learners have more entries, or when the earlier entry is committed.
+            Err(RaftError::Behind { .. } | RaftError::ChangeInProgress | RaftError::Transferring { .. }) => {
+                self.deferred_changes = changes;
+            }
+            Err(error) => {
+                if let Some((id, _)) = self.change.take() {
+                    out.answer(id, Err(error));
+                }
+            }
+        }
+    }
+
+    /// Whether these changes remove a member that a pending change was to make a voter, so that the pending
+    /// change can be given up.
+    fn gives_up_newcomers(&self, changes: &[MembershipChange]) -> bool {
+        let is_newcomer = |id| {
+            self.deferred_changes
+                .iter()
+                .any(|change| matches!(change, MembershipChange::AddVoter(new, _) if *new == id))
+        };
+        changes.iter().any(|change| matches!(change, MembershipChange::Remove(id) if is_newcomer(*id)))
+    }
+
+    /// Returns the error for a change whose deadline has passed.
+    pub(super) fn timeout_error(&self) -> RaftError {
+        self.learners_have_caught_up(&self.deferred_changes).err().unwrap_or(RaftError::Unknown)
+    }
+
+    fn learners_have_caught_up(&self, changes: &[MembershipChange]) -> Result<(), RaftError> {
+        for change in changes {
+            let MembershipChange::AddVoter(id, _) = *change else { continue };
+            let Some(peer) = self.peer(id) else { continue };
+            // `matched` says little before the peer has accepted an append, so a learner must also be
+            // replicating.
+            let entries = self.log.last().index - peer.matched;
+            // One that has come back with the whole log acknowledges no probe, so its answer to the last heartbeat
+            // must do.
+            let is_back = entries == 0 && peer.round == self.round;
+            let follows = peer.stage == ProgressState::Replicate || is_back;
+            if !follows && !self.membership().is_voter(id) || entries > BEHIND_MAX {
+                return Err(RaftError::Behind { id, entries });
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles a new commit index: leaves a committed joint membership, or completes the change once its
+    /// final membership is committed.
+    pub(super) fn membership_may_be_committed(&mut self, out: &mut Outbox<Self>) {
+        let (index, membership) = self.membership_entry().clone();
+        if index > self.commit {
+            return;
+        }
+        // Once the joint membership is committed, neither set of voters can decide without the other, so it
+        // is safe to propose the new one alone (§4.3). Whoever leads does that, also for a predecessor's
+        // change.
+        if membership.is_joint() {
+            self.append_entry(RunPayload::Membership(Arc::new(membership.leave())), out);
+        } else if !self.deferred_changes.is_empty() {
+            self.newcomers_may_vote(out);
+        } else if let Some((id, _)) = self.change.take() {
+            out.answer(id, Ok(RaftAnswer::Changed(index)));
+        }
+    }
+
+    /// Steps down once the removal of this leader from the voters is committed (§4.2.2), and asks another
+    /// voter to take over.
+    pub(super) fn leave_if_removed(&mut self, out: &mut Outbox<Self>) {
+        let (index, membership) = self.membership_entry();
+        // A leader that left earlier might be the only member that can win the next election (§4.2.2).
+        if *index > self.commit || membership.is_voter(self.id) {
+            return;
+        }
+        // All members have been sent the commit index by now, though messages may be lost.
+        if let Some(to) = self.best_successor() {
+            out.send(to, RaftMessage::TimeoutNow { term: self.hard.term, round: self.round });
+        }
+        self.become_follower(self.hard.term, None, out);
+    }
+
+    pub(super) fn request_transfer(&mut self, id: RequestId, to: NodeId, out: &mut Outbox<Self>) {
+        if let Err(error) = self.check_leadership() {
+            out.answer(id, Err(error));
+        } else if to == self.id || self.membership().weight(to).is_none_or(|weight| weight == 0) {
+            out.answer(id, Err(RaftError::NoTarget { to }));
+        } else {
+            // There is room for one request that waits to see the next leader, so an earlier one is answered
+            // now.
+            if let Some(before) = self.transfer_request.take() {
+                out.answer(before, Err(RaftError::Unknown));
+            }
+            self.begin_transfer(to, Some(id), out);
+        }
+    }
+
+    /// Begins a leadership transfer: refuses further proposals, and lets the target campaign once it has the
+    /// whole log.
+    pub(super) fn begin_transfer(&mut self, to: NodeId, request: Option<RequestId>, out: &mut Outbox<Self>) {
+        self.transfer = Some(Transfer { to, request, sent_timeout_now: false });
+        // Proposals are refused meanwhile, so the transfer gets only one election timeout (§3.10).
+        self.set(RaftTimer::Transfer, self.now + self.settings.election_timeout, out);
+        self.target_may_be_ready(to, out);
+    }
+
+    pub(super) fn target_may_be_ready(&mut self, peer: NodeId, out: &mut Outbox<Self>) {
+        let last = self.log.last().index;
+        let Some(transfer) = self.transfer.as_mut().filter(|it| it.to == peer && !it.sent_timeout_now) else {
+            return;
+        };
+        // Proposals gathered in this batch of inputs are not in the log yet, but were accepted before the
+        // transfer.
+        let ready = self.proposal_batch.is_empty()
+            && self.peers.iter().any(|progress| progress.id == peer && progress.matched == last);
+        if ready {
+            transfer.sent_timeout_now = true;
+            // From here on, voters may ignore the leases of these rounds, so the leader no longer counts
+            // them: not even if the transfer fails and the leases would still last.
+            self.lease_floor = self.round;
+            self.peers.iter_mut().for_each(|progress| progress.leased = Instant::ZERO);
+            out.send(peer, RaftMessage::TimeoutNow { term: self.hard.term, round: self.round });
+        }
+    }
+
+    /// Tells the target of a transfer again to campaign, with each heartbeat, because the message may be
+    /// lost. The round must stay the same then, because votes for the target may break no leases of later
+    /// rounds. Returns whether there is such a transfer.
+    pub(super) fn tell_target_again(&self, out: &mut Outbox<Self>) -> bool {
+        let announced = self.transfer.filter(|transfer| transfer.sent_timeout_now);
+        if let Some(transfer) = announced {
+            out.send(transfer.to, RaftMessage::TimeoutNow { term: self.hard.term, round: self.round });
+        }
+        announced.is_some()
+    }
+
+    /// Gives up a transfer that has taken too long, and continues to lead. The target may still receive the
+    /// message to campaign.
+    pub(super) fn transfer_expired(&mut self, out: &mut Outbox<Self>) {
+        if let Some(id) = self.transfer_request.take() {
+            out.answer(id, Err(RaftError::Unknown));
+        }
+        if let Some(Transfer { request: Some(id), sent_timeout_now, .. }) = self.transfer.take() {
+            // A target that was never told will not campaign, so only then is it certain that nothing
+            // happened.
+            out.answer(id, Err(if sent_timeout_now { RaftError::Unknown } else { RaftError::TimedOut }));
+        }
+    }
+
+    /// Answers the request for a transfer once the next leader is known.
+    pub(super) fn tell_of_handover(&mut self, out: &mut Outbox<Self>) {
+        let Some(leader) = self.leader else { return };
+        if let Some(id) = self.transfer_request.take() {
+            self.unset(RaftTimer::Transfer);
+            // The next leader may be this member itself, elected again; the target may still receive the
+            // message to campaign.
+            let handed_over = leader != self.id;
+            let answer = RaftAnswer::Transferred { leader, term: self.hard.term };
+            out.answer(id, if handed_over { Ok(answer) } else { Err(RaftError::Unknown) });
+        }
+    }
+}

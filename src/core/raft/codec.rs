@@ -1,0 +1,123 @@
+//! The wire format of log entries and memberships, which are checked while they are decoded.
+//!
+//! A decoded value is one that a correct member could have sent: entries are [well
+//! formed](Entries::well_formed), batches hold exactly the announced number of commands, and memberships are
+//! sorted and bounded. Whether the value makes sense in the current state is for the Raft machine to judge.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{CommandBatch, Entries, MEMBERS_MAX, Membership, Run, RunPayload};
+use crate::base::id::NodeId;
+use crate::base::time::Instant;
+use crate::base::wire::{Decode, Encode, Malformed, WireReader, write_count};
+
+impl Encode for Entries {
+    #[inline]
+    fn encode(&self, out: &mut Vec<u8>) {
+        // The size is known in advance, so that a long append costs one allocation.
+        out.reserve(size_of::<u32>() + self.bytes());
+        write_count(self.runs().len(), out);
+        for run in self.runs() {
+            run.encode(out);
+        }
+    }
+}
+
+impl Decode for Entries {
+    const SIZE_MIN: usize = u32::SIZE_MIN;
+
+    #[inline]
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        let count = input.count(Run::SIZE_MIN)?;
+        // Usually there is a single run, and nothing to collect.
+        let entries = match count {
+            1 => Self::one(Run::decode(input)?),
+            _ => (0..count).map(|_| Run::decode(input)).collect::<Result<Self, _>>()?,
+        };
+        if !entries.well_formed() {
+            return Err(input.malformed("a log without gaps before this"));
+        }
+        // Nothing could ever be committed again under a membership without voters.
+        let voterless =
+            |run: &Arc<Run>| matches!(&run.payload, RunPayload::Membership(next) if next.voters().is_empty());
+        if entries.runs().iter().any(voterless) {
+            return Err(input.malformed("entries that leave voters before this"));
+        }
+        Ok(entries)
+    }
+}
+
+impl Encode for CommandBatch {
+    #[inline]
+    fn encode(&self, out: &mut Vec<u8>) {
+        write_count(self.len(), out);
+        self.bytes().encode(out);
+    }
+}
+
+impl Decode for CommandBatch {
+    const SIZE_MIN: usize = u32::SIZE_MIN + Bytes::SIZE_MIN;
+
+    #[inline]
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        let count = input.u32()?;
+        let commands = input.range()?;
+        let batch = Self::from_bytes(commands, count).filter(|batch| !batch.is_empty());
+        batch.ok_or_else(|| input.malformed("as many commands as were counted, and not none, before this"))
+    }
+}
+
+impl Encode for Membership {
+    fn encode(&self, out: &mut Vec<u8>) {
+        write_count(self.voters().len(), out);
+        for (id, weight) in self.voters() {
+            id.encode(out);
+            weight.encode(out);
+        }
+        self.outgoing().encode(out);
+        self.learners().encode(out);
+    }
+}
+
+impl Decode for Membership {
+    const SIZE_MIN: usize = 3 * u32::SIZE_MIN;
+
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        let voters: Vec<(NodeId, u8)> = Vec::decode(input)?;
+        let outgoing: Vec<NodeId> = Vec::decode(input)?;
+        let learners: Vec<NodeId> = Vec::decode(input)?;
+        if voters.len() + learners.len() > MEMBERS_MAX || outgoing.len() > MEMBERS_MAX {
+            return Err(input.malformed("fewer members before this"));
+        }
+        // `Membership::joint` would sort them silently. Refusing instead leaves each membership one encoding.
+        let sorted = voters.is_sorted_by(|one, other| one.0 < other.0)
+            && outgoing.is_sorted_by(|one, other| one < other)
+            && learners.is_sorted_by(|one, other| one < other);
+        if !sorted {
+            return Err(input.malformed("members in order, each once, before this"));
+        }
+        let votes = |learner: &NodeId| voters.binary_search_by_key(learner, |voter| voter.0).is_ok();
+        if learners.iter().any(votes) {
+            return Err(input.malformed("learners that do not vote before this"));
+        }
+        Ok(Self::joint(voters, outgoing, learners))
+    }
+}
+
+impl Encode for Instant {
+    #[inline]
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.as_nanos().encode(out);
+    }
+}
+
+impl Decode for Instant {
+    const SIZE_MIN: usize = u64::SIZE_MIN;
+
+    #[inline]
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        input.u64().map(Self::from_nanos)
+    }
+}

@@ -1,0 +1,119 @@
+//! The notation of values in Raft's one-line texts: `2/9` is a position in the log, `1/9@2(4)` a snapshot.
+
+use std::fmt::{Display, Formatter, Result};
+
+use super::{
+    CommandBatch, Entries, Heartbeat, Membership, Position, RaftRequest, Run, RunPayload, Snapshot,
+    SnapshotId,
+};
+use crate::base::line::{LineDisplay, LineValue, displayed};
+
+/// Requests have no one-line text; traces show their `Debug` form.
+impl Display for RaftRequest {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        std::fmt::Debug::fmt(self, f)
+    }
+}
+
+impl Display for Snapshot {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        write!(f, "{}({})", self.id, self.length)
+    }
+}
+
+impl Display for SnapshotId {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        write!(f, "{}@{}", self.last, self.by)
+    }
+}
+
+impl Display for Heartbeat {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        write!(f, "{}@{}", self.round, LineDisplay(&self.sent))
+    }
+}
+
+impl Display for Entries {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        f.write_str("[")?;
+        for (position, run) in self.runs().iter().enumerate() {
+            write!(f, "{}{run}", if position > 0 { ", " } else { "" })?;
+        }
+        f.write_str("]")
+    }
+}
+
+impl Display for Run {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        write!(f, "{}/{}", self.term, self.first)?;
+        // A run from the network may be malformed: without entries, or with a last index beyond `u64`.
+        if self.len() > 1 {
+            write!(f, "..{}", self.first.saturating_add(self.len() - 1))?;
+        }
+        match &self.payload {
+            RunPayload::Blank => f.write_str(" blank"),
+            RunPayload::Membership(membership) => write!(f, " {membership}"),
+            RunPayload::Commands(batch) => write!(f, "{batch}"),
+        }
+    }
+}
+
+impl Display for CommandBatch {
+    /// Writes each command after a space.
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        self.iter().try_for_each(|command| write!(f, " {}", LineDisplay(command)))
+    }
+}
+
+impl Display for Membership {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+        std::fmt::Debug::fmt(self, f)
+    }
+}
+
+/// A line omits the field if there are no entries.
+impl LineValue for Entries {
+    fn line(&self, f: &mut Formatter<'_>) -> Result {
+        Display::fmt(self, f)
+    }
+
+    fn is_nothing(&self) -> bool {
+        self.is_empty()
+    }
+}
+
+displayed!(Heartbeat, Membership, Position, Snapshot, SnapshotId);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::id::NodeId;
+    use crate::base::time::Instant;
+    use crate::raft::{HardState, RaftEvent, RaftMessage, RaftRecord, RaftRole};
+
+    #[test]
+    fn an_append_says_what_is_unusual_about_it() {
+        let run = Run { term: 2, first: 2, payload: RunPayload::Commands(CommandBatch::new(["x", "y\n"])) };
+        let plain = RaftMessage::Append {
+            term: 2,
+            previous: Position { term: 1, index: 1 },
+            commit: 1,
+            matched: 0,
+            joined: 0,
+            beat: None,
+            entries: Entries::one(run),
+        };
+        assert_eq!(plain.to_string(), r#"Append term=2 previous=1/1 commit=1 [2/2..3 "x" "y\n"]"#);
+        let beat = Heartbeat { round: 7, sent: Instant::from_nanos(50_250_000) };
+        let heard = RaftMessage::HeartbeatResponse { term: 2, beat, lease: true };
+        assert_eq!(heard.to_string(), "HeartbeatResponse term=2 beat=7@50.25ms lease");
+    }
+
+    #[test]
+    fn a_record_and_an_event_fit_on_a_line() {
+        let hard = HardState { term: 2, vote: Some(NodeId(1)) };
+        assert_eq!(RaftRecord::HardState(hard).to_string(), "HardState term=2 vote=1");
+        let role = RaftEvent::Role { role: RaftRole::Leader, term: 2, leader: Some(NodeId(1)) };
+        assert_eq!(role.to_string(), "Role Leader term=2 leader=1");
+    }
+}

@@ -1,0 +1,965 @@
+//! The Raft state machine: its state, its protocol methods, its terms and its timers. The neighbouring
+//! modules hold what the machine does in each role.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_macros::Dataclass;
+
+use super::election::LeasePromise;
+use super::leader::{PendingProposal, Transfer};
+use super::log::Log;
+use super::progress::FollowerProgress;
+use super::reads::{FollowerReads, LeaderRead, LocalRead};
+use super::settings::GIBIBYTE;
+use super::snapshots::ArrivingSnapshot;
+use super::{
+    Checkpoint, CommandBatch, Entries, HardState, Index, InvalidSetting, MEMBERS_MAX, Membership,
+    MembershipChange, Position, RaftAnswer, RaftError, RaftEvent, RaftMessage, RaftRecord, RaftRequest,
+    RaftRole, RaftSettings, RaftTimer, Round, Run, RunPayload, Snapshot, SnapshotId, Term,
+};
+use crate::base::id::{NodeId, RequestId};
+use crate::base::protocol::{Effect, Outbox, PeerLink, Promises, Protocol};
+use crate::base::random::Random;
+use crate::base::time::Instant;
+
+/// An upper bound for terms and indexes, which no correct member ever reaches. Messages with greater values
+/// are malformed.
+const INDEX_LIMIT: u64 = 1 << 62;
+
+/// How long the application has to make a snapshot before it is asked again.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A member of a Raft group.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Raft {
+    pub(super) id: NodeId,
+    pub(super) settings: RaftSettings,
+    pub(super) random: Random,
+    pub(super) now: Instant,
+    halted: Option<&'static str>,
+
+    // Persistent state, which the write-ahead log holds.
+    pub(super) hard: HardState,
+    /// Whether `hard` has changed and is not yet in the outbox.
+    hard_changed: bool,
+    pub(super) log: Log,
+    /// Memberships with the index of the entry that set them, from the one at the log's base to the effective
+    /// one.
+    pub(super) memberships: VecDeque<(Index, Arc<Membership>)>,
+    pub(super) snapshot: Option<Arc<Snapshot>>,
+    /// Older snapshots that are still being sent to a follower.
+    pub(super) older_snapshots: Vec<Arc<Snapshot>>,
+
+    pub(super) role: RaftRole,
+    pub(super) leader: Option<NodeId>,
+    /// The role, term and leader that the application was last told.
+    announced_role: (RaftRole, Term, Option<NodeId>),
+    pub(super) commit: Index,
+    /// The index of the last committed entry that was handed to the application.
+    pub(super) last_applied: Index,
+    /// The size of the handed-over entries that no snapshot covers, in bytes.
+    handed_bytes: usize,
+    /// When the application was last asked for a snapshot, and what was applied when it was first asked.
+    pub(super) snapshot_asked: Option<(Instant, Index)>,
+    /// Whether a follower needs a newer snapshot than there is.
+    pub(super) snapshot_needed: bool,
+
+    /// When each timer is to fire, and when the driver's alarm for that timer rings: earlier, if the timer
+    /// was postponed since the alarm was set.
+    due: [Instant; TIMERS],
+    alarm: [Instant; TIMERS],
+
+    // Elections.
+    /// When the leader was last heard; `None` after evidence that the leader is gone.
+    pub(super) last_contact: Option<Instant>,
+    pub(super) lease_promise: LeasePromise,
+    /// The latest term for which this member has given a pre-vote.
+    pub(super) pre_voted: Term,
+    /// The answers that the candidate or pre-candidate has received.
+    pub(super) votes: Vec<(NodeId, bool)>,
+    /// Members whose process seems to be gone. The evidence may be wrong, and holds until the member is heard
+    /// again.
+    pub(super) suspected: Vec<NodeId>,
+    /// The latest term whose election this member has lost.
+    pub(super) lost_term: Term,
+    /// How many elections in a row this member could not win.
+    pub(super) attempts: u32,
+    /// When this member opened the term in which it is a candidate.
+    pub(super) campaigns_since: Instant,
+    /// How long the own disk took to store this member's latest vote for itself. Shrinks while there is a leader.
+    pub(super) vote_stored_in: Duration,
+    /// The shortest election wait of a voter with this member's weight.
+    pub(super) election_wait_min: Duration,
+
+    // Follower state.
+    /// The append to acknowledge at the end of this batch of inputs: the last matching index, and the
+    /// leader's `joined` index.
+    pub(super) acknowledge: Option<(Index, Index)>,
+    pub(super) installing: Option<ArrivingSnapshot>,
+    /// A leader's term and the index that this member had acknowledged to it, if the disk has lost entries up to there.
+    /// The member helps no log to be elected that ends earlier, not even its own.
+    pub(super) lost: Position,
+
+    // Leader state.
+    pub(super) peers: Vec<FollowerProgress>,
+    /// The index of the first entry of the leader's own term.
+    pub(super) term_start: Index,
+    /// The index up to which the leader's own disk holds the log.
+    pub(super) stored: Index,
+    /// The last index whose storage the own disk was asked to confirm.
+    pub(super) storing: Index,
+    /// While a confirmation of the own disk is outstanding: since when, and for which index.
+    pub(super) storing_since: Option<(Instant, Index)>,
+    pub(super) uncommitted_bytes: usize,
+    /// Proposals of this batch of inputs, which are not in the log yet.
+    pub(super) proposal_batch: Vec<(RequestId, CommandBatch, Instant)>,
+    pub(super) gathered_bytes: usize,
+    pub(super) pending: VecDeque<PendingProposal>,
+    /// Proposals from earlier terms in which this member led. The log will decide their outcome.
+    pub(super) earlier_proposals: Vec<PendingProposal>,
+    pub(super) change: Option<(RequestId, Instant)>,
+    /// The parts of the same change, while its new voters catch up as learners because a quorum may need
+    /// them.
+    pub(super) deferred_changes: Vec<MembershipChange>,
+    pub(super) transfer: Option<Transfer>,
+    /// The request for a leadership transfer whose outcome shows once the next leader is known.
+    pub(super) transfer_request: Option<RequestId>,
+    pub(super) round: Round,
+    /// The last round whose leases do not count, because they belong to an earlier term or a transfer has
+    /// ended them.
+    pub(super) lease_floor: Round,
+    pub(super) reads: VecDeque<LeaderRead>,
+    /// The latest round that a quorum has answered.
+    pub(super) confirmed_round: Round,
+
+    // Reads of this member's own clients, while it does not lead.
+    pub(super) local_reads: Vec<LocalRead>,
+    pub(super) forwarded_reads: FollowerReads,
+}
+
+const TIMERS: usize = 5;
+
+/// A summary of a member's state.
+#[derive(Clone, Debug, PartialEq, Dataclass)]
+#[python(module = "coterie.raft", name = "Status")]
+pub struct RaftStatus {
+    /// The member's id.
+    pub id: NodeId,
+    /// The member's role.
+    pub role: RaftRole,
+    /// The member's term.
+    pub term: Term,
+    /// The member's vote in that term.
+    pub vote: Option<NodeId>,
+    /// The leader, if known.
+    pub leader: Option<NodeId>,
+    /// The member's commit index.
+    pub commit: Index,
+    /// The entry that precedes the member's log.
+    pub base: Position,
+    /// The last entry of the member's log.
+    pub last: Position,
+    /// The effective membership.
+    pub membership: Arc<Membership>,
+}
+
+impl Raft {
+    /// Creates a member. All members of a cluster should have the same settings.
+    pub fn new(id: NodeId, settings: RaftSettings) -> Result<Self, InvalidSetting> {
+        settings.check()?;
+        Ok(Self {
+            id,
+            settings,
+            random: Random::new(id.0),
+            now: Instant::ZERO,
+            halted: None,
+            hard: HardState::default(),
+            hard_changed: false,
+            log: Log::default(),
+            memberships: VecDeque::from([(0, Arc::default())]),
+            snapshot: None,
+            older_snapshots: Vec::new(),
+            role: RaftRole::Follower,
+            leader: None,
+            announced_role: (RaftRole::Follower, 0, None),
+            commit: 0,
+            last_applied: 0,
+            handed_bytes: 0,
+            snapshot_asked: None,
+            snapshot_needed: false,
+            due: [Instant::NEVER; TIMERS],
+            alarm: [Instant::NEVER; TIMERS],
+            last_contact: None,
+            lease_promise: LeasePromise::default(),
+            pre_voted: 0,
+            votes: Vec::new(),
+            suspected: Vec::new(),
+            lost_term: 0,
+            attempts: 0,
+            campaigns_since: Instant::ZERO,
+            vote_stored_in: Duration::ZERO,
+            election_wait_min: Duration::ZERO,
+            acknowledge: None,
+            installing: None,
+            lost: Position::default(),
+            peers: Vec::new(),
+            term_start: 0,
+            stored: 0,
+            storing: 0,
+            storing_since: None,
+            uncommitted_bytes: 0,
+            proposal_batch: Vec::new(),
+            gathered_bytes: 0,
+            pending: VecDeque::new(),
+            earlier_proposals: Vec::new(),
+            change: None,
+            deferred_changes: Vec::new(),
+            transfer: None,
+            transfer_request: None,
+            round: 0,
+            lease_floor: 0,
+            reads: VecDeque::new(),
+            confirmed_round: 0,
+            local_reads: Vec::new(),
+            forwarded_reads: FollowerReads::default(),
+        })
+    }
+
+    /// The member's id.
+    pub const fn id(&self) -> NodeId {
+        self.id
+    }
+
+    /// The member's settings.
+    pub const fn settings(&self) -> &RaftSettings {
+        &self.settings
+    }
+
+    /// The member's term.
+    pub const fn term(&self) -> Term {
+        self.hard.term
+    }
+
+    /// The member's term and vote.
+    pub const fn hard_state(&self) -> HardState {
+        self.hard
+    }
+
+    /// The member's role.
+    pub const fn role(&self) -> RaftRole {
+        self.role
+    }
+
+    /// The leader, if known.
+    pub const fn leader(&self) -> Option<NodeId> {
+        self.leader
+    }
+
+    /// The member's commit index.
+    pub const fn commit(&self) -> Index {
+        self.commit
+    }
+
+    /// The entry that precedes the log.
+    pub const fn base(&self) -> Position {
+        self.log.base()
+    }
+
+    /// The last entry of the log.
+    pub const fn last(&self) -> Position {
+        self.log.last()
+    }
+
+    /// The runs of the log.
+    pub fn runs(&self) -> impl Iterator<Item = &Arc<Run>> {
+        self.log.runs()
+    }
+
+    /// Returns the term of the entry at `index`, or `None` if the log does not know it.
+    pub fn term_at(&self, index: Index) -> Option<Term> {
+        self.log.term_at(index)
+    }
+
+    /// The effective membership, which is the last one in the log.
+    pub fn membership(&self) -> &Arc<Membership> {
+        &self.membership_entry().1
+    }
+
+    /// The effective membership, with the index of the entry that set it.
+    pub fn membership_entry(&self) -> &(Index, Arc<Membership>) {
+        self.memberships.back().expect("the base's membership at least")
+    }
+
+    /// The latest snapshot.
+    pub fn snapshot(&self) -> Option<&Snapshot> {
+        self.snapshot.as_deref()
+    }
+
+    /// Whether this member leads and may serve reads alone under a lease, at the time of its latest input.
+    pub fn holds_lease(&self) -> bool {
+        self.lease_left().is_some()
+    }
+
+    /// How much longer a lease lets this member serve reads alone, at the time of its latest input.
+    pub fn lease_left(&self) -> Option<Duration> {
+        self.lease_end().filter(|end| self.now < *end).map(|end| end - self.now)
+    }
+
+    /// Until when this member may serve reads alone: a quorum's leases last until then, and everything that
+    /// earlier terms have acknowledged is committed here.
+    pub fn readable_until(&self) -> Option<Instant> {
+        self.lease_end().filter(|end| self.now < *end && self.commit >= self.term_start)
+    }
+
+    /// Returns the index up to which a peer's disk is known to hold this leader's log; 0 if nothing is known.
+    pub fn matched(&self, peer: NodeId) -> Index {
+        self.peer(peer).map_or(0, |peer| peer.matched)
+    }
+
+    /// Returns a summary of the member's state.
+    pub fn status(&self) -> RaftStatus {
+        RaftStatus {
+            id: self.id,
+            role: self.role,
+            term: self.hard.term,
+            vote: self.hard.vote,
+            leader: self.leader,
+            commit: self.commit,
+            base: self.log.base(),
+            last: self.log.last(),
+            membership: Arc::clone(self.membership()),
+        }
+    }
+}
+
+impl Protocol for Raft {
+    type Message = RaftMessage;
+    type Record = RaftRecord;
+    type Timer = RaftTimer;
+    type Event = RaftEvent;
+    type Request = RaftRequest;
+    type Answer = RaftAnswer;
+    type Error = RaftError;
+
+    fn start(&mut self, now: Instant, mut random: Random, records: Vec<RaftRecord>, out: &mut Outbox<Self>) {
+        self.now = now;
+        // An answer to a read of an earlier run may still be on its way. It must match no token of this run,
+        // because its index may be older than a write that has finished since.
+        self.forwarded_reads = FollowerReads::new(random.word(), mutant!(self, ReusedReadRound));
+        self.random = random;
+        if records.is_empty() {
+            // With another member's write-ahead log, this member would take over votes and acknowledgements that are
+            // not its own. The first record lets each later start refuse that.
+            out.persist(RaftRecord::Identity { cluster: self.settings.cluster, id: self.id });
+        }
+        for record in records {
+            if let Err(complaint) = self.recall(record) {
+                self.halted = Some(complaint);
+                out.notify(RaftEvent::Halted(complaint));
+                return;
+            }
+        }
+        // The write-ahead log does not hold the commit index: only the snapshot is known to be committed.
+        self.commit = self.snapshot.as_ref().map_or(self.log.base().index, |snapshot| snapshot.id.last.index);
+        self.last_applied = self.commit;
+        // A restored term is no change of role, so the first input reports none.
+        self.announced_role = (RaftRole::Follower, self.hard.term, None);
+        if let Some(snapshot) = &self.snapshot {
+            out.notify(RaftEvent::Restore(Arc::clone(snapshot)));
+        }
+        if !self.membership().is_empty() {
+            self.tell_membership(out);
+        }
+        self.wait_out_the_lease();
+        self.await_leader(out);
+    }
+
+    fn receive(&mut self, now: Instant, from: NodeId, message: RaftMessage, out: &mut Outbox<Self>) {
+        // `sensible` bounds terms and indexes, so the handlers may add to them without overflow.
+        if !self.begin_input(now) || !sensible(&message) {
+            return;
+        }
+        // A message from oneself is a promise that has come back: the records before it are durable.
+        if from == self.id {
+            self.receive_from_oneself(&message, out);
+        } else {
+            self.receive_from_peer(from, message, out);
+        }
+        self.end_input(out);
+    }
+
+    fn expire(&mut self, now: Instant, timer: RaftTimer, out: &mut Outbox<Self>) {
+        if !self.begin_input(now) || !self.rings(timer, out) {
+            return;
+        }
+        match timer {
+            RaftTimer::Election => self.election_expired(out),
+            RaftTimer::Heartbeat => self.send_heartbeats(out),
+            RaftTimer::Quorum => self.ask_for_quorum(out),
+            RaftTimer::Transfer => self.transfer_expired(out),
+            RaftTimer::Deadline => self.deadline_expired(out),
+        }
+        self.end_input(out);
+    }
+
+    fn request(&mut self, now: Instant, id: RequestId, request: RaftRequest, out: &mut Outbox<Self>) {
+        if !self.begin_input(now) {
+            out.answer(id, Err(RaftError::Halted(self.halted.unwrap_or_default())));
+            return;
+        }
+        match request {
+            RaftRequest::Bootstrap(membership) => self.bootstrap(id, membership, out),
+            RaftRequest::Propose { commands, deadline } => self.propose(id, commands, deadline, out),
+            RaftRequest::Read { lease, deadline } => self.read(id, lease, deadline, out),
+            RaftRequest::Change { changes, deadline } => self.request_change(id, &changes, deadline, out),
+            RaftRequest::Transfer { to } => self.request_transfer(id, to, out),
+            RaftRequest::Campaign => self.request_campaign(id, out),
+            RaftRequest::Snapshotted { last, length } => self.snapshotted(id, last, length, out),
+            RaftRequest::Chunk { snapshot, offset, to, data } => {
+                self.chunk_read(id, snapshot, offset, to, data, out);
+            }
+            RaftRequest::Written { snapshot, offset } => self.chunk_written(id, snapshot, offset, out),
+        }
+        self.end_input(out);
+    }
+
+    fn link(&mut self, now: Instant, peer: NodeId, link: PeerLink, out: &mut Outbox<Self>) {
+        if !self.begin_input(now) {
+            return;
+        }
+        match link {
+            PeerLink::Up => {
+                self.suspected.retain(|gone| *gone != peer);
+                self.peer_is_back(peer);
+            }
+            // Both are only hints. They may speed up an election, but never end a lease.
+            PeerLink::Down | PeerLink::Refused => self.suspect_peer(peer, out),
+        }
+        self.end_input(out);
+    }
+
+    fn heard(&mut self, now: Instant, peer: NodeId, out: &mut Outbox<Self>) {
+        if !self.begin_input(now) {
+            return;
+        }
+        // A large message may take longer than an election time-out. Meanwhile its parts count for
+        // check-quorum and postpone elections, but confirm no read and renew no lease.
+        if let Some(peer) = self.peer_mut(peer) {
+            peer.active = true;
+        } else if self.role == RaftRole::Follower && self.leader == Some(peer) {
+            self.hear_leader(out);
+        }
+        self.end_input(out);
+    }
+
+    fn may_pass(message: &RaftMessage) -> bool {
+        message.may_pass()
+    }
+
+    fn flush(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        if !self.begin_input(now) {
+            return;
+        }
+        if self.role == RaftRole::Leader {
+            self.lead(out);
+        } else {
+            self.follow(out);
+        }
+        // Last, because a leader advances its commit index in `lead`. One event covers the whole batch.
+        self.hand_over_committed(out);
+        self.end_input(out);
+    }
+}
+
+/// The state that a member must never take back: its term, its vote in that term, and the log that it may
+/// have acknowledged.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Promised {
+    /// The term and vote.
+    pub hard: HardState,
+    /// The last entry of the log.
+    pub last: Position,
+}
+
+impl PartialOrd for Promised {
+    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
+        use std::cmp::Ordering::{Equal, Greater, Less};
+        let hard = match self.hard.term.cmp(&other.hard.term) {
+            Equal => match (self.hard.vote, other.hard.vote) {
+                (one, two) if one == two => Equal,
+                (Some(_), None) => Greater,
+                (None, Some(_)) => Less,
+                _ => return None,
+            },
+            unequal => unequal,
+        };
+        match (hard, self.last.cmp(&other.last)) {
+            // Each has promised something that the other has not.
+            (Less, Greater) | (Greater, Less) => None,
+            (hard, last) => Some(hard.then(last)),
+        }
+    }
+}
+
+impl Promises for Raft {
+    type Promised = Promised;
+
+    fn promised(&self) -> Promised {
+        Promised { hard: self.hard, last: self.log.last() }
+    }
+}
+
+/// Returns whether a correct member could send this message. All other messages are ignored.
+fn sensible(message: &RaftMessage) -> bool {
+    let position = |position: &Position| position.term < INDEX_LIMIT && position.index < INDEX_LIMIT;
+    let snapshot = |id: &SnapshotId| position(&id.last) && id.last.index > 0;
+    message.term() < INDEX_LIMIT
+        && match message {
+            RaftMessage::RequestPreVote { term, last } | RaftMessage::RequestVote { term, last, .. } => {
+                // A candidate has no entry of the term that it wants to lead.
+                position(last) && last.term < *term
+            }
+            RaftMessage::Append { term, previous, commit, entries, .. } => {
+                position(previous)
+                    && previous.term <= *term
+                    && *commit < INDEX_LIMIT
+                    && entries.well_formed()
+                    // The log relies on these conditions: its indexes have no gap, and its terms never
+                    // decrease.
+                    && entries.first().is_none_or(|first| first == previous.index + 1)
+                    && entries.last().is_none_or(|last| position(&last) && last.term <= *term)
+                    && entries.runs().first().is_none_or(|run| run.term >= previous.term)
+            }
+            RaftMessage::Appended { matched: index, .. }
+            | RaftMessage::Stored { last: index, .. }
+            | RaftMessage::Read { index, .. } => *index < INDEX_LIMIT,
+            RaftMessage::Rejected { previous, hint, .. } => *previous < INDEX_LIMIT && position(hint),
+            RaftMessage::Install { term, snapshot: part, offset, data, .. } => {
+                snapshot(&part.id)
+                    && part.id.last.term <= *term
+                    && part.membership.0 <= part.id.last.index
+                    && part.length < INDEX_LIMIT
+                    && *offset <= part.length
+                    // The condition before keeps this subtraction from overflowing.
+                    && data.len() as u64 <= part.length - offset
+            }
+            RaftMessage::Installed { snapshot: id, offset, .. } => snapshot(id) && *offset < INDEX_LIMIT,
+            RaftMessage::PreVote { .. }
+            | RaftMessage::Vote { .. }
+            | RaftMessage::HeartbeatResponse { .. }
+            | RaftMessage::TimeoutNow { .. }
+            | RaftMessage::RequestRead { .. }
+            | RaftMessage::Superseded { .. } => true,
+        }
+}
+
+impl Raft {
+    /// Takes over the time of an input. Returns whether the machine still runs, that is, has not halted.
+    #[inline]
+    fn begin_input(&mut self, now: Instant) -> bool {
+        // Time never goes back here, whatever the driver passes in: a lease that has run out must stay so.
+        self.now = self.now.max(now);
+        self.halted.is_none()
+    }
+
+    /// Ends each input: persists a changed term or vote, and tells the application of a changed role, term or
+    /// leader.
+    #[inline]
+    fn end_input(&mut self, out: &mut Outbox<Self>) {
+        self.persist_hard_state(out);
+        // Compared once for each input, so that the application never sees a state that lasted only within
+        // it.
+        let role = (self.role, self.hard.term, self.leader);
+        if role != self.announced_role {
+            self.announced_role = role;
+            out.notify(RaftEvent::Role { role: role.0, term: role.1, leader: role.2 });
+            self.tell_of_handover(out);
+        }
+    }
+
+    /// Persists a changed term and vote as one record. Must come before any message that relies on them.
+    #[inline]
+    pub(super) fn persist_hard_state(&mut self, out: &mut Outbox<Self>) {
+        if std::mem::take(&mut self.hard_changed) {
+            out.persist(RaftRecord::HardState(self.hard));
+        }
+    }
+
+    pub(super) fn vote_for(&mut self, candidate: NodeId) {
+        if self.hard.vote != Some(candidate) {
+            self.hard.vote = Some(candidate);
+            self.hard_changed = true;
+        }
+    }
+
+    /// Enters a new term, in which this member has not voted yet.
+    pub(super) fn open_term(&mut self, term: Term) {
+        self.hard = HardState { term, vote: None };
+        self.hard_changed = true;
+        // The acknowledgement was about the log of the earlier leader. The next leader's log may differ.
+        self.acknowledge = None;
+    }
+
+    /// Follows `leader` (`None`: not known yet) in `term`, which is at least the current term (thesis §3.3).
+    pub(super) fn become_follower(&mut self, term: Term, leader: Option<NodeId>, out: &mut Outbox<Self>) {
+        let deposed = self.role == RaftRole::Leader && term > self.hard.term && leader.is_none();
+        // A member that this leader told to campaign needs time: its disk and those of its voters may be
+        // slow.
+        let hands_over = self.transfer.is_some_and(|transfer| transfer.sent_timeout_now);
+        if self.role == RaftRole::Leader {
+            self.step_down(out);
+        }
+        if term > self.hard.term {
+            self.open_term(term);
+        }
+        if self.leader != leader {
+            self.forwarded_reads.forward_again(&mut self.local_reads);
+        }
+        // A candidate without votes must not postpone the election timers of members that could win.
+        let waits = self.role == RaftRole::Follower && leader.is_none();
+        self.role = RaftRole::Follower;
+        self.leader = leader;
+        self.votes.clear();
+        if deposed && !hands_over && self.settings.pre_vote {
+            self.seek_office_again(out);
+        } else if deposed || !waits {
+            self.await_leader(out);
+        }
+    }
+
+    fn receive_from_oneself(&mut self, message: &RaftMessage, out: &mut Outbox<Self>) {
+        match message {
+            // The entries that the disk confirms for an earlier term may have been overwritten since.
+            RaftMessage::Stored { term, last } if *term == self.hard.term => self.own_disk_has(*last),
+            RaftMessage::Superseded { snapshot, .. } => out.notify(RaftEvent::Discard(*snapshot)),
+            RaftMessage::Vote { term, granted: true } if *term == self.hard.term => {
+                self.count_vote(self.id, true, out);
+                self.wait_for_slow_disks(out);
+            }
+            _ => {}
+        }
+    }
+
+    #[expect(clippy::collapsible_match, reason = "a guard that acts would hide that it does")]
+    fn receive_from_peer(&mut self, from: NodeId, message: RaftMessage, out: &mut Outbox<Self>) {
+        if !self.suspected.is_empty() {
+            self.suspected.retain(|gone| *gone != from);
+        }
+        match message {
+            RaftMessage::RequestPreVote { term, last } => self.asked_for_pre_vote(from, term, last, out),
+            RaftMessage::PreVote { term, granted } => self.pre_vote_answered(from, term, granted, out),
+            RaftMessage::RequestVote { term, last, transfer } => {
+                self.asked_for_vote(from, term, last, transfer, out);
+            }
+            RaftMessage::Vote { term, granted } => self.vote_answered(from, term, granted, out),
+            RaftMessage::Append { term, previous, commit, matched, joined, beat, entries } => {
+                // Entries and snapshots are taken only from the leader of the current term (§3.3).
+                if self.accepts_leader(from, term, beat, out) {
+                    self.append(from, previous, commit, matched, joined, beat, entries, out);
+                }
+            }
+            RaftMessage::Install { term, snapshot, offset, data, joined } => {
+                if self.accepts_leader(from, term, None, out) {
+                    self.install(snapshot, offset, data, joined, out);
+                }
+            }
+            // Members answer a leader of an earlier term with this message, so that is how it learns of its
+            // end.
+            RaftMessage::HeartbeatResponse { term, .. } if term > self.hard.term => {
+                self.become_follower(term, None, out);
+            }
+            RaftMessage::TimeoutNow { term, round } if term == self.hard.term => {
+                self.told_to_campaign(from, round, out);
+            }
+            // The term does not matter: a quorum confirmed the sender as leader after these reads had begun.
+            RaftMessage::Read { token, index, .. } => self.forwarded_read_answered(token, index, out),
+            // An answer from an earlier term says nothing about this term's log, even if this member led
+            // both.
+            answer if self.role == RaftRole::Leader && answer.term() == self.hard.term => {
+                self.answered(from, &answer, out);
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles a peer's answer to a message of this leader.
+    fn answered(&mut self, from: NodeId, answer: &RaftMessage, out: &mut Outbox<Self>) {
+        match *answer {
+            RaftMessage::Appended { matched, joined, .. } => self.peer_stored(from, matched, joined, out),
+            RaftMessage::Rejected { previous, hint, joined, beat, .. } => {
+                // A member that rejects entries still follows, so its answer counts for check-quorum and for
+                // reads. It has granted no lease.
+                self.peer_heard(from, beat, false);
+                self.peer_rejected(from, previous, hint, joined);
+            }
+            RaftMessage::HeartbeatResponse { beat, lease, .. } => self.peer_heard(from, Some(beat), lease),
+            RaftMessage::Installed { snapshot, offset, joined, .. } => {
+                self.peer_installed(from, snapshot, offset, joined, out);
+            }
+            RaftMessage::RequestRead { token, .. } => self.peer_reads(from, token),
+            _ => {}
+        }
+    }
+
+    /// Restores the state from one record of the write-ahead log.
+    fn recall(&mut self, record: RaftRecord) -> Result<(), &'static str> {
+        match record {
+            RaftRecord::Identity { cluster, id } => self.recall_identity(cluster, id),
+            RaftRecord::HardState(hard) => {
+                self.hard = hard;
+                Ok(())
+            }
+            RaftRecord::Append(entries) => self.recall_entries(entries),
+            RaftRecord::Checkpoint(checkpoint) => {
+                let Checkpoint { cluster, id, hard, snapshot, base, membership, entries } = *checkpoint;
+                self.recall_identity(cluster, id)?;
+                self.hard = hard;
+                self.snapshot = snapshot.map(Arc::new);
+                // A checkpoint replaces all records before it, so nothing that they restored is kept.
+                self.log = Log::after(base);
+                self.memberships = VecDeque::from([membership]);
+                self.recall_entries(entries)
+            }
+        }
+    }
+
+    const fn recall_identity(&self, cluster: u64, id: NodeId) -> Result<(), &'static str> {
+        if cluster != self.settings.cluster {
+            return Err("the write-ahead log is another cluster's");
+        }
+        if id.0 == self.id.0 { Ok(()) } else { Err("the write-ahead log is another member's") }
+    }
+
+    fn recall_entries(&mut self, entries: Entries) -> Result<(), &'static str> {
+        let Some(first) = entries.first() else { return Ok(()) };
+        if !entries.well_formed() || first <= self.log.base().index || first > self.log.last().index + 1 {
+            return Err("the write-ahead log has a gap");
+        }
+        // The write-ahead log has no record for a truncation: an append replaces all entries from its first index on.
+        self.truncate(first);
+        for run in entries {
+            self.note_membership(&run);
+            self.log.append(run);
+        }
+        Ok(())
+    }
+
+    /// Removes the entry at `from` and all after it, with the memberships among them. Returns whether a
+    /// membership was removed.
+    pub(super) fn truncate(&mut self, from: Index) -> bool {
+        if from <= self.log.last().index {
+            self.log.truncate(from);
+        }
+        let before = self.memberships.len();
+        // A membership takes effect before it is committed, so the one before it returns if its entry is
+        // overwritten (§4.1). The first one belongs to the base, and is committed.
+        while self.memberships.len() > 1 && self.membership_entry().0 >= from {
+            self.memberships.pop_back();
+        }
+        before != self.memberships.len()
+    }
+
+    /// Notes the membership of a run, which takes effect as soon as it is in the log (thesis §4.1). Returns
+    /// whether the run sets one.
+    pub(super) fn note_membership(&mut self, run: &Run) -> bool {
+        if let RunPayload::Membership(membership) = &run.payload {
+            self.memberships.push_back((run.first, Arc::clone(membership)));
+            return true;
+        }
+        false
+    }
+
+    pub(super) fn tell_membership(&self, out: &mut Outbox<Self>) {
+        let (index, membership) = self.membership_entry().clone();
+        out.notify(RaftEvent::Membership(index, membership));
+    }
+
+    fn bootstrap(&mut self, id: RequestId, membership: Membership, out: &mut Outbox<Self>) {
+        // The log is empty. It begins at 0 or, after a restore, behind a snapshot that all initial members have.
+        let base = self.log.base();
+        let fresh = self.hard.term == base.term && self.log.last() == base && self.membership().is_empty();
+        let sensible =
+            !membership.is_joint() && membership.weight_max() > 0 && membership.len() <= MEMBERS_MAX;
+        // A member that has seen a term or an entry belongs to a cluster, and would found a second one.
+        if !fresh || !sensible {
+            out.answer(id, Err(RaftError::Bootstrapped));
+            return;
+        }
+        // The entry has the term before any election, so that all members with the same initial membership
+        // start with the same log.
+        let payload = RunPayload::Membership(Arc::new(membership));
+        let run = Arc::new(Run { term: base.term, first: base.index + 1, payload });
+        self.note_membership(&run);
+        self.log.append(Arc::clone(&run));
+        out.persist(RaftRecord::Append(Entries::one(run)));
+        self.tell_membership(out);
+        out.answer(id, Ok(RaftAnswer::Done));
+        self.campaign_after(self.now, out);
+    }
+
+    /// Hands newly committed entries to the application, and asks for a snapshot when the log has grown long.
+    fn hand_over_committed(&mut self, out: &mut Outbox<Self>) {
+        if self.commit > self.last_applied {
+            let through = self.commit.min(self.log.last().index);
+            let entries = self.log.entries(self.last_applied + 1, through, usize::MAX);
+            let bytes = entries.bytes();
+            self.handed_bytes += bytes;
+            // Only a leader counts these bytes, and only those of its own term, so the count may be smaller.
+            self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(bytes);
+            self.last_applied = through;
+            out.notify(RaftEvent::Committed(entries));
+            // After the event, so that the application hears of an entry before it hears that its proposal
+            // succeeded.
+            self.answer_decided(out);
+        }
+        let commit = self.commit;
+        // A snapshot is of no use once appends have brought all that it covers.
+        self.give_up_installing(|arriving| arriving.last.index <= commit, out);
+        self.ask_for_snapshot(out);
+        // After the request for a snapshot, which holds back the entries that its checkpoint will need.
+        self.release_applied();
+    }
+
+    /// Returns a limit of the log, which grows with the last snapshot; see [`RaftSettings::snapshot_log_bytes`].
+    pub(super) fn scaled(&self, limit: usize) -> usize {
+        let length = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.length);
+        let usual = self.settings.snapshot_log_bytes as u64;
+        if length <= usual {
+            return limit; // nearly always, and the division below is slow
+        }
+        usize::try_from(limit as u128 * u128::from(length) / u128::from(usual)).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the greatest size of the log in memory, in bytes. It grows no further than half of what a record of the
+    /// write-ahead log may have, because the checkpoint after a snapshot contains all entries that came meanwhile.
+    pub(super) fn log_bytes_max(&self) -> usize {
+        let limit = self.settings.log_bytes_max;
+        limit.max(self.scaled(limit).min(GIBIBYTE / 2))
+    }
+
+    fn ask_for_snapshot(&mut self, out: &mut Outbox<Self>) {
+        let snapshotted = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.id.last.index);
+        let settings = &self.settings;
+        let due = self.snapshot_needed
+            || self.handed_bytes >= self.scaled(settings.snapshot_log_bytes)
+            || self.last_applied - snapshotted >= self.scaled(settings.snapshot_log_entries as usize) as u64;
+        // An application cannot report that a snapshot failed, so the request is repeated after a while.
+        let asked = self.snapshot_asked.is_some_and(|(asked, _)| self.now < asked + SNAPSHOT_TIMEOUT);
+        if due && !asked {
+            // The answer to the first request may still come, and needs the log from that index on.
+            let first = self.snapshot_asked.map_or(self.last_applied, |(_, first)| first);
+            self.snapshot_asked = Some((self.now, first));
+            out.notify(RaftEvent::MakeSnapshot);
+        }
+    }
+
+    /// Counts the handed-over bytes anew, because a snapshot now covers the log through `last`.
+    pub(super) fn snapshot_made(&mut self, last: Index) {
+        (self.snapshot_asked, self.snapshot_needed) = (None, false);
+        // Not 0: the application has gone on applying entries while it wrote the snapshot.
+        self.handed_bytes = self.log.entries(last + 1, self.last_applied, usize::MAX).bytes();
+    }
+
+    /// Lets `timer` fire at `at`. An alarm that rings earlier stays as it is and is postponed when it rings,
+    /// because a follower's election timer moves with each append.
+    #[inline]
+    pub(super) fn set(&mut self, timer: RaftTimer, at: Instant, out: &mut Outbox<Self>) {
+        let slot = timer as usize;
+        self.due[slot] = at;
+        if at < self.alarm[slot] {
+            self.alarm[slot] = at;
+            out.set(timer, at);
+        }
+    }
+
+    /// Stops `timer`. The driver's alarm may still ring, and is then ignored.
+    pub(super) const fn unset(&mut self, timer: RaftTimer) {
+        self.due[timer as usize] = Instant::NEVER;
+    }
+
+    pub(super) const fn due(&self, timer: RaftTimer) -> Instant {
+        self.due[timer as usize]
+    }
+
+    /// Returns whether `timer` is due. If its alarm rings too early, sets the alarm again.
+    fn rings(&mut self, timer: RaftTimer, out: &mut Outbox<Self>) -> bool {
+        let slot = timer as usize;
+        // A driver may deliver an alarm that was replaced or has rung already. That must have no effect.
+        if self.now < self.alarm[slot] || self.alarm[slot] == Instant::NEVER {
+            return false;
+        }
+        self.alarm[slot] = Instant::NEVER;
+        let due = self.due[slot];
+        // The timer was postponed or stopped after its alarm was set. A stopped timer gets no new alarm.
+        if due > self.now {
+            self.set(timer, due, out);
+            return false;
+        }
+        self.due[slot] = Instant::NEVER;
+        true
+    }
+
+    /// Lets the deadline timer fire no later than `deadline`.
+    pub(super) fn await_deadline(&mut self, deadline: Instant, out: &mut Outbox<Self>) {
+        if deadline < self.due(RaftTimer::Deadline) {
+            self.set(RaftTimer::Deadline, deadline, out);
+        }
+    }
+
+    /// Answers all requests whose deadline has passed.
+    fn deadline_expired(&mut self, out: &mut Outbox<Self>) {
+        let now = self.now;
+        let mut next = Instant::NEVER;
+        let why_late = self.timeout_error();
+        // Answers a request whose deadline has passed; returns whether to keep the request.
+        let mut keep = |id: RequestId, deadline: Instant, error: &RaftError| {
+            if deadline <= now {
+                out.push(Effect::Answer(id, Err(error.clone())));
+                return false;
+            }
+            next = next.min(deadline);
+            true
+        };
+        // `TimedOut` promises that the request had no effect. That holds only for proposals that are not in
+        // the log yet: the others may still be committed.
+        self.proposal_batch.retain(|(id, _, deadline)| keep(*id, *deadline, &RaftError::TimedOut));
+        self.pending.retain(|waiting| keep(waiting.id, waiting.deadline, &RaftError::Unknown));
+        self.earlier_proposals.retain(|waiting| keep(waiting.id, waiting.deadline, &RaftError::Unknown));
+        if self.change.is_some_and(|(id, deadline)| !keep(id, deadline, &why_late)) {
+            self.change = None;
+            self.deferred_changes.clear();
+        }
+        let mut keep_read = |read: &LocalRead| keep(read.id, read.deadline, &RaftError::TimedOut);
+        // The reads of followers have no deadline here: each follower times its own reads.
+        self.reads.retain(|read| read.local().as_ref().is_none_or(&mut keep_read));
+        self.local_reads.retain(&mut keep_read);
+        self.forwarded_reads.retain(keep_read);
+        self.gathered_bytes = self.proposal_batch.iter().map(|(_, commands, _)| commands.bytes().len()).sum();
+        self.await_deadline(next, out);
+    }
+
+    /// The number of pending requests.
+    pub(super) fn waiting(&self) -> usize {
+        self.proposal_batch.len()
+            + self.pending.len()
+            + self.earlier_proposals.len()
+            + self.reads.len()
+            + self.local_reads.len()
+            + self.forwarded_reads.len()
+    }
+
+    pub(super) const fn not_leader(&self) -> RaftError {
+        RaftError::NotLeader { term: self.hard.term, leader: self.leader }
+    }
+
+    /// Refuses proposals, changes and transfers unless this member leads and is not handing over.
+    #[inline]
+    pub(super) fn check_leadership(&self) -> Result<(), RaftError> {
+        if self.role != RaftRole::Leader {
+            return Err(self.not_leader());
+        }
+        self.transfer.map_or(Ok(()), |transfer| Err(RaftError::Transferring { to: transfer.to }))
+    }
+}

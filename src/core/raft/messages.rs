@@ -1,0 +1,703 @@
+//! The messages, write-ahead log records, events, requests, answers and errors of a Raft member.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coterie_macros::{Dataclass, Line, Wire};
+
+use super::{CommandBatch, Entries, Index, InvalidChange, Membership, MembershipChange, Position, Term};
+use crate::base::id::NodeId;
+use crate::base::time::Instant;
+
+/// The number of a leader's round of heartbeats. A read is confirmed once a quorum has answered a round that
+/// began after the read arrived (thesis §6.4). Rounds of one term never repeat.
+pub type Round = u64;
+
+/// The number that a follower gives to the reads that it forwards in one message. The first number after a
+/// start is random, so that an answer to an earlier run of the member matches nothing.
+pub type ReadToken = u64;
+
+/// A leader's heartbeat, carried by an append: asks whether the receiver still follows (§6.4).
+///
+/// ```pycon
+/// >>> print(Heartbeat(round=7, sent=0.05))
+/// 7@50ms
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire, Dataclass)]
+#[python(module = "coterie.raft.messages", formerly = "Beat")]
+pub struct Heartbeat {
+    /// The leader's round of heartbeats to which this heartbeat belongs.
+    pub round: Round,
+    /// The time on the leader's clock when the heartbeat was sent, returned in the response. A lease counts
+    /// from this time.
+    pub sent: Instant,
+}
+
+/// A message from one member of a Raft group to another, or to itself.
+///
+/// As text, each message has the one-line form that traces and the conversations in `tests/raft-scenarios` show.
+///
+/// ```pycon
+/// >>> from coterie.raft import Position, messages
+/// >>> print(messages.RequestVote(term=2, last=Position(1, 3)))
+/// RequestVote term=2 last=1/3
+/// ```
+#[derive(Clone, Debug, PartialEq, Hash, Wire, Dataclass, Line)]
+#[python(module = "coterie.raft.messages", name = "Message")]
+pub enum RaftMessage {
+    /// Asks whether the receiver would vote for the candidate in `term` (thesis §9.6).
+    ///
+    /// The receiver's term and vote stay unchanged.
+    #[tag(1)]
+    RequestPreVote {
+        /// The term that the candidate would open.
+        term: Term,
+        /// The last entry of the candidate's log.
+        last: Position,
+    },
+    /// The answer to [`RaftMessage::RequestPreVote`].
+    #[tag(2)]
+    PreVote {
+        /// The term asked about if the vote is granted, else the term of the answering member.
+        term: Term,
+        /// Whether the vote would be granted.
+        #[line(otherwise = "refused")]
+        granted: bool,
+    },
+    /// Asks for the receiver's vote in `term` (§3.4). Sent once the candidate's vote for itself is durable.
+    #[tag(3)]
+    RequestVote {
+        /// The term that the candidate has opened.
+        term: Term,
+        /// The last entry of the candidate's log.
+        last: Position,
+        /// Set if the leader asked the candidate to campaign (§3.10): the leader's term, and the last round
+        /// of heartbeats whose leases that leader no longer counts. Lets the receiver vote although it hears
+        /// a leader or has granted a lease in that round or earlier.
+        transfer: Option<(Term, Round)>,
+    },
+    /// The answer to [`RaftMessage::RequestVote`]. A granted vote is sent once its record is durable.
+    #[tag(4)]
+    Vote {
+        /// The term of the answering member.
+        term: Term,
+        /// Whether the vote is given.
+        #[line(otherwise = "refused")]
+        granted: bool,
+    },
+    /// Replicates the entries that follow `previous`. Without entries, tells that the leader is alive (§3.5).
+    #[tag(5)]
+    Append {
+        /// The leader's term.
+        term: Term,
+        /// The entry that precedes `entries` in the log.
+        previous: Position,
+        /// The leader's commit index; 0 if the follower needs a snapshot first.
+        commit: Index,
+        /// The index up to which the leader knows the follower's stored log to match its own. In an append that names
+        /// no entry, the greatest index that the follower has ever acknowledged to this leader.
+        #[line(usual)]
+        matched: Index,
+        /// The index of the membership entry at which the leader began to track the follower. The leader
+        /// ignores answers that belong to an earlier membership of the follower.
+        #[line(usual)]
+        joined: Index,
+        /// A heartbeat, which the follower answers at once.
+        beat: Option<Heartbeat>,
+        /// The entries.
+        #[line(bare)]
+        entries: Entries,
+    },
+    /// Acknowledges that the follower's disk holds the leader's log up to `matched`.
+    #[tag(6)]
+    Appended {
+        /// The leader's term.
+        term: Term,
+        /// The last index up to which the follower's stored log equals the leader's.
+        matched: Index,
+        /// The `joined` index that the leader sent. The leader ignores answers that belong to an earlier
+        /// membership of the follower.
+        #[line(usual)]
+        joined: Index,
+    },
+    /// Rejects an append: the entry `previous` is missing or differs (§5.3 of the Raft paper).
+    #[tag(7)]
+    Rejected {
+        /// The leader's term.
+        term: Term,
+        /// The index of the append's `previous` entry.
+        previous: Index,
+        /// The last entry where the logs may agree: no entry between `hint` and `previous` can match.
+        hint: Position,
+        /// The `joined` index that the leader sent. The leader ignores answers that belong to an earlier
+        /// membership of the follower.
+        #[line(usual)]
+        joined: Index,
+        /// The heartbeat that the rejected append carried, if any.
+        beat: Option<Heartbeat>,
+    },
+    /// The answer to a heartbeat: the sender still follows the leader, or knows a later term.
+    #[tag(8)]
+    #[python(formerly = "Heard")]
+    HeartbeatResponse {
+        /// The leader's term; if the sender knows a later term, that term.
+        term: Term,
+        /// The heartbeat that is answered.
+        beat: Heartbeat,
+        /// Whether the sender also promises to vote for nobody until the lease has run out.
+        lease: bool,
+    },
+    /// Sends part of a snapshot to a follower that needs entries which the log no longer holds (§5).
+    #[tag(9)]
+    Install {
+        /// The leader's term.
+        term: Term,
+        /// The snapshot's name, size and membership.
+        #[line(bare)]
+        snapshot: Arc<Snapshot>,
+        /// The position of `data` in the snapshot, in bytes.
+        offset: u64,
+        /// The bytes of this part.
+        data: Bytes,
+        /// The index of the membership entry at which the leader began to track the follower. The leader
+        /// ignores answers that belong to an earlier membership of the follower.
+        #[line(usual)]
+        joined: Index,
+    },
+    /// Acknowledges that the follower has stored the snapshot up to `offset`.
+    #[tag(10)]
+    Installed {
+        /// The leader's term.
+        term: Term,
+        /// The snapshot's name.
+        #[line(bare)]
+        snapshot: SnapshotId,
+        /// How many bytes of the snapshot the follower has stored, counted from the start.
+        offset: u64,
+        /// The `joined` index that the leader sent. The leader ignores answers that belong to an earlier
+        /// membership of the follower.
+        #[line(usual)]
+        joined: Index,
+    },
+    /// Tells the target of a leadership transfer to campaign at once (§3.10).
+    #[tag(11)]
+    TimeoutNow {
+        /// The leader's term.
+        term: Term,
+        /// The last round of heartbeats whose leases the leader no longer counts.
+        #[line(usual)]
+        round: Round,
+    },
+    /// Asks which index the follower must have applied before its pending reads can be served (§6.4).
+    #[tag(12)]
+    RequestRead {
+        /// The term in which the sender follows the leader.
+        term: Term,
+        /// The follower's number for these reads.
+        #[line(hidden)]
+        token: ReadToken,
+    },
+    /// The answer to [`RaftMessage::RequestRead`].
+    ///
+    /// Sent once a quorum has confirmed that the leader still led when it received the request.
+    #[tag(13)]
+    Read {
+        /// The leader's term.
+        term: Term,
+        /// The follower's number for these reads.
+        #[line(hidden)]
+        token: ReadToken,
+        /// The index that the follower must have applied before it serves the reads.
+        index: Index,
+    },
+    /// A member's message to itself: its own disk holds the log up to `last`.
+    #[tag(14)]
+    Stored {
+        /// The leader's term when the entries were appended.
+        term: Term,
+        /// The index of the last stored entry.
+        last: Index,
+    },
+    /// A member's message to itself: the checkpoint that replaces this snapshot is durable.
+    #[tag(15)]
+    Superseded {
+        /// The member's term when the snapshot was replaced.
+        term: Term,
+        /// The snapshot's name.
+        snapshot: SnapshotId,
+    },
+}
+
+impl RaftMessage {
+    /// Whether the message may arrive before larger messages that were sent earlier. Entries and parts of snapshots
+    /// keep their order, because a gap would look like a loss.
+    pub const fn may_pass(&self) -> bool {
+        match self {
+            // Such an append names no earlier entry, so it cannot find a gap.
+            Self::Append { previous, .. } => previous.index == 0,
+            Self::Install { .. } => false,
+            _ => true,
+        }
+    }
+
+    /// Returns the term that the message carries.
+    pub const fn term(&self) -> Term {
+        match self {
+            Self::RequestPreVote { term, .. }
+            | Self::PreVote { term, .. }
+            | Self::RequestVote { term, .. }
+            | Self::Vote { term, .. }
+            | Self::Append { term, .. }
+            | Self::Appended { term, .. }
+            | Self::Rejected { term, .. }
+            | Self::HeartbeatResponse { term, .. }
+            | Self::Install { term, .. }
+            | Self::Installed { term, .. }
+            | Self::TimeoutNow { term, .. }
+            | Self::RequestRead { term, .. }
+            | Self::Read { term, .. }
+            | Self::Stored { term, .. }
+            | Self::Superseded { term, .. } => *term,
+        }
+    }
+}
+
+/// A record in the write-ahead log of a Raft member.
+///
+/// ```pycon
+/// >>> from coterie.raft import records
+/// >>> print(records.HardState(term=2, vote=1))
+/// HardState term=2 vote=1
+/// ```
+#[derive(Clone, Debug, PartialEq, Hash, Wire, Dataclass, Line)]
+#[python(module = "coterie.raft.records", name = "Record")]
+pub enum RaftRecord {
+    /// The first record of a write-ahead log: which member of which cluster the write-ahead log belongs to.
+    #[tag(1)]
+    Identity {
+        /// The cluster's id.
+        cluster: u64,
+        /// The member's id.
+        id: NodeId,
+    },
+    /// A member's term and vote, in one record so that no crash can separate them (hashicorp/raft#661).
+    #[tag(2)]
+    #[python(itself)]
+    HardState(HardState),
+    /// Appends entries, which replace the log from the first entry's index on.
+    #[tag(3)]
+    Append(
+        /// The entries.
+        #[python(name = "entries")]
+        Entries,
+    ),
+    /// Replaces all earlier records.
+    #[tag(4)]
+    #[python(itself)]
+    Checkpoint(Box<Checkpoint>),
+}
+
+/// A member's term and vote, in one record so that no crash can separate them.
+///
+/// ```pycon
+/// >>> print(HardState(term=2))
+/// HardState term=2
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Wire, Dataclass, Line)]
+#[python(module = "coterie.raft.records")]
+pub struct HardState {
+    /// The latest term seen.
+    pub term: Term,
+    /// The member that got the vote in `term`, if any.
+    pub vote: Option<NodeId>,
+}
+
+/// A record that replaces all earlier records of the write-ahead log.
+///
+/// ```pycon
+/// >>> print(Checkpoint(0, 1, HardState(2), None, Position(0, 0), (0, Membership.of([1, 2]))))
+/// Checkpoint cluster=0 id=1 term=2 base=0/0 membership=0:{1 2}
+/// ```
+#[derive(Clone, Debug, PartialEq, Hash, Wire, Dataclass, Line)]
+#[python(module = "coterie.raft.records")]
+pub struct Checkpoint {
+    /// The cluster's id.
+    pub cluster: u64,
+    /// The member's id.
+    pub id: NodeId,
+    /// Term and vote.
+    #[line(bare)]
+    pub hard: HardState,
+    /// The latest snapshot of the state; `None` while the log still holds everything.
+    pub snapshot: Option<Snapshot>,
+    /// The entry that precedes the retained log.
+    pub base: Position,
+    /// The index of the entry that set the membership at `base` (0: none did), and that membership.
+    pub membership: (Index, Arc<Membership>),
+    /// The retained entries of the log.
+    #[line(bare)]
+    pub entries: Entries,
+}
+
+/// The name of a snapshot: the last entry that the snapshot covers, and the member that made it (the bytes of
+/// two members' snapshots may differ).
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Wire, Dataclass)]
+#[python(module = "coterie.raft.log")]
+pub struct SnapshotId {
+    /// The last entry that the snapshot covers.
+    pub last: Position,
+    /// The member that made the snapshot.
+    pub by: NodeId,
+}
+
+impl fmt::Debug for SnapshotId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}@{}", self.last, self.by)
+    }
+}
+
+/// The description of a snapshot, whose bytes the application keeps.
+#[derive(Clone, Debug, PartialEq, Hash, Wire, Dataclass)]
+#[python(module = "coterie.raft.log")]
+pub struct Snapshot {
+    /// The snapshot's name.
+    pub id: SnapshotId,
+    /// The index of the entry that set the membership at the snapshot's last entry, and that membership.
+    pub membership: (Index, Arc<Membership>),
+    /// The snapshot's size, in bytes.
+    pub length: u64,
+}
+
+/// The timers of a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Line)]
+pub enum RaftTimer {
+    /// Fires when a follower has not heard from a leader and campaigns, or when a candidate asks for votes
+    /// again.
+    Election,
+    /// Fires when a leader's next heartbeat is due.
+    Heartbeat,
+    /// Fires when a leader checks whether a quorum has answered lately (check-quorum, §6.2).
+    Quorum,
+    /// Fires when a leadership transfer has taken too long.
+    Transfer,
+    /// Fires at the earliest deadline of a pending request.
+    Deadline,
+}
+
+/// The role of a member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Wire, Line)]
+pub enum RaftRole {
+    /// Accepts the leader's entries.
+    #[default]
+    #[tag(1)]
+    Follower,
+    /// Asks whether a quorum would vote for this member.
+    #[tag(2)]
+    PreCandidate,
+    /// Has opened a term and asks for votes.
+    #[tag(3)]
+    Candidate,
+    /// Leads the term.
+    #[tag(4)]
+    Leader,
+}
+
+/// An event that a Raft member reports to its application.
+///
+/// ```pycon
+/// >>> from coterie.raft import events
+/// >>> print(events.Role("Leader", term=2, leader=1))
+/// Role Leader term=2 leader=1
+/// ```
+#[derive(Clone, Debug, PartialEq, Hash, Dataclass, Line)]
+#[python(module = "coterie.raft.events", name = "Event")]
+pub enum RaftEvent {
+    /// At a start: load this snapshot as the state. The entries after the snapshot follow.
+    Restore(
+        /// The snapshot.
+        #[python(name = "snapshot")]
+        Arc<Snapshot>,
+    ),
+    /// These entries are committed: apply them in order. Successive events leave no gap between entries.
+    Committed(
+        /// The entries.
+        #[python(name = "entries")]
+        Entries,
+    ),
+    /// The role, the term or the known leader has changed.
+    Role {
+        /// The role.
+        #[line(bare)]
+        role: RaftRole,
+        /// The term.
+        term: Term,
+        /// The leader of `term`, if known.
+        leader: Option<NodeId>,
+    },
+    /// A new membership is in effect, although its entry may not be committed yet.
+    Membership(
+        /// The index of the entry that set the membership.
+        #[python(name = "index")]
+        Index,
+        /// The effective membership.
+        #[python(name = "membership")]
+        Arc<Membership>,
+    ),
+    /// The log has grown long: make a snapshot of the applied state, then send [`RaftRequest::Snapshotted`].
+    MakeSnapshot,
+    /// A follower needs part of a snapshot: read the bytes, then send [`RaftRequest::Chunk`].
+    Read {
+        /// The snapshot's name.
+        #[line(bare)]
+        snapshot: SnapshotId,
+        /// The offset of the first byte.
+        offset: u64,
+        /// The number of bytes.
+        length: u64,
+        /// The follower that needs the bytes.
+        to: NodeId,
+    },
+    /// Store this part of an arriving snapshot. Once the part is durable, send [`RaftRequest::Written`].
+    Write {
+        /// The snapshot's name, size and membership.
+        #[line(bare)]
+        snapshot: Arc<Snapshot>,
+        /// The position of `data` in the snapshot, in bytes.
+        offset: u64,
+        /// The bytes.
+        data: Bytes,
+    },
+    /// The arriving snapshot is complete: load it as the state, in place of everything applied so far.
+    Install(
+        /// The snapshot.
+        #[python(name = "snapshot")]
+        Arc<Snapshot>,
+    ),
+    /// The snapshot is no longer needed and can be deleted.
+    Discard(
+        /// The snapshot's name.
+        #[python(name = "snapshot")]
+        SnapshotId,
+    ),
+    /// The member has stopped permanently: its write-ahead log belongs to another member or is inconsistent.
+    Halted(
+        /// The reason.
+        #[python(name = "reason")]
+        &'static str,
+    ),
+}
+
+/// A request to a Raft member.
+///
+/// A deadline is a time on the member's own clock. By default, a request has no deadline.
+///
+/// ```pycon
+/// >>> from coterie.raft import requests
+/// >>> requests.Propose((b"x", b"y"), deadline=2.5).commands
+/// (b'x', b'y')
+/// ```
+#[derive(Clone, Debug, PartialEq, Hash, Dataclass)]
+#[python(module = "coterie.raft.requests", name = "Request")]
+pub enum RaftRequest {
+    /// Start a new cluster with these members. The member's write-ahead log must be empty.
+    ///
+    /// Every member that gets this request must get the same membership.
+    Bootstrap(
+        /// The initial membership.
+        #[python(name = "membership")]
+        Membership,
+    ),
+    /// Replicate these commands. Only the leader accepts them, and answers once all are committed.
+    Propose {
+        /// The commands, one entry each.
+        commands: CommandBatch,
+        /// The time at which the caller gives up. The answer is then [`RaftError::Unknown`], or
+        /// [`RaftError::TimedOut`] if the commands are not in the log yet.
+        #[python(default = "inf")]
+        deadline: Instant,
+    },
+    /// Ask which index the application must have applied before a read sees every acknowledged write.
+    Read {
+        /// Whether a valid lease may confirm the leader (a cluster-wide opt-in). Without a valid lease, a
+        /// round of heartbeats does.
+        lease: bool,
+        /// The time at which the caller gives up.
+        #[python(default = "inf")]
+        deadline: Instant,
+    },
+    /// Change the membership. Only the leader accepts this, one change at a time.
+    ///
+    /// The answer comes once the new membership is committed.
+    Change {
+        /// The changes, which are made together.
+        changes: Vec<MembershipChange>,
+        /// The time at which the caller gives up. The answer is then [`RaftError::Unknown`], or
+        /// [`RaftError::Behind`] if a new voter still lacks entries.
+        #[python(default = "inf")]
+        deadline: Instant,
+    },
+    /// Hand leadership to a voter. Only the leader accepts this.
+    Transfer {
+        /// The voter that is to lead.
+        to: NodeId,
+    },
+    /// Campaign now, as if no leader had been heard for long.
+    ///
+    /// The usual rules apply: the member asks for pre-votes first, and voters that hear a leader refuse.
+    Campaign,
+    /// Report that the application has a durable snapshot of all entries through `last`.
+    Snapshotted {
+        /// The index of the last entry that the snapshot covers.
+        last: Index,
+        /// The snapshot's size, in bytes.
+        length: u64,
+    },
+    /// Hand over the part of a snapshot that [`RaftEvent::Read`] asked for.
+    Chunk {
+        /// The snapshot's name.
+        snapshot: SnapshotId,
+        /// The offset of the first byte.
+        offset: u64,
+        /// The follower that needs the bytes.
+        to: NodeId,
+        /// The bytes; `None` if the snapshot cannot be read.
+        data: Option<Bytes>,
+    },
+    /// Report that the application has durably stored an arriving snapshot up to `offset`.
+    Written {
+        /// The snapshot's name.
+        snapshot: SnapshotId,
+        /// How many bytes are stored, counted from the start.
+        offset: u64,
+    },
+}
+
+/// The answer of a Raft member to a request that succeeded. For failures, see [`RaftError`].
+///
+/// ```pycon
+/// >>> from coterie.raft import Position, answers
+/// >>> print(answers.Committed(Position(2, 9)))
+/// Committed 2/9
+/// ```
+#[derive(Clone, Debug, PartialEq, Hash, Dataclass, Line)]
+#[python(module = "coterie.raft.answers", name = "Answer")]
+pub enum RaftAnswer {
+    /// The request was carried out.
+    Done,
+    /// The commands are committed, in consecutive entries that end at `last`.
+    Committed(
+        /// The position of the last command's entry.
+        #[python(name = "last")]
+        Position,
+    ),
+    /// A read may be served once this entry is applied.
+    Read(
+        /// The index of the entry.
+        #[python(name = "index")]
+        Index,
+    ),
+    /// The change is committed; this entry holds the new membership.
+    Changed(
+        /// The index of the entry.
+        #[python(name = "index")]
+        Index,
+    ),
+    /// Another member leads now.
+    Transferred {
+        /// The member that leads now.
+        leader: NodeId,
+        /// The term in which it leads.
+        term: Term,
+    },
+}
+
+/// The reason why a request to a Raft member failed.
+///
+/// Except for [`RaftError::Unknown`], the request had no effect and never will.
+///
+/// Errors are values in an answer, not exceptions: a member raises nothing for a failed request.
+///
+/// ```pycon
+/// >>> from coterie.raft import errors
+/// >>> print(errors.NotLeader(term=2, leader=3))
+/// this member does not lead term 2
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error, Dataclass)]
+#[python(module = "coterie.raft.errors", name = "Error")]
+pub enum RaftError {
+    /// Only the leader accepts this request. Ask `leader`, if known.
+    #[error("this member does not lead term {term}")]
+    NotLeader {
+        /// The term of the member that refused.
+        term: Term,
+        /// The leader of `term`, if known.
+        leader: Option<NodeId>,
+    },
+    /// A limit is reached. Try again later.
+    #[error("overloaded: {limit}")]
+    Overloaded {
+        /// The setting whose bound was reached.
+        limit: &'static str,
+    },
+    /// A command is larger than an entry may be, or the batch is empty.
+    #[error("a command of {bytes} bytes; an entry may have {limit}")]
+    TooLarge {
+        /// The command's size, in bytes.
+        bytes: usize,
+        /// The bound, in bytes.
+        limit: usize,
+    },
+    /// The leader is handing over its leadership. Try again soon.
+    #[error("the leadership is being transferred to {to}")]
+    Transferring {
+        /// The voter that is to lead.
+        to: NodeId,
+    },
+    /// The member cannot take over: it leads already, is no voter, or has weight 0.
+    #[error("the leadership cannot be transferred to {to}")]
+    NoTarget {
+        /// The member that cannot take over.
+        to: NodeId,
+    },
+    /// Another change is not committed yet, or the leader has not committed an entry of its own term yet.
+    #[error("another change of the membership is under way")]
+    ChangeInProgress,
+    /// The change does not fit the current membership.
+    #[error(transparent)]
+    InvalidChange(
+        /// The reason.
+        #[python(name = "reason")]
+        InvalidChange,
+    ),
+    /// The learner is too far behind to become a voter.
+    #[error("{id} lacks {entries} entries; wait until it has caught up")]
+    Behind {
+        /// The learner.
+        id: NodeId,
+        /// How many entries the learner lacks.
+        entries: u64,
+    },
+    /// The write-ahead log is not empty, or the initial membership is invalid.
+    #[error("this member has a cluster already")]
+    Bootstrapped,
+    /// A later leader's entry has taken the place of the proposed entry.
+    #[error("overwritten by a later leader")]
+    Overwritten,
+    /// The deadline has passed; nothing was done.
+    #[error("the request timed out")]
+    TimedOut,
+    /// The request refers to something that is unknown or out of date.
+    #[error("the request is outdated")]
+    Stale,
+    /// The member has stopped permanently.
+    #[error("halted: {0}")]
+    Halted(
+        /// The reason.
+        #[python(name = "reason")]
+        &'static str,
+    ),
+    /// The request may have taken effect, or may still do so.
+    #[error("the outcome is unknown")]
+    Unknown,
+}

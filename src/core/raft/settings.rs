@@ -1,0 +1,234 @@
+//! The settings of a Raft member, with units, bounds and defaults.
+
+use std::time::Duration;
+
+use coterie_macros::Dataclass;
+
+/// The settings of a Raft member. All members of a cluster should have the same settings.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RaftSettings {
+    /// The cluster's id. A write-ahead log of another cluster is refused.
+    pub cluster: u64,
+    /// The least time that a follower waits for its leader before it campaigns. The wait is drawn between one
+    /// and two time-outs, and up to one more for a voter of low weight. Also how often a leader checks that a
+    /// quorum has answered. Default 300 ms; at least twice `heartbeat_interval`.
+    pub election_timeout: Duration,
+    /// The time between two heartbeats of a leader. Default 50 ms.
+    pub heartbeat_interval: Duration,
+    /// Whether a candidate asks for pre-votes before it opens a term (thesis §9.6). Default true.
+    pub pre_vote: bool,
+    /// Whether a leader steps down if no quorum has answered for an election time-out (§6.2). Default true.
+    pub check_quorum: bool,
+    /// The leases under which a leader serves reads alone. Default `None`: no leases are granted.
+    pub lease: Option<LeaderLease>,
+    /// The greatest size of a command, in bytes. Default 1.5 MiB.
+    pub entry_bytes_max: usize,
+    /// The greatest size of the entries in one message, in bytes; one entry always fits. Default 1 MiB.
+    pub message_bytes_max: usize,
+    /// The greatest number of unacknowledged appends to one follower. Default 256.
+    pub in_flight_messages_max: usize,
+    /// The greatest size of the unacknowledged entries to one follower, in bytes. Default 16 MiB.
+    pub in_flight_bytes_max: usize,
+    /// The greatest size of the uncommitted entries of a leader, in bytes; beyond it, proposals are refused.
+    /// Default 64 MiB.
+    pub uncommitted_bytes_max: usize,
+    /// The greatest size of the log in memory, in bytes; beyond it, proposals are refused. Default 128 MiB, at most
+    /// 1 GiB. Applied entries leave the memory before, but not while a snapshot is made, because the checkpoint that
+    /// follows it contains those that came meanwhile.
+    pub log_bytes_max: usize,
+    /// The size of committed log, in bytes, after which the application is asked for a snapshot. Default 32
+    /// MiB. If the last snapshot was larger, this and the two other limits of the log grow by the same factor, so that
+    /// the snapshots of a large state cost about as many writes as its log; `log_bytes_max` to 512 MiB at most.
+    pub snapshot_log_bytes: usize,
+    /// The number of committed entries after which the application is asked for a snapshot, unless
+    /// `snapshot_log_bytes` is reached first. Default 100,000.
+    pub snapshot_log_entries: u64,
+    /// The number of entries before a snapshot's end that stay in the log, for followers that are slightly
+    /// behind. Default 1,024.
+    pub retained_entries: u64,
+    /// The greatest part of a snapshot in one message, in bytes. Default 256 KiB.
+    pub chunk_bytes: usize,
+    /// The greatest number of pending proposals and reads. Default 65,536.
+    pub pending_max: usize,
+    /// A planted bug, with which a test checks that the judge detects such a bug.
+    #[cfg(feature = "mutants")]
+    pub mutant: Option<RaftMutant>,
+}
+
+/// The settings of leases for reads. With its answer to a heartbeat, a follower promises to vote for nobody
+/// for `length`; a leader with the promises of a quorum serves reads alone.
+#[derive(Clone, Copy, Debug, PartialEq, Dataclass)]
+#[python(module = "coterie.raft", name = "Lease")]
+pub struct LeaderLease {
+    /// How long a leader may rely on a lease, counted from when it sent the heartbeat. Default 30 ms;
+    /// heartbeats should be sent three times as often.
+    pub length: Duration,
+    /// The time by which a follower extends its promise, because its clock may run faster than the leader's.
+    /// Default 3 ms.
+    pub drift: Duration,
+}
+
+impl Default for LeaderLease {
+    fn default() -> Self {
+        Self { length: Duration::from_millis(30), drift: Duration::from_millis(3) }
+    }
+}
+
+impl Default for RaftSettings {
+    fn default() -> Self {
+        const MEBIBYTE: usize = 1 << 20;
+        Self {
+            cluster: 0,
+            election_timeout: Duration::from_millis(300),
+            heartbeat_interval: Duration::from_millis(50),
+            pre_vote: true,
+            check_quorum: true,
+            lease: None,
+            entry_bytes_max: Self::ENTRY_BYTES_MAX,
+            message_bytes_max: MEBIBYTE,
+            in_flight_messages_max: 256,
+            in_flight_bytes_max: 16 * MEBIBYTE,
+            uncommitted_bytes_max: 64 * MEBIBYTE,
+            log_bytes_max: 128 * MEBIBYTE,
+            snapshot_log_bytes: 32 * MEBIBYTE,
+            snapshot_log_entries: 100_000,
+            retained_entries: 1024,
+            chunk_bytes: MEBIBYTE / 4,
+            pending_max: 1 << 16,
+            #[cfg(feature = "mutants")]
+            mutant: None,
+        }
+    }
+}
+
+/// An invalid setting. Nothing was started.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{setting}: {complaint}")]
+pub struct InvalidSetting {
+    /// The name of the setting.
+    pub setting: &'static str,
+    /// The reason why the value is invalid.
+    pub complaint: &'static str,
+}
+
+pub(super) const GIBIBYTE: usize = 1 << 30;
+
+impl RaftSettings {
+    /// The default of [`RaftSettings::entry_bytes_max`].
+    pub const ENTRY_BYTES_MAX: usize = 3 << 19;
+
+    /// Returns an error if a setting is invalid.
+    pub fn check(&self) -> Result<(), InvalidSetting> {
+        let complain = |setting, complaint| Err(InvalidSetting { setting, complaint });
+        if self.heartbeat_interval.is_zero() {
+            return complain("heartbeat_interval", "must be positive");
+        }
+        // Otherwise a single late heartbeat would start an election.
+        if self.election_timeout < self.heartbeat_interval * 2 {
+            return complain("election_timeout", "must be at least twice heartbeat_interval");
+        }
+        if let Some(lease) = self.lease {
+            if lease.length.is_zero() {
+                return complain("lease", "its length must be positive");
+            }
+            // A member votes for nobody while its promise lasts, so a longer one would delay every election.
+            if lease.length + lease.drift > self.election_timeout {
+                return complain("lease", "its length and drift must not exceed election_timeout");
+            }
+        }
+        for (setting, value) in [
+            ("entry_bytes_max", self.entry_bytes_max),
+            ("message_bytes_max", self.message_bytes_max),
+            ("in_flight_messages_max", self.in_flight_messages_max),
+            ("in_flight_bytes_max", self.in_flight_bytes_max),
+            ("uncommitted_bytes_max", self.uncommitted_bytes_max),
+            ("log_bytes_max", self.log_bytes_max),
+            ("snapshot_log_bytes", self.snapshot_log_bytes),
+            ("chunk_bytes", self.chunk_bytes),
+            ("pending_max", self.pending_max),
+            ("snapshot_log_entries", self.snapshot_log_entries.try_into().unwrap_or(usize::MAX)),
+        ] {
+            if value == 0 {
+                return complain(setting, "must be positive");
+            }
+        }
+        if self.log_bytes_max > GIBIBYTE {
+            return complain(
+                "log_bytes_max",
+                "must not exceed 1 GiB: a checkpoint holds the log as one record",
+            );
+        }
+        if self.entry_bytes_max > u32::MAX as usize / 4 {
+            return complain("entry_bytes_max", "must be below 1 GiB");
+        }
+        Ok(())
+    }
+}
+
+/// Planted bugs, each of a kind that a real Raft implementation has had. No wheel contains them.
+#[cfg(feature = "mutants")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum RaftMutant {
+    /// Entries of earlier terms are committed by counting replicas (thesis figure 3.7, logcabin#44).
+    CommitOfAnEarlierTerm,
+    /// A vote is sent before its record is durable (nebula PR 3415).
+    VoteBeforeItsRecord,
+    /// A request for votes is sent before the candidate's vote for itself is durable.
+    VoteRequestBeforeItsRecord,
+    /// An append without new entries is acknowledged before the disk holds them (yugabyte#32875).
+    DuplicateAppendAcknowledgedEarly,
+    /// Evidence that the leader is gone ends the lease, not only the stickiness.
+    EvidenceEndsTheLease,
+    /// A lease counts from when the leader receives the answer, not from when it sent the heartbeat.
+    LeaseCountsFromTheAnswer,
+    /// A restarted member votes at once, although it may have granted a lease before the restart.
+    RestartForgetsTheLease,
+    /// A change is accepted while the previous change is uncommitted (etcd#12359).
+    ChangeOverChange,
+    /// A leadership transfer goes on after its term has ended (hashicorp/raft#696).
+    TransferOutlivesItsTerm,
+    /// A log that conflicts with an installed snapshot is kept (hashicorp/raft#697).
+    ConflictingLogUnderSnapshot,
+    /// A read is confirmed by a round of heartbeats that began before the read arrived.
+    ReusedReadRound,
+    /// The leader commits the next match index above the one that a quorum has reached (openraft#1802).
+    MatchAboveTheQuorum,
+    /// A late append truncates committed entries (nebula PR 2483).
+    TruncationBelowCommit,
+    /// A follower adopts the leader's commit index although it lacks the last entries up to there
+    /// (etcd#14143).
+    CommitBeyondALostTail,
+    /// A member that granted a pre-vote and then hears the leader again ignores the candidate's request for
+    /// votes, although the candidate has already deposed that leader: false evidence costs an election
+    /// time-out.
+    PreVoteIsForgotten,
+    /// A member waits for the election of a candidate whenever that candidate asks for a pre-vote: one that hears no
+    /// answers holds up all others whose disks seem slow.
+    EveryPreVoteCountsAsAnElection,
+    /// Of two members that ask each other for pre-votes, neither gives way.
+    BothCandidatesGoOn,
+    /// A member votes by the log that it has left, although the leader has told it that it had acknowledged more.
+    LostEntriesAreForgotten,
+}
+
+#[cfg(feature = "mutants")]
+impl RaftMutant {
+    /// The bugs that break a guarantee, so that a judge can detect them. The other bugs only cost time, or need a disk
+    /// that goes back in time.
+    pub const ALL: &[Self] = &[
+        Self::CommitOfAnEarlierTerm,
+        Self::VoteBeforeItsRecord,
+        Self::VoteRequestBeforeItsRecord,
+        Self::DuplicateAppendAcknowledgedEarly,
+        Self::EvidenceEndsTheLease,
+        Self::LeaseCountsFromTheAnswer,
+        Self::RestartForgetsTheLease,
+        Self::ChangeOverChange,
+        Self::TransferOutlivesItsTerm,
+        Self::ConflictingLogUnderSnapshot,
+        Self::ReusedReadRound,
+        Self::MatchAboveTheQuorum,
+        Self::TruncationBelowCommit,
+        Self::CommitBeyondALostTail,
+    ];
+}

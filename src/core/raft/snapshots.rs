@@ -1,0 +1,347 @@
+//! Snapshots (thesis chapter 5): they bound the log, and a follower that is too far behind gets the state
+//! instead, in chunks.
+//!
+//! The application keeps the bytes of a snapshot; the Raft machine only names ranges of them. One chunk at a
+//! time is on its way to a follower, so that heartbeats never wait behind a snapshot. The follower reports
+//! how much it has stored, so that a transfer continues where it stopped, even after a restart.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::log::Log;
+use super::machine::Raft;
+use super::progress::{FollowerProgress, ProgressState};
+use super::{
+    Checkpoint, Index, Position, RaftAnswer, RaftError, RaftEvent, RaftMessage, RaftRecord, RaftRole,
+    Snapshot, SnapshotId,
+};
+use crate::base::id::{NodeId, RequestId};
+use crate::base::protocol::Outbox;
+
+/// A snapshot that is arriving at this follower.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct ArrivingSnapshot {
+    snapshot: Arc<Snapshot>,
+    /// The `joined` index of the leader's messages.
+    joined: Index,
+}
+
+/// The number of heartbeats without an answer after which a chunk is sent again.
+const CHUNK_BEATS: u32 = 2;
+
+impl Raft {
+    /// Compacts the log, because the application has a durable snapshot through `last`. Some entries stay for
+    /// slow followers.
+    pub(super) fn snapshotted(&mut self, id: RequestId, last: Index, length: u64, out: &mut Outbox<Self>) {
+        let newest = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.id.last.index);
+        // A snapshot from the leader may have been installed while the application made this one.
+        let Some(position) =
+            self.log.position(last).filter(|at| at.index > newest && at.index <= self.last_applied)
+        else {
+            out.answer(id, Err(RaftError::Stale));
+            return;
+        };
+        // The membership at `last`, not the effective one, which may be uncommitted.
+        let membership = self.membership_at(last);
+        let snapshot = Snapshot { id: SnapshotId { last: position, by: self.id }, membership, length };
+        self.older_snapshots.extend(self.snapshot.replace(Arc::new(snapshot)));
+        self.snapshot_made(last);
+        let retained = self.retained(last);
+        self.log.compact(retained);
+        self.forget_memberships();
+        self.checkpoint(out);
+        // After the checkpoint, so that the promise which deletes the old snapshot waits for that record.
+        self.discard_unused(out);
+        out.answer(id, Ok(RaftAnswer::Done));
+    }
+
+    /// Returns the last entry to remove from the log after a snapshot through `last`. Some entries stay for
+    /// followers that are slightly behind, bounded in number and size. While there is room, the entries after
+    /// an older snapshot also stay if a follower is receiving that snapshot: it would need another snapshot
+    /// right afterwards otherwise.
+    fn retained(&self, last: Index) -> Index {
+        let settings = &self.settings;
+        let entries = last.saturating_sub(settings.retained_entries);
+        let bytes = settings.snapshot_log_bytes.min(settings.log_bytes_max / 4);
+        let late = entries.max(self.log.within(last, bytes));
+        let getting = |peer: &FollowerProgress| match peer.stage {
+            // A follower that does not answer holds nothing back.
+            ProgressState::Snapshot { snapshot, .. } if peer.active => Some(snapshot.last.index),
+            _ => None,
+        };
+        let has_room = self.log.bytes() < self.log_bytes_max() / 2;
+        let older = self.peers.iter().filter_map(getting).min().filter(|_| has_room);
+        late.min(older.unwrap_or(late)).max(self.log.base().index)
+    }
+
+    /// Removes applied entries from memory; the write-ahead log keeps them until the next checkpoint, for a restart. A
+    /// follower that needs removed ones gets a whole new snapshot instead. So the newest ones stay, up to a sixteenth
+    /// of the size of a snapshot, and those that a follower lacks, up to half of the log's limit.
+    pub(super) fn release_applied(&mut self) {
+        let least = self.settings.snapshot_log_bytes / 4;
+        if self.log.bytes() <= least.min(self.settings.log_bytes_max / 2) {
+            return; // below both limits, as nearly always
+        }
+        let newest = least.max(self.scaled(least) / 4);
+        // The checkpoint for the snapshot that is being made will contain the entries after it.
+        let applied = self.snapshot_asked.map_or(self.last_applied, |(_, first)| first);
+        let has = |peer: &FollowerProgress| match peer.stage {
+            ProgressState::Snapshot { snapshot, .. } => snapshot.last.index,
+            _ => peer.matched,
+        };
+        // A follower tracks no peers, so all its applied entries count as being everywhere.
+        let everywhere = self.peers.iter().map(has).fold(applied, Index::min);
+        self.log.shrink(everywhere, newest);
+        // A follower that is down must not fill the log until proposals are refused.
+        self.log.shrink(applied, self.log_bytes_max() / 2);
+        self.forget_memberships();
+    }
+
+    /// Forgets the memberships before the one at the log's base.
+    fn forget_memberships(&mut self) {
+        while self.memberships.get(1).is_some_and(|(index, _)| *index <= self.log.base().index) {
+            self.memberships.pop_front();
+        }
+    }
+
+    /// Returns the membership that was effective at `index`, with the index of the entry that set it.
+    fn membership_at(&self, index: Index) -> (Index, Arc<super::Membership>) {
+        let latest = self.memberships.iter().rev().find(|(at, _)| *at <= index);
+        latest.or_else(|| self.memberships.front()).cloned().unwrap_or_default()
+    }
+
+    /// Replaces all records of the write-ahead log by one checkpoint of the persistent state.
+    fn checkpoint(&self, out: &mut Outbox<Self>) {
+        let base = self.log.base();
+        let checkpoint = Checkpoint {
+            cluster: self.settings.cluster,
+            id: self.id,
+            hard: self.hard,
+            snapshot: self.snapshot.as_deref().cloned(),
+            base,
+            membership: self.membership_at(base.index),
+            entries: self.log.entries(base.index + 1, Index::MAX, usize::MAX),
+        };
+        out.checkpoint(RaftRecord::Checkpoint(Box::new(checkpoint)));
+    }
+
+    /// Lets the application delete older snapshots that no follower is receiving. That waits until the
+    /// checkpoint that names a newer snapshot is durable, because a start before that may need the old one
+    /// (baidu/braft#461).
+    pub(super) fn discard_unused(&mut self, out: &mut Outbox<Self>) {
+        let (peers, own, term) = (&self.peers, self.id, self.hard.term);
+        self.older_snapshots.retain(|older| {
+            let travels = peers.iter().any(
+                |peer| matches!(peer.stage, ProgressState::Snapshot { snapshot, .. } if snapshot == older.id),
+            );
+            if !travels {
+                out.send_after_sync(own, RaftMessage::Superseded { term, snapshot: older.id });
+            }
+            travels
+        });
+    }
+
+    fn known_snapshot(&self, id: SnapshotId) -> Option<&Arc<Snapshot>> {
+        self.snapshot.iter().chain(&self.older_snapshots).find(|snapshot| snapshot.id == id)
+    }
+
+    /// Starts to send a snapshot to a peer that needs entries which the log no longer holds. If the log no longer
+    /// holds those after the snapshot either, the peer waits for a new one.
+    pub(super) fn begin_snapshot(&mut self, at: usize, out: &mut Outbox<Self>) {
+        let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.id);
+        // An older snapshot would leave a gap before the log. The peer stays as it is, so this is tried
+        // again.
+        if let Some(snapshot) = snapshot.filter(|id| id.last.index >= self.log.base().index) {
+            self.peers[at].install(snapshot);
+            self.read_chunk(at, out);
+        } else {
+            self.snapshot_needed = true;
+        }
+    }
+
+    fn read_chunk(&self, at: usize, out: &mut Outbox<Self>) {
+        let peer = &self.peers[at];
+        let ProgressState::Snapshot { snapshot, offset, .. } = peer.stage else { return };
+        if let Some(known) = self.known_snapshot(snapshot) {
+            let length = known.length.saturating_sub(offset).min(self.settings.chunk_bytes as u64);
+            out.notify(RaftEvent::Read { snapshot, offset, length, to: peer.id });
+        }
+    }
+
+    /// Counts a heartbeat without an answer, and sends the chunk again after `CHUNK_BEATS`, because it may be
+    /// lost.
+    pub(super) fn snapshot_waits(&mut self, at: usize, out: &mut Outbox<Self>) {
+        let peer = &mut self.peers[at];
+        let ProgressState::Snapshot { waited, .. } = &mut peer.stage else { return };
+        *waited += 1;
+        // Nothing is read for a peer that does not answer at all.
+        if *waited >= CHUNK_BEATS && peer.active {
+            *waited = 0;
+            self.read_chunk(at, out);
+        }
+    }
+
+    /// Sends a follower the part of a snapshot that the application has read.
+    pub(super) fn chunk_read(
+        &mut self,
+        id: RequestId,
+        chunk: SnapshotId,
+        from: u64,
+        to: NodeId,
+        data: Option<Bytes>,
+        out: &mut Outbox<Self>,
+    ) {
+        // The application reads at its own pace: the peer may have left, or moved on to another part
+        // meanwhile.
+        let waiting = self.peer_at(to).filter(|&at| {
+            matches!(self.peers[at].stage,
+                ProgressState::Snapshot { snapshot, offset, .. } if snapshot == chunk && offset == from)
+        });
+        let Some(at) = waiting.filter(|_| self.role == RaftRole::Leader) else {
+            out.answer(id, Err(RaftError::Stale));
+            return;
+        };
+        out.answer(id, Ok(RaftAnswer::Done));
+        match (data, self.known_snapshot(chunk)) {
+            (Some(data), Some(snapshot)) => {
+                let (term, joined) = (self.hard.term, self.peers[at].joined);
+                let snapshot = Arc::clone(snapshot);
+                out.send(to, RaftMessage::Install { term, snapshot, offset: from, data, joined });
+            }
+            // The snapshot cannot be read: switch to the newest snapshot if that is a different one.
+            // Otherwise a new one is made, unless it would be the same.
+            _ if self.snapshot.as_ref().is_some_and(|newest| newest.id != chunk) => {
+                self.begin_snapshot(at, out);
+            }
+            _ => self.snapshot_needed = self.last_applied > chunk.last.index,
+        }
+    }
+
+    /// Notes how much of the snapshot the follower has stored, and sends the next chunk.
+    pub(super) fn peer_installed(
+        &mut self,
+        from: NodeId,
+        part: SnapshotId,
+        arrived: u64,
+        joined: Index,
+        out: &mut Outbox<Self>,
+    ) {
+        let Some(at) = self.peer_at(from).filter(|&at| self.peers[at].joined == joined) else { return };
+        self.peers[at].active = true;
+        let length = self.known_snapshot(part).map_or(0, |snapshot| snapshot.length);
+        let ProgressState::Snapshot { snapshot, offset, waited } = &mut self.peers[at].stage else { return };
+        // A repeated answer starts no second chunk, or two would be on their way from then on. A smaller
+        // offset is accepted, because the follower alone knows what it has stored.
+        if *snapshot != part || *offset == arrived || arrived > length {
+            return;
+        }
+        *offset = arrived;
+        *waited = 0;
+        // The end of the transfer is acknowledged like an append, once the follower has installed the
+        // snapshot.
+        if arrived < length {
+            self.read_chunk(at, out);
+        }
+    }
+
+    /// Handles a part of a snapshot from the leader.
+    pub(super) fn install(
+        &mut self,
+        snapshot: Arc<Snapshot>,
+        offset: u64,
+        data: Bytes,
+        joined: Index,
+        out: &mut Outbox<Self>,
+    ) {
+        // Parts of any other snapshot are no longer needed.
+        self.give_up_installing(|arriving| arriving != snapshot.id, out);
+        if !self.acknowledge_if_logged(snapshot.id.last, joined) {
+            self.installing = Some(ArrivingSnapshot { snapshot: Arc::clone(&snapshot), joined });
+            out.notify(RaftEvent::Write { snapshot, offset, data });
+        }
+    }
+
+    /// Acknowledges a snapshot through `last` if the log holds all that it covers. Returns whether the log does.
+    fn acknowledge_if_logged(&mut self, last: Position, joined: Index) -> bool {
+        if !self.has(last) {
+            return false;
+        }
+        // A snapshot covers committed entries only.
+        self.commit = self.commit.max(last.index);
+        self.acknowledge = Some((self.commit, joined));
+        true
+    }
+
+    /// Lets the application delete the parts of an arriving snapshot if `vain` says that it is no longer
+    /// needed.
+    pub(super) fn give_up_installing(&mut self, vain: impl Fn(SnapshotId) -> bool, out: &mut Outbox<Self>) {
+        let id = self.installing.as_ref().map(|installing| installing.snapshot.id).filter(|id| vain(*id));
+        if let Some(id) = id {
+            self.installing = None;
+            // The same name may belong to a snapshot that is installed or being sent, which must stay.
+            if self.known_snapshot(id).is_none() {
+                out.notify(RaftEvent::Discard(id));
+            }
+        }
+    }
+
+    /// Notes how much of a snapshot the application has stored, and installs the snapshot once it is
+    /// complete.
+    pub(super) fn chunk_written(
+        &mut self,
+        id: RequestId,
+        written: SnapshotId,
+        offset: u64,
+        out: &mut Outbox<Self>,
+    ) {
+        let Some(installing) =
+            self.installing.as_ref().filter(|installing| installing.snapshot.id == written)
+        else {
+            out.answer(id, Err(RaftError::Stale));
+            return;
+        };
+        out.answer(id, Ok(RaftAnswer::Done));
+        if offset >= installing.snapshot.length {
+            self.installed(out);
+        } else if let Some(leader) = self.leader {
+            let (term, joined) = (self.hard.term, installing.joined);
+            out.send(leader, RaftMessage::Installed { term, snapshot: written, offset, joined });
+        }
+    }
+
+    /// Replaces the log by the complete snapshot.
+    fn installed(&mut self, out: &mut Outbox<Self>) {
+        let Some(ArrivingSnapshot { snapshot, joined }) = self.installing.take() else { return };
+        let last = snapshot.id.last;
+        // The log may have caught up while the last part was being stored, from a leader whose commit index lags.
+        // That leader counts on the acknowledged entries after `last`, so they must stay.
+        if self.acknowledge_if_logged(last, joined) {
+            if self.known_snapshot(snapshot.id).is_none() {
+                out.notify(RaftEvent::Discard(snapshot.id));
+            }
+            return;
+        }
+        let kept = mutant!(self, ConflictingLogUnderSnapshot) && self.log.last().index > last.index;
+        if kept {
+            self.log.compact(last.index);
+        } else {
+            // The entries after the snapshot are removed, too: they conflict, because the entry at `last`
+            // does (hashicorp/raft#697).
+            self.log = Log::after(last);
+        }
+        self.memberships = [snapshot.membership.clone()].into();
+        self.commit = last.index;
+        self.last_applied = last.index;
+        self.acknowledge = Some((last.index, joined));
+        self.older_snapshots.extend(self.snapshot.replace(Arc::clone(&snapshot)));
+        self.snapshot_made(last.index);
+        // The acknowledgement is a promise, so it leaves only once this record is durable.
+        self.checkpoint(out);
+        out.notify(RaftEvent::Install(snapshot));
+        self.discard_unused(out);
+        self.tell_membership(out);
+        // This member may have led before, and the snapshot may cover proposals that still wait.
+        self.answer_decided(out);
+    }
+}

@@ -1,0 +1,182 @@
+//! Answers to clients, and replies to members that have forwarded requests.
+
+use std::collections::BTreeMap;
+
+use super::{
+    EntryAnswer, ForwardReply, LeaseReply, MemberAnswer, Replica, ReplicaError, ReplicaMessage, RequestToken,
+};
+use crate::base::id::{NodeId, RequestId};
+use crate::base::protocol::Outbox;
+use crate::base::time::Instant;
+use crate::lease::Renewal;
+use crate::raft::Term;
+
+/// The origin of a command, which is also where its answer goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CommandSource {
+    /// A client of this member.
+    Client(RequestId),
+    /// Another member, which forwarded the command.
+    Peer(NodeId, RequestToken),
+    /// The leader of this term, which has proposed the command itself.
+    Own(Term),
+    /// No origin any more, because the answer was given.
+    Gone,
+}
+
+/// A caller that waits for a command's answer.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct CommandWaiter {
+    pub(super) asker: CommandSource,
+    pub(super) deadline: Instant,
+    /// Whether applying the command twice has the same effect as applying it once.
+    pub(super) repeatable: bool,
+    /// Whether an earlier attempt may have been applied. Then no error may claim that the command had no
+    /// effect.
+    pub(super) uncertain: bool,
+    /// How often the command was sent again.
+    pub(super) tries: u8,
+}
+
+impl CommandWaiter {
+    pub(super) const fn new(asker: CommandSource, deadline: Instant, repeatable: bool) -> Self {
+        Self { asker, deadline, repeatable, uncertain: false, tries: 0 }
+    }
+
+    #[inline]
+    pub(super) fn is_gone(&self) -> bool {
+        self.asker == CommandSource::Gone
+    }
+}
+
+/// The result of a command, as reported to its caller.
+pub(super) type Completion = Result<EntryAnswer, ReplicaError>;
+
+/// Gives each request exactly one answer, and counts the pending requests.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct PendingAnswers {
+    pub(super) pending: usize,
+    /// The number of pending commands that the leader has proposed itself.
+    pub(super) own: usize,
+    /// The replies to other members, which are sent at the end of the batch of inputs.
+    replies: BTreeMap<NodeId, Vec<(RequestToken, ForwardReply)>>,
+    lease_replies: BTreeMap<NodeId, Vec<(RequestToken, LeaseReply)>>,
+}
+
+impl PendingAnswers {
+    /// Answers a caller, unless that was done before.
+    #[inline]
+    pub(super) fn answer_caller(
+        &mut self,
+        waiter: &mut CommandWaiter,
+        completion: Completion,
+        out: &mut Outbox<Replica>,
+    ) {
+        // Waiters stay in their parcels after a timeout, next to their commands. The mark keeps them from
+        // getting a second answer when the entry is applied after all.
+        match std::mem::replace(&mut waiter.asker, CommandSource::Gone) {
+            CommandSource::Gone => return,
+            CommandSource::Own(_) => self.own -= 1,
+            CommandSource::Client(id) => {
+                // Every error but `Unknown` promises that nothing happened, which nobody can say of an
+                // earlier attempt.
+                let answer = completion.and_then(client_answer);
+                let answer =
+                    if waiter.uncertain { answer.map_err(|_| ReplicaError::Unknown) } else { answer };
+                out.answer(id, answer);
+            }
+            CommandSource::Peer(node, token) => {
+                if let Some(reply) = peer_reply(completion) {
+                    self.replies.entry(node).or_default().push((token, reply));
+                }
+            }
+        }
+        self.pending -= 1;
+    }
+
+    /// Queues a reply to another member's lease request, to send at the end of the batch of inputs.
+    pub(super) fn reply_lease(&mut self, to: NodeId, token: RequestToken, reply: LeaseReply) {
+        self.lease_replies.entry(to).or_default().push((token, reply));
+    }
+
+    /// Answers a lease request.
+    pub(super) fn answer_lease(
+        &mut self,
+        renewal: &Renewal<CommandSource>,
+        reply: LeaseReply,
+        out: &mut Outbox<Replica>,
+    ) {
+        self.pending -= 1;
+        match (renewal.asker, reply) {
+            (CommandSource::Client(id), LeaseReply::Alive { ttl, left }) => {
+                out.answer(id, Ok(MemberAnswer::Lease { ttl, left }));
+            }
+            (CommandSource::Client(id), LeaseReply::Over) => out.answer(id, Err(ReplicaError::LeaseNotFound)),
+            (CommandSource::Client(id), LeaseReply::Refused { term, leader }) => {
+                out.answer(id, Err(ReplicaError::NotLeader { term, leader }));
+            }
+            (CommandSource::Peer(node, token), reply) => self.reply_lease(node, token, reply),
+            (CommandSource::Own(_) | CommandSource::Gone, _) => {}
+        }
+    }
+
+    /// Sends all queued replies. Those to forwarded commands go in messages of about `bytes_max` bytes.
+    pub(super) fn send_replies(&mut self, bytes_max: usize, out: &mut Outbox<Replica>) {
+        while let Some((to, mut replies)) = self.replies.pop_first() {
+            while !replies.is_empty() {
+                // Results can be as large as commands, so a batch of them may exceed what one message may
+                // hold.
+                let later = replies.split_off(fitting(&replies, bytes_max));
+                out.send(to, ReplicaMessage::Forwarded(std::mem::replace(&mut replies, later)));
+            }
+        }
+        while let Some((to, replies)) = self.lease_replies.pop_first() {
+            out.send(to, ReplicaMessage::Leases(replies));
+        }
+    }
+}
+
+/// Returns how many of these replies go into one message; the first always does.
+fn fitting(replies: &[(RequestToken, ForwardReply)], bytes_max: usize) -> usize {
+    let mut bytes = 0;
+    let fits = replies.iter().take_while(|(_, reply)| {
+        let before = bytes;
+        if let ForwardReply::Applied(EntryAnswer::Result { result, .. }) = reply {
+            bytes += result.len();
+        }
+        before == 0 || bytes <= bytes_max
+    });
+    fits.count()
+}
+
+/// Returns the answer for a client whose entry was applied.
+#[inline]
+fn client_answer(outcome: EntryAnswer) -> Result<MemberAnswer, ReplicaError> {
+    match outcome {
+        EntryAnswer::Result { index, result } => Ok(MemberAnswer::Result { index, result }),
+        EntryAnswer::Opened(session) => Ok(MemberAnswer::Session(session)),
+        EntryAnswer::Closed => Ok(MemberAnswer::Done),
+        EntryAnswer::SessionExpired => Err(ReplicaError::SessionExpired),
+        EntryAnswer::TooManyResults => Err(ReplicaError::Overloaded { limit: "results_max".into() }),
+        EntryAnswer::Malformed => Err(ReplicaError::Malformed),
+        // The client has acknowledged this answer long ago, so the result is no longer kept; and a waiting
+        // command has no result yet.
+        EntryAnswer::Answered | EntryAnswer::Nothing | EntryAnswer::Waiting { .. } => {
+            Err(ReplicaError::Unknown)
+        }
+    }
+}
+
+/// Returns the reply for the member that forwarded the command. `None` after a timeout, because that member
+/// keeps its own deadline.
+fn peer_reply(completion: Completion) -> Option<ForwardReply> {
+    match completion {
+        Ok(outcome) => Some(ForwardReply::Applied(outcome)),
+        Err(ReplicaError::NotLeader { term, leader }) => Some(ForwardReply::Refused { term, leader }),
+        Err(ReplicaError::TimedOut) => None,
+        Err(ReplicaError::Unknown) => Some(ForwardReply::Unknown),
+        // All other errors mean that the command had no effect. This is the only reply that says so without
+        // making the peer send the command again.
+        Err(_) => Some(ForwardReply::Overloaded),
+    }
+}

@@ -1,0 +1,488 @@
+//! The requests of clients to a member and the answers, with their wire format.
+//!
+//! ```text
+//!   client ── [RequestEnvelope, …] ──► member     one frame holds as many as are ready
+//!          ◄─ [AnswerEnvelope, …] ────            in whatever order they become ready
+//! ```
+//!
+//! Each request has an id that is unique on its connection. A client's time limit is a duration, not an
+//! instant, because clocks are not compared. Any member accepts any request, except for membership changes
+//! and leadership transfers: only the leader accepts those, and other members name the leader.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_macros::Wire;
+
+use super::{Consistency, ReplicaRequest, SessionId, SessionStamp};
+use crate::base::id::NodeId;
+use crate::base::time::Instant;
+use crate::base::wire::{Decode, Encode, Malformed, WireReader};
+use crate::raft::{self, Index, RaftRole, Term, Weight};
+use crate::state::LeaseId;
+
+/// The kind of a frame that holds [`RequestEnvelope`]s, one after the other, preceded by their count.
+pub const ASKS: u8 = 32;
+
+/// The kind of a frame that holds [`AnswerEnvelope`]s, one after the other, preceded by their count.
+pub const REPLIES: u8 = 33;
+
+/// A request on the wire.
+#[derive(Clone, Debug, PartialEq, Hash, Wire)]
+pub struct RequestEnvelope {
+    /// The client's id for the request, which the reply repeats. Never used again on the same connection.
+    pub id: u64,
+    /// How long the client waits, counted from when the member takes the request. [`Duration::MAX`]: without
+    /// limit.
+    pub timeout: Duration,
+    /// The request itself.
+    pub ask: MemberRequest,
+}
+
+/// A reply on the wire.
+#[derive(Clone, Debug, PartialEq, Hash)]
+pub struct AnswerEnvelope {
+    /// The id of the request.
+    pub id: u64,
+    /// The reply itself.
+    pub reply: MemberResult,
+}
+
+/// The answer or the error to a client's request.
+pub type MemberResult = Result<MemberAnswer, ReplicaError>;
+
+/// A client's request to a member.
+#[derive(Clone, Debug, PartialEq, Hash, Wire)]
+pub enum MemberRequest {
+    /// Open a session ([`ReplicaRequest::OpenSession`]).
+    #[tag(1)]
+    OpenSession,
+    /// Close a session ([`ReplicaRequest::CloseSession`]).
+    #[tag(2)]
+    CloseSession(SessionId),
+    /// Apply a command of the store ([`ReplicaRequest::Command`]).
+    #[tag(3)]
+    Command {
+        /// The command's session stamp, which is needed to apply it exactly once.
+        stamp: Option<SessionStamp>,
+        /// A `store::StoreCommand`.
+        command: Bytes,
+    },
+    /// Query the store ([`ReplicaRequest::Query`]).
+    #[tag(4)]
+    Query {
+        /// A `store::StoreQuery`.
+        query: Bytes,
+        /// How recent the state must be that the query reads.
+        consistency: Consistency,
+    },
+    /// Renew a lease, or ask how much of its time is left ([`ReplicaRequest::Lease`]).
+    #[tag(5)]
+    Lease {
+        /// The lease to renew or to ask about.
+        lease: LeaseId,
+        /// Whether the lease's time starts anew.
+        renew: bool,
+    },
+    /// The holder of this lease has only this connection. When the holder closes it, the member reports that
+    /// ([`ReplicaRequest::Detached`]). Answered with [`MemberAnswer::Done`], at once.
+    #[tag(6)]
+    Hold {
+        /// The lease that is held.
+        lease: LeaseId,
+        /// The attachment of the holder's connection.
+        attachment: u64,
+    },
+    /// The holder of this lease has disconnected, as the process reports that held the lease for it
+    /// ([`ReplicaRequest::Detached`]).
+    #[tag(7)]
+    Detached {
+        /// The lease whose holder was disconnected.
+        lease: LeaseId,
+        /// The attachment of the holder's connection.
+        attachment: u64,
+    },
+    /// Ask for the member's status, which is answered at once from what it knows: [`MemberAnswer::Status`].
+    #[tag(8)]
+    Status,
+    /// Ask for the members of the cluster, answered at once from what the member knows:
+    /// [`MemberAnswer::Members`].
+    #[tag(9)]
+    Members,
+    /// Change the membership; all changes are made together. Leader only. Answered with
+    /// [`MemberAnswer::Changed`].
+    #[tag(10)]
+    Change(Vec<MemberChange>),
+    /// Hand leadership to this voter. The leader answers with [`MemberAnswer::Transferred`]. A follower forwards the
+    /// request if the leader's release understands that, and answers with [`ReplicaError::Unknown`].
+    #[tag(11)]
+    Transfer(NodeId),
+    /// Watch keys from a revision on. Answered with [`MemberAnswer::Queried`] each time that something has
+    /// happened, until a different answer or [`MemberRequest::Unwatch`] ends the watch. Known from version 2 of the
+    /// frames on.
+    #[tag(12)]
+    Watch {
+        /// A `store::WatchQuery`.
+        watch: Bytes,
+    },
+    /// End the watch that was requested with this id on the same connection. Answered with
+    /// [`MemberAnswer::Done`], at once.
+    #[tag(13)]
+    Unwatch(u64),
+    /// Ask what the member knows about its own health, and for its log from the record with this number on. Answered at
+    /// once with [`MemberAnswer::Report`]. Known from version 4 of the frames on.
+    #[tag(14)]
+    Report(u64),
+    /// As [`MemberRequest::Hold`], for a holder that has a second connection ([`ReplicaRequest::HalfClosed`]). Only members
+    /// that can be witnesses know this request.
+    #[tag(15)]
+    HoldHalf {
+        /// The lease that is held.
+        lease: LeaseId,
+        /// The attachment of the holder's two connections.
+        attachment: u64,
+        /// The member to which the second connection goes.
+        other: NodeId,
+    },
+}
+
+/// A change of one member.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum MemberChange {
+    /// Adds a member that gets the log and does not vote yet. Its id is asked for at its address.
+    #[tag(1)]
+    Add {
+        /// The new member's name.
+        name: String,
+        /// The address at which the new member listens.
+        address: String,
+    },
+    /// Makes a learner a voter, or changes a voter's weight.
+    #[tag(2)]
+    Promote {
+        /// The member to promote.
+        id: NodeId,
+        /// The voter's priority as leader.
+        weight: Weight,
+    },
+    /// Makes a voter a learner.
+    #[tag(3)]
+    Demote(NodeId),
+    /// Removes a member.
+    #[tag(4)]
+    Remove(NodeId),
+}
+
+/// A member's answer to a request that succeeded.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum MemberAnswer {
+    /// The request was carried out.
+    #[tag(1)]
+    Done,
+    /// The session is open.
+    #[tag(2)]
+    Session(SessionId),
+    /// The command was applied.
+    #[tag(3)]
+    Result {
+        /// The index of the log entry that holds the command.
+        index: Index,
+        /// A `store::StoreAnswer`.
+        result: Bytes,
+    },
+    /// A `store::StoreAnswer` to a query or a watch.
+    #[tag(4)]
+    Queried(Bytes),
+    /// The lease lives.
+    #[tag(5)]
+    Lease {
+        /// How long the lease lasts without being renewed.
+        ttl: Duration,
+        /// How much of that time is left, counted from when the request arrived.
+        left: Duration,
+    },
+    /// The change is committed; this entry holds the new membership.
+    #[tag(6)]
+    Changed(Index),
+    /// Another member leads now.
+    #[tag(7)]
+    Transferred {
+        /// The member that leads now.
+        leader: NodeId,
+        /// The term in which it leads.
+        term: Term,
+    },
+    /// The member's status.
+    #[tag(8)]
+    Status(MemberStatus),
+    /// The members of the cluster.
+    #[tag(9)]
+    Members {
+        /// The term of the member that answers.
+        term: Term,
+        /// The leader of the term, if known.
+        leader: Option<NodeId>,
+        /// All members, ordered by id.
+        members: Vec<MemberInfo>,
+    },
+    /// An object of JSON, so that releases can add to it.
+    #[tag(10)]
+    Report(String),
+}
+
+/// The status of a member, as far as it knows.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Wire)]
+pub struct MemberStatus {
+    /// The cluster's id.
+    pub cluster: u64,
+    /// The member's id.
+    pub id: NodeId,
+    /// The member's name.
+    pub name: String,
+    /// The member's role.
+    pub role: RaftRole,
+    /// The member's term.
+    pub term: Term,
+    /// The leader, if known.
+    pub leader: Option<NodeId>,
+    /// The index of the last entry of the member's log.
+    pub last: Index,
+    /// The member's commit index.
+    pub commit: Index,
+    /// The index of the last entry that the member's store has applied.
+    pub applied: Index,
+    /// The number of pending requests at the member.
+    pub pending: u64,
+}
+
+/// A member of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub struct MemberInfo {
+    /// The member's id.
+    pub id: NodeId,
+    /// The member's name.
+    pub name: String,
+    /// The address at which the member listens; empty if it serves only its own process.
+    pub address: String,
+    /// The member's weight as a voter; `None` for a learner.
+    pub vote: Option<Weight>,
+}
+
+/// The reason why a member did not carry out a request. Except for [`ReplicaError::Unknown`], the request had
+/// no effect and never will.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error, Wire)]
+pub enum ReplicaError {
+    /// Only the leader accepts this request. Ask `leader`, if known.
+    #[error("this member does not lead term {term}")]
+    #[tag(1)]
+    NotLeader {
+        /// The term of the member that refused.
+        term: Term,
+        /// The leader of `term`, if known.
+        leader: Option<NodeId>,
+    },
+    /// A limit is reached. Try again later.
+    #[error("overloaded: {limit}")]
+    #[tag(2)]
+    Overloaded {
+        /// The setting whose bound was reached.
+        limit: Cow<'static, str>,
+    },
+    /// The command is larger than an entry may be.
+    #[error("the command has {bytes} bytes; at most {limit} are allowed")]
+    #[tag(3)]
+    TooLarge {
+        /// The command's size with its header, in bytes.
+        bytes: u64,
+        /// The bound, in bytes.
+        limit: u64,
+    },
+    /// The client's time limit has passed, and the request had not left this member or changes nothing.
+    #[error("the request timed out")]
+    #[tag(4)]
+    TimedOut,
+    /// The session was closed, has expired, or never existed. This request had no effect, but an earlier
+    /// attempt of the same command may have had one.
+    #[error("the session is closed or has expired")]
+    #[tag(5)]
+    SessionExpired,
+    /// The lease has expired, or never existed.
+    #[error("the lease has expired, or never existed")]
+    #[tag(6)]
+    LeaseNotFound,
+    /// The member does not understand the request.
+    #[error("the request is malformed")]
+    #[tag(7)]
+    Malformed,
+    /// The request does not fit the current state.
+    #[error("{0}")]
+    #[tag(8)]
+    Refused(RefusalReason),
+    /// The member has stopped for good.
+    #[error("stopped: {0}")]
+    #[tag(9)]
+    Stopped(Cow<'static, str>),
+    /// The client could not prove that it belongs to the cluster, or the roles do not allow the request to it.
+    #[error("{0}")]
+    #[tag(11)]
+    Unauthorized(String),
+    /// The request may have taken effect, or may still do so. A command with a stamp may be sent again.
+    #[error("the outcome is unknown")]
+    #[tag(10)]
+    Unknown,
+}
+
+/// The `limit` of [`ReplicaError::Overloaded`] for a client that has too many watches.
+pub const WATCHES_LIMIT: &str = "watches_max";
+/// The same for a client that has too many leases.
+pub const LEASES_LIMIT: &str = "leases_max";
+/// The same for a client for which no member has room.
+pub const CLIENTS_LIMIT: &str = "clients_max, or the members' limit of open files,";
+
+/// Returns whether a limit that was reached may have room again in a moment, so that the request is worth repeating.
+pub fn is_transient(limit: &str) -> bool {
+    ![WATCHES_LIMIT, LEASES_LIMIT, CLIENTS_LIMIT].contains(&limit)
+}
+
+/// The id under which a client asks for the members ([`MemberRequest::Members`]) for itself. A member that closes sends
+/// the answer without being asked, so that its clients move to the leader.
+pub const MEMBERS_REQUEST_ID: u64 = 0;
+
+impl MemberRequest {
+    /// Converts a client's request to the replica's. Returns `self` as the error if the replica's driver answers
+    /// the request.
+    pub fn into_request(self, deadline: Instant) -> Result<ReplicaRequest, Self> {
+        Ok(match self {
+            Self::OpenSession => ReplicaRequest::OpenSession { deadline },
+            Self::CloseSession(session) => ReplicaRequest::CloseSession { session, deadline },
+            Self::Command { stamp, command } => ReplicaRequest::Command { session: stamp, command, deadline },
+            Self::Query { query, consistency } => ReplicaRequest::Query { query, consistency, deadline },
+            Self::Lease { lease, renew } => ReplicaRequest::Lease { lease, renew, deadline },
+            Self::Detached { lease, attachment } => ReplicaRequest::Detached { lease, attachment },
+            Self::Transfer(to) => ReplicaRequest::Raft(raft::RaftRequest::Transfer { to }),
+            Self::Hold { .. }
+            | Self::HoldHalf { .. }
+            | Self::Status
+            | Self::Members
+            | Self::Change(_)
+            | Self::Watch { .. }
+            | Self::Report(_)
+            | Self::Unwatch(_) => return Err(self),
+        })
+    }
+
+    /// Whether the request changes nothing, whatever its outcome.
+    pub const fn only_reads(&self) -> bool {
+        matches!(
+            self,
+            Self::Query { .. }
+                | Self::Status
+                | Self::Members
+                | Self::Lease { renew: false, .. }
+                | Self::Watch { .. }
+                | Self::Unwatch(_)
+                | Self::Report(_)
+        )
+    }
+
+    /// Whether sending the request twice has the same effect as sending it once.
+    pub const fn is_repeatable(&self) -> bool {
+        // Only a stamp lets the members recognise a repeated command. A repeated change or transfer could
+        // undo what another client has done in between.
+        !matches!(self, Self::Command { stamp: None, .. } | Self::Change(_) | Self::Transfer(_))
+    }
+}
+
+/// The reason why a request was refused: Raft's error, which is sent as its text. Simulated worlds have
+/// no wire in between, and show Python the error's own class.
+#[derive(Clone, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum RefusalReason {
+    /// Raft's error, on the member itself.
+    #[error(transparent)]
+    Raft(raft::RaftError),
+    /// The text of Raft's error, as received.
+    #[error("{0}")]
+    Words(String),
+}
+
+/// Shows the text, which is the same on both ends.
+impl fmt::Debug for RefusalReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.to_string(), f)
+    }
+}
+
+impl From<String> for RefusalReason {
+    fn from(words: String) -> Self {
+        Self::Words(words)
+    }
+}
+
+impl From<raft::RaftAnswer> for MemberAnswer {
+    fn from(answer: raft::RaftAnswer) -> Self {
+        match answer {
+            // Only the replica makes proposals and reads, so no client ever gets these two answers.
+            raft::RaftAnswer::Done | raft::RaftAnswer::Committed(_) | raft::RaftAnswer::Read(_) => Self::Done,
+            raft::RaftAnswer::Changed(index) => Self::Changed(index),
+            raft::RaftAnswer::Transferred { leader, term } => Self::Transferred { leader, term },
+        }
+    }
+}
+
+impl From<raft::RaftError> for ReplicaError {
+    fn from(error: raft::RaftError) -> Self {
+        match error {
+            raft::RaftError::NotLeader { term, leader } => Self::NotLeader { term, leader },
+            raft::RaftError::Overloaded { limit } => Self::Overloaded { limit: limit.into() },
+            raft::RaftError::TooLarge { bytes, limit } => {
+                Self::TooLarge { bytes: bytes as u64, limit: limit as u64 }
+            }
+            raft::RaftError::TimedOut => Self::TimedOut,
+            raft::RaftError::Halted(why) => Self::Stopped(why.into()),
+            raft::RaftError::Unknown => Self::Unknown,
+            // Clients only show these errors and decide nothing by them, so they need no tags on the wire.
+            other => Self::Refused(RefusalReason::Raft(other)),
+        }
+    }
+}
+
+impl Encode for RefusalReason {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.to_string().encode(out);
+    }
+}
+
+impl Decode for RefusalReason {
+    const SIZE_MIN: usize = String::SIZE_MIN;
+
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        String::decode(input).map(Self::Words)
+    }
+}
+
+impl Encode for AnswerEnvelope {
+    #[inline]
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.id.encode(out);
+        self.reply.is_ok().encode(out);
+        match &self.reply {
+            Ok(answer) => answer.encode(out),
+            Err(error) => error.encode(out),
+        }
+    }
+}
+
+impl Decode for AnswerEnvelope {
+    // The id, the flag for success, and the tag of the answer or the error.
+    const SIZE_MIN: usize = u64::SIZE_MIN + 2;
+
+    #[inline]
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        let id = input.u64()?;
+        let reply =
+            if input.bool()? { Ok(MemberAnswer::decode(input)?) } else { Err(ReplicaError::decode(input)?) };
+        Ok(Self { id, reply })
+    }
+}

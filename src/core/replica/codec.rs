@@ -1,0 +1,166 @@
+//! The encoding of a replica's log entries.
+
+use super::{SessionId, SessionStamp};
+use crate::state::{LeaseId, Revision};
+
+/// The command in one log entry, which every member applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LogCommand<'a> {
+    /// A command without a session, applied at most once.
+    Plain(&'a [u8]),
+    /// A command of a session, applied exactly once.
+    Stamped(SessionStamp, &'a [u8]),
+    /// Opens a session.
+    Open,
+    /// Closes a session.
+    Close(SessionId),
+    /// Ends a lease. Proposed by the leader, when the lease's time is over or its holder is gone.
+    Expire {
+        /// The lease to end.
+        lease: LeaseId,
+        /// The attachment that has ended. If the lease has a later attachment, the entry has no effect.
+        attachment: u64,
+    },
+    /// Drops the history before this revision. Proposed by the leader, when that history is old.
+    Compact(Revision),
+    /// Switches to later semantics of commands. Proposed by the leader, when all members know them.
+    Upgrade {
+        /// The version of the semantics.
+        semantics: u16,
+    },
+    /// Sets the quota, in bytes. Proposed by the leader, when all members know
+    /// [`LOGGED_QUOTA_FROM`](crate::state::LOGGED_QUOTA_FROM).
+    Quota(u64),
+}
+
+/// The version of the encoding. A later version appears in a log only once every member knows it.
+const VERSION: u8 = 1;
+const PLAIN: u8 = 0;
+const STAMPED: u8 = 1;
+const OPEN: u8 = 2;
+const CLOSE: u8 = 3;
+const EXPIRE: u8 = 4;
+const COMPACT: u8 = 5;
+const UPGRADE: u8 = 6;
+const QUOTA: u8 = 7;
+
+/// The greatest size of an entry without the state machine's command, in bytes: version, kind, and stamp.
+pub const HEADER_BYTES: usize = 2 + 3 * 8;
+
+impl<'a> LogCommand<'a> {
+    /// Appends the entry's bytes to `out`.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        // A command comes last and needs no length, because the log keeps the length of each entry.
+        let mut write = |kind: u8, words: &[u64], rest: &[u8]| {
+            out.extend_from_slice(&[VERSION, kind]);
+            for word in words {
+                out.extend_from_slice(&word.to_le_bytes());
+            }
+            out.extend_from_slice(rest);
+        };
+        match *self {
+            Self::Plain(command) => write(PLAIN, &[], command),
+            Self::Stamped(stamp, command) => {
+                write(STAMPED, &[stamp.session, stamp.sequence, stamp.answered_below], command);
+            }
+            Self::Open => write(OPEN, &[], &[]),
+            Self::Close(session) => write(CLOSE, &[session], &[]),
+            Self::Expire { lease, attachment } => write(EXPIRE, &[lease, attachment], &[]),
+            Self::Compact(revision) => write(COMPACT, &[revision], &[]),
+            Self::Upgrade { semantics } => write(UPGRADE, &[], &semantics.to_le_bytes()),
+            Self::Quota(bytes) => write(QUOTA, &[bytes], &[]),
+        }
+    }
+
+    /// Decodes an entry. Returns `None` if no correct member could have written it.
+    pub fn decode(entry: &'a [u8]) -> Option<Self> {
+        let (&[version, kind], rest) = entry.split_first_chunk()?;
+        match (version, kind) {
+            (VERSION, PLAIN) => Some(Self::Plain(rest)),
+            (VERSION, STAMPED) => {
+                let (session, rest) = word(rest)?;
+                let (sequence, rest) = word(rest)?;
+                let (answered_below, command) = word(rest)?;
+                Some(Self::Stamped(SessionStamp { session, sequence, answered_below }, command))
+            }
+            (VERSION, OPEN) => rest.is_empty().then_some(Self::Open),
+            (VERSION, CLOSE) => {
+                let (session, rest) = word(rest)?;
+                rest.is_empty().then_some(Self::Close(session))
+            }
+            (VERSION, EXPIRE) => {
+                let (lease, rest) = word(rest)?;
+                let (attachment, rest) = word(rest)?;
+                rest.is_empty().then_some(Self::Expire { lease, attachment })
+            }
+            (VERSION, COMPACT) => {
+                let (revision, rest) = word(rest)?;
+                rest.is_empty().then_some(Self::Compact(revision))
+            }
+            (VERSION, UPGRADE) => {
+                let semantics = rest.try_into().ok().map(u16::from_le_bytes)?;
+                Some(Self::Upgrade { semantics })
+            }
+            (VERSION, QUOTA) => {
+                let (bytes, rest) = word(rest)?;
+                rest.is_empty().then_some(Self::Quota(bytes))
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether applying the command twice has the same effect as applying it once, so that it may be sent
+    /// again while the first outcome is unknown. A session that is opened twice leaves an unused session,
+    /// which expires (thesis §6.3).
+    pub const fn is_repeatable(&self) -> bool {
+        !matches!(self, Self::Plain(_))
+    }
+
+    /// Whether a client may send this command. The leader proposes the other commands, by its own clock.
+    pub const fn is_of_clients(&self) -> bool {
+        !matches!(self, Self::Expire { .. } | Self::Compact(_) | Self::Upgrade { .. } | Self::Quota(_))
+    }
+}
+
+fn word(bytes: &[u8]) -> Option<(u64, &[u8])> {
+    let (word, rest) = bytes.split_first_chunk()?;
+    Some((u64::from_le_bytes(*word), rest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_are_read_as_they_were_written_and_nothing_else_is_one() {
+        let stamp = SessionStamp { session: 7, sequence: 8, answered_below: 6 };
+        for command in [
+            LogCommand::Plain(b"x"),
+            LogCommand::Plain(b""),
+            LogCommand::Stamped(stamp, b"put"),
+            LogCommand::Open,
+            LogCommand::Close(9),
+            LogCommand::Expire { lease: 3, attachment: 12 },
+            LogCommand::Compact(8),
+            LogCommand::Upgrade { semantics: 2 },
+            LogCommand::Quota(1 << 40),
+        ] {
+            let mut bytes = Vec::new();
+            command.encode(&mut bytes);
+            assert_eq!(LogCommand::decode(&bytes), Some(command));
+            let kept = match command {
+                LogCommand::Plain(command) | LogCommand::Stamped(_, command) => command.len(),
+                _ => 0,
+            };
+            assert!(bytes.len() - kept <= HEADER_BYTES);
+            for cut in 0..bytes.len() - kept {
+                assert_eq!(LogCommand::decode(&bytes[..cut]), None, "{command:?} cut to {cut} bytes");
+            }
+        }
+        for nonsense in
+            [&b"\x02\x00x"[..], b"\x01\x07", b"\x01\x06\x02\x00\x02", b"\x01\x02x", b"\x01\x0312345678x"]
+        {
+            assert_eq!(LogCommand::decode(nonsense), None);
+        }
+    }
+}

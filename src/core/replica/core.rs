@@ -1,0 +1,1085 @@
+//! The state machine of a replica.
+
+mod leasing;
+mod upgrade;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+
+use super::answers::{CommandSource, CommandWaiter, Completion, PendingAnswers};
+use super::asks::MemberStatus;
+use super::forward_dedup::ForwardDedup;
+use super::pending::{CommandParcel, ForwardedParcel, Forwards, GatheredCommands, Proposal, Proposals};
+use super::queries::{PendingQueries, PendingQuery};
+use super::releases::MemberReleases;
+use super::{
+    Consistency, EntryAnswer, ForwardReply, LogCommand, MemberAnswer, ReplicaError, ReplicaEvent,
+    ReplicaMessage, ReplicaRequest, ReplicaSettings, ReplicaTimer, RequestToken,
+};
+use crate::base::id::{NodeId, RequestId};
+use crate::base::protocol::{Effect, Outbox, PeerLink, Promises, Protocol};
+use crate::base::random::{Random, mix};
+use crate::base::time::Instant;
+use crate::lease::{LeaseTimes, Renewals, RevisionAges};
+use crate::raft::{self, CommandBatch, Entries, Index, InvalidSetting, Raft, RaftRole, Snapshot, Term};
+use crate::state::LeaseId;
+
+/// A member of a replicated state machine. Each start needs a new value.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Replica {
+    settings: ReplicaSettings,
+    raft: Raft,
+    inner: RaftOutbox,
+    /// The id of the latest request to the inner Raft machine.
+    asked: RequestId,
+    /// Requests that were passed on to Raft: their id at Raft, and the id under which the replica got them.
+    passed: BTreeMap<RequestId, RequestId>,
+
+    answers: PendingAnswers,
+    gathered: GatheredCommands,
+    proposals: Proposals,
+    /// Committed commands that were handed to the application, in the order of the log.
+    committed: VecDeque<(Index, CommandWaiter)>,
+    /// Applied commands whose results come with a later entry, by the index of their own entry.
+    parked: BTreeMap<Index, Vec<CommandWaiter>>,
+    /// Whether a snapshot was installed, so that results of parked commands may have been missed.
+    results_missed: bool,
+    queries: PendingQueries,
+    renewals: Renewals<CommandSource>,
+    leases: LeaseTimes,
+    ages: RevisionAges,
+    releases: MemberReleases,
+
+    forwards: Forwards,
+    forwarded: ForwardDedup,
+    /// The first token since the start of this member, and the next token.
+    life: RequestToken,
+    token: RequestToken,
+    /// The leader of a term, as reported by a member that does not lead.
+    hint: Option<(Term, NodeId)>,
+    /// Whether gathered commands were refused. They wait until something changes or the retry timer fires.
+    blocked: bool,
+
+    /// The last entry that was handed to the application, and the last entry that it has applied.
+    handed: Index,
+    applied: Index,
+    deadline_at: Option<Instant>,
+    retry_at: Option<Instant>,
+    lease_at: Option<Instant>,
+    history_at: Option<Instant>,
+    halted: Option<&'static str>,
+    nonsense: u64,
+    /// A reused buffer for encoding entries; empty between two calls.
+    scratch: Vec<u8>,
+}
+
+/// The effects of the inner Raft machine; empty between two calls.
+#[derive(Debug, Default)]
+struct RaftOutbox(Outbox<Raft>);
+
+impl Clone for RaftOutbox {
+    fn clone(&self) -> Self {
+        debug_assert!(self.0.is_empty());
+        Self::default()
+    }
+}
+
+impl PartialEq for RaftOutbox {
+    fn eq(&self, _other: &Self) -> bool {
+        true
+    }
+}
+
+/// Where gathered commands go next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CommandRoute {
+    Propose,
+    Forward(Term, NodeId),
+    Wait,
+}
+
+/// Deadlines are rounded up to multiples of this many nanoseconds, so that thousands of close deadlines cost
+/// one pass.
+const DEADLINE_GRID: u64 = 1_000_000;
+
+/// The greatest exponent of the back-off: an unanswered command is sent again after at most 2^6 election
+/// timeouts.
+const BACKOFF_MAX: u8 = 6;
+
+impl Replica {
+    /// Creates member `id`, which is yet to be started.
+    pub fn new(id: NodeId, settings: ReplicaSettings) -> Result<Self, InvalidSetting> {
+        settings.check()?;
+        Ok(Self {
+            raft: Raft::new(id, settings.raft.clone())?,
+            settings,
+            inner: RaftOutbox::default(),
+            asked: RequestId(0),
+            passed: BTreeMap::new(),
+            answers: PendingAnswers::default(),
+            gathered: GatheredCommands::default(),
+            proposals: Proposals::default(),
+            committed: VecDeque::new(),
+            parked: BTreeMap::new(),
+            results_missed: false,
+            queries: PendingQueries::default(),
+            renewals: Renewals::starting_at(0),
+            leases: LeaseTimes::default(),
+            ages: RevisionAges::default(),
+            releases: MemberReleases::default(),
+            forwards: Forwards::default(),
+            forwarded: ForwardDedup::default(),
+            life: 0,
+            token: 0,
+            hint: None,
+            blocked: false,
+            handed: 0,
+            applied: 0,
+            deadline_at: None,
+            retry_at: None,
+            lease_at: None,
+            history_at: None,
+            halted: None,
+            nonsense: 0,
+            scratch: Vec::new(),
+        })
+    }
+
+    /// The member's id.
+    pub const fn id(&self) -> NodeId {
+        self.raft.id()
+    }
+
+    /// The inner Raft machine.
+    pub const fn raft(&self) -> &Raft {
+        &self.raft
+    }
+
+    /// The index of the last entry that the application has applied.
+    pub const fn applied(&self) -> Index {
+        self.applied
+    }
+
+    /// The number of pending requests, including those of other members.
+    pub const fn pending(&self) -> usize {
+        self.answers.pending
+    }
+
+    /// Returns the request of a query that was handed to the application, if its caller still waits.
+    pub fn request_of(&self, token: RequestToken) -> Option<RequestId> {
+        self.queries.request_of(token)
+    }
+
+    /// Returns the status that the member of this name reports.
+    pub fn status(&self, name: &str) -> MemberStatus {
+        let raft = &self.raft;
+        MemberStatus {
+            cluster: raft.settings().cluster,
+            id: raft.id(),
+            name: name.to_owned(),
+            role: raft.role(),
+            term: raft.term(),
+            leader: raft.leader(),
+            last: raft.last().index,
+            commit: raft.commit(),
+            applied: self.applied,
+            pending: self.pending() as u64,
+        }
+    }
+
+    /// Whether this is the latest attachment of the lease to a connection of its holder.
+    pub fn is_attached(&self, lease: LeaseId, attachment: u64) -> bool {
+        self.leases.attachment(lease) == Some(attachment)
+    }
+
+    /// Whether a lease has ended or has a later attachment, as far as this member has applied the log.
+    pub fn is_outdated(&self, lease: LeaseId, attachment: u64) -> bool {
+        self.leases.is_outdated(lease, attachment)
+    }
+
+    /// The number of malformed messages received.
+    pub const fn nonsense(&self) -> u64 {
+        self.nonsense
+    }
+}
+
+impl Protocol for Replica {
+    type Message = ReplicaMessage;
+    type Record = raft::RaftRecord;
+    type Timer = ReplicaTimer;
+    type Event = ReplicaEvent;
+    type Request = ReplicaRequest;
+    type Answer = MemberAnswer;
+    type Error = ReplicaError;
+
+    fn start(
+        &mut self,
+        now: Instant,
+        mut random: Random,
+        records: Vec<Self::Record>,
+        out: &mut Outbox<Self>,
+    ) {
+        // The first token lies in the lower half of the range, so that tokens never run out.
+        self.life = random.word() >> 1;
+        self.token = self.life;
+        self.queries = PendingQueries::starting_at(random.word() >> 1);
+        self.renewals = Renewals::starting_at(mix(self.life) >> 1);
+        self.raft.start(now, random.split(), records, &mut self.inner.0);
+        // Raft knows its stored term only after its start.
+        self.forwarded = ForwardDedup::after(self.raft.term());
+        self.relay(out);
+    }
+
+    fn receive(&mut self, now: Instant, from: NodeId, message: ReplicaMessage, out: &mut Outbox<Self>) {
+        if self.halted.is_some() {
+            return;
+        }
+        // Any message shows that the peer is not lost, which saves the leases in its process.
+        self.leases.heard(from);
+        match message {
+            ReplicaMessage::Raft(message) => {
+                self.raft.receive(now, from, message, &mut self.inner.0);
+                self.relay(out);
+            }
+            ReplicaMessage::Forward { term, life, settled, first, timeout, commands } => {
+                self.take_forwarded(now + timeout, from, term, (life, settled, first), &commands, out);
+            }
+            ReplicaMessage::Forwarded(replies) => self.take_replies(from, replies, out),
+            ReplicaMessage::AskLeases { term, asks } => self.take_lease_asks(now, from, term, asks, out),
+            ReplicaMessage::Leases(replies) => self.take_lease_replies(from, replies, out),
+            ReplicaMessage::Detached(leases) => {
+                self.update_leadership(now);
+                for lease in leases {
+                    self.leases.detach(now, lease, false, self.settings.grace);
+                }
+            }
+            ReplicaMessage::HalfClosed(leases) => self.close_halves(now, &leases, false),
+            ReplicaMessage::Transfer { term, to } if term == self.raft.term() => {
+                let asked = self.next_request();
+                self.raft.request(now, asked, raft::RaftRequest::Transfer { to }, &mut self.inner.0);
+                self.relay(out);
+            }
+            // A late request must not depose a later leader.
+            ReplicaMessage::Transfer { .. } => {}
+        }
+    }
+
+    fn expire(&mut self, now: Instant, timer: ReplicaTimer, out: &mut Outbox<Self>) {
+        if self.halted.is_some() {
+            return;
+        }
+        match timer {
+            ReplicaTimer::Raft(timer) => {
+                self.raft.expire(now, timer, &mut self.inner.0);
+                self.relay(out);
+            }
+            ReplicaTimer::Deadline if self.deadline_at.is_some_and(|at| at <= now) => {
+                self.expire_deadlines(now, out);
+            }
+            ReplicaTimer::Retry if self.retry_at.is_some_and(|at| at <= now) => self.retry(now),
+            ReplicaTimer::Lease if self.lease_at.is_some_and(|at| at <= now) => {
+                self.lease_at = None;
+                self.end_leases(now);
+            }
+            ReplicaTimer::History if self.history_at.is_some_and(|at| at <= now) => {
+                self.history_at = None;
+                self.forget_history(now);
+            }
+            // The alarm is early or out of date, and changes nothing.
+            ReplicaTimer::Deadline | ReplicaTimer::Retry | ReplicaTimer::Lease | ReplicaTimer::History => {}
+        }
+    }
+
+    fn request(&mut self, now: Instant, id: RequestId, request: ReplicaRequest, out: &mut Outbox<Self>) {
+        if let Some(why) = self.halted {
+            out.answer(id, Err(ReplicaError::Stopped(why.into())));
+            return;
+        }
+        match request {
+            // These requests get answers of their own, most of them later.
+            ReplicaRequest::Command { session, command, deadline } => {
+                let command =
+                    session.map_or(LogCommand::Plain(&command), |stamp| LogCommand::Stamped(stamp, &command));
+                return self.take_command(now, id, command, deadline, out);
+            }
+            ReplicaRequest::OpenSession { deadline } => {
+                return self.take_command(now, id, LogCommand::Open, deadline, out);
+            }
+            ReplicaRequest::CloseSession { session, deadline } => {
+                return self.take_command(now, id, LogCommand::Close(session), deadline, out);
+            }
+            ReplicaRequest::Query { query, consistency, deadline } => {
+                return self.take_query(now, PendingQuery { id, bytes: query, deadline }, consistency, out);
+            }
+            ReplicaRequest::Lease { lease, renew, deadline } => {
+                return self.take_lease(now, id, (lease, renew), deadline, out);
+            }
+            ReplicaRequest::Raft(request) => return self.pass(now, id, request, out),
+            // All others are reports, which are acknowledged at once unless they are out of date.
+            ReplicaRequest::Applied { through, outcomes } => {
+                // The application cannot have applied more than it was handed, or less than before.
+                if through > self.handed || through < self.applied || outcomes.len() as u64 > through {
+                    return out.answer(id, Err(raft::RaftError::Stale.into()));
+                }
+                self.take_applied(through, outcomes, out);
+            }
+            ReplicaRequest::Queried { token, result } => {
+                // The caller may have given up in the meantime; then nobody gets the answer.
+                let Some(asker) = self.queries.answered(token) else {
+                    return out.answer(id, Err(raft::RaftError::Stale.into()));
+                };
+                self.answers.pending -= 1;
+                out.answer(asker, Ok(MemberAnswer::Queried(result)));
+            }
+            ReplicaRequest::Held { token } => {
+                // The caller has given up, so the application need not keep the query.
+                if !self.queries.hold(token) {
+                    out.notify(ReplicaEvent::Forget(token));
+                }
+            }
+            ReplicaRequest::Detached { lease, attachment } => {
+                self.update_leadership(now);
+                self.leases.detach(now, (lease, attachment), true, self.settings.grace);
+            }
+            ReplicaRequest::HalfClosed { other, leases } => self.take_half_closed(now, other, &leases, out),
+            ReplicaRequest::Abandon(asked) => self.abandon(now, &asked.into_iter().collect(), out),
+            ReplicaRequest::Woken(woken) => self.take_woken(woken, out),
+            ReplicaRequest::Noted { anew, leases, revision } => {
+                self.update_leadership(now);
+                self.leases.note(now, anew, leases, self.settings.grace);
+                self.ages.note(now, revision, self.settings.history);
+                // Requests for a lease whose end was proposed have waited for this report.
+                let undecided = self.renewals.take_undecided();
+                self.decide_leases(undecided, out);
+            }
+            ReplicaRequest::Crowded(excess) => {
+                self.update_leadership(now);
+                // Without `history`, only clients compact.
+                if self.settings.history.is_some()
+                    && let Some(revision) = self.ages.note_excess(now, excess)
+                {
+                    self.propose_own(&LogCommand::Compact(revision));
+                }
+            }
+            ReplicaRequest::Quota { present, wanted } => self.releases.quota = Some((present, wanted)),
+            ReplicaRequest::Met { member, semantics } => self.releases.met(member, semantics),
+            ReplicaRequest::Grace { member, grace } => {
+                self.leases.graces.insert(member, grace);
+            }
+            ReplicaRequest::WorksBy(semantics) => self.releases.works_by(semantics),
+            ReplicaRequest::Damaged(why) => self.halt(why, out),
+        }
+        out.answer(id, Ok(MemberAnswer::Done));
+    }
+
+    fn link(&mut self, now: Instant, peer: NodeId, link: PeerLink, out: &mut Outbox<Self>) {
+        if self.halted.is_some() {
+            return;
+        }
+        self.update_leadership(now);
+        self.leases.link(now, (peer, link), self.raft.commit(), self.settings.grace);
+        if link != PeerLink::Up {
+            self.forwards.disconnected(peer);
+        }
+        self.raft.link(now, peer, link, &mut self.inner.0);
+        self.relay(out);
+    }
+
+    fn may_pass(message: &ReplicaMessage) -> bool {
+        message.may_pass()
+    }
+
+    fn heard(&mut self, now: Instant, peer: NodeId, out: &mut Outbox<Self>) {
+        if self.halted.is_some() {
+            return;
+        }
+        self.leases.heard(peer);
+        self.raft.heard(now, peer, &mut self.inner.0);
+        self.relay(out);
+    }
+
+    fn flush(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        if self.halted.is_some() {
+            return;
+        }
+        loop {
+            self.update_leadership(now);
+            // The leader's own commands are gathered before `depart`, so that they leave in this batch.
+            self.propose_upgrade(now);
+            self.depart(now, out);
+            self.ask_raft_for_reads(now, out);
+            self.ask_about_leases(now, out);
+            self.report_detached(out);
+            // Raft is flushed after it has got all requests of the batch, so that they share its messages and
+            // writes.
+            self.raft.flush(now, &mut self.inner.0);
+            self.relay(out);
+            // What Raft has just reported may let waiting requests proceed. A refusal blocks them until
+            // something changes, so this loop ends.
+            if self.halted.is_some() || !self.may_depart() {
+                break;
+            }
+        }
+        self.answers.send_replies(self.settings.raft.message_bytes_max, out);
+        self.arm_retry(now, out);
+        self.arm_leases(out);
+    }
+}
+
+impl Promises for Replica {
+    type Promised = <Raft as Promises>::Promised;
+
+    fn promised(&self) -> Self::Promised {
+        self.raft.promised()
+    }
+}
+
+/// Clients' requests.
+impl Replica {
+    #[inline]
+    fn take_command(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        command: LogCommand,
+        deadline: Instant,
+        out: &mut Outbox<Self>,
+    ) {
+        let mut entry = std::mem::take(&mut self.scratch);
+        command.encode(&mut entry);
+        match self.may_take(now, entry.len(), deadline) {
+            Ok(()) => {
+                self.answers.pending += 1;
+                let waiter = CommandWaiter::new(CommandSource::Client(id), deadline, command.is_repeatable());
+                self.gathered.push(&entry, waiter);
+                self.arm_deadline(deadline, out);
+            }
+            Err(error) => out.answer(id, Err(error)),
+        }
+        entry.clear();
+        self.scratch = entry;
+    }
+
+    fn may_take(&self, now: Instant, bytes: usize, deadline: Instant) -> Result<(), ReplicaError> {
+        let limit = self.settings.raft.entry_bytes_max;
+        if bytes > limit {
+            return Err(ReplicaError::TooLarge { bytes: bytes as u64, limit: limit as u64 });
+        }
+        if deadline <= now {
+            return Err(ReplicaError::TimedOut);
+        }
+        if self.answers.pending - self.queries.held >= self.settings.pending_max {
+            return Err(ReplicaError::Overloaded { limit: "pending_max".into() });
+        }
+        // Proposed commands do not count: they are in the log, for which Raft has limits of its own.
+        if self.gathered.bytes() + self.forwards.bytes() + bytes > self.settings.pending_bytes_max {
+            return Err(ReplicaError::Overloaded { limit: "pending_bytes_max".into() });
+        }
+        Ok(())
+    }
+
+    fn take_query(
+        &mut self,
+        now: Instant,
+        query: PendingQuery,
+        consistency: Consistency,
+        out: &mut Outbox<Self>,
+    ) {
+        if let Err(error) = self.may_take(now, query.bytes.len(), query.deadline) {
+            out.answer(query.id, Err(error));
+            return;
+        }
+        self.answers.pending += 1;
+        self.arm_deadline(query.deadline, out);
+        match consistency {
+            // Gathered queries share one request to Raft, and so one round of messages (thesis §6.4).
+            Consistency::Linearizable => self.queries.gather(false, query),
+            Consistency::Lease => self.queries.gather(true, query),
+            Consistency::Stale => self.hand_queries(vec![query], out),
+        }
+    }
+
+    /// Passes a request on to the inner Raft machine.
+    fn pass(&mut self, now: Instant, id: RequestId, request: raft::RaftRequest, out: &mut Outbox<Self>) {
+        // A foreign proposal would move the indexes at which the replica expects its own commands.
+        if matches!(request, raft::RaftRequest::Propose { .. } | raft::RaftRequest::Read { .. }) {
+            out.answer(id, Err(ReplicaError::Malformed));
+            return;
+        }
+        let asked = self.next_request();
+        self.passed.insert(asked, id);
+        self.raft.request(now, asked, request, &mut self.inner.0);
+        self.relay(out);
+        if !self.passed.contains_key(&asked) {
+            // The request was answered at once: its id is free again, so that a refused request changes
+            // nothing.
+            self.asked.0 -= 1;
+        }
+    }
+
+    fn next_request(&mut self) -> RequestId {
+        self.asked.0 += 1;
+        self.asked
+    }
+}
+
+/// Commands on their way into the log.
+impl Replica {
+    fn route(&self) -> CommandRoute {
+        if self.blocked {
+            return CommandRoute::Wait;
+        }
+        if self.raft.role() == RaftRole::Leader {
+            return CommandRoute::Propose;
+        }
+        let known = self.raft.leader().map(|leader| (self.raft.term(), leader));
+        // The information from the later term is more recent.
+        match known.max(self.hint.filter(|(term, _)| *term >= self.raft.term())) {
+            Some((term, leader)) if leader != self.id() => CommandRoute::Forward(term, leader),
+            _ => CommandRoute::Wait,
+        }
+    }
+
+    fn may_depart(&self) -> bool {
+        (!self.gathered.is_empty() && self.route() != CommandRoute::Wait)
+            || (self.queries.is_any_gathered() && !self.queries.blocked)
+            || (!self.renewals.gathered.is_empty()
+                && !self.renewals.blocked
+                && self.route() != CommandRoute::Wait)
+    }
+
+    /// Proposes or forwards all gathered commands, if a leader is known.
+    fn depart(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        if self.gathered.is_empty() {
+            return;
+        }
+        let way = self.route();
+        // The count saves a pass over the gathered commands in the usual case.
+        if self.answers.own > 0 {
+            self.drop_stale(out);
+        }
+        if way != CommandRoute::Propose {
+            self.refuse_peers(out);
+        }
+        if way == CommandRoute::Wait {
+            return;
+        }
+        let Some(mut parcel) = self.gathered.seal() else { return };
+        if let CommandRoute::Forward(term, leader) = way {
+            while let Some(head) = parcel.split_head(self.settings.raft.message_bytes_max) {
+                self.forward(now, term, leader, head, out);
+            }
+        } else {
+            self.propose(now, parcel, out);
+        }
+    }
+
+    /// Returns the refusal of a member that does not lead.
+    fn not_leader(&self) -> ReplicaError {
+        ReplicaError::NotLeader { term: self.raft.term(), leader: self.raft.leader() }
+    }
+
+    /// Refuses the commands that other members have forwarded. Those members look for the leader themselves,
+    /// so that no command is forwarded more than once.
+    fn refuse_peers(&mut self, out: &mut Outbox<Self>) {
+        let refusal = self.not_leader();
+        for waiter in self.gathered.waiters_mut() {
+            if matches!(waiter.asker, CommandSource::Peer(..)) {
+                self.answers.answer_caller(waiter, Err(refusal.clone()), out);
+            }
+        }
+    }
+
+    /// Drops the leader's own proposals from other terms: the next leader measures all times anew.
+    fn drop_stale(&mut self, out: &mut Outbox<Self>) {
+        let term = Some(self.raft.term()).filter(|_| self.raft.role() == RaftRole::Leader);
+        for waiter in self.gathered.waiters_mut() {
+            if matches!(waiter.asker, CommandSource::Own(wanted) if Some(wanted) != term) {
+                self.answers.answer_caller(waiter, Err(ReplicaError::Unknown), out);
+            }
+        }
+    }
+
+    fn propose(&mut self, now: Instant, parcel: CommandParcel, out: &mut Outbox<Self>) {
+        let commands = parcel.commands.clone();
+        let id = self.next_request();
+        // Raft appends the commands at the end of this batch of inputs, and only the replica proposes, so
+        // their position in the log is known.
+        let (term, first) = (self.raft.term(), self.raft.last().index + 1);
+        self.proposals.push(Proposal { id, term, first, parcel, decided: 0 });
+        // Raft gets no deadline: the replica has deadlines of its own, and takes the outcome from the log.
+        let request = raft::RaftRequest::Propose { commands, deadline: Instant::NEVER };
+        self.raft.request(now, id, request, &mut self.inner.0);
+        self.relay(out);
+    }
+
+    fn proposal_refused(&mut self, id: RequestId, error: &raft::RaftError, out: &mut Outbox<Self>) {
+        // The log decides the outcome, or a deadline ends the wait.
+        if matches!(error, raft::RaftError::Overwritten | raft::RaftError::Unknown) {
+            return;
+        }
+        let Some(mut parcel) = self.proposals.remove(id) else { return };
+        let waits = matches!(error, raft::RaftError::NotLeader { .. } | raft::RaftError::Transferring { .. });
+        for (command, waiter) in parcel.commands.iter().zip(&mut parcel.waiters) {
+            // A refusal says nothing about an earlier attempt, which may have been applied.
+            if waits || waiter.uncertain {
+                self.gathered.push(command, *waiter);
+            } else {
+                self.answers.answer_caller(waiter, Err(error.clone().into()), out);
+            }
+        }
+        // Without this, Raft would refuse the same commands again at once, in an endless loop.
+        self.blocked = self.route() == CommandRoute::Propose && !self.gathered.is_empty();
+    }
+
+    fn forward(
+        &mut self,
+        now: Instant,
+        term: Term,
+        to: NodeId,
+        parcel: CommandParcel,
+        out: &mut Outbox<Self>,
+    ) {
+        let first = self.token;
+        self.token += parcel.waiters.len() as u64;
+        // With `settled`, the leader closes the gaps that lost messages leave in its table of tokens.
+        let settled = self.forwards.first_token().unwrap_or(first);
+        let latest = parcel.waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or(now);
+        let commands = parcel.commands.clone();
+        self.forwards.push(first, ForwardedParcel::new(to, term, now, parcel));
+        // The clocks of members are not compared, so the deadline travels as a duration.
+        let timeout = latest.since(now);
+        out.send(to, ReplicaMessage::Forward { term, life: self.life, settled, first, timeout, commands });
+    }
+}
+
+/// Messages between members.
+impl Replica {
+    fn take_forwarded(
+        &mut self,
+        deadline: Instant,
+        from: NodeId,
+        term: Term,
+        (life, settled, first): (RequestToken, RequestToken, RequestToken),
+        commands: &CommandBatch,
+        out: &mut Outbox<Self>,
+    ) {
+        let count = commands.len() as u64;
+        // The bound on `first` keeps the sums of tokens from overflowing.
+        let ordered = life <= settled && settled <= first && first <= u64::MAX / 2 && count > 0;
+        let limit = self.settings.raft.entry_bytes_max;
+        // Only the leader's clock may end leases and compact history, so a peer cannot forward such entries.
+        let of_clients = |entry| LogCommand::decode(entry).is_some_and(|command| command.is_of_clients());
+        let sound = commands.iter().all(|entry| entry.len() <= limit && of_clients(entry));
+        // The sender believes that this member leads `term`, which it cannot have done without reaching that
+        // term.
+        if !ordered || !sound || term > self.raft.term() {
+            self.nonsense += 1;
+            return;
+        }
+        if !self.forwarded.claim(term, from, life, settled, (first, count)) {
+            // The commands may have been accepted before, so a reply that they had no effect could be wrong.
+            return;
+        }
+        // The tokens are claimed even if the commands are refused: a duplicate of this message must not apply
+        // commands that were reported to have had no effect.
+        let leads = self.raft.role() == RaftRole::Leader && self.raft.term() == term;
+        for (token, entry) in (first..).zip(commands.iter()) {
+            // Only the member at which the client waits sends a command again.
+            let mut waiter = CommandWaiter::new(CommandSource::Peer(from, token), deadline, false);
+            self.answers.pending += 1;
+            if !leads {
+                self.answers.answer_caller(&mut waiter, Err(self.not_leader()), out);
+            } else if self.answers.pending - self.queries.held > self.settings.pending_max {
+                let error = ReplicaError::Overloaded { limit: "pending_max".into() };
+                self.answers.answer_caller(&mut waiter, Err(error), out);
+            } else {
+                self.gathered.push(entry, waiter);
+            }
+        }
+        if leads {
+            self.arm_deadline(deadline, out);
+        }
+    }
+
+    fn take_replies(
+        &mut self,
+        from: NodeId,
+        replies: Vec<(RequestToken, ForwardReply)>,
+        out: &mut Outbox<Self>,
+    ) {
+        // A refused command had no effect, so it is sent again even if it has no stamp.
+        let refused_in = self.forwards.take_refused(from, &replies, &mut self.gathered);
+        for (token, reply) in replies {
+            match reply {
+                ForwardReply::Refused { term, leader } => self.note_hint(from, term, leader),
+                ForwardReply::Applied(outcome) => self.settle_forwarded(from, token, Ok(outcome), out),
+                ForwardReply::Overloaded => {
+                    let error = ReplicaError::Overloaded { limit: "the leader's limit".into() };
+                    self.settle_forwarded(from, token, Err(error), out);
+                }
+                ForwardReply::Unknown => self.settle_forwarded(from, token, Err(ReplicaError::Unknown), out),
+            }
+        }
+        // The same leader would refuse again: wait until something changes or the retry timer fires.
+        if let CommandRoute::Forward(term, to) = self.route() {
+            self.blocked = to == from && refused_in.contains(&term);
+        }
+    }
+
+    fn settle_forwarded(
+        &mut self,
+        from: NodeId,
+        token: RequestToken,
+        completion: Completion,
+        out: &mut Outbox<Self>,
+    ) {
+        let Some(mut waiter) = self.forwards.take(from, token) else { return };
+        match completion {
+            // The result comes with a later entry, and this member's own application will report it.
+            Ok(EntryAnswer::Waiting { ticket }) => {
+                self.park(ticket, waiter);
+                // The application may have reported the result before this reply arrived, so it is asked.
+                if ticket <= self.applied {
+                    out.notify(ReplicaEvent::Parked(vec![ticket]));
+                }
+            }
+            completion => self.answers.answer_caller(&mut waiter, completion, out),
+        }
+    }
+
+    fn park(&mut self, ticket: Index, waiter: CommandWaiter) {
+        self.parked.entry(ticket).or_default().push(waiter);
+    }
+
+    /// Answers callers whose commands have waited, as the application reports the results.
+    fn take_woken(&mut self, woken: Vec<(Index, Option<Bytes>)>, out: &mut Outbox<Self>) {
+        for (ticket, result) in woken {
+            let outcome = result.map(|result| EntryAnswer::Result { index: ticket, result });
+            for mut waiter in self.parked.remove(&ticket).unwrap_or_default() {
+                self.answers.answer_caller(&mut waiter, outcome.clone().ok_or(ReplicaError::Unknown), out);
+            }
+        }
+    }
+
+    fn note_hint(&mut self, from: NodeId, term: Term, leader: Option<NodeId>) {
+        // A member that refuses and names itself is believed only for a later term than this member knows.
+        if let Some(leader) = leader.filter(|leader| *leader != from || term > self.raft.term()) {
+            self.hint = self.hint.max(Some((term, leader)));
+        }
+    }
+
+    /// Takes back requests that were sent to the leader of an earlier term, if they may be sent again, for
+    /// the new leader.
+    fn reclaim_forwarded(&mut self) {
+        let term = self.raft.term();
+        // While no leader is known, the commands could go nowhere, and the old leader's reply may still come.
+        if self.raft.leader().is_some() {
+            self.forwards.take_repeatable(&mut self.gathered, |forwarded| forwarded.term < term);
+            self.renewals.reclaim(Instant::ZERO, term);
+        }
+    }
+
+    fn retry(&mut self, now: Instant) {
+        self.retry_at = None;
+        self.blocked = false;
+        self.queries.blocked = false;
+        self.renewals.blocked = false;
+        let timeout = self.settings.raft.election_timeout;
+        let before = Instant::from_nanos(now.as_nanos().saturating_sub(timeout.as_nanos() as u64));
+        self.renewals.reclaim(before, 0);
+        // Each repetition doubles the wait, so that a leader which is only slow does not get ever more
+        // copies.
+        self.forwards.take_repeatable(&mut self.gathered, |forwarded| {
+            now >= forwarded.sent + timeout * (1 << forwarded.tries().min(BACKOFF_MAX)) + forwarded.travel_max
+        });
+    }
+
+    fn arm_retry(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        let waits =
+            self.blocked || self.queries.blocked || !self.forwards.is_empty() || self.renewals.is_waiting();
+        if waits && self.retry_at.is_none() {
+            let at = now + self.settings.raft.heartbeat_interval;
+            self.retry_at = Some(at);
+            out.set(ReplicaTimer::Retry, at);
+        }
+    }
+}
+
+/// Queries.
+impl Replica {
+    fn ask_raft_for_reads(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        // After Raft has failed reads, it would fail them again at once.
+        if self.queries.blocked {
+            return;
+        }
+        for lease in [false, true] {
+            let queries = self.queries.take_gathered(lease);
+            let Some(latest) = queries.iter().map(|query| query.deadline).max() else { continue };
+            let id = self.next_request();
+            self.queries.asked(id, lease, queries);
+            // Raft finds the leader, and repeats lost messages.
+            let request = raft::RaftRequest::Read { lease, deadline: latest };
+            self.raft.request(now, id, request, &mut self.inner.0);
+            self.relay(out);
+        }
+    }
+
+    fn read_answered(
+        &mut self,
+        (lease, queries): (bool, Vec<PendingQuery>),
+        answer: Result<raft::RaftAnswer, raft::RaftError>,
+        out: &mut Outbox<Self>,
+    ) {
+        match answer {
+            // A read sees all acknowledged writes only once the state has reached the read index (thesis
+            // §6.4).
+            Ok(raft::RaftAnswer::Read(index)) if index <= self.applied => self.hand_queries(queries, out),
+            Ok(raft::RaftAnswer::Read(index)) => self.queries.wait_for(index, queries),
+            Err(error @ (raft::RaftError::Overloaded { .. } | raft::RaftError::Halted(_))) => {
+                for query in queries {
+                    self.answers.pending -= 1;
+                    out.answer(query.id, Err(error.clone().into()));
+                }
+            }
+            // A query changes nothing, so it may always be repeated.
+            Ok(_) | Err(_) => {
+                self.queries.blocked = true;
+                for query in queries {
+                    self.queries.gather(lease, query);
+                }
+            }
+        }
+    }
+
+    fn hand_queries(&mut self, queries: Vec<PendingQuery>, out: &mut Outbox<Self>) {
+        for query in queries {
+            let token = self.queries.hand(&query);
+            out.notify(ReplicaEvent::Query { token, query: query.bytes });
+        }
+    }
+}
+
+/// The effects of the inner Raft machine.
+impl Replica {
+    /// Passes on the effects of the inner Raft machine, in order. Raft gets no requests in the meantime,
+    /// because their effects would break that order.
+    fn relay(&mut self, out: &mut Outbox<Self>) {
+        if self.inner.0.is_empty() {
+            return;
+        }
+        // The outbox is taken out because the handlers need all of `self`, and put back to keep its capacity.
+        let mut inner = std::mem::take(&mut self.inner);
+        for effect in inner.0.drain() {
+            match effect {
+                Effect::Send(to, message) => out.send(to, ReplicaMessage::Raft(message)),
+                Effect::Persist(record) => out.persist(record),
+                Effect::Checkpoint(record) => out.checkpoint(record),
+                Effect::SendAfterSync(to, message) => out.send_after_sync(to, ReplicaMessage::Raft(message)),
+                Effect::Set(timer, at) => out.set(ReplicaTimer::Raft(timer), at),
+                Effect::Cancel(timer) => out.cancel(ReplicaTimer::Raft(timer)),
+                Effect::Answer(id, answer) => self.raft_answered(id, answer, out),
+                Effect::Notify(event) => self.raft_tells(event, out),
+            }
+        }
+        self.inner = inner;
+    }
+
+    fn raft_answered(
+        &mut self,
+        id: RequestId,
+        answer: Result<raft::RaftAnswer, raft::RaftError>,
+        out: &mut Outbox<Self>,
+    ) {
+        if let Some(asker) = self.passed.remove(&id) {
+            out.answer(asker, answer.map(MemberAnswer::from).map_err(ReplicaError::from));
+        } else if let Some(asked) = self.queries.take_asked(id) {
+            self.read_answered(asked, answer, out);
+        } else if let Some(asked) = self.renewals.take_asked(id) {
+            self.leadership_answered(asked, &answer, out);
+        } else if let Err(error) = answer {
+            // Only proposals are left. Their success is taken from the log, not from this answer.
+            self.proposal_refused(id, &error, out);
+        }
+    }
+
+    fn raft_tells(&mut self, event: raft::RaftEvent, out: &mut Outbox<Self>) {
+        if let raft::RaftEvent::Committed(entries) = event {
+            return self.hand_entries(entries, out);
+        }
+        match &event {
+            raft::RaftEvent::Halted(why) => return self.halt(why, out),
+            // Refused requests have waited for such a change, and need not wait for the retry timer.
+            raft::RaftEvent::Role { .. } => {
+                self.blocked = false;
+                self.queries.blocked = false;
+                self.renewals.blocked = false;
+                self.reclaim_forwarded();
+            }
+            raft::RaftEvent::Restore(snapshot) => self.handed = snapshot.id.last.index,
+            raft::RaftEvent::Install(snapshot) => self.log_is_gone(snapshot, out),
+            _ => {}
+        }
+        out.notify(ReplicaEvent::Raft(event));
+    }
+
+    fn hand_entries(&mut self, entries: Entries, out: &mut Outbox<Self>) {
+        let before = self.committed.len();
+        for run in entries.runs() {
+            self.proposals.decide(run, &mut self.committed, &mut self.gathered);
+        }
+        self.handed = entries.last().map_or(self.handed, |last| last.index);
+        // The outcomes are needed only if a caller waits for one of these entries.
+        out.notify(ReplicaEvent::Apply { entries, wanted: self.committed.len() > before });
+    }
+
+    fn log_is_gone(&mut self, snapshot: &Snapshot, out: &mut Outbox<Self>) {
+        self.handed = snapshot.id.last.index;
+        self.results_missed = true;
+        let (gathered, answers) = (&mut self.gathered, &mut self.answers);
+        self.proposals.lose(self.handed, |command, mut waiter| {
+            // The outcome was in the part of the log that is gone. A session detects a duplicate, so a
+            // repeatable command may be sent again.
+            if waiter.repeatable {
+                waiter.uncertain = true;
+                gathered.push(command, waiter);
+            } else {
+                answers.answer_caller(&mut waiter, Err(ReplicaError::Unknown), out);
+            }
+        });
+    }
+
+    /// Handles the application's report of what it has applied.
+    fn take_applied(&mut self, through: Index, mut outcomes: Vec<EntryAnswer>, out: &mut Outbox<Self>) {
+        // The outcomes belong to the last entries. A command before them gets `Unknown`.
+        let first = through + 1 - outcomes.len() as u64;
+        while let Some((index, mut waiter)) =
+            self.committed.front().copied().filter(|(index, _)| *index <= through)
+        {
+            self.committed.pop_front();
+            let outcome = index.checked_sub(first).and_then(|offset| outcomes.get_mut(offset as usize));
+            let outcome = outcome.map(|outcome| std::mem::replace(outcome, EntryAnswer::Nothing));
+            match (outcome, waiter.asker) {
+                // Only clients of this member wait here. A peer's client waits at that peer, which applies
+                // the same log.
+                (Some(EntryAnswer::Waiting { ticket }), CommandSource::Client(_)) => {
+                    self.park(ticket, waiter);
+                }
+                (outcome, _) => {
+                    self.answers.answer_caller(&mut waiter, outcome.ok_or(ReplicaError::Unknown), out);
+                }
+            }
+        }
+        self.applied = through;
+        // An installed snapshot reports no results, so the application is asked about all commands that still
+        // wait.
+        if std::mem::take(&mut self.results_missed) {
+            let tickets: Vec<Index> = self.parked.range(..=through).map(|(ticket, _)| *ticket).collect();
+            if !tickets.is_empty() {
+                out.notify(ReplicaEvent::Parked(tickets));
+            }
+        }
+        while let Some(renewals) = self.renewals.pop_ready(through) {
+            self.decide_leases(renewals, out);
+        }
+        while let Some(queries) = self.queries.pop_ready(through) {
+            self.hand_queries(queries, out);
+        }
+    }
+}
+
+/// Deadlines, and the end of the machine.
+impl Replica {
+    #[inline]
+    fn arm_deadline(&mut self, deadline: Instant, out: &mut Outbox<Self>) {
+        // Here the timer is only set earlier. An answered request leaves it as it is: when it fires,
+        // `expire_deadlines` finds the next deadline.
+        if deadline == Instant::NEVER {
+            return;
+        }
+        let steps = deadline.as_nanos().div_ceil(DEADLINE_GRID);
+        let at = Instant::from_nanos(steps.saturating_mul(DEADLINE_GRID));
+        if self.deadline_at.is_none_or(|armed| at < armed) {
+            self.deadline_at = Some(at);
+            out.set(ReplicaTimer::Deadline, at);
+        }
+    }
+
+    fn expire_deadlines(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        self.deadline_at = None;
+        let next = self.end_what_waits(now, &ReplicaError::TimedOut, out);
+        self.arm_deadline(next, out);
+    }
+
+    /// Ends the wait for these requests, as if their deadlines had passed.
+    fn abandon(&mut self, now: Instant, asked: &BTreeSet<RequestId>, out: &mut Outbox<Self>) {
+        let gathered = self.gathered.waiters_mut().chain(self.proposals.waiters_mut());
+        let committed = self.committed.iter_mut().map(|(_, waiter)| waiter);
+        let waiters = gathered.chain(committed).chain(self.forwards.waiters_mut());
+        for waiter in waiters.chain(self.parked.values_mut().flatten()) {
+            if matches!(waiter.asker, CommandSource::Client(id) if asked.contains(&id)) {
+                waiter.deadline = Instant::ZERO;
+            }
+        }
+        self.queries.abandon(asked);
+        self.renewals.abandon(|asker| matches!(asker, CommandSource::Client(id) if asked.contains(id)));
+        self.expire_deadlines(now, out);
+    }
+
+    /// Answers all requests whose deadline is not after `now`, and returns the next deadline. Queries, and
+    /// commands that have not left this member, fail with `error`; the outcome of other commands is unknown.
+    fn end_what_waits(&mut self, now: Instant, error: &ReplicaError, out: &mut Outbox<Self>) -> Instant {
+        let mut next = Instant::NEVER;
+        let answers = &mut self.answers;
+        let mut end = |waiter: &mut CommandWaiter, completion: Completion| {
+            if waiter.deadline <= now {
+                answers.answer_caller(waiter, completion, out);
+            } else if !waiter.is_gone() {
+                next = next.min(waiter.deadline);
+            }
+        };
+        // A gathered command is in no log, so it fails with `error`, unless an earlier attempt is uncertain.
+        // All others may still take effect.
+        self.gathered.waiters_mut().for_each(|waiter| end(waiter, Err(error.clone())));
+        self.gathered.forget_the_gone();
+        self.proposals.waiters_mut().for_each(|waiter| end(waiter, Err(ReplicaError::Unknown)));
+        self.committed.iter_mut().for_each(|(_, waiter)| end(waiter, Err(ReplicaError::Unknown)));
+        self.forwards.waiters_mut().for_each(|waiter| end(waiter, Err(ReplicaError::Unknown)));
+        self.forwards.forget_settled();
+        self.parked.retain(|_, waiters| {
+            for waiter in waiters.iter_mut() {
+                end(waiter, Err(ReplicaError::Unknown));
+            }
+            waiters.retain(|waiter| !waiter.is_gone());
+            !waiters.is_empty()
+        });
+        let (queries, forgotten) = self.queries.expire(now, |id| {
+            answers.pending -= 1;
+            out.answer(id, Err(error.clone()));
+        });
+        let renewals = self.renewals.expire(now, |renewal| {
+            answers.pending -= 1;
+            if let CommandSource::Client(id) = renewal.asker {
+                // A lease that was to be renewed may have been renewed.
+                let error = if renewal.renew { ReplicaError::Unknown } else { error.clone() };
+                out.answer(id, Err(error));
+            }
+        });
+        for token in forgotten {
+            out.notify(ReplicaEvent::Forget(token));
+        }
+        next.min(queries).min(renewals)
+    }
+
+    fn halt(&mut self, why: &'static str, out: &mut Outbox<Self>) {
+        self.halted = Some(why);
+        // No deadline is after `NEVER`, so every request ends.
+        self.end_what_waits(Instant::NEVER, &ReplicaError::Stopped(why.into()), out);
+        // Raft is not called again, but a change or a transfer that it has begun may still succeed.
+        while let Some((_, asker)) = self.passed.pop_first() {
+            out.answer(asker, Err(ReplicaError::Unknown));
+        }
+        out.notify(ReplicaEvent::Raft(raft::RaftEvent::Halted(why)));
+    }
+}

@@ -1,0 +1,308 @@
+//! Leases, from renewal to expiry: the times that the leader measures, the requests that it answers, and the
+//! entries that it proposes.
+
+use super::super::answers::{CommandSource, CommandWaiter};
+use super::super::{LeaseReply, LogCommand, ReplicaMessage, ReplicaTimer, RequestToken};
+use super::{CommandRoute, Replica};
+use crate::base::id::{NodeId, RequestId};
+use crate::base::protocol::{Outbox, Protocol};
+use crate::base::time::Instant;
+use crate::lease::{LeaseStatus, Renewal};
+use crate::raft::{self, RaftRole, Term};
+use crate::state::LeaseId;
+
+/// The greatest number of lease requests in one message.
+const ASKS_MAX: usize = 1024;
+
+impl Replica {
+    /// Tells the clocks of leases and history whether this member leads, because only the leader measures
+    /// time.
+    #[inline]
+    pub(super) fn update_leadership(&mut self, now: Instant) {
+        let leads = self.raft.role() == RaftRole::Leader;
+        let term = leads.then(|| self.raft.term());
+        let no_time = mutant!(self, NewLeaderGrantsNoTime);
+        self.leases.lead(now, term, self.settings.grace, no_time);
+        self.ages.lead(leads);
+    }
+
+    /// Whether any lease exists.
+    pub fn has_leases(&self) -> bool {
+        !self.leases.is_empty()
+    }
+
+    /// Gives the holders of leases time to come back after an outage, which the driver must notice. Leases only end later
+    /// by this, so the timer that is set remains early enough.
+    pub fn resume_leases(&mut self, now: Instant) {
+        self.update_leadership(now);
+        self.leases.resume(now, self.raft.last().index, self.settings.grace);
+    }
+
+    pub(super) fn take_lease(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        (lease, renew): (LeaseId, bool),
+        deadline: Instant,
+        out: &mut Outbox<Self>,
+    ) {
+        if let Err(error) = self.may_take(now, 0, deadline) {
+            out.answer(id, Err(error));
+            return;
+        }
+        self.answers.pending += 1;
+        let asker = CommandSource::Client(id);
+        self.renewals.gathered.push(Renewal { asker, lease, renew, deadline, came: now, due: None });
+        self.arm_deadline(deadline, out);
+    }
+
+    /// Takes the lease requests of a peer's clients.
+    pub(super) fn take_lease_asks(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        term: Term,
+        asks: Vec<(RequestToken, (LeaseId, bool))>,
+        out: &mut Outbox<Self>,
+    ) {
+        // The peer repeats unanswered requests, and has deadlines of its own.
+        let deadline = now + self.settings.raft.election_timeout * 4;
+        self.arm_deadline(deadline, out);
+        let leads = self.raft.role() == RaftRole::Leader && self.raft.term() == term;
+        for (token, (lease, renew)) in asks {
+            let asker = CommandSource::Peer(from, token);
+            if leads && self.answers.pending < self.settings.pending_max {
+                self.answers.pending += 1;
+                self.renewals.gathered.push(Renewal { asker, lease, renew, deadline, came: now, due: None });
+            } else {
+                let (term, leader) = (self.raft.term(), self.raft.leader());
+                self.answers.reply_lease(from, token, LeaseReply::Refused { term, leader });
+            }
+        }
+    }
+
+    pub(super) fn take_lease_replies(
+        &mut self,
+        from: NodeId,
+        replies: Vec<(RequestToken, LeaseReply)>,
+        out: &mut Outbox<Self>,
+    ) {
+        for (token, reply) in replies {
+            let Some((sent_in, renewal)) = self.renewals.take(from, token) else { continue };
+            match reply {
+                LeaseReply::Refused { term, leader } => {
+                    self.note_hint(from, term, leader);
+                    self.renewals.gathered.push(renewal);
+                    // The same leader would refuse again.
+                    self.renewals.blocked |= self.route() == CommandRoute::Forward(sent_in, from);
+                }
+                reply => self.answers.answer_lease(&renewal, reply, out),
+            }
+        }
+    }
+
+    /// Answers or forwards all gathered lease requests, if a leader is known.
+    pub(super) fn ask_about_leases(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        if self.raft.role() != RaftRole::Leader {
+            // Requests that this member took as the leader start again, and go to the next one.
+            let led = self.renewals.take_led();
+            self.renewals.gathered.extend(led);
+        }
+        if self.renewals.gathered.is_empty() || self.renewals.blocked {
+            return;
+        }
+        let way = self.route();
+        if way != CommandRoute::Propose {
+            let (term, leader) = (self.raft.term(), self.raft.leader());
+            let answers = &mut self.answers;
+            // A peer that took this member for the leader is told who leads now. Passed on, a request could
+            // go round in circles.
+            self.renewals.gathered.retain(|renewal| {
+                let CommandSource::Peer(from, token) = renewal.asker else { return true };
+                answers.pending -= 1;
+                answers.reply_lease(from, token, LeaseReply::Refused { term, leader });
+                false
+            });
+        }
+        match way {
+            CommandRoute::Propose => self.confirm_leases(out, now),
+            CommandRoute::Forward(term, to) => {
+                let mut renewals = std::mem::take(&mut self.renewals.gathered);
+                while !renewals.is_empty() {
+                    let rest = renewals.split_off(renewals.len().min(ASKS_MAX));
+                    let asks = self.renewals.forward(now, term, to, renewals);
+                    out.send(to, ReplicaMessage::AskLeases { term, asks });
+                    renewals = rest;
+                }
+            }
+            CommandRoute::Wait => {}
+        }
+    }
+
+    /// Asks Raft to confirm that this member still leads. Then the next leader can only come later, and keeps
+    /// what is promised to a lease's holder.
+    fn confirm_leases(&mut self, out: &mut Outbox<Self>, now: Instant) {
+        let mut renewals = std::mem::take(&mut self.renewals.gathered);
+        let latest = renewals.iter().map(|renewal| renewal.deadline).max().unwrap_or(now);
+        for renewal in &mut renewals {
+            // The time counts from now, also for a request that has waited for a leader.
+            renewal.came = now;
+            if renewal.renew && !mutant!(self, RenewalIsForgotten) {
+                // The lease is extended before the leadership is confirmed, so that it does not end
+                // meanwhile. Its holder is promised nothing yet.
+                self.leases.renew(now, renewal.lease);
+            }
+            renewal.due = match self.leases.standing(renewal.lease) {
+                Some(LeaseStatus::Alive(_, due)) => Some(due),
+                _ => None,
+            };
+        }
+        if mutant!(self, RenewalOfADeposedLeader) {
+            self.decide_leases(renewals, out);
+            return;
+        }
+        let id = self.next_request();
+        self.renewals.asked(id, renewals);
+        let lease = self.settings.raft.lease.is_some();
+        self.raft.request(now, id, raft::RaftRequest::Read { lease, deadline: latest }, &mut self.inner.0);
+        self.relay(out);
+    }
+
+    pub(super) fn leadership_answered(
+        &mut self,
+        renewals: Vec<Renewal<CommandSource>>,
+        answer: &Result<raft::RaftAnswer, raft::RaftError>,
+        out: &mut Outbox<Self>,
+    ) {
+        match *answer {
+            Ok(raft::RaftAnswer::Read(index)) if self.raft.role() == RaftRole::Leader => {
+                // Until the read index is applied, a lease that was just granted would seem to be over.
+                if index <= self.applied {
+                    self.decide_leases(renewals, out);
+                } else {
+                    self.renewals.wait_for(index, renewals);
+                }
+            }
+            Err(raft::RaftError::Halted(_)) => {
+                self.renewals.gathered.extend(renewals);
+            }
+            // A lease request may always be repeated.
+            _ => {
+                self.renewals.blocked = true;
+                self.renewals.gathered.extend(renewals);
+            }
+        }
+    }
+
+    /// Answers lease requests, as the leader.
+    pub(super) fn decide_leases(&mut self, renewals: Vec<Renewal<CommandSource>>, out: &mut Outbox<Self>) {
+        for renewal in renewals {
+            match self.leases.standing(renewal.lease) {
+                // This member no longer leads, so the request goes to the next leader.
+                None => self.renewals.gathered.push(renewal),
+                // The proposed end may still be lost, or come after a new attachment. So neither answer is
+                // safe yet.
+                Some(LeaseStatus::Ending) => self.renewals.postpone(renewal),
+                Some(LeaseStatus::Over) => self.answers.answer_lease(&renewal, LeaseReply::Over, out),
+                Some(LeaseStatus::Alive(terms, due)) => {
+                    // Later requests may have extended the lease, and Raft may never confirm that this member
+                    // led at that time.
+                    let full = renewal.came + terms.ttl;
+                    let due = due.min(renewal.due.unwrap_or(full));
+                    let due = if mutant!(self, RenewalIsForgotten) { full } else { due };
+                    let reply = LeaseReply::Alive { ttl: terms.ttl, left: due - renewal.came };
+                    self.answers.answer_lease(&renewal, reply, out);
+                }
+            }
+        }
+    }
+
+    /// Takes the leases of a holder that has closed its connection to this member, and tells the member that has its other
+    /// connection. If the message is lost, the leases only last longer.
+    pub(super) fn take_half_closed(
+        &mut self,
+        now: Instant,
+        other: NodeId,
+        leases: &[(LeaseId, u64)],
+        out: &mut Outbox<Self>,
+    ) {
+        self.close_halves(now, leases, true);
+        if other != self.id() {
+            for part in leases.chunks(ASKS_MAX) {
+                out.send(other, ReplicaMessage::HalfClosed(part.to_vec()));
+            }
+        }
+    }
+
+    /// Notes that one connection of each of these attachments is closed, and detaches those whose other one is, too.
+    pub(super) fn close_halves(&mut self, now: Instant, leases: &[(LeaseId, u64)], here: bool) {
+        self.update_leadership(now);
+        for lease in leases.iter().copied() {
+            if self.leases.close_half(lease, here) || mutant!(self, OneConnectionEndsALease) {
+                self.leases.detach(now, lease, true, self.settings.grace);
+            }
+        }
+    }
+
+    /// Reports to the leader which holders of leases have disconnected from this member.
+    pub(super) fn report_detached(&mut self, out: &mut Outbox<Self>) {
+        if !self.leases.unreported {
+            return;
+        }
+        match self.route() {
+            // The leader has shortened the leases already, when it noted the ends.
+            CommandRoute::Propose => self.leases.unreported = false,
+            CommandRoute::Forward(_, leader) => {
+                self.leases.unreported = false;
+                for part in self.leases.ended_here().chunks(ASKS_MAX) {
+                    out.send(leader, ReplicaMessage::Detached(part.to_vec()));
+                }
+            }
+            CommandRoute::Wait => {}
+        }
+    }
+
+    pub(super) fn end_leases(&mut self, now: Instant) {
+        self.update_leadership(now);
+        // The proposal may be refused or lost, so the lease comes due again after `timeout`.
+        let timeout = self.settings.raft.election_timeout;
+        for (lease, attachment) in self.leases.take_due(now, timeout) {
+            if !mutant!(self, NothingExpires) {
+                self.propose_own(&LogCommand::Expire { lease, attachment });
+            }
+        }
+    }
+
+    pub(super) fn forget_history(&mut self, now: Instant) {
+        self.update_leadership(now);
+        if let Some(revision) = self.ages.take_old(now, self.settings.history) {
+            self.propose_own(&LogCommand::Compact(revision));
+        }
+    }
+
+    /// Gathers a command that the leader itself proposes, among the commands of clients.
+    pub(super) fn propose_own(&mut self, command: &LogCommand) {
+        let mut entry = Vec::new();
+        command.encode(&mut entry);
+        // The command rests on this leader's clock, so it names the term and is dropped in any other.
+        let asker = CommandSource::Own(self.raft.term());
+        self.answers.pending += 1;
+        self.answers.own += 1;
+        self.gathered.push(&entry, CommandWaiter::new(asker, Instant::NEVER, false));
+    }
+
+    pub(super) fn arm_leases(&mut self, out: &mut Outbox<Self>) {
+        if let Some(due) = self.leases.next_due()
+            && self.lease_at.is_none_or(|armed| due < armed)
+        {
+            self.lease_at = Some(due);
+            out.set(ReplicaTimer::Lease, due);
+        }
+        if let Some(due) = self.ages.next_due(self.settings.history)
+            && self.history_at.is_none_or(|armed| due < armed)
+        {
+            self.history_at = Some(due);
+            out.set(ReplicaTimer::History, due);
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! The switch to later semantics of commands, once all members know them, and to another quota.
+
+use super::super::LogCommand;
+use super::Replica;
+use crate::base::time::Instant;
+use crate::raft::RaftRole;
+
+impl Replica {
+    /// Proposes the switch to later semantics, if this member leads and all members know them, and its quota.
+    pub(super) fn propose_upgrade(&mut self, now: Instant) {
+        if self.raft.role() != RaftRole::Leader || now < self.releases.again_at {
+            return;
+        }
+        let known = self.settings.semantics;
+        let next = self.releases.next((self.id(), known), self.raft.membership());
+        let next = next.or_else(|| self.releases.later(known).filter(|_| mutant!(self, UpgradeOfAMajority)));
+        let quota = self.releases.quota_to_set(next);
+        // Entries of earlier terms may still change the quota, and the one from before them must not come back.
+        if quota.is_some() && self.raft.term_at(self.applied) != Some(self.raft.term()) {
+            return;
+        }
+        if quota.is_some() || next.is_some() {
+            // The proposal may be lost with this leader's term, so it may be repeated later.
+            self.releases.again_at = now + self.settings.raft.election_timeout * 2;
+        }
+        // The quota comes first, so that no log has the new semantics without it.
+        if let Some(bytes) = quota {
+            self.propose_own(&LogCommand::Quota(bytes));
+        }
+        if let Some(semantics) = next {
+            self.propose_own(&LogCommand::Upgrade { semantics });
+        }
+    }
+}

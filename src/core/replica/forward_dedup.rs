@@ -1,0 +1,118 @@
+//! The forwarded commands that a leader has accepted, so that it accepts none twice.
+
+use std::collections::BTreeMap;
+
+use super::RequestToken;
+use crate::base::id::NodeId;
+use crate::raft::Term;
+
+/// The tokens that were seen in one term. A forwarded command names the term whose leader is to accept it,
+/// and no member leads a term twice, or leads an old term after a restart. So it is enough to remember the
+/// tokens of one term, in memory.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct ForwardDedup {
+    term: Term,
+    /// Ranges of tokens, which neither touch nor overlap: (member, first token) → the token after the last.
+    ranges: BTreeMap<(NodeId, RequestToken), RequestToken>,
+}
+
+/// The greatest number of ranges. Lost messages alone never leave so many gaps.
+const RANGES_MAX: usize = 1 << 14;
+
+impl ForwardDedup {
+    /// Creates a table that accepts nothing for terms up to `term`, because an earlier run may have accepted
+    /// the same commands.
+    pub(super) const fn after(term: Term) -> Self {
+        Self { term: term + 1, ranges: BTreeMap::new() }
+    }
+
+    /// Claims `count` tokens of `from` for the leader of `term`. Returns whether they are new. The tokens
+    /// from `life` to `settled` are never new, because `from` no longer waits for them.
+    pub(super) fn claim(
+        &mut self,
+        term: Term,
+        from: NodeId,
+        life: RequestToken,
+        settled: RequestToken,
+        (first, count): (RequestToken, u64),
+    ) -> bool {
+        if term < self.term {
+            return false;
+        }
+        if term > self.term {
+            *self = Self { term, ranges: BTreeMap::new() };
+        }
+        // Settled tokens merge many ranges into one, so they are added before the limit is checked.
+        self.cover(from, life, settled);
+        // Forgetting a range could apply a command twice. Refusing new ones looks to the sender like a lost
+        // message.
+        if self.ranges.len() >= RANGES_MAX {
+            return false;
+        }
+        let end = first + count;
+        // The ranges do not overlap, so only the last one that begins before `end` need be checked.
+        let last = self.ranges.range(..(from, end)).next_back();
+        if last.is_some_and(|((who, _), known)| *who == from && *known > first) {
+            return false;
+        }
+        self.cover(from, first, end);
+        true
+    }
+
+    /// Adds the range `start..end`, and merges it with all ranges that it touches.
+    fn cover(&mut self, from: NodeId, start: RequestToken, end: RequestToken) {
+        if start >= end {
+            return;
+        }
+        let (mut start, mut end) = (start, end);
+        while let Some((&(who, first), &last)) = self.ranges.range(..=(from, end)).next_back() {
+            if who != from || last < start {
+                break;
+            }
+            self.ranges.remove(&(who, first));
+            start = start.min(first);
+            end = end.max(last);
+        }
+        self.ranges.insert((from, start), end);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::base::random::Random;
+
+    const PEER: NodeId = NodeId(2);
+
+    #[test]
+    fn a_term_that_an_earlier_life_may_have_led_is_not_led_again() {
+        let mut taken = ForwardDedup::after(3);
+        assert!(!taken.claim(3, PEER, 100, 100, (100, 1)));
+        assert!(taken.claim(4, PEER, 100, 100, (100, 1)));
+        assert!(taken.claim(5, PEER, 100, 100, (100, 1)), "another term's leader takes it anew");
+        assert!(!taken.claim(4, PEER, 100, 100, (101, 1)), "that term is over");
+    }
+
+    #[test]
+    fn each_token_is_new_once_in_any_order_and_what_is_remembered_does_not_grow() {
+        let mut random = Random::new(1);
+        let mut taken = ForwardDedup::after(0);
+        let mut seen: BTreeMap<NodeId, BTreeSet<RequestToken>> = BTreeMap::new();
+        for step in 0..20_000u64 {
+            let from = NodeId(random.below(3));
+            let life = 1_000_000 * from.0;
+            let now = life + step / 3;
+            let first = (now + random.below(40)).max(life);
+            let settled = now.max(life).min(first);
+            let (seen, range) = (seen.entry(from).or_default(), first..first + 1 + random.below(3));
+            let fresh = range.clone().all(|token| !seen.contains(&token));
+            let claimed = taken.claim(1, from, life, settled, (first, range.end - range.start));
+            assert_eq!(claimed, fresh, "{from} {range:?}");
+            seen.extend(if claimed { range } else { 0..0 });
+            seen.extend(settled.saturating_sub(30)..settled);
+            assert!(taken.ranges.len() < 3 * 45);
+        }
+    }
+}

@@ -1,0 +1,566 @@
+//! The application of a replica: a user's state machine with exactly-once commands and with snapshots.
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+
+use super::codec::LogCommand;
+use super::sessions::StampVerdict;
+use super::{
+    EntryAnswer, Replica, ReplicaEvent, ReplicaRequest, RequestToken, SessionLimits, SessionTable,
+    SnapshotStore,
+};
+use crate::base::id::NodeId;
+use crate::base::protocol::Application;
+use crate::base::wire::{Decode, Encode, Malformed, WireReader};
+use crate::raft::{self, Entries, Index, Position, RunPayload, Snapshot, SnapshotId};
+use crate::state::{HistoryExcess, LeaseChange, LeaseId, MaybeAnswer, Revision, SNAPSHOT_LAYOUT};
+
+/// A deterministic state machine to replicate. An implementation reads no clock, draws no random numbers and
+/// depends on no hash order, so that all members that have applied the same commands have the same state.
+///
+/// Only the first four methods are required. The others serve machines in which commands wait, leases expire,
+/// or history grows old.
+pub trait StateMachine {
+    /// Applies the command of the entry at `index`. Every member must do the same, even for malformed bytes.
+    /// If the result comes with a later entry, [`StateMachine::take_woken`] returns it with `index`.
+    fn apply(&mut self, index: Index, command: &Bytes) -> MaybeAnswer;
+
+    /// Answers a query from the current state, without changing it. If the answer comes later,
+    /// [`StateMachine::take_watched`] returns it with `token`.
+    fn query(&mut self, token: RequestToken, query: &Bytes) -> MaybeAnswer;
+
+    /// Returns the whole state as bytes.
+    fn snapshot(&self) -> Vec<u8>;
+
+    /// Replaces the state by the one in `bytes`. Keeps the present state if they are malformed. What the state
+    /// keeps of them must be copied, or the whole snapshot stays in memory.
+    fn restore(&mut self, bytes: &Bytes) -> Result<(), Malformed>;
+
+    /// Returns a number for the user who has sent a command; 0 if the command does not say. A session serves one user only.
+    fn sender(&self, command: &[u8]) -> u64 {
+        let _ = command;
+        0
+    }
+
+    /// Ends a lease that is over by the leader's clock, unless the lease has a different attachment by now.
+    /// Called for a log entry, like a command.
+    fn expire(&mut self, lease: LeaseId, attachment: u64) {
+        let _ = (lease, attachment);
+    }
+
+    /// Drops the history before `revision`, which is old by the leader's clock. Called for a log entry, like
+    /// a command.
+    fn compact(&mut self, revision: Revision) {
+        let _ = revision;
+    }
+
+    /// Switches to this version of the semantics of commands, which all members know. Called for a log entry,
+    /// like a command. Returns whether this build knows the version.
+    fn upgrade(&mut self, semantics: u16) -> bool {
+        let _ = semantics;
+        true
+    }
+
+    /// Returns the history that should be dropped for lack of space, if any.
+    fn crowded(&self) -> Option<HistoryExcess> {
+        None
+    }
+
+    /// Sets the greatest size of the state, in bytes. Called for a log entry, like a command.
+    fn set_quota(&mut self, bytes: u64) {
+        let _ = bytes;
+    }
+
+    /// Returns the version of the semantics in use; `None` if the machine has no versions.
+    fn semantics(&self) -> Option<u16> {
+        None
+    }
+
+    /// Drops a waiting query, because no caller waits for its answer any longer.
+    fn forget(&mut self, token: RequestToken) {
+        let _ = token;
+    }
+
+    /// Returns whether the command at index `ticket` still waits for its result.
+    fn is_waiting(&self, ticket: Index) -> bool {
+        let _ = ticket;
+        false
+    }
+
+    /// Returns the new results of commands that have waited, with the indexes of the commands, and forgets
+    /// them.
+    fn take_woken(&mut self) -> Vec<(Index, Bytes)> {
+        Vec::new()
+    }
+
+    /// Returns the new answers to queries that have waited, with the tokens of the queries, and forgets them.
+    fn take_watched(&mut self) -> Vec<(RequestToken, Bytes)> {
+        Vec::new()
+    }
+
+    /// Returns the changes of leases since the last call, in order.
+    fn take_lease_changes(&mut self) -> Vec<LeaseChange> {
+        Vec::new()
+    }
+
+    /// Returns all leases.
+    fn leases(&self) -> Vec<LeaseChange> {
+        Vec::new()
+    }
+
+    /// Returns the latest revision of the history; `None` if there is no history that could grow old.
+    fn revision(&self) -> Option<Revision> {
+        None
+    }
+}
+
+/// A state machine with its session table and its snapshots: the application of a [`Replica`].
+#[derive(Clone, Debug)]
+pub struct Machine<S> {
+    id: NodeId,
+    state: S,
+    sessions: SessionTable,
+    applied: Position,
+    snapshots: SnapshotStore,
+    /// The latest revision that was reported to the replica.
+    noted: Revision,
+    /// The version of the semantics that was reported to the replica.
+    announced_semantics: Option<u16>,
+    /// The history that should be dropped, as last reported to the replica.
+    excess: HistoryExcess,
+    damage: Option<&'static str>,
+}
+
+/// The number of revisions between two reports to the replica, which measures the age of history no more
+/// precisely.
+const NOTED_EVERY: Revision = 64;
+
+/// The offset at which the checksummed bytes begin: after the version.
+const SUMMED_FROM: usize = size_of::<u16>();
+
+impl<S: StateMachine> Machine<S> {
+    /// Creates member `id`'s machine at a start. `state` is empty, and `snapshots` holds what earlier runs
+    /// have left.
+    pub const fn open(id: NodeId, state: S, limits: SessionLimits, snapshots: SnapshotStore) -> Self {
+        let sessions = SessionTable::new(limits);
+        Self {
+            id,
+            state,
+            sessions,
+            applied: Position { term: 0, index: 0 },
+            snapshots,
+            noted: 0,
+            announced_semantics: None,
+            excess: HistoryExcess { revision: 0, awaited: None },
+            damage: None,
+        }
+    }
+
+    /// Ends this run of the machine. Returns the snapshots, which survive a crash.
+    pub fn crash(self) -> SnapshotStore {
+        self.snapshots
+    }
+
+    /// The user's state machine.
+    pub const fn state(&self) -> &S {
+        &self.state
+    }
+
+    /// The user's state machine, to take what it has collected. Its replicated state must not be changed.
+    pub const fn state_mut(&mut self) -> &mut S {
+        &mut self.state
+    }
+
+    /// Ends this run of the machine. Returns the user's state machine.
+    pub fn into_state(self) -> S {
+        self.state
+    }
+
+    /// The session table.
+    pub const fn sessions(&self) -> &SessionTable {
+        &self.sessions
+    }
+
+    /// The position of the last applied entry.
+    pub const fn applied(&self) -> Position {
+        self.applied
+    }
+
+    /// The snapshots.
+    pub const fn snapshots(&self) -> &SnapshotStore {
+        &self.snapshots
+    }
+
+    /// The reason why the machine is damaged, if it is. A damaged machine applies and answers nothing, and
+    /// the replica halts.
+    pub const fn damage(&self) -> Option<&'static str> {
+        self.damage
+    }
+}
+
+impl<S: StateMachine> Application<Replica> for Machine<S> {
+    fn hear(&mut self, event: ReplicaEvent) -> Vec<ReplicaRequest> {
+        if self.damage.is_some() {
+            return Vec::new();
+        }
+        match event {
+            ReplicaEvent::Apply { entries, wanted } => self.apply(&entries, wanted),
+            ReplicaEvent::Query { token, query } => match self.state.query(token, &query) {
+                MaybeAnswer::Now(result) => vec![ReplicaRequest::Queried { token, result }],
+                MaybeAnswer::Later => vec![ReplicaRequest::Held { token }],
+            },
+            ReplicaEvent::Forget(token) => {
+                self.state.forget(token);
+                Vec::new()
+            }
+            ReplicaEvent::Parked(tickets) => self.recall(tickets),
+            ReplicaEvent::Raft(raft::RaftEvent::Restore(snapshot)) => {
+                // An earlier run may have ended before it could delete older snapshots.
+                self.snapshots.discard_before(snapshot.id.last);
+                self.become_snapshot(&snapshot)
+            }
+            ReplicaEvent::Raft(raft::RaftEvent::Install(snapshot)) => {
+                // Complete snapshots stay until Raft discards them: the write-ahead log may still name one of them.
+                self.snapshots.discard_parts_before(snapshot.id.last);
+                self.become_snapshot(&snapshot)
+            }
+            ReplicaEvent::Raft(raft::RaftEvent::MakeSnapshot) => self.make_snapshot(),
+            ReplicaEvent::Raft(raft::RaftEvent::Read { snapshot, offset, length, to }) => {
+                let data = self.snapshots.read(snapshot, offset, length);
+                vec![ReplicaRequest::Raft(raft::RaftRequest::Chunk { snapshot, offset, to, data })]
+            }
+            ReplicaEvent::Raft(raft::RaftEvent::Write { snapshot, offset, data }) => {
+                let offset = self.snapshots.write(&snapshot, offset, &data);
+                vec![ReplicaRequest::Raft(raft::RaftRequest::Written { snapshot: snapshot.id, offset })]
+            }
+            ReplicaEvent::Raft(raft::RaftEvent::Discard(snapshot)) => {
+                self.snapshots.discard(snapshot);
+                Vec::new()
+            }
+            ReplicaEvent::Raft(
+                raft::RaftEvent::Committed(_)
+                | raft::RaftEvent::Role { .. }
+                | raft::RaftEvent::Membership(..)
+                | raft::RaftEvent::Halted(_),
+            ) => Vec::new(),
+        }
+    }
+}
+
+impl<S: StateMachine> Machine<S> {
+    fn apply(&mut self, entries: &Entries, wanted: bool) -> Vec<ReplicaRequest> {
+        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Vec::new() };
+        // After a gap or a repetition, this member's state would differ from that of the others.
+        if first != self.applied.index + 1 {
+            return self.damaged("the next entries of the log do not follow the applied ones");
+        }
+        // Outcomes are collected only if a caller waits for one of them, which is rare on a follower.
+        let mut outcomes = Vec::with_capacity(if wanted { entries.len() as usize } else { 0 });
+        let mut woken = Vec::new();
+        for run in entries.runs() {
+            match &run.payload {
+                // The replica finds an outcome by its distance from the last entry, so each entry needs one.
+                RunPayload::Blank | RunPayload::Membership(_) if wanted => {
+                    outcomes.push(EntryAnswer::Nothing);
+                }
+                RunPayload::Blank | RunPayload::Membership(_) => {}
+                RunPayload::Commands(commands) => {
+                    for (index, command) in (run.first..).zip(commands.shared()) {
+                        let outcome = self.apply_one(index, &command);
+                        self.store_woken_results(&mut woken);
+                        if wanted {
+                            outcomes.push(outcome);
+                        }
+                    }
+                }
+            }
+        }
+        if let Some(why) = self.damage {
+            return self.damaged(why);
+        }
+        self.applied = last;
+        let mut requests = Vec::with_capacity(1);
+        requests.extend(self.works_by());
+        // Leases come first: once the replica knows that an entry is applied, it must know the leases that
+        // the entry granted.
+        requests.extend(self.note(false));
+        requests.push(ReplicaRequest::Applied { through: last.index, outcomes });
+        // Results come after the outcomes: a command may queue and be woken in the same batch, and the
+        // replica parks its caller only when it learns the outcome.
+        if !woken.is_empty() {
+            requests.push(ReplicaRequest::Woken(woken));
+        }
+        requests.extend(self.watched());
+        requests.extend(self.crowded());
+        requests
+    }
+
+    fn apply_one(&mut self, index: Index, entry: &Bytes) -> EntryAnswer {
+        match LogCommand::decode(entry) {
+            // `slice_ref` shares the memory of the entry, so the command is not copied.
+            Some(LogCommand::Plain(command)) => match self.state.apply(index, &entry.slice_ref(command)) {
+                MaybeAnswer::Now(result) => EntryAnswer::Result { index, result },
+                MaybeAnswer::Later => EntryAnswer::Waiting { ticket: index },
+            },
+            // The ids of sessions are easy to guess, and a session keeps results that others may not read.
+            Some(LogCommand::Stamped(stamp, command))
+                if !self.sessions.claim(stamp.session, self.state.sender(command)) =>
+            {
+                EntryAnswer::SessionExpired
+            }
+            Some(LogCommand::Stamped(stamp, command)) => match self.sessions.admit(index, stamp) {
+                // The outcome is known without applying the command, for example because it is a duplicate.
+                StampVerdict::Known(outcome) => outcome,
+                StampVerdict::Fresh => match self.state.apply(index, &entry.slice_ref(command)) {
+                    MaybeAnswer::Now(result) => {
+                        self.sessions.keep(index, stamp, result.clone());
+                        EntryAnswer::Result { index, result }
+                    }
+                    MaybeAnswer::Later => {
+                        self.sessions.keep_waiting(index, stamp);
+                        EntryAnswer::Waiting { ticket: index }
+                    }
+                },
+            },
+            Some(LogCommand::Open) => self.sessions.open(index),
+            Some(LogCommand::Close(session)) => self.sessions.close(session),
+            Some(LogCommand::Expire { lease, attachment }) => {
+                self.state.expire(lease, attachment);
+                EntryAnswer::Nothing
+            }
+            Some(LogCommand::Compact(revision)) => {
+                self.state.compact(revision);
+                // If that frees too little, the rest is reported, even if it was reported before.
+                self.excess = HistoryExcess::default();
+                EntryAnswer::Nothing
+            }
+            Some(LogCommand::Upgrade { semantics }) => {
+                // With the older semantics, the later commands would have other results here than on other
+                // members.
+                if !self.state.upgrade(semantics) {
+                    self.damage =
+                        Some("the log was written by a later release than this build; start that release");
+                }
+                EntryAnswer::Nothing
+            }
+            Some(LogCommand::Quota(bytes)) => {
+                self.state.set_quota(bytes);
+                EntryAnswer::Nothing
+            }
+            // Every member decodes the same bytes, so all of them skip the entry and stay equal.
+            None => EntryAnswer::Malformed,
+        }
+    }
+
+    /// Stores the results of commands that this entry has completed, so that a duplicate in the very next
+    /// entry finds them.
+    fn store_woken_results(&mut self, woken: &mut Vec<(Index, Option<Bytes>)>) {
+        for (ticket, result) in self.state.take_woken() {
+            self.sessions.store_result(ticket, &result);
+            woken.push((ticket, Some(result)));
+        }
+    }
+
+    /// Reports those of the commands that no longer wait, with their results if a session has kept them.
+    fn recall(&self, tickets: Vec<Index>) -> Vec<ReplicaRequest> {
+        let gone = tickets.into_iter().filter(|ticket| !self.state.is_waiting(*ticket));
+        let woken: Vec<_> = gone.map(|ticket| (ticket, self.sessions.result_at(ticket))).collect();
+        if woken.is_empty() { Vec::new() } else { vec![ReplicaRequest::Woken(woken)] }
+    }
+
+    fn watched(&mut self) -> impl Iterator<Item = ReplicaRequest> + use<S> {
+        let watched = self.state.take_watched();
+        watched.into_iter().map(|(token, result)| ReplicaRequest::Queried { token, result })
+    }
+
+    /// Reports changed leases and the latest revision to the replica, if there is news. With `anew`, reports
+    /// all leases.
+    fn note(&mut self, anew: bool) -> Option<ReplicaRequest> {
+        // The changes are taken even if all leases are reported, or the next report would repeat them.
+        let changes = self.state.take_lease_changes();
+        let leases = if anew { self.state.leases() } else { changes };
+        let revision = self.state.revision().unwrap_or(0);
+        let due = revision >= self.noted + NOTED_EVERY;
+        if leases.is_empty() && !due && !(anew && revision > 0) {
+            return None;
+        }
+        self.noted = revision;
+        Some(ReplicaRequest::Noted { anew, leases, revision })
+    }
+
+    /// Reports the revision before which history should be dropped. Reports a further one only after an
+    /// advance by half of the revisions that would be left.
+    fn crowded(&mut self) -> Option<ReplicaRequest> {
+        let (latest, excess, before) = (self.state.revision()?, self.state.crowded()?, self.excess);
+        let has_become_urgent = before.awaited.is_some() && excess.awaited.is_none();
+        // Each report makes the leader propose an entry, which must not happen for every write to a crowded
+        // store.
+        let advance = excess.revision.saturating_sub(before.revision);
+        if !has_become_urgent && advance < ((latest - excess.revision) / 2).max(1) {
+            return None;
+        }
+        self.excess = excess;
+        Some(ReplicaRequest::Crowded(excess))
+    }
+
+    /// Reports the semantics in use, if the replica does not know them yet.
+    fn works_by(&mut self) -> Option<ReplicaRequest> {
+        let semantics = self.state.semantics().filter(|now| Some(*now) != self.announced_semantics)?;
+        self.announced_semantics = Some(semantics);
+        Some(ReplicaRequest::WorksBy(semantics))
+    }
+
+    fn make_snapshot(&mut self) -> Vec<ReplicaRequest> {
+        let id = SnapshotId { last: self.applied, by: self.id };
+        let bytes = self.to_snapshot();
+        let length = bytes.len() as u64;
+        self.snapshots.put(id, bytes.into());
+        vec![ReplicaRequest::Raft(raft::RaftRequest::Snapshotted { last: self.applied.index, length })]
+    }
+
+    /// Returns a snapshot of everything applied: the version, the sessions and the state, then a checksum,
+    /// because a damaged snapshot must never become the state.
+    pub fn to_snapshot(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        SNAPSHOT_LAYOUT.max(self.state.semantics().unwrap_or(0)).encode(&mut bytes);
+        self.sessions.encode(&mut bytes);
+        bytes.extend_from_slice(&self.state.snapshot());
+        xxh3_64(&bytes[SUMMED_FROM..]).encode(&mut bytes);
+        bytes
+    }
+
+    fn become_snapshot(&mut self, snapshot: &Snapshot) -> Vec<ReplicaRequest> {
+        let bytes = self.snapshots.finished(snapshot);
+        self.install(snapshot, bytes)
+    }
+
+    /// Loads a snapshot, for drivers that keep the bytes outside of memory. `bytes` is `None` if the driver
+    /// does not have them.
+    pub fn install(&mut self, snapshot: &Snapshot, bytes: Option<Bytes>) -> Vec<ReplicaRequest> {
+        let Some(bytes) = bytes else { return self.damaged("the snapshot is not there") };
+        match self.restore(bytes) {
+            Ok(()) => {}
+            // The snapshot may be intact, so the operator is told to upgrade instead of repairing it.
+            Err(Malformed { what: Malformed::UNKNOWN_VERSION, .. }) => {
+                return self.damaged(
+                    "the snapshot is of a version that this build does not read; start a later build",
+                );
+            }
+            Err(_) => return self.damaged("the snapshot is damaged"),
+        }
+        self.applied = snapshot.id.last;
+        let mut requests: Vec<ReplicaRequest> = self.works_by().into_iter().chain(self.note(true)).collect();
+        requests.push(ReplicaRequest::Applied { through: self.applied.index, outcomes: Vec::new() });
+        requests.extend(self.watched());
+        requests
+    }
+
+    fn restore(&mut self, bytes: Bytes) -> Result<(), Malformed> {
+        let mut input = WireReader::versioned(bytes)?;
+        let length = input.remaining().checked_sub(size_of::<u64>());
+        let body = input.take(length.ok_or_else(|| input.malformed("a checksum"))?)?;
+        if input.u64()? != xxh3_64(&body) {
+            return Err(input.malformed("what was summed before this"));
+        }
+        let mut input = WireReader::new(body, input.version());
+        let sessions = SessionTable::decode(&mut input)?;
+        let state = input.take(input.remaining())?;
+        // The sessions are replaced last, so that a malformed snapshot changes nothing.
+        self.state.restore(&state)?;
+        self.sessions = sessions;
+        Ok(())
+    }
+
+    fn damaged(&mut self, what: &'static str) -> Vec<ReplicaRequest> {
+        self.damage = Some(what);
+        vec![ReplicaRequest::Damaged(what)]
+    }
+}
+
+/// A state machine whose snapshots are written in pieces, while it continues to apply entries.
+pub trait SnapshotPieces: StateMachine {
+    /// A version of the state that is preserved until it is written.
+    type Pinned;
+
+    /// Returns the oldest version of the formats that can express the state.
+    fn version_min(&self) -> u16;
+
+    /// Preserves the present state, which is to be written in this version of the formats.
+    fn pin(&mut self, version: u16) -> Self::Pinned;
+
+    /// Appends the next piece, of about `bytes` bytes. Returns whether there is more.
+    fn write(&mut self, pinned: &mut Self::Pinned, bytes: usize, out: &mut Vec<u8>) -> bool;
+
+    /// Returns whether the whole state was written.
+    fn is_whole(pinned: &Self::Pinned) -> bool;
+
+    /// Releases a preserved state.
+    fn unpin(&mut self, pinned: Self::Pinned);
+}
+
+/// A snapshot that is written in pieces while further entries are applied, for drivers with a large store. It
+/// is restored like one that [`MakeSnapshot`](crate::raft::RaftEvent::MakeSnapshot) makes at once.
+pub struct SnapshotWriting<S: SnapshotPieces> {
+    id: SnapshotId,
+    version: u16,
+    head: Vec<u8>,
+    pinned: S::Pinned,
+    sum: Xxh3,
+}
+
+impl<S: SnapshotPieces> SnapshotWriting<S> {
+    /// The name of the snapshot.
+    pub const fn id(&self) -> SnapshotId {
+        self.id
+    }
+
+    /// Returns whether the whole snapshot was written. If there is no more to write and the snapshot is not
+    /// whole, another snapshot has replaced the state in the meantime.
+    pub fn is_whole(&self) -> bool {
+        S::is_whole(&self.pinned)
+    }
+}
+
+impl<S: SnapshotPieces> Machine<S> {
+    /// Preserves the applied state, to be written in this version of the formats, or in the first that can
+    /// express it.
+    pub fn begin_snapshot(&mut self, version: u16) -> SnapshotWriting<S> {
+        let version = version.max(self.state.version_min());
+        let id = SnapshotId { last: self.applied, by: self.id };
+        // The sessions are encoded at once: they must be those of the pinned state, and later entries change
+        // them.
+        let mut head = Vec::new();
+        self.sessions.encode_in(version, &mut head);
+        SnapshotWriting { id, version, head, pinned: self.state.pin(version), sum: Xxh3::new() }
+    }
+
+    /// Appends the next piece, of about `bytes` bytes. Returns whether there is more.
+    pub fn write_snapshot(
+        &mut self,
+        writing: &mut SnapshotWriting<S>,
+        bytes: usize,
+        out: &mut Vec<u8>,
+    ) -> bool {
+        if writing.is_whole() {
+            return false;
+        }
+        // The encoded sessions are never empty, so this is the first piece. The checksum leaves the version
+        // out, as in `to_snapshot`.
+        if !writing.head.is_empty() {
+            writing.version.encode(out);
+        }
+        let start = out.len();
+        out.append(&mut writing.head);
+        let more = self.state.write(&mut writing.pinned, bytes, out);
+        writing.sum.update(&out[start..]);
+        if writing.is_whole() {
+            writing.sum.digest().encode(out);
+        }
+        more
+    }
+
+    /// Releases the preserved state, whether or not it was written.
+    pub fn end_snapshot(&mut self, writing: SnapshotWriting<S>) {
+        self.state.unpin(writing.pinned);
+    }
+}

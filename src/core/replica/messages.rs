@@ -1,0 +1,374 @@
+//! The messages, requests and events of a replica.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_macros::Wire;
+
+use crate::base::id::{NodeId, RequestId};
+use crate::base::time::Instant;
+use crate::raft::{self, CommandBatch, Entries, Index, Term};
+use crate::state::{HistoryExcess, LeaseChange, LeaseId, Revision};
+
+/// The id of a client's session: the index of the entry that opened it, so that ids are unique (thesis §6.3).
+pub type SessionId = Index;
+
+/// The number that a member gives to a request to another member or to its application. The first number
+/// after a start is random, so that an answer to an earlier run of the member matches nothing.
+pub type RequestToken = u64;
+
+/// Identifies a command of a session, so that it is applied exactly once, however often it is sent (§6.3).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+pub struct SessionStamp {
+    /// The session to which the command belongs.
+    pub session: SessionId,
+    /// The command's sequence number in the session. A command keeps its number when it is sent again.
+    pub sequence: u64,
+    /// The client has the answers to all commands with lower sequence numbers, so their results need not be
+    /// kept.
+    pub answered_below: u64,
+}
+
+/// How recent the state must be that a query reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum Consistency {
+    /// Every write that was acknowledged before the query arrived; the leader asks a quorum whether it still
+    /// leads (§6.4).
+    #[tag(1)]
+    Linearizable,
+    /// As [`Consistency::Linearizable`], but a lease may replace the answers of the quorum (§6.4.1). Correct
+    /// as long as clocks drift no more than the settings allow. Without a valid lease, the quorum is asked.
+    #[tag(2)]
+    Lease,
+    /// Whatever this member has applied, at once.
+    #[tag(3)]
+    Stale,
+}
+
+/// A message between members of a replica.
+#[derive(Clone, Debug, PartialEq, Hash, Wire)]
+pub enum ReplicaMessage {
+    /// A message of the inner Raft machine.
+    #[tag(1)]
+    Raft(raft::RaftMessage),
+    /// Forwards commands to the leader of `term`. That leader accepts each token once, however often the
+    /// message arrives; a member that does not lead `term` accepts none.
+    #[tag(2)]
+    Forward {
+        /// The term in which the receiver is believed to lead.
+        term: Term,
+        /// The first token of the sender's current run.
+        life: RequestToken,
+        /// All tokens before this one are settled: the sender no longer waits for them.
+        settled: RequestToken,
+        /// The token of the first command. The other commands have the following tokens.
+        first: RequestToken,
+        /// How long the sender waits for an answer.
+        timeout: Duration,
+        /// The commands, encoded as log entries.
+        commands: CommandBatch,
+    },
+    /// The results of forwarded commands.
+    #[tag(3)]
+    Forwarded(Vec<(RequestToken, ForwardReply)>),
+    /// Asks the leader of `term` for the status of leases, and renews some of them. Repeating the message is
+    /// harmless.
+    #[tag(4)]
+    AskLeases {
+        /// The term in which the receiver is believed to lead.
+        term: Term,
+        /// For each token: the lease, and whether to renew it.
+        asks: Vec<(RequestToken, (LeaseId, bool))>,
+    },
+    /// The answers to [`ReplicaMessage::AskLeases`].
+    #[tag(5)]
+    Leases(Vec<(RequestToken, LeaseReply)>),
+    /// The holders of these leases have closed all connections of these attachments without releasing them.
+    #[tag(6)]
+    Detached(Vec<(LeaseId, u64)>),
+    /// The holders of these leases have closed their connections to the sender. The other connection of each of these
+    /// attachments goes to the receiver. Only members that can be witnesses know this message.
+    #[tag(7)]
+    HalfClosed(Vec<(LeaseId, u64)>),
+    /// Asks the leader of `term` to hand leadership over. There is no answer: the next leader shows the outcome. Only
+    /// members that can be witnesses know this message.
+    #[tag(8)]
+    Transfer {
+        /// The term in which the receiver is believed to lead.
+        term: Term,
+        /// The voter that is to lead.
+        to: NodeId,
+    },
+}
+
+impl ReplicaMessage {
+    /// Whether the message may arrive before large messages that were sent earlier. Forwarded commands
+    /// keep their order, because a gap would look like a loss.
+    pub const fn may_pass(&self) -> bool {
+        match self {
+            Self::Raft(message) => message.may_pass(),
+            Self::Forward { .. } => false,
+            _ => true,
+        }
+    }
+}
+
+/// The status of a lease, as answered by the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum LeaseReply {
+    /// The lease lives.
+    #[tag(1)]
+    Alive {
+        /// How long the lease lasts without being renewed.
+        ttl: Duration,
+        /// How much of that time is left, counted from when the request arrived.
+        left: Duration,
+    },
+    /// The lease has expired, or never existed.
+    #[tag(2)]
+    Over,
+    /// The member that was asked does not lead, or cannot tell.
+    #[tag(3)]
+    Refused {
+        /// The term of that member.
+        term: Term,
+        /// The leader of the term, if known.
+        leader: Option<NodeId>,
+    },
+}
+
+/// The result of one forwarded command.
+#[derive(Clone, Debug, PartialEq, Hash, Wire)]
+pub enum ForwardReply {
+    /// The command was committed and applied.
+    #[tag(1)]
+    Applied(EntryAnswer),
+    /// The command had no effect and never will: the receiver does not lead the term, or lost the entry.
+    #[tag(2)]
+    Refused {
+        /// The receiver's term.
+        term: Term,
+        /// The leader of the term, if known.
+        leader: Option<NodeId>,
+    },
+    /// The command had no effect, because a limit is reached.
+    #[tag(3)]
+    Overloaded,
+    /// The command may have been applied.
+    #[tag(4)]
+    Unknown,
+}
+
+/// The outcome of applying one entry, which is the same on every member.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum EntryAnswer {
+    /// The entry holds no command.
+    #[tag(1)]
+    Nothing,
+    /// The result of the state machine.
+    #[tag(2)]
+    Result {
+        /// The index of the entry that applied the command; for a duplicate, that of the first attempt.
+        index: Index,
+        /// The result itself.
+        result: Bytes,
+    },
+    /// A session was opened.
+    #[tag(3)]
+    Opened(SessionId),
+    /// The session is closed, by this entry or an earlier one.
+    #[tag(4)]
+    Closed,
+    /// The command names a session that was closed, has expired, or never existed. The command was not
+    /// applied.
+    #[tag(5)]
+    SessionExpired,
+    /// The session, or all sessions together, hold as many unacknowledged results as allowed. The command was
+    /// not applied.
+    #[tag(6)]
+    TooManyResults,
+    /// The client has acknowledged the answer to this command already. The command was not applied again.
+    #[tag(7)]
+    Answered,
+    /// The entry is malformed. Nothing was applied.
+    #[tag(8)]
+    Malformed,
+    /// The result comes with a later entry, as [`ReplicaRequest::Woken`].
+    #[tag(9)]
+    Waiting {
+        /// The index of the entry that applied the command; for a duplicate, that of the first attempt.
+        ticket: Index,
+    },
+}
+
+/// The timers of a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum ReplicaTimer {
+    /// A timer of the inner Raft machine.
+    Raft(raft::RaftTimer),
+    /// Fires at the earliest deadline of a pending request.
+    Deadline,
+    /// Fires when refused or unanswered requests are to be sent again.
+    Retry,
+    /// Fires when a lease may have expired.
+    Lease,
+    /// Fires when a part of the history has become old.
+    History,
+}
+
+/// An event for the application, which must handle events in their order.
+#[derive(Clone, Debug, PartialEq, Hash)]
+pub enum ReplicaEvent {
+    /// An event of the inner Raft machine, other than committed entries, which come as
+    /// [`ReplicaEvent::Apply`]. After a snapshot was restored or installed, send [`ReplicaRequest::Applied`]
+    /// through its last entry.
+    Raft(raft::RaftEvent),
+    /// Apply these entries in order, then send [`ReplicaRequest::Applied`].
+    Apply {
+        /// The entries, which follow the entries applied before without a gap.
+        entries: Entries,
+        /// Whether the outcomes are needed. If false, the application may leave them out.
+        wanted: bool,
+    },
+    /// Answer this query from the current state, with [`ReplicaRequest::Queried`].
+    Query {
+        /// The token to return with the result.
+        token: RequestToken,
+        /// The query.
+        query: Bytes,
+    },
+    /// Drop the query with this token: no caller waits any longer for the later answer that
+    /// [`ReplicaRequest::Held`] announced.
+    Forget(RequestToken),
+    /// Callers at this member wait for the commands at these indexes, and may have missed the results. Answer
+    /// with [`ReplicaRequest::Woken`] for those commands that no longer wait in the current state.
+    Parked(Vec<Index>),
+}
+
+/// A request to a member, from clients or from its application.
+#[derive(Clone, Debug, PartialEq, Hash)]
+pub enum ReplicaRequest {
+    /// A request to the inner Raft machine, other than proposals and reads, which only the replica makes.
+    Raft(raft::RaftRequest),
+    /// Open a session. Any member accepts this request and the next two, and finds the leader.
+    OpenSession {
+        /// The time at which the caller gives up.
+        deadline: Instant,
+    },
+    /// Close a session, and forget its results.
+    CloseSession {
+        /// The session to close.
+        session: SessionId,
+        /// The time at which the caller gives up.
+        deadline: Instant,
+    },
+    /// Apply this command on every member. Without a stamp, the command is applied at most once. With a
+    /// stamp, repeating the request until an answer comes applies the command exactly once.
+    Command {
+        /// The stamp: the session, and the command's number in it.
+        session: Option<SessionStamp>,
+        /// The state machine's command.
+        command: Bytes,
+        /// The time at which the caller gives up.
+        deadline: Instant,
+    },
+    /// Query the state without changing it. Any member accepts this request.
+    Query {
+        /// The state machine's query.
+        query: Bytes,
+        /// How recent the state must be that the query reads.
+        consistency: Consistency,
+        /// The time at which the caller gives up.
+        deadline: Instant,
+    },
+    /// Renew a lease, or ask how much of its time is left. Any member accepts this request. The leader
+    /// answers by its own clock, once it has made sure that it still leads. No log entry is needed.
+    Lease {
+        /// The lease to renew or to ask about.
+        lease: LeaseId,
+        /// Whether the lease's time starts anew.
+        renew: bool,
+        /// The time at which the caller gives up.
+        deadline: Instant,
+    },
+    /// The holder of a lease has closed its only connection, which went to this member, without releasing the lease.
+    /// Unless the lease is attached again within [`ReplicaSettings::grace`](super::ReplicaSettings::grace),
+    /// it ends.
+    Detached {
+        /// The lease whose holder has disconnected.
+        lease: LeaseId,
+        /// The attachment of that connection. The end of an earlier attachment does not end a later one.
+        attachment: u64,
+    },
+    /// A holder has closed its connection to this member, but has a second one. Once that is closed, too, the leases are
+    /// [detached](ReplicaRequest::Detached).
+    HalfClosed {
+        /// The member to which the second connection goes.
+        other: NodeId,
+        /// The leases with their attachments.
+        leases: Vec<(LeaseId, u64)>,
+    },
+    /// End the wait for the answers to these requests, as if their deadlines had passed. Membership changes
+    /// and leadership transfers go on.
+    Abandon(Vec<RequestId>),
+    /// The application has applied all entries through `through`.
+    Applied {
+        /// The index of the last applied entry.
+        through: Index,
+        /// The outcomes of the last applied entries, one for each entry up to `through`, also for entries
+        /// without a command. May be empty.
+        outcomes: Vec<EntryAnswer>,
+    },
+    /// The answer to [`ReplicaEvent::Query`].
+    Queried {
+        /// The token of [`ReplicaEvent::Query`].
+        token: RequestToken,
+        /// The state machine's answer.
+        result: Bytes,
+    },
+    /// The answer to [`ReplicaEvent::Query`] comes later, when the state has changed.
+    Held {
+        /// The token of [`ReplicaEvent::Query`].
+        token: RequestToken,
+    },
+    /// These commands no longer wait ([`EntryAnswer::Waiting`]): their results, or `None` if a result is
+    /// unknown.
+    Woken(Vec<(Index, Option<Bytes>)>),
+    /// A member has reported, on connecting, which semantics of commands it knows.
+    Met {
+        /// The member that has connected.
+        member: NodeId,
+        /// The newest version of the semantics that the member knows.
+        semantics: u16,
+    },
+    /// The clients of a member need this time to connect again. Only release 0.4.0 reports more than zero.
+    Grace {
+        /// The member.
+        member: NodeId,
+        /// The time; it counts if it is longer than [`ReplicaSettings::grace`](super::ReplicaSettings::grace).
+        grace: Duration,
+    },
+    /// The application uses this version of the semantics from now on.
+    WorksBy(u16),
+    /// The application has no room for this history.
+    Crowded(HistoryExcess),
+    /// Reports changed leases of the application. Comes before the report that the entries which changed them
+    /// are applied.
+    Noted {
+        /// Whether `leases` replace all leases that the replica knew before.
+        anew: bool,
+        /// The changes, in order.
+        leases: Vec<LeaseChange>,
+        /// The latest revision of the history.
+        revision: Revision,
+    },
+    /// The application's state or disk is damaged: this member must not vote or lead until it is repaired.
+    Damaged(&'static str),
+    /// Reports the application's quota, at the start and after each change.
+    Quota {
+        /// The quota in effect, in bytes.
+        present: u64,
+        /// The quota that this member sets while it leads, in bytes.
+        wanted: u64,
+    },
+}

@@ -1,0 +1,73 @@
+//! A replica: Raft, client sessions, and pending answers with deadlines in one state machine, which applies
+//! commands through an [`Application`](crate::base::protocol::Application) (thesis chapter 6).
+//!
+//! ```text
+//!   client ──► Replica ──────► Raft ──────► log
+//!                │  ▲                        │
+//!     Forward ◄──┘  └── Applied ◄── Machine ◄┘ Apply
+//!   (to the leader)                (sessions, state, snapshots)
+//! ```
+//!
+//! Any member accepts commands and queries. Requests that need the leader wait inside the library until a
+//! leader is known, and are forwarded to that leader. They are sent again only if that is provably safe: if
+//! the first attempt had no effect, or if a repetition has none because the command carries a session's
+//! stamp. Otherwise, the answer at the deadline is [`ReplicaError::Unknown`].
+//!
+//! **Leases** belong to the application, but the leader's clock measures their time. The time counts from
+//! when a lease was granted, attached or renewed, or from when the leader was elected. The leader proposes
+//! the end of each lease that was not renewed in time; applying that entry reads no clock. Renewals need no
+//! log entry: before the leader confirms a renewal, it makes sure that it still leads, so that the next
+//! leader can only come later, and grants full time again.
+//!
+//! **Releases.** The meaning of commands may change from one release to the next. New semantics begin with a
+//! log entry, which the leader proposes once every member, observers included, has reported that it knows
+//! them.
+//!
+//! **Waiting.** The result of a command may come with a later entry: a client that queues for a lock is
+//! answered when it gets the lock. The client waits at the member that it has asked. That member learns the
+//! result from its own application, even if the leader changes in the meantime.
+
+/// Whether this replica has the given bug planted. Always false without the feature `mutants`.
+macro_rules! mutant {
+    ($replica:expr, $name:ident) => {{
+        #[cfg(feature = "mutants")]
+        {
+            $replica.settings.mutant == Some($crate::replica::ReplicaMutant::$name)
+        }
+        #[cfg(not(feature = "mutants"))]
+        {
+            false
+        }
+    }};
+}
+
+mod answers;
+pub mod asks;
+mod codec;
+mod core;
+mod forward_dedup;
+mod machine;
+mod messages;
+mod pending;
+mod queries;
+mod releases;
+mod sessions;
+mod settings;
+mod snapshot_store;
+
+pub use core::Replica;
+
+pub use asks::{MemberAnswer, ReplicaError};
+pub use codec::{HEADER_BYTES, LogCommand};
+pub use machine::{Machine, SnapshotPieces, SnapshotWriting, StateMachine};
+pub use messages::{
+    Consistency, EntryAnswer, ForwardReply, LeaseReply, ReplicaEvent, ReplicaMessage, ReplicaRequest,
+    ReplicaTimer, RequestToken, SessionId, SessionStamp,
+};
+pub use sessions::{SessionLimits, SessionTable, StampVerdict};
+#[cfg(feature = "mutants")]
+pub use settings::ReplicaMutant;
+pub use settings::ReplicaSettings;
+pub use snapshot_store::SnapshotStore;
+
+pub use crate::lease::{ConnectionLeases, cut_off_at};

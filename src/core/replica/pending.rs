@@ -1,0 +1,388 @@
+//! Commands on their way into the log and through it, with the callers that wait for them.
+//!
+//! ```text
+//!   request ──► gathered ──► proposed ──► committed ──► answered
+//!                 ▲  │           │
+//!                 │  └► forwarded┤ (to the leader)
+//!                 └──────────────┘ provably nothing happened, or repeating is harmless
+//! ```
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use super::answers::{CommandSource, CommandWaiter};
+use super::{ForwardReply, RequestToken};
+use crate::base::id::{NodeId, RequestId};
+use crate::base::time::Instant;
+use crate::raft::{CommandBatch, CommandBatchBuilder, Index, Run, Term};
+
+/// The time that [`BLOCK_BYTES`] may take to the leader, and as long again from there to its followers, on connections
+/// that carry 100 kB/s. While a connection lasts, what was sent arrives, unless the queue was full.
+const SLOW_BLOCK: Duration = Duration::from_millis(1_300);
+const BLOCK_BYTES: usize = 64 << 10;
+
+/// Commands that wait for the end of the batch of inputs, or for a leader.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct GatheredCommands {
+    commands: CommandBatchBuilder,
+    waiters: Vec<CommandWaiter>,
+}
+
+/// Commands with the callers that wait for them, in the same order.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct CommandParcel {
+    pub(super) commands: CommandBatch,
+    pub(super) waiters: Vec<CommandWaiter>,
+}
+
+impl GatheredCommands {
+    #[inline]
+    pub(super) fn push(&mut self, command: &[u8], waiter: CommandWaiter) {
+        self.commands.push(command);
+        self.waiters.push(waiter);
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.waiters.is_empty()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.commands.bytes()
+    }
+
+    pub(super) fn waiters_mut(&mut self) -> impl Iterator<Item = &mut CommandWaiter> {
+        self.waiters.iter_mut()
+    }
+
+    /// Drops commands without a waiting caller, once they are the majority.
+    pub(super) fn forget_the_gone(&mut self) {
+        let gone = self.waiters.iter().filter(|waiter| waiter.is_gone()).count();
+        // Dropping copies all other commands. Waiting for a majority keeps the cost for each command
+        // constant.
+        if gone > self.waiters.len() / 2 {
+            self.keep_the_awaited();
+        }
+    }
+
+    /// Takes all commands for which a caller still waits.
+    pub(super) fn seal(&mut self) -> Option<CommandParcel> {
+        // A caller that is gone may have been told that nothing happened, so its command must not leave.
+        if self.waiters.iter().any(CommandWaiter::is_gone) {
+            self.keep_the_awaited();
+        }
+        (!self.is_empty()).then(|| self.take_all())
+    }
+
+    fn keep_the_awaited(&mut self) {
+        for (command, waiter) in self.take_all().iter().filter(|(_, waiter)| !waiter.is_gone()) {
+            self.push(command, *waiter);
+        }
+    }
+
+    fn take_all(&mut self) -> CommandParcel {
+        CommandParcel { commands: self.commands.seal(), waiters: std::mem::take(&mut self.waiters) }
+    }
+}
+
+impl CommandParcel {
+    /// Splits off as many commands as fit into `bytes`, but at least one. Returns `None` when no commands are
+    /// left.
+    pub(super) fn split_head(&mut self, bytes: usize) -> Option<Self> {
+        let all = self.commands.len();
+        let count = self.commands.fit(bytes).max(1).min(all);
+        let (commands, rest) = (self.commands.slice(0, count), self.commands.slice(count, all));
+        self.commands = rest;
+        let rest = self.waiters.split_off(count);
+        let waiters = std::mem::replace(&mut self.waiters, rest);
+        (count > 0).then_some(Self { commands, waiters })
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (&[u8], &CommandWaiter)> {
+        self.commands.iter().zip(&self.waiters)
+    }
+}
+
+/// Commands in this member's log, at consecutive indexes.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Proposal {
+    pub(super) id: RequestId,
+    pub(super) term: Term,
+    pub(super) first: Index,
+    pub(super) parcel: CommandParcel,
+    /// The number of commands whose outcome is decided, counted from the first.
+    pub(super) decided: usize,
+}
+
+/// The commands that this member has proposed as leader, until the log decides their outcome: at a command's
+/// index, either its own entry is committed or another entry. That an entry was overwritten here, or stored
+/// by many members, decides nothing yet (redpanda#3003).
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Proposals {
+    /// The proposals of the latest term in which this member led, in the order of the log.
+    current: VecDeque<Proposal>,
+    /// The proposals of earlier terms. Other entries may have taken their indexes.
+    earlier: Vec<Proposal>,
+}
+
+impl Proposals {
+    pub(super) fn push(&mut self, proposal: Proposal) {
+        // The log may have been cut back between two terms, so indexes rise only within one term.
+        if self.current.back().is_some_and(|last| last.term != proposal.term) {
+            self.earlier.extend(self.current.drain(..));
+        }
+        self.current.push_back(proposal);
+    }
+
+    /// Removes a proposal that Raft refused to append, and returns its commands.
+    pub(super) fn remove(&mut self, id: RequestId) -> Option<CommandParcel> {
+        let at = self.current.iter().rposition(|proposal| proposal.id == id)?;
+        self.current.remove(at).map(|proposal| proposal.parcel)
+    }
+
+    /// Handles a committed run. Callers whose entries are in the run move to `committed`. Commands whose
+    /// indexes another entry has taken go back to `gathered`.
+    #[inline]
+    pub(super) fn decide(
+        &mut self,
+        run: &Run,
+        committed: &mut VecDeque<(Index, CommandWaiter)>,
+        gathered: &mut GatheredCommands,
+    ) {
+        let mut decide = |proposal: &mut Proposal| {
+            // Index and term identify an entry (Log Matching), so the commands need not be compared.
+            if proposal.term == run.term {
+                proposal.commit(run.last(), committed);
+            } else {
+                proposal.lose(run.last(), |command, waiter| gathered.push(command, waiter));
+            }
+            proposal.is_decided()
+        };
+        while let Some(proposal) = self.current.front_mut().filter(|proposal| proposal.first <= run.last()) {
+            // A run that ends inside a proposal does not reach the later ones.
+            if !decide(proposal) {
+                break;
+            }
+            self.current.pop_front();
+        }
+        self.earlier.retain_mut(|proposal| proposal.first > run.last() || !decide(proposal));
+    }
+
+    /// Hands the commands at indexes up to `through` to `lost`, because a snapshot has replaced that part of
+    /// the log and their outcome is unknown.
+    pub(super) fn lose(&mut self, through: Index, mut lost: impl FnMut(&[u8], CommandWaiter)) {
+        let mut lose = |proposal: &mut Proposal| {
+            proposal.lose(through, &mut lost);
+            !proposal.is_decided()
+        };
+        self.current.retain_mut(&mut lose);
+        self.earlier.retain_mut(lose);
+    }
+
+    pub(super) fn waiters_mut(&mut self) -> impl Iterator<Item = &mut CommandWaiter> {
+        let proposals = self.current.iter_mut().chain(&mut self.earlier);
+        // The waiters of decided commands were copied to another queue, and are answered there.
+        proposals.flat_map(|proposal| proposal.parcel.waiters.iter_mut().skip(proposal.decided))
+    }
+}
+
+impl Proposal {
+    /// Returns how many of the commands lie at indexes up to `through`, but no fewer than are decided.
+    fn reach(&self, through: Index) -> usize {
+        let reach = (through + 1).saturating_sub(self.first).min(self.parcel.waiters.len() as u64);
+        (reach as usize).max(self.decided)
+    }
+
+    fn is_decided(&self) -> bool {
+        self.decided == self.parcel.waiters.len()
+    }
+
+    fn commit(&mut self, through: Index, committed: &mut VecDeque<(Index, CommandWaiter)>) {
+        let reach = self.reach(through);
+        let indexes = self.first + self.decided as u64..;
+        for (index, waiter) in indexes.zip(&self.parcel.waiters[self.decided..reach]) {
+            if !waiter.is_gone() {
+                committed.push_back((index, *waiter));
+            }
+        }
+        self.decided = reach;
+    }
+
+    fn lose(&mut self, through: Index, mut lost: impl FnMut(&[u8], CommandWaiter)) {
+        let reach = self.reach(through);
+        for (command, waiter) in self.parcel.iter().take(reach).skip(self.decided) {
+            if !waiter.is_gone() {
+                lost(command, *waiter);
+            }
+        }
+        self.decided = reach;
+    }
+}
+
+/// Commands that were forwarded to the leader of a term.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct ForwardedParcel {
+    pub(super) to: NodeId,
+    pub(super) term: Term,
+    pub(super) sent: Instant,
+    /// How long these commands, and those before them, may take to the leader and from there to its
+    /// followers. Sending them again sooner would only fill the connections.
+    pub(super) travel_max: Duration,
+    parcel: CommandParcel,
+    /// The number of commands for which a caller still waits.
+    left: usize,
+}
+
+/// The forwarded commands without a reply, by the token of the first command of each parcel.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Forwards {
+    parcels: BTreeMap<RequestToken, ForwardedParcel>,
+    bytes: usize,
+}
+
+impl Forwards {
+    pub(super) fn push(&mut self, first: RequestToken, mut forwarded: ForwardedParcel) {
+        self.bytes += forwarded.parcel.commands.bytes().len();
+        // The parcel queues behind all unanswered ones, so their bytes count too.
+        forwarded.travel_max = SLOW_BLOCK * (self.bytes / BLOCK_BYTES) as u32;
+        self.parcels.insert(first, forwarded);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.parcels.is_empty()
+    }
+
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the oldest token for which a caller may still wait.
+    pub(super) fn first_token(&self) -> Option<RequestToken> {
+        self.parcels.keys().next().copied()
+    }
+
+    /// Takes the caller that waits for `token`, if its command was forwarded to `from`.
+    pub(super) fn take(&mut self, from: NodeId, token: RequestToken) -> Option<CommandWaiter> {
+        // The token comes from another member and may be stale or repeated, so each step may find nothing.
+        let (&first, forwarded) = self.parcels.range_mut(..=token).next_back()?;
+        let offset = usize::try_from(token - first).ok()?;
+        let waiter = forwarded.parcel.waiters.get_mut(offset).filter(|_| forwarded.to == from)?;
+        let taken = *waiter;
+        waiter.asker = CommandSource::Gone;
+        forwarded.left -= usize::from(!taken.is_gone());
+        if forwarded.left == 0 {
+            self.bytes -= forwarded.parcel.commands.bytes().len();
+            self.parcels.remove(&first);
+        }
+        (!taken.is_gone()).then_some(taken)
+    }
+
+    /// Takes back the commands that `from` has refused, with their callers. Returns the terms in which they
+    /// were forwarded.
+    pub(super) fn take_refused(
+        &mut self,
+        from: NodeId,
+        replies: &[(RequestToken, ForwardReply)],
+        gathered: &mut GatheredCommands,
+    ) -> Vec<Term> {
+        let mut terms = Vec::new();
+        let mut refused =
+            replies.iter().filter(|(_, reply)| matches!(reply, ForwardReply::Refused { .. })).peekable();
+        // Walks through each parcel only once, however many of its commands are refused.
+        while let Some(&&(token, _)) = refused.peek() {
+            let Some((&first, forwarded)) = self.parcels.range_mut(..=token).next_back() else {
+                refused.next();
+                continue;
+            };
+            let end = first + forwarded.parcel.waiters.len() as u64;
+            let mut named = std::collections::BTreeSet::new();
+            while let Some(&&(token, _)) = refused.peek().filter(|(token, _)| (first..end).contains(token)) {
+                named.insert(token);
+                refused.next();
+            }
+            // A token behind the end of this parcel belongs to one that is settled already.
+            if named.is_empty() {
+                refused.next();
+            } else if forwarded.to == from {
+                terms.push(forwarded.term);
+                forwarded.take_where(gathered, |offset, _| named.contains(&(first + offset as u64)));
+            }
+        }
+        if !terms.is_empty() {
+            self.forget_settled();
+        }
+        terms
+    }
+
+    /// Takes back the repeatable commands of the parcels for which `is_lost` is true: they may have been
+    /// applied, but may be sent again all the same.
+    pub(super) fn take_repeatable(
+        &mut self,
+        gathered: &mut GatheredCommands,
+        mut is_lost: impl FnMut(&ForwardedParcel) -> bool,
+    ) {
+        for forwarded in self.parcels.values_mut().filter(|forwarded| is_lost(forwarded)) {
+            forwarded.take_repeatable(gathered);
+        }
+        self.forget_settled();
+    }
+
+    /// Drops the parcels for which no caller waits any longer, after some were answered in place.
+    pub(super) fn forget_settled(&mut self) {
+        let bytes = &mut self.bytes;
+        self.parcels.retain(|_, forwarded| {
+            forwarded.left = forwarded.parcel.waiters.iter().filter(|waiter| !waiter.is_gone()).count();
+            if forwarded.left == 0 {
+                *bytes -= forwarded.parcel.commands.bytes().len();
+            }
+            forwarded.left > 0
+        });
+    }
+
+    /// Handles the end of the connection to a leader: nothing is on its way there any longer.
+    pub(super) fn disconnected(&mut self, leader: NodeId) {
+        for forwarded in self.parcels.values_mut().filter(|forwarded| forwarded.to == leader) {
+            forwarded.travel_max = Duration::ZERO;
+        }
+    }
+
+    pub(super) fn waiters_mut(&mut self) -> impl Iterator<Item = &mut CommandWaiter> {
+        self.parcels.values_mut().flat_map(|forwarded| forwarded.parcel.waiters.iter_mut())
+    }
+}
+
+impl ForwardedParcel {
+    pub(super) const fn new(to: NodeId, term: Term, sent: Instant, parcel: CommandParcel) -> Self {
+        let left = parcel.waiters.len();
+        Self { to, term, sent, travel_max: Duration::ZERO, parcel, left }
+    }
+
+    fn take_where(
+        &mut self,
+        gathered: &mut GatheredCommands,
+        mut wanted: impl FnMut(usize, &CommandWaiter) -> bool,
+    ) {
+        for (offset, (command, waiter)) in
+            self.parcel.commands.iter().zip(&mut self.parcel.waiters).enumerate()
+        {
+            if !waiter.is_gone() && wanted(offset, waiter) {
+                gathered.push(command, *waiter);
+                waiter.asker = CommandSource::Gone;
+            }
+        }
+    }
+
+    fn take_repeatable(&mut self, gathered: &mut GatheredCommands) {
+        // Other commands stay here until their reply or their deadline, because a second attempt could apply
+        // them twice.
+        for waiter in &mut self.parcel.waiters {
+            waiter.uncertain |= waiter.repeatable;
+            waiter.tries = waiter.tries.saturating_add(u8::from(waiter.repeatable));
+        }
+        self.take_where(gathered, |_, waiter| waiter.repeatable);
+    }
+
+    /// Returns how often the most repeated of these commands was sent before.
+    pub(super) fn tries(&self) -> u8 {
+        self.parcel.waiters.iter().map(|waiter| waiter.tries).max().unwrap_or(0)
+    }
+}

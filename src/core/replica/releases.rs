@@ -1,0 +1,96 @@
+//! Which semantics of commands the members know, and when all can switch to later ones.
+
+use std::collections::BTreeMap;
+
+use crate::base::id::NodeId;
+use crate::base::time::Instant;
+use crate::raft::Membership;
+use crate::state::LOGGED_QUOTA_FROM;
+
+/// The semantics of commands that each member knows. A committed command must mean the same on all members,
+/// so later semantics begin with a log entry, which is proposed only once every member knows them.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct MemberReleases {
+    /// For each member, the newest semantics that it knows, as last reported since this member's start.
+    known: BTreeMap<NodeId, u16>,
+    /// The semantics that this member's application uses; 0 if it has no versions, or has not reported them
+    /// yet.
+    present: u16,
+    /// When the switch may be proposed again, in case the entry was lost.
+    pub(super) again_at: Instant,
+    /// The quota in effect, and the one that this member sets while it leads; `None` if the application has none.
+    pub(super) quota: Option<(u64, u64)>,
+}
+
+impl MemberReleases {
+    /// Notes the newest semantics that a member has reported.
+    pub(super) fn met(&mut self, member: NodeId, semantics: u16) {
+        self.known.insert(member, semantics);
+    }
+
+    /// Notes the semantics that the application uses.
+    pub(super) const fn works_by(&mut self, semantics: u16) {
+        self.present = semantics;
+    }
+
+    /// Returns the newest semantics that all members know, if they are later than the present ones. A member
+    /// that has reported nothing may run the first release.
+    pub(super) fn next(&self, (own, known): (NodeId, u16), membership: &Membership) -> Option<u16> {
+        let known = self.later(known)?;
+        let all = membership.each().filter(|id| *id != own).try_fold(known, |all, id| {
+            Some(all.min(self.known.get(&id).copied().unwrap_or(1))).filter(|all| *all > self.present)
+        })?;
+        // Without a membership nobody was asked, and agreement would be vacuous.
+        (!membership.is_empty()).then_some(all)
+    }
+
+    /// Returns the quota that the leader should set, if it is about to switch to the semantics `next`.
+    pub(super) fn quota_to_set(&self, next: Option<u16>) -> Option<u64> {
+        let (present, wanted) = self.quota?;
+        let is_due = if self.present >= LOGGED_QUOTA_FROM {
+            present != wanted
+        } else {
+            // Also if the leader's own stays, because until now each member had a quota of its own.
+            next >= Some(LOGGED_QUOTA_FROM)
+        };
+        is_due.then_some(wanted)
+    }
+
+    /// Returns the semantics that this member knows, if they are later than the present ones.
+    pub(super) fn later(&self, known: u16) -> Option<u16> {
+        (self.present > 0 && known > self.present).then_some(known)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OWN: NodeId = NodeId(1);
+
+    #[test]
+    fn later_semantics_wait_for_every_member_observers_included() {
+        let mut releases = MemberReleases::default();
+        let membership = Membership::new([(OWN, 1), (NodeId(2), 1)], [NodeId(3)]);
+        releases.met(NodeId(2), 2);
+        releases.met(NodeId(3), 2);
+        assert_eq!(releases.next((OWN, 2), &membership), None, "the application has not said where it is");
+        releases.works_by(1);
+        assert_eq!(releases.next((OWN, 2), &membership), Some(2));
+        assert_eq!(
+            releases.next((OWN, 1), &membership),
+            None,
+            "this member is told to keep the way back open"
+        );
+        releases.met(NodeId(3), 1);
+        assert_eq!(releases.next((OWN, 2), &membership), None, "an observer went back");
+        assert_eq!(releases.next((OWN, 2), &Membership::of([OWN, NodeId(2)])), Some(2));
+        assert_eq!(
+            releases.next((OWN, 2), &Membership::of([OWN, NodeId(9)])),
+            None,
+            "who was not met may be old"
+        );
+        releases.works_by(2);
+        assert_eq!(releases.next((OWN, 2), &Membership::of([OWN])), None);
+    }
+}

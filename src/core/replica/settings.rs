@@ -1,0 +1,102 @@
+//! The settings of a replica.
+
+use std::time::Duration;
+
+use super::HEADER_BYTES;
+use crate::raft::{self, InvalidSetting};
+use crate::state::SEMANTICS;
+
+/// The settings of a replica.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ReplicaSettings {
+    /// The settings of the inner Raft machine. Refused requests are sent again after a heartbeat interval.
+    /// Unanswered requests that may be sent twice are sent again after an election timeout, then after two,
+    /// four, and so on.
+    pub raft: raft::RaftSettings,
+    /// The greatest number of pending requests, including those of other members; beyond it, requests are
+    /// refused. Queries that the application holds, such as watches, do not count. Default 65,536.
+    pub pending_max: usize,
+    /// The greatest size of the commands that wait for a leader or for its reply, in bytes; beyond it,
+    /// commands are refused. Default 64 MiB.
+    pub pending_bytes_max: usize,
+    /// How long a lease lasts after its holder has closed all its connections without releasing it, or after the member
+    /// in whose process the holder ran has died. In this time, the holder can attach to the lease again. `None`: as long
+    /// as the lease's time to live, which is an upper bound in any case. Default 30 ms.
+    pub grace: Option<Duration>,
+    /// How long a revision of the store's history stays readable at least, unless a limit of the store ends
+    /// it earlier. `None`: until a client compacts the history. Default 1 h.
+    pub history: Option<Duration>,
+    /// The newest [semantics](crate::state::SEMANTICS) of commands that this member may use. A lower version
+    /// than the build knows keeps the way back to an earlier release open. Default: the newest version that
+    /// this build knows.
+    pub semantics: u16,
+    /// The planted bug, if any.
+    #[cfg(feature = "mutants")]
+    pub mutant: Option<ReplicaMutant>,
+}
+
+/// Bugs of a replica that a test may plant.
+#[cfg(feature = "mutants")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReplicaMutant {
+    /// A lease ends although it was renewed.
+    RenewalIsForgotten,
+    /// A leader renews a lease without making sure that it still leads.
+    RenewalOfADeposedLeader,
+    /// A new leader does not grant each lease its full time again.
+    NewLeaderGrantsNoTime,
+    /// Leases never expire.
+    NothingExpires,
+    /// New semantics of commands begin although a member does not know them.
+    UpgradeOfAMajority,
+    /// A lease ends when one of its holder's two connections is closed.
+    OneConnectionEndsALease,
+}
+
+#[cfg(feature = "mutants")]
+impl ReplicaMutant {
+    /// All bugs.
+    pub const ALL: &[Self] = &[
+        Self::RenewalIsForgotten,
+        Self::RenewalOfADeposedLeader,
+        Self::NewLeaderGrantsNoTime,
+        Self::NothingExpires,
+        Self::UpgradeOfAMajority,
+        Self::OneConnectionEndsALease,
+    ];
+}
+
+impl Default for ReplicaSettings {
+    fn default() -> Self {
+        Self {
+            raft: raft::RaftSettings::default(),
+            pending_max: 1 << 16,
+            pending_bytes_max: 64 << 20,
+            grace: Some(Duration::from_millis(30)),
+            history: Some(Duration::from_secs(60 * 60)),
+            semantics: SEMANTICS,
+            #[cfg(feature = "mutants")]
+            mutant: None,
+        }
+    }
+}
+
+impl ReplicaSettings {
+    /// Returns an error if a setting is invalid.
+    pub fn check(&self) -> Result<(), InvalidSetting> {
+        let complain = |setting, complaint| Err(InvalidSetting { setting, complaint });
+        if self.pending_max == 0 {
+            return complain("pending_max", "must be positive");
+        }
+        if self.pending_bytes_max == 0 {
+            return complain("pending_bytes_max", "must be positive");
+        }
+        if self.history == Some(Duration::ZERO) {
+            return complain("history", "must be positive");
+        }
+        if self.raft.entry_bytes_max <= HEADER_BYTES {
+            return complain("entry_bytes_max", "must be greater than 26, the size of a header");
+        }
+        self.raft.check()
+    }
+}

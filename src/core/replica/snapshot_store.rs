@@ -1,0 +1,119 @@
+//! The storage of a member's snapshots, which survives a crash like the write-ahead log.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::raft::{Position, Snapshot, SnapshotId};
+
+/// Complete snapshots, and parts of arriving ones. The store behaves like a disk on which every write is
+/// durable: a [`Snapshotted`](crate::raft::RaftRequest::Snapshotted) or
+/// [`Written`](crate::raft::RaftRequest::Written) reports only durable bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SnapshotStore {
+    finished: BTreeMap<SnapshotId, Bytes>,
+    /// The arriving snapshots, each from its first byte without a gap.
+    arriving: BTreeMap<SnapshotId, Vec<u8>>,
+}
+
+impl SnapshotStore {
+    /// Creates an empty store.
+    pub const fn new() -> Self {
+        Self { finished: BTreeMap::new(), arriving: BTreeMap::new() }
+    }
+
+    /// Stores a complete snapshot.
+    pub fn put(&mut self, id: SnapshotId, bytes: Bytes) {
+        self.finished.insert(id, bytes);
+    }
+
+    /// Stores a part of a snapshot. Returns how many bytes are there, counted from the first without a gap. A
+    /// part that leaves a gap, reaches beyond the end or repeats what is there adds nothing.
+    pub fn write(&mut self, snapshot: &Snapshot, offset: u64, data: &[u8]) -> u64 {
+        if let Some(whole) = self.finished.get(&snapshot.id) {
+            return whole.len() as u64;
+        }
+        let arriving = self.arriving.entry(snapshot.id).or_default();
+        let there = arriving.len() as u64;
+        // The offset comes from another member, and may be any number.
+        let end = offset.saturating_add(data.len() as u64);
+        if offset <= there && there < end && end <= snapshot.length {
+            arriving.extend_from_slice(&data[(there - offset) as usize..]);
+        }
+        arriving.len() as u64
+    }
+
+    /// Returns a snapshot, if it is complete and as long as it should be.
+    pub fn finished(&mut self, snapshot: &Snapshot) -> Option<Bytes> {
+        let arrived =
+            self.arriving.get(&snapshot.id).is_some_and(|part| part.len() as u64 == snapshot.length);
+        if arrived {
+            let whole = self.arriving.remove(&snapshot.id).unwrap_or_default();
+            self.finished.insert(snapshot.id, whole.into());
+        }
+        self.finished.get(&snapshot.id).filter(|bytes| bytes.len() as u64 == snapshot.length).cloned()
+    }
+
+    /// Returns up to `length` bytes of a snapshot from `offset` on; `None` if the snapshot or the offset does
+    /// not exist.
+    pub fn read(&self, id: SnapshotId, offset: u64, length: u64) -> Option<Bytes> {
+        let whole = self.finished.get(&id)?;
+        let start = usize::try_from(offset).ok().filter(|start| *start <= whole.len())?;
+        let end = start.saturating_add(usize::try_from(length).unwrap_or(usize::MAX)).min(whole.len());
+        Some(whole.slice(start..end))
+    }
+
+    /// Deletes a snapshot.
+    pub fn discard(&mut self, id: SnapshotId) {
+        self.finished.remove(&id);
+        self.arriving.remove(&id);
+    }
+
+    /// Deletes all snapshots that end before the entry at `last`.
+    pub fn discard_before(&mut self, last: Position) {
+        self.finished.retain(|id, _| id.last >= last);
+        self.arriving.retain(|id, _| id.last >= last);
+    }
+
+    /// Deletes the parts of arriving snapshots that end before the entry at `last`.
+    pub fn discard_parts_before(&mut self, last: Position) {
+        self.arriving.retain(|id, _| id.last >= last);
+    }
+
+    /// The names of the complete snapshots.
+    pub fn names(&self) -> impl Iterator<Item = SnapshotId> {
+        self.finished.keys().copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::base::id::NodeId;
+    use crate::raft::Membership;
+
+    fn snapshot(length: u64) -> Snapshot {
+        let id = SnapshotId { last: Position { term: 2, index: 9 }, by: NodeId(1) };
+        Snapshot { id, membership: (0, Arc::new(Membership::default())), length }
+    }
+
+    #[test]
+    fn parts_may_come_twice_and_out_of_order_and_the_rest_after_a_crash() {
+        let (mut snapshots, snapshot) = (SnapshotStore::new(), snapshot(6));
+        assert_eq!(snapshots.write(&snapshot, 2, b"cd"), 0, "a gap");
+        assert_eq!(snapshots.write(&snapshot, 0, b"abc"), 3);
+        assert_eq!(snapshots.write(&snapshot, 0, b"ab"), 3);
+        assert_eq!(snapshots.write(&snapshot, 2, b"cdefg"), 3, "beyond the end");
+        assert_eq!(snapshots.write(&snapshot, u64::MAX, b"x"), 3);
+        assert_eq!(snapshots.finished(&snapshot), None);
+        assert_eq!(snapshots.write(&snapshot, 2, b"cdef"), 6);
+        assert_eq!(snapshots.finished(&snapshot), Some(Bytes::from_static(b"abcdef")));
+        assert_eq!(snapshots.write(&snapshot, 0, b"xxxxxx"), 6, "what is whole stays as it is");
+        assert_eq!(snapshots.read(snapshot.id, 4, 100), Some(Bytes::from_static(b"ef")));
+        assert_eq!(snapshots.read(snapshot.id, 7, 1), None);
+        snapshots.discard(snapshot.id);
+        assert_eq!(snapshots.read(snapshot.id, 0, 1), None);
+    }
+}

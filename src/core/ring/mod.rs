@@ -1,0 +1,365 @@
+//! Consistent hashing and related algorithms, which assign keys to nodes.
+//!
+//! ```text
+//!             0 ≡ 2^128                a node stands on the circle as many points (its virtual nodes);
+//!          c₂ ·──•──· a₁               a key belongs to the first point at or after its own hash:
+//!        ·    key ↷     ·              here to a₁, and to the next point, b₀, once `a` has left.
+//!     b₁ ·              · b₀           Only the keys of a node that leaves, or that a new node takes
+//!        ·              ·              over, ever move.
+//!          a₀ ·──·──· c₁
+//! ```
+//!
+//! | ring | lookup | memory | leaves | weights | idea |
+//! |---|---|---|---|---|---|
+//! | [`ConsistentHash`] | O(1) expected | points | any | yes | points on a circle (Karger et al. 1997) |
+//! | [`Ketama`] | O(1) expected | points | any | yes | points on a circle, exactly as libmemcached places them |
+//! | [`Jump`] | O(log n) | none | the last | no | a random walk over bucket counts (Lamping, Veach 2014) |
+//! | [`Rendezvous`] | O(n) | none | any | yes | the node with the highest score (Thaler, Ravishankar 1998) |
+//! | [`Maglev`] | O(1) | table | any | yes | a table that nodes fill in turn (Eisenbud et al. 2016) |
+//! | [`Anchor`] | O(1) expected | capacity | any | no | a history of removals (Mendelson et al. 2020) |
+//! | [`BoundedLoad`] | O(1/ε²) | points | any | yes | keys of full nodes go to the next (Mirrokni et al. 2018) |
+//!
+//! The column "leaves" says which nodes can be removed.
+//!
+//! A ring identifies its nodes by position, in the order in which they were added. Removing a node decreases the
+//! positions of all later nodes by one. Placements depend only on names, weights, keys and the order of changes: there
+//! is no clock, no randomness, and no iteration over hash tables.
+pub mod anchor;
+pub mod bounded;
+pub mod consistent;
+pub mod jump;
+pub mod ketama;
+pub mod maglev;
+pub mod md5;
+mod points;
+pub mod rendezvous;
+
+use std::any::Any;
+use std::sync::Arc;
+
+pub use anchor::Anchor;
+pub use bounded::BoundedLoad;
+pub use consistent::{ConsistentHash, HashFunction};
+pub use jump::Jump;
+pub use ketama::{Ketama, Variant};
+pub use maglev::Maglev;
+pub use rendezvous::Rendezvous;
+use thiserror::Error;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::base::random::{GOLDEN, Random, mix};
+
+/// Maximum number of points, table slots or buckets: 2^26 points take 2 GiB.
+pub const SIZE_MAX: usize = 1 << 26;
+
+/// The interface of all rings.
+///
+/// On a ring without nodes, `owner` returns `None`, `several` returns an empty vector, and `owners` leaves `out`
+/// unchanged. A change that returns an error leaves the ring unchanged.
+pub trait Ring: Any + CopyRing + Send + Sync {
+    /// Returns the nodes, in the order in which they were added. The other methods return positions in this slice.
+    fn nodes(&self) -> &[RingNode];
+
+    /// Returns the node that owns `key`.
+    fn owner(&self, key: RingKey<'_>) -> Option<u32>;
+
+    /// Writes the owner of each key to `out`, in one loop without dynamic dispatch. `out` is as long as `keys`.
+    fn owners(&self, keys: &[RingKey<'_>], out: &mut [u32]) {
+        for (&key, out) in keys.iter().zip(out) {
+            *out = self.owner(key).unwrap_or(*out);
+        }
+    }
+
+    /// Returns `count` distinct nodes for `key`, its owner first; all nodes if there are fewer.
+    fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32>;
+
+    /// Returns the share of the key space that each node owns. The shares add up to 1.
+    fn shares(&self) -> Vec<f64>;
+
+    /// Appends a node.
+    fn insert(&mut self, node: RingNode) -> Result<(), RingError>;
+
+    /// Removes a node, and returns its former position.
+    fn remove(&mut self, name: &str) -> Result<u32, RingError>;
+
+    /// Returns the exact share of keys that belong to a node of a different name in `other`; `None` if the two rings
+    /// can only be compared on a [sample](moved).
+    fn moved(&self, _other: &dyn Ring) -> Option<f64> {
+        None
+    }
+
+    /// Returns what another process needs to rebuild the ring, besides its settings, nodes and weights.
+    fn memory(&self) -> RingMemory {
+        RingMemory::default()
+    }
+
+    /// Returns whether integer keys beyond 64 bits are taken modulo 2^64, and not as decimal text.
+    fn wraps(&self) -> bool {
+        false
+    }
+}
+
+/// Copies a ring of unknown type. Every ring that is `Clone` has this.
+pub trait CopyRing {
+    /// Returns an independent copy.
+    fn copy(&self) -> Arc<dyn Ring>;
+}
+
+impl<R: Ring + Clone> CopyRing for R {
+    fn copy(&self) -> Arc<dyn Ring> {
+        Arc::new(self.clone())
+    }
+}
+
+/// [`Anchor`]'s removed buckets and the bucket of each node, and [`BoundedLoad`]'s loads. Pickled rings contain it.
+pub type RingMemory = (Vec<u32>, Vec<u32>, Vec<u64>);
+
+/// Returns the ring as its own type; `None` if it is of another one.
+pub fn downcast<R: Ring>(ring: &dyn Ring) -> Option<&R> {
+    (ring as &dyn Any).downcast_ref()
+}
+
+/// A node of a ring.
+#[derive(Clone, Debug, PartialEq)]
+pub struct RingNode {
+    /// The name, which identifies the node and is hashed to place it.
+    pub name: Arc<str>,
+    /// Share of the keys relative to the other nodes; finite and above zero.
+    pub weight: f64,
+}
+
+impl RingNode {
+    /// Returns a node of weight 1.
+    pub fn new(name: &str) -> Self {
+        Self::weighted(name, 1.0)
+    }
+
+    /// Returns a node of any weight. Rings refuse weights that are not finite and above zero.
+    pub fn weighted(name: &str, weight: f64) -> Self {
+        Self { name: name.into(), weight }
+    }
+}
+
+/// A key that a ring places on a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RingKey<'a> {
+    /// Bytes, or the UTF-8 of a text. Rings do not distinguish the two.
+    Text(&'a [u8]),
+    /// An integer. It is hashed as its decimal text, so that `7` and `"7"` belong to the same node; only [`Jump`] uses
+    /// the 64 bits themselves.
+    Integer(i64),
+}
+
+impl RingKey<'_> {
+    /// Returns the key's 64-bit XXH3 hash, which all rings use except those with MD5.
+    #[inline]
+    pub fn xxh3(self) -> u64 {
+        self.with_text(xxh3_64)
+    }
+
+    /// Calls `body` with the key's text, and returns its result.
+    #[inline]
+    pub fn with_text<R>(self, body: impl FnOnce(&[u8]) -> R) -> R {
+        match self {
+            RingKey::Text(text) => body(text),
+            RingKey::Integer(integer) => body(itoa::Buffer::new().format(integer).as_bytes()),
+        }
+    }
+}
+
+/// Why a ring refused a change or a setting. The ring is unchanged.
+#[derive(Clone, Debug, Error, PartialEq)]
+pub enum RingError {
+    /// Two nodes have the same name.
+    #[error("two nodes are named '{name}'; names must differ")]
+    DuplicateName {
+        /// The duplicate name.
+        name: Arc<str>,
+    },
+    /// The ring has no node of this name.
+    #[error("no node is named '{name}'")]
+    UnknownName {
+        /// The name that was given.
+        name: Arc<str>,
+    },
+    /// A weight is not finite and above zero.
+    #[error("node '{name}' has weight {weight}; a weight is finite and above 0")]
+    Weight {
+        /// The node's name.
+        name: Arc<str>,
+        /// The weight that was given.
+        weight: f64,
+    },
+    /// The algorithm does not support weights.
+    #[error(
+        "{ring} takes no weights, but node '{name}' has weight {weight}; use ConsistentHash, Rendezvous or Maglev"
+    )]
+    Unweighted {
+        /// The algorithm's name.
+        ring: &'static str,
+        /// The node's name.
+        name: Arc<str>,
+        /// The weight that was given.
+        weight: f64,
+    },
+    /// [`Jump`] cannot remove a node before the last one, because its buckets are numbered without gaps.
+    #[error(
+        "Jump removes only the node added last, '{last}', not '{name}'; use Anchor or ConsistentHash to remove any"
+    )]
+    NotLast {
+        /// The node that was to be removed.
+        name: Arc<str>,
+        /// The node that may be removed: the last one.
+        last: Arc<str>,
+    },
+    /// The number of replicas is zero, but each node needs at least one point.
+    #[error("replicas is {replicas}; it must be at least 1")]
+    Replicas {
+        /// The number that was given.
+        replicas: u32,
+    },
+    /// Replicas and weights would give more than [`SIZE_MAX`] points.
+    #[error("{points:.0} points on the ring; at most {SIZE_MAX} are allowed: lower replicas or weights")]
+    TooManyPoints {
+        /// The number of points that the ring would have.
+        points: f64,
+    },
+    /// The size of [`Maglev`]'s table is too large, or not a prime, which its permutations of the slots need.
+    #[error("table_size is {size}; it must be a prime, at most {SIZE_MAX}, such as 65537")]
+    TableSize {
+        /// The size that was given.
+        size: usize,
+    },
+    /// [`Maglev`]'s table has too few slots: each node needs at least one.
+    #[error("{nodes} nodes need a table_size above {size}; take a prime 100 times the number of nodes")]
+    TableTooSmall {
+        /// The number of nodes that the ring would have.
+        nodes: usize,
+        /// The number of slots in the table.
+        size: usize,
+    },
+    /// [`Anchor`]'s capacity is zero or too large.
+    #[error("capacity is {capacity}; it must be 1 to {SIZE_MAX}")]
+    Capacity {
+        /// The capacity that was given.
+        capacity: usize,
+    },
+    /// All of [`Anchor`]'s buckets are in use.
+    #[error("the ring is full: its capacity is {capacity} nodes; build one with a larger capacity")]
+    Full {
+        /// The maximum number of nodes.
+        capacity: usize,
+    },
+    /// A saved state is inconsistent.
+    #[error("this is not the state of a ring: {reason}")]
+    State {
+        /// What is wrong with the state.
+        reason: &'static str,
+    },
+    /// [`BoundedLoad`]'s epsilon is not finite and above zero. Without slack, placing a key could visit every node.
+    #[error("epsilon is {epsilon}; it must be finite and above 0")]
+    Epsilon {
+        /// The value that was given.
+        epsilon: f64,
+    },
+    /// More keys were released from a node than it holds.
+    #[error("node '{name}' holds nothing to release")]
+    NotHeld {
+        /// The node's name.
+        name: Arc<str>,
+    },
+}
+
+/// Returns the share of keys that belong to a node of a different name in `other`.
+///
+/// The share is measured on a fixed sample of [`SAMPLE`] keys. It is within ±0.003 of the true share in 19 of 20 cases.
+pub fn moved(ring: &dyn Ring, other: &dyn Ring) -> f64 {
+    if ring.nodes().is_empty() || other.nodes().is_empty() {
+        return if ring.nodes().len() == other.nodes().len() { 0.0 } else { 1.0 };
+    }
+    // A fixed seed gives the same answer for the same two rings every time.
+    let mut random = Random::new(0);
+    let keys: Vec<RingKey<'_>> = (0..SAMPLE).map(|_| RingKey::Integer(random.word() as i64)).collect();
+    // Owners are compared by name, because a node may have different positions in the two rings.
+    let names = |ring: &dyn Ring| {
+        let mut owners = vec![0; SAMPLE];
+        ring.owners(&keys, &mut owners);
+        owners.into_iter().map(|owner| ring.nodes()[owner as usize].name.clone()).collect::<Vec<_>>()
+    };
+    let moved = names(ring).into_iter().zip(names(other)).filter(|(one, other)| one != other).count();
+    moved as f64 / SAMPLE as f64
+}
+
+/// Number of keys in the sample of [`moved`].
+pub const SAMPLE: usize = 100_000;
+
+/// Returns the position of the node `name`.
+pub fn position(nodes: &[RingNode], name: &str) -> Result<usize, RingError> {
+    nodes
+        .iter()
+        .position(|node| &*node.name == name)
+        .ok_or_else(|| RingError::UnknownName { name: name.into() })
+}
+
+/// Checks the weight of a new node, and that its name differs from those of `nodes`.
+fn admit(nodes: &[RingNode], node: &RingNode) -> Result<(), RingError> {
+    check_weight(node)?;
+    if nodes.iter().any(|other| other.name == node.name) {
+        return Err(RingError::DuplicateName { name: node.name.clone() });
+    }
+    Ok(())
+}
+
+/// Checks the weights of all nodes of a new ring, and that their names differ.
+fn admit_all(nodes: &[RingNode]) -> Result<(), RingError> {
+    nodes.iter().try_for_each(check_weight)?;
+    // Sorting finds duplicates in O(n log n); `admit` for each node would take O(n²).
+    let sorted = by_name(nodes);
+    sorted.windows(2).try_for_each(|pair| {
+        let (one, other) = (&nodes[pair[0] as usize].name, &nodes[pair[1] as usize].name);
+        if one == other { Err(RingError::DuplicateName { name: one.clone() }) } else { Ok(()) }
+    })
+}
+
+fn check_weight(node: &RingNode) -> Result<(), RingError> {
+    if node.weight.is_finite() && node.weight > 0.0 {
+        return Ok(());
+    }
+    Err(RingError::Weight { name: node.name.clone(), weight: node.weight })
+}
+
+fn refuse_weight(ring: &'static str, node: &RingNode) -> Result<(), RingError> {
+    // Callers that give no weights pass exactly 1.
+    if node.weight.to_bits() == 1.0f64.to_bits() {
+        return Ok(());
+    }
+    Err(RingError::Unweighted { ring, name: node.name.clone(), weight: node.weight })
+}
+
+/// Returns the nodes' positions, sorted by name.
+fn by_name(nodes: &[RingNode]) -> Vec<u32> {
+    let mut order: Vec<u32> = (0..nodes.len() as u32).collect();
+    order.sort_by(|&one, &other| nodes[one as usize].name.cmp(&nodes[other as usize].name));
+    order
+}
+
+/// Returns the first `count` distinct `owners`, or all of the `nodes` nodes if there are fewer. Nodes that
+/// `owners` lacks come last, in their order. Without nodes, `owners` is not read.
+fn first_distinct(owners: impl Iterator<Item = u32>, nodes: usize, count: usize) -> Vec<u32> {
+    let count = count.min(nodes);
+    let (mut seen, mut distinct) = (vec![false; nodes], Vec::with_capacity(count));
+    let is_new = |owner: &u32| !std::mem::replace(&mut seen[*owner as usize], true);
+    distinct.extend(owners.chain(0..nodes as u32).filter(is_new).take(count));
+    distinct
+}
+
+/// Returns `count` distinct nodes for a key of `hash`, on a ring that can only compute a single owner for a hash.
+///
+/// The further nodes are the owners of the hash salted with 1, 2, 3 and so on.
+fn several_by_salt(hash: u64, nodes: usize, count: usize, owner: impl Fn(u64) -> u32) -> Vec<u32> {
+    // Finding half of all nodes takes 1.4 draws for each. The last few of nearly all nodes would take many
+    // more, so after this many draws the missing nodes follow in their order.
+    let draws = 4 * count.min(nodes) as u64 + 32;
+    let salted = (1..draws).map(|salt| mix(hash.wrapping_add(salt.wrapping_mul(GOLDEN))));
+    first_distinct(std::iter::once(hash).chain(salted).map(owner), nodes, count)
+}

@@ -1,0 +1,330 @@
+//! Backups: all keys at one revision, without history, leases, keys that have a lease, and locks.
+//!
+//! ```text
+//!   "coterbak" │ sum u64 │ length of the header u32 │ header │ 1, key, 1, version │ … │ 0
+//! ```
+//!
+//! From the header on, a backup is a [snapshot](Store::snapshot) of a store that contains only these keys.
+//! The checksum covers the header and everything after it. A differential backup has what differs from a full one:
+//!
+//! ```text
+//!   "coterdif" │ sum u64 │ sum of the full backup u64 │ revision │ the deleted keys │ the changed entries
+//! ```
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use coterie_macros::Wire;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64};
+
+use super::history::fold;
+use super::locks::LockQueues;
+use super::versions::{KeyOrigin, KeyVersion};
+use super::{KeyEntry, Revision, Store, StoreLimits};
+use crate::base::wire::{Decode, Encode, Malformed, VERSION, WireReader, write_count};
+use crate::state::SNAPSHOT_LAYOUT;
+
+const MAGIC: &[u8; 8] = b"coterbak";
+const DIFFERENTIAL: &[u8; 8] = b"coterdif";
+const DAMAGED: &str = "it is damaged, or not all of it is there";
+
+/// The distance between the revision of a backup and that of the store restored from it. A backup cannot know
+/// which revisions and fencing tokens were given out after it was made; this distance covers four months at
+/// 100,000 revisions a second.
+pub const RESTORED_BY: Revision = 1_000_000_000_000;
+
+/// A backup that is being written, page by page.
+pub struct BackupPages {
+    /// The revision of the backup.
+    revision: Revision,
+    keys: u64,
+    digest: u64,
+    sum: Xxh3,
+}
+
+impl BackupPages {
+    /// Begins a backup of all keys at `revision`.
+    pub fn new(revision: Revision) -> Self {
+        Self { revision, keys: 0, digest: 0, sum: Xxh3::new() }
+    }
+
+    /// Returns the revision of the backup.
+    pub const fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Returns the number of keys that were added.
+    pub const fn keys(&self) -> u64 {
+        self.keys
+    }
+
+    /// Appends entries, each key once. Leaves out keys that have a lease.
+    pub fn add(&mut self, entries: Vec<KeyEntry>, out: &mut Vec<u8>) {
+        let start = out.len();
+        // A lease stands for a process that is connected to this cluster, so its keys mean nothing in a
+        // restored one.
+        for entry in entries.into_iter().filter(|entry| entry.lease == 0) {
+            let KeyEntry { key, value, create_revision, mod_revision, version: count, .. } = entry;
+            let origin = KeyOrigin { create_revision, count, lease: 0 };
+            let version = KeyVersion::new(mod_revision, origin, &value);
+            self.digest = self.digest.wrapping_add(version.digest(xxh3_64(&key)));
+            self.keys += 1;
+            out.push(super::snapshot::KEY);
+            key.encode(out);
+            write_count(1, out);
+            version.encode(out);
+        }
+        self.sum.update(&out[start..]);
+    }
+
+    /// Appends the end marker.
+    pub fn end(&mut self, out: &mut Vec<u8>) {
+        out.push(super::snapshot::END);
+        self.sum.update(&[super::snapshot::END]);
+    }
+
+    /// Returns the head of the file, which precedes the pages but is known only after them. Its length is
+    /// always the same.
+    pub fn head(&self) -> Vec<u8> {
+        // An empty store writes the header, so that a backup is read by the code that reads snapshots.
+        let mut store = Store::new(StoreLimits::default());
+        store.locks = LockQueues::new(SNAPSHOT_LAYOUT);
+        (store.history.revision, store.history.compacted) = (self.revision, self.revision);
+        store.history.digest = self.digest;
+        let mut header = Vec::new();
+        store.encode_header(SNAPSHOT_LAYOUT, &mut header);
+        let mut head = MAGIC.to_vec();
+        // Two hashes, because the header comes first in the file, but is known only after the pages were
+        // hashed.
+        fold(xxh3_64(&header), self.sum.digest()).encode(&mut head);
+        (header.len() as u32).encode(&mut head);
+        head.append(&mut header);
+        head
+    }
+}
+
+impl Store {
+    /// Returns a store with the keys of a backup and the given quota. Its revision is
+    /// [increased](RESTORED_BY), so that a client which knows the old store is told that the history was
+    /// compacted. An error says what is wrong with the file.
+    pub fn from_backup(backup: &Bytes, quota: u64) -> Result<Self, &'static str> {
+        let mut store = Self::read_backup(backup)?;
+        store.limits = StoreLimits { quota, revisions_max: 0, ..store.limits };
+        let revision = store.history.revision + RESTORED_BY;
+        (store.history.revision, store.history.compacted) = (revision, revision);
+        // The log of changes is built again, because all its revisions now count as compacted.
+        store.history.restore_log();
+        Ok(store)
+    }
+
+    fn read_backup(backup: &Bytes) -> Result<Self, &'static str> {
+        if backup.starts_with(DIFFERENTIAL) {
+            return Err(
+                "it is a differential backup, which is restored together with its full one: give --base FILE",
+            );
+        }
+        let rest = backup.strip_prefix(MAGIC).ok_or("it is no backup")?;
+        let mut input = WireReader::new(backup.slice_ref(rest), VERSION);
+        let (sum, length) = (input.u64(), input.u32());
+        let (Ok(sum), Ok(length)) = (sum, length) else { return Err(DAMAGED) };
+        let snapshot = backup.slice(MAGIC.len() + size_of::<u64>() + size_of::<u32>()..);
+        let (header, pages) = snapshot.split_at_checked(length as usize).ok_or(DAMAGED)?;
+        // Checked before decoding, so that a damaged version number is not reported as a later release.
+        if fold(xxh3_64(header), xxh3_64(pages)) != sum {
+            return Err(DAMAGED);
+        }
+        let mut store = Self::new(StoreLimits::default());
+        store.restore(snapshot).map_err(|malformed| match malformed.what {
+            Malformed::UNKNOWN_VERSION => "it is of a later release than this one",
+            _ => DAMAGED,
+        })?;
+        Ok(store)
+    }
+}
+
+/// The content of a differential backup.
+#[derive(Wire)]
+struct BackupDifference {
+    base: u64,
+    revision: Revision,
+    deleted: Vec<Bytes>,
+    changed: Vec<KeyEntry>,
+}
+
+/// What is wrong with one of two backups: whether it is the base, and the complaint.
+type BackupComplaint = (bool, &'static str);
+
+/// Returns the differential backup that leads from the backup `base` to the backup `full`.
+pub fn differential_backup(base: &Bytes, full: &Bytes) -> Result<Vec<u8>, BackupComplaint> {
+    if base.starts_with(DIFFERENTIAL) {
+        return Err((true, "it is a differential backup: give the full one"));
+    }
+    let before = Store::read_backup(base).map_err(|what| (true, what))?;
+    let after = Store::read_backup(full).map_err(|what| (false, what))?;
+    let deleted = before.history.after(None).filter(|slot| after.history.get(&slot.key).is_none());
+    let entries = after.history.after(None).map(|slot| slot.latest.entry(&slot.key));
+    let difference = BackupDifference {
+        base: xxh3_64(base),
+        revision: after.revision(),
+        deleted: deleted.map(super::versions::KeyHistory::read_key).collect(),
+        changed: entries.filter(|entry| before.get(&entry.key).as_ref() != Some(entry)).collect(),
+    };
+    let content = difference.to_bytes();
+    Ok([DIFFERENTIAL, &xxh3_64(&content).to_le_bytes(), &content[..]].concat())
+}
+
+/// Returns the full backup that the backup `base` and a differential backup since it make together.
+pub fn combine_backups(base: &Bytes, differential: &Bytes) -> Result<Vec<u8>, BackupComplaint> {
+    let rest = differential.strip_prefix(DIFFERENTIAL).ok_or((false, "it is no differential backup"))?;
+    let content =
+        rest.split_first_chunk().filter(|(sum, content)| u64::from_le_bytes(**sum) == xxh3_64(content));
+    let read =
+        |(_, content)| BackupDifference::from_bytes(differential.slice_ref(content), super::VERSION).ok();
+    let difference = content.and_then(read).ok_or((false, DAMAGED))?;
+    let before = Store::read_backup(base).map_err(|what| (true, what))?.contents().versions;
+    // After the base was read, so that a damaged base is reported as damaged, not as another backup.
+    if difference.base != xxh3_64(base) {
+        return Err((true, "the differential backup was made since another full backup"));
+    }
+    let all = before.into_iter().chain(difference.changed);
+    let mut entries: BTreeMap<Bytes, KeyEntry> = all.map(|entry| (entry.key.clone(), entry)).collect();
+    for key in &difference.deleted {
+        entries.remove(key);
+    }
+    encode_backup(difference.revision, entries.into_values().collect()).map_err(|what| (false, what))
+}
+
+/// Returns the revision of a full backup, and its entries in the order of their keys.
+pub fn decode_backup(backup: &Bytes) -> Result<(Revision, Vec<KeyEntry>), &'static str> {
+    let store = Store::read_backup(backup)?;
+    Ok((store.revision(), store.contents().versions))
+}
+
+/// Returns the full backup of a store that has these entries at `revision`. They must be in the order of their keys.
+pub fn encode_backup(revision: Revision, entries: Vec<KeyEntry>) -> Result<Vec<u8>, &'static str> {
+    let is_possible = |entry: &KeyEntry| {
+        (1..=entry.mod_revision).contains(&entry.create_revision)
+            && entry.mod_revision <= revision
+            && entry.version > 0
+            && !entry.key.is_empty()
+    };
+    if !entries.iter().all(is_possible) || !entries.is_sorted_by(|one, next| one.key < next.key) {
+        return Err("it has an entry that no store can have");
+    }
+    let (mut backup, mut pages) = (BackupPages::new(revision), Vec::new());
+    backup.add(entries, &mut pages);
+    backup.end(&mut pages);
+    Ok([backup.head(), pages].concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::StateMachine as _;
+    use crate::store::{
+        CommandAnswer, KeyRange, Put, PutLease, RangeQuery, StoreCommand, StoreQuery, StoreRefusal,
+        WatchQuery,
+    };
+
+    fn text(text: &str) -> Bytes {
+        Bytes::copy_from_slice(text.as_bytes())
+    }
+
+    fn backup(store: &Store) -> Bytes {
+        let CommandAnswer::Done(super::super::OperationResult::Range { entries, .. }) =
+            store.query(&StoreQuery::Range(RangeQuery::of(KeyRange::all()))).reply
+        else {
+            panic!("a range")
+        };
+        let (mut backup, mut pages) = (BackupPages::new(store.revision()), Vec::new());
+        let length = backup.head().len();
+        let (first, second) = entries.split_at(entries.len() / 2);
+        backup.add(first.to_vec(), &mut pages);
+        backup.add(second.to_vec(), &mut pages);
+        backup.end(&mut pages);
+        assert_eq!(backup.head().len(), length);
+        [backup.head(), pages].concat().into()
+    }
+
+    fn store() -> Store {
+        let mut store = Store::new(StoreLimits::default());
+        store.upgrade(SNAPSHOT_LAYOUT);
+        for n in 0..10 {
+            store.operate(n + 1, StoreCommand::Put(Put::new(text(&format!("k{}", n % 7)), text("v"))));
+        }
+        let grant = StoreCommand::Grant { lease: 7, ttl: std::time::Duration::from_secs(9), home: 0 };
+        store.operate(11, grant);
+        store.operate(
+            12,
+            StoreCommand::Acquire { name: text("door"), lease: 7, value: Bytes::new(), wait: false },
+        );
+        let leased = Put { lease: PutLease::With(7), ..Put::new(text("leased"), text("v")) };
+        store.operate(13, StoreCommand::Put(leased));
+        store
+    }
+
+    #[test]
+    fn a_restored_store_has_all_keys_and_nothing_that_ends() {
+        let before = store();
+        let after = Store::from_backup(&backup(&before), 1 << 20).expect("a backup");
+        assert_eq!(after.revision(), before.revision() + RESTORED_BY);
+        assert_eq!((after.status().keys, after.status().leases), (7, 0));
+        let one =
+            |store: &Store, key: &str| store.query(&StoreQuery::Range(RangeQuery::one(text(key)))).reply;
+        assert_eq!(one(&after, "k1"), one(&before, "k1"));
+        for from in [1, before.revision() + 1, after.revision() - 1] {
+            let watch =
+                WatchQuery { keys: KeyRange::all(), from, previous: false, wait: false, places: false };
+            let reply = after.query(&StoreQuery::Watch(watch)).reply;
+            let revision = after.revision();
+            assert_eq!(reply, CommandAnswer::Refused(StoreRefusal::Compacted { revision }));
+        }
+        let again = Store::from_backup(&backup(&after), 1 << 20).expect("a backup");
+        assert_eq!(again.revision(), after.revision() + RESTORED_BY);
+    }
+
+    #[test]
+    fn a_differential_backup_and_its_base_give_the_later_backup() {
+        let mut store = store();
+        let base = backup(&store);
+        store.operate(20, StoreCommand::Put(Put::new(text("k1"), text("new"))));
+        store.operate(21, StoreCommand::Put(Put::new(text("more"), text("new"))));
+        store.operate(22, StoreCommand::Delete { keys: KeyRange::One(text("k2")), previous: false });
+        let full = backup(&store);
+        let differential = Bytes::from(differential_backup(&base, &full).expect("backups"));
+        assert_eq!(combine_backups(&base, &differential).as_deref(), Ok(&full[..]));
+        assert!(matches!(combine_backups(&full, &differential), Err((true, _))));
+        for at in 0..differential.len() {
+            let mut damaged = differential.to_vec();
+            damaged[at] ^= 1;
+            assert!(matches!(combine_backups(&base, &damaged.into()), Err((false, _))), "byte {at}");
+        }
+    }
+
+    #[test]
+    fn decoded_entries_give_the_same_backup_and_impossible_ones_none() {
+        let sound = backup(&store());
+        let (revision, entries) = decode_backup(&sound).expect("a backup");
+        assert_eq!(encode_backup(revision, entries.clone()).as_deref(), Ok(&sound[..]));
+        let first = &entries[0];
+        for impossible in [
+            vec![KeyEntry { version: 0, ..first.clone() }],
+            vec![KeyEntry { create_revision: first.mod_revision + 1, ..first.clone() }],
+            vec![KeyEntry { mod_revision: revision + 1, ..first.clone() }],
+            vec![first.clone(), first.clone()],
+        ] {
+            assert!(encode_backup(revision, impossible).is_err());
+        }
+    }
+
+    #[test]
+    fn whatever_is_damaged_is_refused() {
+        let sound = backup(&store());
+        for at in 0..sound.len() {
+            let mut damaged = sound.to_vec();
+            damaged[at] ^= 1 << (at % 8);
+            assert!(Store::from_backup(&damaged.into(), 1 << 20).is_err(), "byte {at}");
+            assert!(Store::from_backup(&sound.slice(..at), 1 << 20).is_err(), "cut at {at}");
+        }
+    }
+}

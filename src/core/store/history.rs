@@ -1,0 +1,413 @@
+//! The history of all keys: their versions by revision.
+//!
+//! ```text
+//!   keys ─┐                          ┌─ latest
+//!   live ─┼─ key id ─► slot: a key ──┤
+//!   table ┘   ▲                      └─ earlier … back to the last one that history needs
+//!             │
+//!            log: (revision, key id), one for each change since the last compaction
+//! ```
+//!
+//! `keys` has the order of all keys, and `live` the order of those that exist now, so that reading the present
+//! keys never iterates over deleted ones. A key whose latest version is a deletion stays until a compaction
+//! forgets it. Compaction walks over the beginning of the log, not over the keys.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use hashbrown::HashTable;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::order::{KeyId, KeyOrder};
+use super::versions::{KeyBytes, KeyHistory, KeyOrigin, KeyVersion};
+use super::{KeyEvent, KeyRange, LeaseId, Revision};
+
+/// A search by keys is given up when it has taken this fraction of the steps of a search in the log. That bounds the
+/// work that is wasted on a range with many keys.
+const LOG_STEPS_PER_KEY: usize = 4;
+
+/// There may be one for each key, so it is packed: 12 bytes instead of 16.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(Rust, packed(4))]
+struct KeyChange {
+    revision: Revision,
+    key_id: KeyId,
+}
+
+/// All keys with their histories.
+#[derive(Clone, Debug, Default)]
+pub(super) struct StoreHistory {
+    pub(super) revision: Revision,
+    /// The revision up to which history was compacted: earlier revisions cannot be read. 0: nothing was
+    /// compacted.
+    pub(super) compacted: Revision,
+    slots: Vec<KeyHistory>,
+    free: Vec<KeyId>,
+    /// Finds the slot of a key without a search in `keys`, because most commands name one key.
+    table: HashTable<KeyId>,
+    keys: KeyOrder,
+    live: KeyOrder,
+    log: VecDeque<KeyChange>,
+    /// The size of all versions, in bytes.
+    pub(super) bytes: u64,
+    /// The size of the latest versions of existing keys, in bytes.
+    live_bytes: u64,
+    /// The sum of the digests of all versions.
+    pub(super) digest: u64,
+    /// The states that snapshots are being written of, by the id of the snapshot.
+    pub(super) pins: BTreeMap<u64, HistoryPin>,
+}
+
+/// A state that is being written to a snapshot. Versions that a compaction removes before they were written
+/// are kept here.
+#[derive(Clone, Debug, Default)]
+pub(super) struct HistoryPin {
+    pub(super) revision: Revision,
+    /// The last key that was written.
+    pub(super) written: Option<KeyBytes>,
+    pub(super) saved: Vec<(KeyBytes, KeyVersion)>,
+}
+
+pub(super) const fn fold(sum: u64, word: u64) -> u64 {
+    let sum = (sum ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    sum ^ (sum >> 29)
+}
+
+impl StoreHistory {
+    pub(super) fn new() -> Self {
+        Self { revision: 1, ..Self::default() }
+    }
+
+    pub(super) fn slot(&self, key_id: KeyId) -> &KeyHistory {
+        &self.slots[key_id as usize]
+    }
+
+    /// Returns the slot number of a key that has a history.
+    #[inline]
+    pub(super) fn find(&self, key: &[u8]) -> Option<KeyId> {
+        self.find_hashed(key, xxh3_64(key))
+    }
+
+    #[inline]
+    fn find_hashed(&self, key: &[u8], hash: u64) -> Option<KeyId> {
+        self.table.find(hash, |key_id| *self.slots[*key_id as usize].key == *key).copied()
+    }
+
+    /// Returns the slot of a key that exists now.
+    #[inline]
+    pub(super) fn get(&self, key: &[u8]) -> Option<&KeyHistory> {
+        self.find(key).map(|key_id| self.slot(key_id)).filter(|slot| !slot.latest.is_deletion())
+    }
+
+    /// Returns the number of keys that exist now.
+    pub(super) fn len(&self) -> usize {
+        self.live.len()
+    }
+
+    /// Returns the ids of the keys of a range that exist now, in order.
+    pub(super) fn present(&self, keys: &KeyRange) -> impl DoubleEndedIterator<Item = KeyId> + use<'_> {
+        self.live.range(&self.slots, keys)
+    }
+
+    /// Returns the keys of a range that existed at a revision, with their versions of that time, in order.
+    pub(super) fn past(
+        &self,
+        keys: &KeyRange,
+        revision: Revision,
+    ) -> impl DoubleEndedIterator<Item = (&KeyHistory, &KeyVersion)> + use<'_> {
+        let slots = self.keys.range(&self.slots, keys).map(|key_id| self.slot(key_id));
+        slots
+            .filter_map(move |slot| slot.at(revision).map(|version| (slot, version)))
+            .filter(|(_, version)| !version.is_deletion())
+    }
+
+    /// Sets a key at `revision`, at which the key was not changed before.
+    #[inline]
+    pub(super) fn put(&mut self, revision: Revision, key: &[u8], value: &[u8], lease: LeaseId) -> KeyId {
+        let hash = xxh3_64(key);
+        let mut origin = KeyOrigin { create_revision: revision, count: 1, lease };
+        let Some(key_id) = self.find_hashed(key, hash) else {
+            return self.create(key, hash, KeyVersion::new(revision, origin, value));
+        };
+        let latest = &self.slot(key_id).latest;
+        if !latest.is_deletion() {
+            let before = latest.origin();
+            // A key that was deleted starts anew instead, with this revision as its creation and version 1.
+            origin = KeyOrigin { count: before.count + 1, lease, ..before };
+        }
+        self.add_latest(key_id, hash, KeyVersion::new(revision, origin, value));
+        key_id
+    }
+
+    /// Deletes existing keys at `revision`, at which they were not changed before.
+    pub(super) fn delete(&mut self, revision: Revision, key_ids: &[KeyId]) {
+        for &key_id in key_ids {
+            self.add_latest(key_id, xxh3_64(&self.slot(key_id).key), KeyVersion::deletion(revision));
+        }
+        self.live.remove(&self.slots, key_ids);
+    }
+
+    fn create(&mut self, key: &[u8], hash: u64, latest: KeyVersion) -> KeyId {
+        let is_live = !latest.is_deletion();
+        let slot = KeyHistory::new(key, latest);
+        // Slots never move, because the table, both orders and the log refer to them by number. So the slots
+        // of forgotten keys are used again.
+        let key_id = if let Some(key_id) = self.free.pop() {
+            self.slots[key_id as usize] = slot;
+            key_id
+        } else {
+            self.slots.push(slot);
+            self.slots.len() as KeyId - 1
+        };
+        self.keys.insert(&self.slots, key_id);
+        if is_live {
+            self.live.insert(&self.slots, key_id);
+        }
+        // The table holds no keys, so it reads them from the slots when it grows.
+        self.table.insert_unique(hash, key_id, |key_id| xxh3_64(&self.slots[*key_id as usize].key));
+        self.add_to_totals(key_id, hash);
+        key_id
+    }
+
+    /// Adds a version that is later than all others of its key. After a deletion, the caller removes the key from
+    /// `live`, which is faster for many keys at once.
+    #[inline]
+    fn add_latest(&mut self, key_id: KeyId, hash: u64, version: KeyVersion) {
+        let slot = &mut self.slots[key_id as usize];
+        let comes_back = slot.latest.is_deletion() && !version.is_deletion();
+        self.live_bytes -= slot.live_weight();
+        slot.add(version);
+        if comes_back {
+            self.live.insert(&self.slots, key_id);
+        }
+        self.add_to_totals(key_id, hash);
+    }
+
+    #[inline]
+    fn add_to_totals(&mut self, key_id: KeyId, hash: u64) {
+        let slot = &self.slots[key_id as usize];
+        self.bytes += slot.weight(&slot.latest);
+        self.live_bytes += slot.live_weight();
+        // A sum does not depend on the order in which versions are added, and a compaction can subtract from
+        // it. So the digest is always ready, without a walk over the keys.
+        self.digest = self.digest.wrapping_add(slot.latest.digest(hash));
+    }
+
+    /// Makes `revision` the present revision and logs that the keys with these ids have changed in it.
+    #[inline]
+    pub(super) fn commit(&mut self, revision: Revision, key_ids: &mut [KeyId]) {
+        if key_ids.len() > 1 {
+            // Sorted by key, so that the order is the same on every member and after a restart, although it
+            // is not stored.
+            key_ids.sort_by(|one, other| self.slot(*one).key.cmp(&self.slot(*other).key));
+        }
+        self.log.extend(key_ids.iter().map(|&key_id| KeyChange { revision, key_id }));
+        self.revision = revision;
+    }
+
+    /// Forgets the versions that no reader at `revision` or later needs. `revision` lies between the last
+    /// compacted and the present revision.
+    pub(super) fn compact(&mut self, revision: Revision, forgets_deletions: bool) {
+        self.compacted = revision;
+        // Each change up to `revision` hides the earlier versions of its key from all remaining readers. Keys
+        // without such a change lose nothing, so the cost follows the changes, not the size of the store.
+        let within = self.log.partition_point(|change| change.revision <= revision);
+        for at in 0..within {
+            let KeyChange { revision: changed, key_id } = self.log[at];
+            self.drop_versions_before(key_id, changed);
+        }
+        // The events at `revision` can still be watched, so its deletions stay until the next compaction.
+        let reach = if forgets_deletions { revision + 1 } else { revision };
+        let mut gone = Vec::new();
+        while let Some(&KeyChange { revision: changed, key_id }) = self.log.front()
+            && changed < reach
+        {
+            self.log.pop_front();
+            if self.forget_deletion(key_id, changed) {
+                gone.push(key_id);
+            }
+        }
+        // Before the keys are taken out of their slots, because the order finds a slot by its key.
+        self.keys.remove(&self.slots, &gone);
+        for key_id in gone {
+            let key = std::mem::take(&mut self.slots[key_id as usize].key);
+            if let Ok(entry) = self.table.find_entry(xxh3_64(&key), |there| *there == key_id) {
+                entry.remove();
+            }
+            self.free.push(key_id);
+        }
+    }
+
+    fn drop_versions_before(&mut self, key_id: KeyId, revision: Revision) {
+        let is_before = |first: &KeyVersion| first.mod_revision < revision;
+        while self.slot(key_id).earlier.front().is_some_and(is_before) {
+            let Some(version) = self.slots[key_id as usize].earlier.pop_front() else { return };
+            self.subtract_from_totals(key_id, &version);
+        }
+    }
+
+    /// Forgets a deletion whose previous versions are gone. Returns whether it is the latest version, so that
+    /// nothing is left of the key.
+    fn forget_deletion(&mut self, key_id: KeyId, revision: Revision) -> bool {
+        let is_it = |version: &KeyVersion| version.mod_revision == revision && version.is_deletion();
+        let slot = &mut self.slots[key_id as usize];
+        let is_latest = is_it(&slot.latest);
+        let version = if is_latest {
+            // A slot always has a latest version. This one stays until the caller frees the slot.
+            Some(slot.latest.clone())
+        } else if slot.earlier.front().is_some_and(is_it) {
+            slot.earlier.pop_front()
+        } else {
+            None
+        };
+        if let Some(version) = version {
+            self.subtract_from_totals(key_id, &version);
+        }
+        is_latest
+    }
+
+    fn subtract_from_totals(&mut self, key_id: KeyId, version: &KeyVersion) {
+        let slot = &self.slots[key_id as usize];
+        self.bytes -= slot.weight(version);
+        self.digest = self.digest.wrapping_sub(version.digest(xxh3_64(&slot.key)));
+        let key = &slot.key;
+        // A snapshot that is being written needs this version if the version is not later than the snapshot,
+        // and its key is still to be written.
+        for pin in self.pins.values_mut() {
+            if version.mod_revision <= pin.revision
+                && pin.written.as_ref().is_none_or(|written| written < key)
+            {
+                pin.saved.push((key.clone(), version.clone()));
+            }
+        }
+    }
+
+    /// Returns the events of the keys for which `shown` returns true, from revision `from` on, which must not
+    /// be compacted. Returns whole revisions, until they exceed `bytes_max`, and at least one that has an
+    /// event. Also returns the revision before which these events are complete.
+    pub(super) fn events(
+        &self,
+        (keys, shown): (&KeyRange, impl Fn(&KeyHistory) -> bool),
+        from: Revision,
+        previous: bool,
+        bytes_max: u64,
+        splits: bool,
+    ) -> (Vec<KeyEvent>, Revision) {
+        let mut events: Vec<KeyEvent> = Vec::new();
+        let mut bytes = 0;
+        let mut latest = 0;
+        for (revision, slot) in self.changes(keys, from).filter(|(_, slot)| shown(slot)) {
+            // An answer ends only between two revisions: a client continues by revision, so it would miss the
+            // rest of one that was cut.
+            if bytes >= bytes_max && !events.is_empty() && (revision > latest || splits) {
+                return (events, latest + 1);
+            }
+            latest = revision;
+            if let Some((event, weight)) = slot.event(revision, previous) {
+                bytes += weight;
+                events.push(event);
+            }
+        }
+        // The client may have seen a later revision at another member, and must not be sent back before it.
+        (events, from.max(self.revision + 1))
+    }
+
+    /// Returns each change of these keys from a revision on, in order.
+    fn changes<'a>(
+        &'a self,
+        keys: &'a KeyRange,
+        from: Revision,
+    ) -> Box<dyn Iterator<Item = (Revision, &'a KeyHistory)> + 'a> {
+        if let KeyRange::One(key) = keys {
+            // A single key has a list of its own versions, which is shorter than the log.
+            let slot = self.find(key).map(|key_id| self.slot(key_id));
+            return Box::new(
+                slot.into_iter().flat_map(move |slot| slot.revisions_from(from).map(move |at| (at, slot))),
+            );
+        }
+        let start = self.log.partition_point(|change| change.revision < from);
+        if let Some(changes) = self.changes_by_key(keys, from, (self.log.len() - start) / LOG_STEPS_PER_KEY) {
+            return Box::new(changes.into_iter());
+        }
+        let changes = self.log.range(start..).map(|change| (change.revision, self.slot(change.key_id)));
+        Box::new(changes.filter(|(_, slot)| keys.contains(&slot.key)))
+    }
+
+    /// Finds the changes among the versions of the keys, so that a watch of few keys does not search all writes since its
+    /// revision. Returns `None` if there are more than `steps_max` keys and changes.
+    fn changes_by_key(
+        &self,
+        keys: &KeyRange,
+        from: Revision,
+        steps_max: usize,
+    ) -> Option<Vec<(Revision, &KeyHistory)>> {
+        let mut steps_left = steps_max.checked_sub(1)?;
+        let mut changes = Vec::new();
+        for slot in self.keys.range(&self.slots, keys).map(|key_id| self.slot(key_id)) {
+            steps_left = steps_left.checked_sub(1)?;
+            for revision in slot.revisions_from(from) {
+                steps_left = steps_left.checked_sub(1)?;
+                changes.push((revision, slot));
+            }
+        }
+        // A stable sort keeps the order of the keys within a revision, as the log has it.
+        changes.sort_by_key(|(revision, _)| *revision);
+        Some(changes)
+    }
+
+    /// Returns the slots of all keys that sort after `key` and have a history, in order.
+    pub(super) fn after(&self, key: Option<&[u8]>) -> impl Iterator<Item = &KeyHistory> {
+        self.keys.after(&self.slots, key).map(|key_id| self.slot(key_id))
+    }
+
+    /// Adds a version from a snapshot. The versions of a key may come in any order. Returns false if the key
+    /// has a version of that revision already.
+    pub(super) fn restore_version(&mut self, key: &[u8], version: KeyVersion) -> bool {
+        let hash = xxh3_64(key);
+        let Some(key_id) = self.find_hashed(key, hash) else {
+            self.create(key, hash, version);
+            return true;
+        };
+        let slot = &mut self.slots[key_id as usize];
+        let at = slot.earlier.partition_point(|other| other.mod_revision < version.mod_revision);
+        if slot.earlier.get(at).unwrap_or(&slot.latest).mod_revision == version.mod_revision {
+            return false;
+        }
+        // Versions that a compaction removed while the snapshot was written arrive out of order.
+        if version.mod_revision < slot.latest.mod_revision {
+            self.bytes += slot.weight(&version);
+            self.digest = self.digest.wrapping_add(version.digest(hash));
+            slot.earlier.insert(at, version);
+            return true;
+        }
+        if version.is_deletion() {
+            self.live.remove(&self.slots, &[key_id]);
+        }
+        self.add_latest(key_id, hash, version);
+        true
+    }
+
+    /// Rebuilds the log of changes after all versions were restored.
+    pub(super) fn restore_log(&mut self) {
+        let mut changes = Vec::new();
+        for key_id in self.keys.after(&self.slots, None) {
+            let revisions = self.slot(key_id).versions().map(|version| version.mod_revision);
+            // A version from before the compaction is still read, but its event can no longer be watched.
+            let kept = revisions.filter(|revision| *revision >= self.compacted);
+            changes.extend(kept.map(|revision| KeyChange { revision, key_id }));
+        }
+        // The changes are in the order of their keys, and a stable sort keeps that order within a revision.
+        changes.sort_by_key(|change| change.revision);
+        self.log = changes.into();
+    }
+
+    /// Returns the size of all past versions and deletions, in bytes.
+    pub(super) const fn past_bytes(&self) -> u64 {
+        self.bytes - self.live_bytes
+    }
+
+    /// Returns the greatest revision that set a key which still exists.
+    #[cfg(feature = "mutants")]
+    pub(super) fn latest_mod_revision(&self) -> Revision {
+        self.present(&KeyRange::all()).map(|key_id| self.slot(key_id).latest.mod_revision).max().unwrap_or(1)
+    }
+}

@@ -1,0 +1,225 @@
+//! Locks, elections and semaphores: the queues, and the commands that wait for their turn.
+//!
+//! A place in a queue is a key, so the keys themselves are the queue, and this module adds only the waiting
+//! commands. The queue of a name is tracked only while a command waits for the name.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::history::{StoreHistory, fold};
+use super::places::{PlaceAge, QueuePlace, QueuePlaces, key_of};
+use super::versions::KeyHistory;
+use super::{CommandTicket, LeaseId, QueuePurpose, Revision};
+
+/// The size that a waiting command counts for, in bytes.
+pub(super) const TICKET_WEIGHT: u64 = 64;
+
+/// The queues of all locks and elections for which a command waits, by name.
+#[derive(Clone, Debug)]
+pub(super) struct LockQueues {
+    /// The version of the store's semantics, which determines which keys are places.
+    pub(super) semantics: u16,
+    pub(super) queues: BTreeMap<Bytes, LockQueue>,
+    ticket_count: u64,
+}
+
+/// The queue of one name.
+#[derive(Clone, Debug)]
+pub(super) struct LockQueue {
+    places: QueuePlaces,
+    /// The waiting commands, by the key of their place.
+    pub(super) waits: BTreeMap<Bytes, WaitingCommands>,
+}
+
+/// The commands that wait for the same place to hold the lock.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct WaitingCommands {
+    pub(super) lease: LeaseId,
+    pub(super) tickets: Vec<CommandTicket>,
+}
+
+/// The reason why commands have stopped waiting.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum EndedWait {
+    /// The place holds the lock.
+    Holds { tickets: Vec<CommandTicket>, key: Bytes, token: Revision },
+    /// The place was deleted.
+    Gone { tickets: Vec<CommandTicket>, lease: LeaseId },
+}
+
+impl LockQueues {
+    pub(super) const fn new(semantics: u16) -> Self {
+        Self { semantics, queues: BTreeMap::new(), ticket_count: 0 }
+    }
+
+    /// Returns the places of a name that matter to a place for `purpose`.
+    pub(super) fn places(
+        &self,
+        history: &StoreHistory,
+        name: &[u8],
+        purpose: QueuePurpose,
+    ) -> Cow<'_, QueuePlaces> {
+        match self.queues.get(name) {
+            Some(queue) => Cow::Borrowed(&queue.places),
+            // Nobody waits for this name, so its places are read from the keys. Thus an uncontended lock
+            // leaves no state behind.
+            None => Cow::Owned(QueuePlaces::of(history, self.semantics, name, purpose.exclusive())),
+        }
+    }
+
+    /// Returns the leader's place: the holder of an election, or of a place of version 1, which may be an
+    /// election.
+    pub(super) fn leader<'a>(&self, history: &'a StoreHistory, name: &[u8]) -> Option<&'a KeyHistory> {
+        let first = |purpose| self.places(history, name, purpose).barrier(purpose).cloned();
+        let leader: PlaceAge = first(QueuePurpose::Election)?;
+        let is_any = QueuePlace::read(&leader.1).is_none_or(|place| place.purpose == QueuePurpose::Any);
+        // A place that may be either also waits for the locks of its name.
+        let holds = !is_any || first(QueuePurpose::Any).as_ref() == Some(&leader);
+        history.get(&leader.1).filter(|_| holds)
+    }
+
+    /// Returns the key and the purpose of a lease's place in a queue: of its present place or, if it has
+    /// none, of the place that it would get.
+    pub(super) fn place(
+        &self,
+        history: &StoreHistory,
+        purpose: QueuePurpose,
+        name: &[u8],
+        lease: LeaseId,
+    ) -> (Bytes, QueuePurpose) {
+        let key = |purpose| (key_of(self.semantics, purpose, name, lease), purpose);
+        // A client of version 1 cannot state its purpose, so the lease may already have a place that conflicts
+        // with this one. That place is reused: with a second one, the lease would wait for itself.
+        let purposes = QueuePurpose::of(self.semantics).iter().copied().filter(|other| other.covers(purpose));
+        purposes.map(key).find(|(key, _)| history.get(key).is_some()).unwrap_or_else(|| key(purpose))
+    }
+
+    /// Returns all keys that a lease's places in the queue of a name may have.
+    pub(super) fn keys(&self, name: &[u8], lease: LeaseId) -> impl Iterator<Item = Bytes> {
+        let purposes = QueuePurpose::of(self.semantics).iter();
+        purposes.map(move |purpose| key_of(self.semantics, *purpose, name, lease))
+    }
+
+    /// Adds a command that waits for the place `key` to hold `name`.
+    pub(super) fn wait(
+        &mut self,
+        history: &StoreHistory,
+        name: &Bytes,
+        key: Bytes,
+        lease: LeaseId,
+        ticket: CommandTicket,
+    ) {
+        let semantics = self.semantics;
+        // The name is copied, because a slice would keep its whole entry of the log in memory.
+        let queue = self.queues.entry(Bytes::copy_from_slice(name)).or_insert_with(|| {
+            // All purposes, because later commands for this name use the same queue, whatever they want.
+            let purposes = QueuePurpose::of(semantics).iter().copied();
+            let places = QueuePlaces::of(history, semantics, name, purposes);
+            LockQueue { places, waits: BTreeMap::new() }
+        });
+        let waits = queue.waits.entry(key).or_default();
+        waits.lease = lease;
+        // The same lease may acquire again while its first command waits. Both are answered together.
+        waits.tickets.push(ticket);
+        self.ticket_count += 1;
+    }
+
+    /// Returns all waiting commands, with the name that they wait for and the key of their place.
+    pub(super) fn waits(&self) -> impl Iterator<Item = (&Bytes, &Bytes, &WaitingCommands)> {
+        let queues = self.queues.iter();
+        queues.flat_map(|(name, queue)| queue.waits.iter().map(move |(key, waits)| (name, key, waits)))
+    }
+
+    /// Returns the size that all waiting commands count for, in bytes.
+    pub(super) const fn bytes(&self) -> u64 {
+        self.ticket_count * TICKET_WEIGHT
+    }
+
+    /// Updates the queues after one revision has changed the keys of these slots. Returns the waits that have
+    /// ended.
+    pub(super) fn changed<'a>(
+        &mut self,
+        slots: impl Iterator<Item = &'a KeyHistory> + Clone,
+        unfair: bool,
+    ) -> Vec<EndedWait> {
+        // Every commit comes here, and usually no command waits.
+        if self.queues.is_empty() {
+            return Vec::new();
+        }
+        let mut ended = Vec::new();
+        let mut touched: Vec<Bytes> = Vec::new();
+        // Removes all deleted places before it determines the new holders, because one revision may delete
+        // several places, and the next in the queue may be among them.
+        for slot in slots {
+            for (name, purpose) in self.queues_of(&slot.key) {
+                let Some(queue) = self.queues.get_mut(&name) else { continue };
+                touched.push(name);
+                if !slot.latest.is_deletion() {
+                    queue.places.insert(purpose, slot);
+                    continue;
+                }
+                // Places are sorted by their create revision, which a deletion does not record.
+                if let Some(before) = slot.before() {
+                    queue.places.remove(purpose, slot, before.origin().create_revision);
+                }
+                if let Some(WaitingCommands { lease, tickets }) = queue.waits.remove(&*slot.key) {
+                    self.ticket_count -= tickets.len() as u64;
+                    ended.push(EndedWait::Gone { tickets, lease });
+                }
+            }
+        }
+        for name in touched {
+            self.end_waits_of_holders(&name, unfair, &mut ended);
+        }
+        ended
+    }
+
+    /// Appends the waits that end because their place now holds the name.
+    pub(super) fn end_waits_of_holders(&mut self, name: &Bytes, unfair: bool, ended: &mut Vec<EndedWait>) {
+        let Some(queue) = self.queues.get_mut(name) else { return };
+        for (token, key) in queue.places.holders(unfair) {
+            // Places that held before have no waiting commands, so only the new holders are answered.
+            if let Some((key, WaitingCommands { tickets, .. })) = queue.waits.remove_entry(key) {
+                self.ticket_count -= tickets.len() as u64;
+                ended.push(EndedWait::Holds { tickets, key, token: *token });
+            }
+        }
+        // The places remain as keys, from which `wait` builds the queue again.
+        if queue.waits.is_empty() {
+            self.queues.remove(name);
+        }
+    }
+
+    /// Returns the tracked names in whose queue a key is a place, with its purpose.
+    fn queues_of(&self, key: &[u8]) -> Vec<(Bytes, QueuePurpose)> {
+        if self.semantics > 1 {
+            let place = QueuePlace::read(key);
+            let known =
+                place.and_then(|place| Some((self.queues.get_key_value(place.name)?.0, place.purpose)));
+            return known.into_iter().map(|(name, purpose)| (name.clone(), purpose)).collect();
+        }
+        // A key may have a million slashes, and there may be a million names, so the smaller of the two sets
+        // is searched.
+        let slashes = || key.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(at, _)| at);
+        let any = |name: &Bytes| (name.clone(), QueuePurpose::Any);
+        if slashes().nth(self.queues.len()).is_none() {
+            let known = |at| self.queues.get_key_value(&key[..at]).map(|(name, _)| any(name));
+            return slashes().filter_map(known).collect();
+        }
+        let is_under = |name: &&Bytes| key.strip_prefix(&name[..]).is_some_and(|rest| rest.starts_with(b"/"));
+        self.queues.keys().filter(is_under).map(any).collect()
+    }
+
+    pub(super) fn digest(&self) -> u64 {
+        // The places are keys, so the digest of the history covers them.
+        let mut sum = 0;
+        for (name, key, waits) in self.waits() {
+            sum = [xxh3_64(name), xxh3_64(key), waits.lease].into_iter().fold(sum, fold);
+            sum = waits.tickets.iter().copied().fold(sum, fold);
+        }
+        sum
+    }
+}

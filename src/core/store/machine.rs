@@ -1,0 +1,444 @@
+//! The store: executes commands and answers queries.
+
+mod claims;
+mod keys;
+mod leases;
+mod locks;
+mod migration;
+mod reads;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::audit::AuditTrail;
+use super::callers::{CallerHeader, ServedUser};
+use super::history::{StoreHistory, fold};
+use super::leases::{LEASE_WEIGHT, StoreLeases};
+use super::locks::LockQueues;
+use super::order::KeyId;
+use super::places::purpose_of_version_1;
+use super::roles::Roles;
+use super::watches::WaitingWatches;
+use super::work::WorkIndex;
+use super::{
+    AuditLines, CALLERS_FROM, CommandAnswer, CommandTicket, Contents, KeyEntry, LOGGED_QUOTA_FROM,
+    LeaseChange, LeaseId, LeaseTerms, MaybeAnswer, OperationResult, QueuePurpose, ROLES_KEY, Revision,
+    SEMANTICS, StoreAnswer, StoreCommand, StoreLimits, StoreOperation, StoreQuery, StoreRefusal, StoreStatus,
+    WatchQuery, WatchToken,
+};
+use crate::base::wire::{Decode, Encode};
+
+/// A replicated key-value store: see the [module](self).
+#[derive(Clone, Debug)]
+pub struct Store {
+    pub(super) limits: StoreLimits,
+    /// The newest version of the semantics that this store knows.
+    pub(super) known: u16,
+    pub(super) history: StoreHistory,
+    pub(super) leases: StoreLeases,
+    pub(super) locks: LockQueues,
+    pub(super) alarm: bool,
+    /// What the key with the roles says.
+    pub(super) roles: Roles,
+    /// The caller of the present request.
+    pub(super) served: ServedUser,
+    pub(super) audit: AuditTrail,
+    pub(super) watches: WaitingWatches,
+    pub(super) lease_changes: Vec<LeaseChange>,
+    /// The indexes of the queues of work that have items and were claimed from, by their prefix.
+    work: BTreeMap<Box<[u8]>, WorkIndex>,
+    woken: Vec<(CommandTicket, StoreAnswer)>,
+    watched: Vec<(WatchToken, StoreAnswer)>,
+    /// The keys that the current command has changed.
+    changed_keys: Vec<KeyId>,
+}
+
+impl Default for Store {
+    fn default() -> Self {
+        Self::new(StoreLimits::default())
+    }
+}
+
+impl Store {
+    /// Returns an empty store.
+    pub fn new(limits: StoreLimits) -> Self {
+        Self::knowing(limits, SEMANTICS)
+    }
+
+    /// Returns an empty store that knows the semantics only up to version `known`, as an earlier release
+    /// does. For simulations.
+    pub fn knowing(limits: StoreLimits, known: u16) -> Self {
+        Self {
+            limits,
+            known,
+            history: StoreHistory::new(),
+            leases: StoreLeases::default(),
+            locks: LockQueues::new(1),
+            alarm: false,
+            roles: Roles::default(),
+            served: ServedUser::default(),
+            audit: AuditTrail::default(),
+            watches: WaitingWatches::default(),
+            lease_changes: Vec::new(),
+            work: BTreeMap::new(),
+            woken: Vec::new(),
+            watched: Vec::new(),
+            changed_keys: Vec::new(),
+        }
+    }
+
+    /// Returns the limits of this store.
+    pub const fn limits(&self) -> StoreLimits {
+        self.limits
+    }
+
+    /// Returns the present revision.
+    pub const fn revision(&self) -> Revision {
+        self.history.revision
+    }
+
+    /// Returns the revision up to which history was compacted: earlier revisions cannot be read. 0: nothing
+    /// was compacted.
+    pub const fn compacted(&self) -> Revision {
+        self.history.compacted
+    }
+
+    /// Returns the version of the semantics by which commands are executed.
+    pub const fn semantics(&self) -> u16 {
+        self.locks.semantics
+    }
+
+    /// Returns the entry of a key, if the key exists.
+    pub fn get(&self, key: &[u8]) -> Option<KeyEntry> {
+        self.history.get(key).map(|slot| slot.latest.entry(&slot.key))
+    }
+
+    /// Returns the terms of a lease, if the lease exists.
+    pub fn lease(&self, lease: LeaseId) -> Option<LeaseTerms> {
+        self.leases.all.get(&lease).map(|lease| lease.terms)
+    }
+
+    /// Returns all leases with their terms.
+    pub fn leases(&self) -> impl Iterator<Item = (LeaseId, LeaseTerms)> {
+        self.leases.all.iter().map(|(id, lease)| (*id, lease.terms))
+    }
+
+    /// Returns the number of watches that wait for an event.
+    pub fn watches(&self) -> usize {
+        self.watches.len()
+    }
+
+    /// Returns the size of all entries, their history, leases and waiting commands, in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.history.bytes + self.leases.all.len() as u64 * LEASE_WEIGHT + self.locks.bytes()
+    }
+
+    /// Returns a digest of all replicated state. It is equal on all members that have applied the same
+    /// entries.
+    pub fn digest(&self) -> u64 {
+        let StoreHistory { revision, compacted, digest, .. } = self.history;
+        let words =
+            [revision, compacted, u64::from(self.alarm), digest, self.leases.digest(), self.locks.digest()];
+        // Without a trail the hash is all zeros, so the digest is the same as in releases that have none.
+        let trail = self.audit.head.hash.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
+        let sum = words.into_iter().fold(trail, fold);
+        // Members of the first release know version 1 only and leave the version out of their digest.
+        if self.semantics() == 1 { sum } else { fold(sum, u64::from(self.semantics())) }
+    }
+
+    /// Returns all replicated state in full.
+    pub fn contents(&self) -> Contents {
+        let history = &self.history;
+        let versions =
+            history.after(None).flat_map(|slot| slot.versions().map(|version| version.entry(&slot.key)));
+        let leases = self.leases.all.iter();
+        let mut waits: Vec<_> = self
+            .locks
+            .waits()
+            .map(|(_, key, waits)| (key.clone(), waits.lease, waits.tickets.clone()))
+            .collect();
+        // The queues are in the order of their names, which is not the order of their keys.
+        waits.sort();
+        Contents {
+            semantics: self.semantics(),
+            revision: self.revision(),
+            compacted: self.compacted(),
+            alarm: self.alarm,
+            versions: versions.collect(),
+            leases: leases
+                .map(|(id, lease)| (*id, lease.terms, lease.keys.iter().cloned().collect()))
+                .collect(),
+            waits,
+        }
+    }
+
+    /// Executes the encoded command at `index` of the log. Malformed and oversized commands are refused, on
+    /// every member alike.
+    pub fn execute(&mut self, index: CommandTicket, command: &Bytes) -> MaybeAnswer {
+        let (caller, rest) = self.header_of(command).unzip();
+        let command = rest.map_or_else(|| command.clone(), |rest| command.slice_ref(rest));
+        // Once members name callers, a command without one has no rights: its member had not learnt of that yet. `memory:`
+        // and simulations never name any.
+        let is_named = caller.is_some() || self.audit.head.line > 0;
+        let nobody = ServedUser { is_limited: is_named, ..ServedUser::default() };
+        (self.served, self.audit.is_recording) = (caller.map_or(nobody, |caller| caller.served()), is_named);
+        // A function, because the audit trail decodes a refused command again to name its key. So no command
+        // is copied for that rare case.
+        let decode = || StoreCommand::from_bytes(command.clone(), super::VERSION).ok();
+        let (bytes, limit) = (command.len() as u64, self.limits.request_bytes_max);
+        let response = match decode() {
+            // The size leaves out the header, so that the limit does not depend on the length of the caller's
+            // name.
+            _ if bytes > limit => self.refuse(StoreRefusal::TooLarge { bytes, limit }),
+            None => self.refuse(StoreRefusal::Malformed),
+            // Rights are checked here, when the entry is applied, so all members use the roles of the same
+            // revision.
+            Some(command) => match self.deny_command(&command) {
+                Some(reply) => MaybeAnswer::Now(StoreAnswer { revision: self.revision(), reply }),
+                None => self.operate(index, command),
+            },
+        };
+        // What the store does next on its own, such as ending a lease, is not limited by this caller's
+        // rights.
+        self.served = ServedUser::default();
+        if is_named {
+            if let MaybeAnswer::Now(answer) = &response {
+                self.audit.note_answer(&answer.reply, decode);
+            }
+            // Also for a command that waits: it has created its place, and that gets a line.
+            self.audit.finish(self.revision(), caller.as_ref());
+        }
+        encoded(response)
+    }
+
+    /// Returns the header that names the caller of a command, and the command behind it. Under earlier semantics, such a
+    /// command is malformed, as it is for the members of earlier releases.
+    #[inline]
+    pub(super) fn header_of<'a>(&self, command: &'a [u8]) -> Option<(CallerHeader<'a>, &'a [u8])> {
+        CallerHeader::split(command).filter(|_| self.semantics() >= CALLERS_FROM)
+    }
+
+    /// Executes the command at `index` of the log.
+    pub fn operate(&mut self, index: CommandTicket, command: StoreCommand) -> MaybeAnswer<StoreAnswer> {
+        // One commit for the whole command gives all its changes one revision. It comes before the answer,
+        // which carries that revision.
+        let reply = self.carry_out(index, command).transpose();
+        self.commit();
+        reply.map_or(MaybeAnswer::Later, |reply| MaybeAnswer::Now(self.answer(reply)))
+    }
+
+    /// Makes the changes of a command, without committing them. Returns `None` if the command waits for a lock.
+    #[inline]
+    fn carry_out(
+        &mut self,
+        index: CommandTicket,
+        command: StoreCommand,
+    ) -> Result<Option<CommandAnswer>, StoreRefusal> {
+        let semantics = self.semantics();
+        let reply = match command {
+            StoreCommand::Put(put) => self.transact_one(StoreOperation::Put(put)),
+            StoreCommand::Delete { keys, previous } => {
+                self.transact_one(StoreOperation::Delete { keys, previous })
+            }
+            StoreCommand::Transaction { compares, success, failure } => {
+                self.transact(&compares, &success, &failure)
+            }
+            StoreCommand::CompareAndSwap { key, expected, value, lease } => {
+                self.compare_and_swap(&key, expected.as_ref(), value, lease)
+            }
+            StoreCommand::Grant { lease, ttl, home } => self.grant(index, lease, ttl, home),
+            StoreCommand::Revoke { lease } => self.revoke(lease),
+            StoreCommand::Attach { lease, home } => self.attach(index, lease, home),
+            // The leader may have compacted a large deletion already, and that must not fail who cleans up after it.
+            StoreCommand::Compact { revision }
+                if semantics >= LOGGED_QUOTA_FROM
+                    && revision == self.revision()
+                    && revision == self.compacted() =>
+            {
+                Ok(CommandAnswer::Compacted { revision })
+            }
+            StoreCommand::Compact { revision } => self.compact_to(revision),
+            StoreCommand::Acquire { name, lease, value, wait } => {
+                // Clients of the first release do not say whether they want a lock or an election.
+                let purpose = if semantics > 1 { purpose_of_version_1(&value) } else { QueuePurpose::Any };
+                return self.acquire(index, (&name, purpose), lease, &value, wait);
+            }
+            StoreCommand::AcquireFor { purpose, name, lease, value, wait } => {
+                // Members of earlier releases cannot decode this command, or this purpose, and refuse it. So every
+                // member must.
+                if semantics == 1 || !QueuePurpose::of(semantics).contains(&purpose) {
+                    return Err(StoreRefusal::Malformed);
+                }
+                return self.acquire(index, (&name, purpose), lease, &value, wait);
+            }
+            StoreCommand::Release { name, lease } => Ok(self.release(&name, lease)),
+            StoreCommand::Disarm => self.disarm(),
+            StoreCommand::Claim { queue, consumer, now, tries } => self.claim(&queue, &consumer, now, tries),
+            StoreCommand::TakeItem { queue, request } => {
+                self.take_item(&queue, &request).map(CommandAnswer::Offer)
+            }
+            StoreCommand::ReturnItem { queue, name, revision, header, has_failed } => {
+                self.return_item((&queue, &name), revision, &header, has_failed)
+            }
+            StoreCommand::HeldItems { queue, consumer } => self.held_items(&queue, &consumer),
+        };
+        reply.map(Some)
+    }
+
+    /// Answers an encoded query.
+    pub fn ask(&mut self, token: WatchToken, query: &Bytes) -> MaybeAnswer {
+        // A query is answered by this member alone, so its header does not depend on the semantics.
+        let (user, rest) = CallerHeader::split(query)
+            .map_or((self.served, &query[..]), |(caller, rest)| (caller.served(), rest));
+        self.served = user;
+        let response = match StoreQuery::from_bytes(query.slice_ref(rest), super::VERSION) {
+            // Members of the first release cannot decode this query.
+            Ok(StoreQuery::Watch(watch)) if !watch.places && self.known == 1 => {
+                self.refuse(StoreRefusal::Malformed)
+            }
+            Ok(StoreQuery::Watch(watch)) => self.watch(token, watch),
+            Ok(query) => MaybeAnswer::Now(self.query(&query)),
+            Err(_) => self.refuse(StoreRefusal::Malformed),
+        };
+        self.served = ServedUser::default();
+        encoded(response)
+    }
+
+    /// Answers a query at once. Unlike [`Store::watch`], it never waits for events.
+    pub fn query(&self, query: &StoreQuery) -> StoreAnswer {
+        if let Some(reply) = self.deny_query(query) {
+            return StoreAnswer { revision: self.revision(), reply };
+        }
+        let reply = match query {
+            StoreQuery::Range(range) => self.range(range).map(CommandAnswer::Done),
+            StoreQuery::Holder(name) => {
+                let entry = self.locks.leader(&self.history, name).map(|slot| slot.latest.entry(&slot.key));
+                let count = u64::from(entry.is_some());
+                let entries = entry.into_iter().collect();
+                Ok(CommandAnswer::Done(OperationResult::Range { entries, more: false, count }))
+            }
+            StoreQuery::Lease(lease) => self.describe_lease(*lease),
+            StoreQuery::Leases => {
+                let fit = self.limits.answer_bytes_max as usize / size_of::<LeaseId>();
+                Ok(CommandAnswer::Leases(self.leases.all.keys().take(fit).copied().collect()))
+            }
+            StoreQuery::Status => Ok(CommandAnswer::Status(self.status())),
+            StoreQuery::Watch(watch) => self.check_continuity(watch).and_then(|()| self.read_events(watch)),
+        };
+        self.answer(reply)
+    }
+
+    /// Returns the sizes, the alarm and the digest of the store.
+    pub fn status(&self) -> StoreStatus {
+        StoreStatus {
+            compacted: self.compacted(),
+            keys: self.history.len() as u64,
+            leases: self.leases.all.len() as u64,
+            bytes: self.bytes(),
+            alarm: self.alarm,
+            digest: self.digest(),
+        }
+    }
+
+    /// Answers with the events of some keys. If there are none and the query asks to wait, keeps the watch
+    /// until there are some.
+    pub fn watch(&mut self, token: WatchToken, mut watch: WatchQuery) -> MaybeAnswer<StoreAnswer> {
+        if watch.from == 0 {
+            // The revision is fixed here. A waiting watch may be asked again later, when "the next revision"
+            // would skip the events in between.
+            watch.from = self.revision() + 1;
+        }
+        if watch.wait && watch.from <= self.revision() && self.watches.is_paced() {
+            let from = watch.from;
+            self.watches.add_ready(token, watch, self.served, from);
+            return MaybeAnswer::Later;
+        }
+        let answer = self.query(&StoreQuery::Watch(watch.clone()));
+        if watch.wait && matches!(&answer.reply, CommandAnswer::Events { events, .. } if events.is_empty()) {
+            self.watches.add(token, watch, self.served);
+            return MaybeAnswer::Later;
+        }
+        MaybeAnswer::Now(answer)
+    }
+
+    /// Takes the answers of the commands that have stopped waiting.
+    pub fn take_woken(&mut self) -> Vec<(CommandTicket, StoreAnswer)> {
+        std::mem::take(&mut self.woken)
+    }
+
+    /// Takes the answers of the watches that have events. A late call loses nothing: the answers then have
+    /// more events.
+    pub fn take_watched(&mut self) -> Vec<(WatchToken, StoreAnswer)> {
+        for (token, (watch, user), from) in self.watches.take_ready() {
+            // By the roles of now, which may have changed while the watch waited.
+            self.served = user;
+            // From the first revision with an event, so the search skips all changes that happened while the
+            // watch was quiet.
+            let answer = self.query(&StoreQuery::Watch(WatchQuery { from, ..watch.clone() }));
+            if let CommandAnswer::Events { events, next } = &answer.reply
+                && events.is_empty()
+            {
+                // The changed key was a place in a queue, which this watch leaves out, or one that its caller may not see.
+                self.watches.add(token, WatchQuery { from: *next, ..watch }, user);
+                continue;
+            }
+            self.watched.push((token, answer));
+        }
+        self.served = ServedUser::default();
+        std::mem::take(&mut self.watched)
+    }
+
+    fn refuse(&self, refusal: StoreRefusal) -> MaybeAnswer<StoreAnswer> {
+        MaybeAnswer::Now(self.answer(Err(refusal)))
+    }
+
+    #[inline]
+    fn answer(&self, reply: Result<CommandAnswer, StoreRefusal>) -> StoreAnswer {
+        StoreAnswer { revision: self.revision(), reply: reply.unwrap_or_else(CommandAnswer::Refused) }
+    }
+
+    /// Replaces the state with that of a snapshot. A waiting watch is answered if the new state has events
+    /// for it, and waits on otherwise.
+    pub(super) fn adopt(&mut self, mut other: Self) {
+        self.watches.wake_all(self.revision());
+        // Watches, their answers and the wish for audit lines belong to this member, and are in no snapshot.
+        other.watches = std::mem::take(&mut self.watches);
+        other.watched = std::mem::take(&mut self.watched);
+        // The next lines follow the snapshot's head. From that, their reader sees that lines are missing.
+        (other.audit.keeps, other.audit.lines.after) = (self.audit.keeps, other.audit.head);
+        *self = other;
+    }
+
+    /// Keeps the lines of the audit trail until they are taken. Otherwise only the hash of the last one is kept.
+    pub fn keep_audit_lines(&mut self) {
+        self.audit.keeps = true;
+        self.take_audit_lines();
+    }
+
+    /// Returns whether there are lines of the audit trail to take.
+    pub const fn has_audit_lines(&self) -> bool {
+        self.audit.keeps && !self.audit.lines.text.is_empty()
+    }
+
+    /// Takes the new lines of the audit trail. Loading a snapshot drops those that were not taken.
+    pub fn take_audit_lines(&mut self) -> AuditLines {
+        // The next lines probably take as much room, so their buffer need not grow step by step.
+        let text = Vec::with_capacity(self.audit.lines.text.len());
+        std::mem::replace(&mut self.audit.lines, AuditLines { after: self.audit.head, text })
+    }
+
+    /// Reads the roles from their key, which `admit` lets have no malformed value.
+    pub(super) fn read_roles(&mut self) {
+        let value = self.history.get(ROLES_KEY).map(|slot| slot.latest.value());
+        self.roles = value.and_then(Roles::parse).unwrap_or_default();
+    }
+}
+
+#[inline]
+fn encoded(response: MaybeAnswer<StoreAnswer>) -> MaybeAnswer {
+    match response {
+        MaybeAnswer::Now(answer) => MaybeAnswer::Now(answer.to_bytes()),
+        MaybeAnswer::Later => MaybeAnswer::Later,
+    }
+}

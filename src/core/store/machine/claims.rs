@@ -1,0 +1,189 @@
+//! Hands the items of a queue of work to consumers, and takes them back.
+//!
+//! These commands ignore the quota, because consumers are what empties a full store. Each replaces only the first line of an
+//! item, so the keys grow by a bounded amount, and the leader compacts the history.
+
+use bytes::Bytes;
+
+use super::Store;
+use crate::store::places::is_place;
+use crate::store::work::{CONSUMERS, FAILED, ITEMS, ItemRecord, LIVE, TICKETS, WorkIndex, queue_of};
+use crate::store::{
+    CLAIMS_FROM, CommandAnswer, ITEMS_FROM, ItemRequest, KeyRange, OperationResult, Put, Revision,
+    StoreOperation, StoreRefusal, WorkOffer,
+};
+
+/// The greatest size of the first line of an item that is returned, and of the id of a consumer, in bytes.
+const HEADER_BYTES_MAX: usize = 1024;
+
+impl Store {
+    /// Executes [`StoreCommand::TakeItem`](crate::store::StoreCommand::TakeItem).
+    pub(super) fn take_item(
+        &mut self,
+        queue: &[u8],
+        request: &ItemRequest,
+    ) -> Result<WorkOffer, StoreRefusal> {
+        let live = self.live_prefix(queue)?;
+        let id = plain_id(&request.consumer).filter(|id| id.len() <= HEADER_BYTES_MAX);
+        let id = id.ok_or(StoreRefusal::Malformed)?;
+        self.build_index(&live);
+        let is_alive = |id: &str| self.history.get(&[&live[..], CONSUMERS, id.as_bytes()].concat()).is_some();
+        if !id.is_empty() && !is_alive(id) {
+            return Ok(WorkOffer::Expired);
+        }
+        let Some(index) = self.work.get_mut(&live[..]) else { return Ok(WorkOffer::Empty { due: None }) };
+        let ItemRequest { now, until, tries, isolates, .. } = *request;
+        let mut first = index.first_free(now, None, is_alive);
+        // Suspects that ran together once more would all fail with the one that kills its consumer.
+        if isolates
+            && first.as_ref().is_some_and(|key| index.is_suspect(key, tries))
+            && index.held_by(id).any(|(_, tried)| tried >= tries)
+        {
+            first = index.first_free(now, Some(tries), is_alive);
+        }
+        let Some(key) = first else { return Ok(WorkOffer::Empty { due: index.next_due(now, is_alive) }) };
+        let version = &self.history.get(&key).ok_or(StoreRefusal::KeyNotFound)?.latest;
+        let record = ItemRecord::parse(version.value()).ok_or(StoreRefusal::Malformed)?;
+        if u64::from(record.tries) >= tries {
+            return Ok(WorkOffer::Exhausted(version.entry(&key)));
+        }
+        let value = if id.is_empty() { record.taken_until(until) } else { record.taken_by(id) };
+        self.replace(&key, &value);
+        self.get(&key).map(WorkOffer::Taken).ok_or(StoreRefusal::KeyNotFound)
+    }
+
+    /// Executes [`StoreCommand::ReturnItem`](crate::store::StoreCommand::ReturnItem).
+    pub(super) fn return_item(
+        &mut self,
+        (queue, name): (&[u8], &[u8]),
+        revision: Revision,
+        header: &[u8],
+        has_failed: bool,
+    ) -> Result<CommandAnswer, StoreRefusal> {
+        let key = [&self.live_prefix(queue)?[..], ITEMS, name].concat();
+        if header.len() > HEADER_BYTES_MAX || first_line(header) != Some(header) {
+            return Err(StoreRefusal::Malformed);
+        }
+        let Some(slot) = self.history.get(&key).filter(|slot| slot.latest.mod_revision == revision) else {
+            return Ok(CommandAnswer::Transaction { succeeded: false, results: Vec::new() });
+        };
+        let value = slot.latest.value();
+        let value = [header, &value[first_line(value).ok_or(StoreRefusal::Malformed)?.len()..]].concat();
+        if has_failed {
+            self.delete(&KeyRange::One(key.into()), false);
+            self.delete(&KeyRange::One([queue, TICKETS, name].concat().into()), false);
+            self.replace(&[queue, FAILED, name].concat(), &value);
+        } else {
+            self.replace(&key, &value);
+        }
+        Ok(CommandAnswer::Transaction { succeeded: true, results: Vec::new() })
+    }
+
+    /// Executes [`StoreCommand::HeldItems`](crate::store::StoreCommand::HeldItems).
+    pub(super) fn held_items(
+        &mut self,
+        queue: &[u8],
+        consumer: &[u8],
+    ) -> Result<CommandAnswer, StoreRefusal> {
+        let live = self.live_prefix(queue)?;
+        let id = plain_id(consumer).ok_or(StoreRefusal::Malformed)?;
+        self.build_index(&live);
+        let held = self.work.get(&live[..]).into_iter().flat_map(|index| index.held_by(id));
+        let mut entries: Vec<_> =
+            held.filter_map(|(key, _)| Some(self.history.get(key)?.latest.outline(key))).collect();
+        entries.sort_unstable_by(|one, other| one.key.cmp(&other.key));
+        let count = entries.len() as u64;
+        Ok(CommandAnswer::Done(OperationResult::Range { entries, more: false, count }))
+    }
+
+    /// Executes [`StoreCommand::Claim`](crate::store::StoreCommand::Claim), which the quota does limit.
+    pub(super) fn claim(
+        &mut self,
+        live: &[u8],
+        consumer: &[u8],
+        now: u64,
+        tries: u64,
+    ) -> Result<CommandAnswer, StoreRefusal> {
+        // Members of earlier releases cannot decode this command, and refuse it. So every member must.
+        let id = plain_id(consumer).filter(|id| !id.is_empty() && self.semantics() >= CLAIMS_FROM);
+        let id = id.ok_or(StoreRefusal::Malformed)?;
+        self.build_index(live);
+        let is_alive = |id: &str| self.history.get(&[live, CONSUMERS, id.as_bytes()].concat()).is_some();
+        // Without its key, the item of this consumer would be free for all others at once.
+        let index = self.work.get_mut(live).filter(|_| is_alive(id));
+        let mut entries = Vec::new();
+        if let Some(key) = index.and_then(|index| index.first_free(now, None, is_alive)) {
+            let slot = self.history.get(&key).ok_or(StoreRefusal::KeyNotFound)?;
+            let record = ItemRecord::parse(slot.latest.value()).ok_or(StoreRefusal::Malformed)?;
+            if u64::from(record.tries) < tries {
+                let value = record.taken_by(id);
+                let (bytes, limit) = ((key.len() + value.len()) as u64, self.limits.request_bytes_max);
+                if bytes > limit {
+                    return Err(StoreRefusal::TooLarge { bytes, limit });
+                }
+                self.transact_one(StoreOperation::Put(Put::new(key.clone(), value)))?;
+                entries.extend(self.get(&key));
+            }
+        }
+        let count = entries.len() as u64;
+        Ok(CommandAnswer::Done(OperationResult::Range { entries, more: false, count }))
+    }
+
+    /// Returns the prefix of a queue's items and consumers, if the commands for items may use this queue.
+    fn live_prefix(&self, queue: &[u8]) -> Result<Bytes, StoreRefusal> {
+        // Members of earlier releases cannot decode these commands, and refuse them. So every member must.
+        if self.semantics() < ITEMS_FROM {
+            return Err(StoreRefusal::Malformed);
+        }
+        if is_place(queue) { Err(StoreRefusal::ReservedKey) } else { Ok([queue, LIVE].concat().into()) }
+    }
+
+    /// Sets a key, without a lease and whatever the quota.
+    fn replace(&mut self, key: &[u8], value: &[u8]) {
+        let lease = self.history.get(key).map_or(0, |slot| slot.latest.lease());
+        self.set(key, value, 0, lease);
+    }
+
+    /// Builds the index of a queue, unless it has one, or has no items.
+    fn build_index(&mut self, live: &[u8]) {
+        if self.work.contains_key(live) {
+            return;
+        }
+        let mut index = WorkIndex::default();
+        // Not through `present`, because an index serves all callers. The right to read the whole queue is checked.
+        for key_id in self.history.present(&KeyRange::prefix([live, ITEMS].concat().into())) {
+            let slot = self.history.slot(key_id);
+            if queue_of(&slot.key) == Some(live) {
+                index.update(slot);
+            }
+        }
+        if !index.is_empty() {
+            self.work.insert(live.into(), index);
+        }
+    }
+
+    /// Brings the indexes up to date with the keys that the present command has changed.
+    pub(super) fn index_changed_items(&mut self) {
+        for &key_id in &self.changed_keys {
+            let slot = self.history.slot(key_id);
+            if let Some(queue) = queue_of(&slot.key)
+                && let Some(index) = self.work.get_mut(queue)
+            {
+                index.update(slot);
+                if index.is_empty() {
+                    self.work.remove(queue);
+                }
+            }
+        }
+    }
+}
+
+/// Returns the id of a consumer if it can go into JSON as it is.
+fn plain_id(consumer: &[u8]) -> Option<&str> {
+    std::str::from_utf8(consumer).ok().filter(|id| id.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+}
+
+/// Returns the bytes up to and including the first line feed.
+fn first_line(value: &[u8]) -> Option<&[u8]> {
+    Some(&value[..=value.iter().position(|byte| *byte == b'\n')?])
+}

@@ -1,0 +1,98 @@
+//! What remains of version 1 of the semantics, in which the places in queues were ordinary keys.
+
+use bytes::Bytes;
+
+use super::Store;
+use crate::store::locks::{EndedWait, LockQueues};
+use crate::store::places::{QueuePlace, place_of_version_1, places_of};
+use crate::store::versions::{KeyHistory, KeyVersion};
+use crate::store::{KeyEvent, KeyRange, WatchQuery};
+
+impl Store {
+    /// Returns the ranges of the places that a client of version 1 watches by the prefix `name/`.
+    pub(super) fn places_watched(&self, watch: &WatchQuery) -> Vec<KeyRange> {
+        match &watch.keys {
+            KeyRange::Between(start, _)
+                if watch.places && self.semantics() > 1 && KeyRange::prefix(start.clone()) == watch.keys =>
+            {
+                start.strip_suffix(b"/").map_or(Vec::new(), places_of)
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Gives each place that is an ordinary key a key of its own, with the same token, value and lease. The
+    /// waiting commands move along; those whose key is no longer a place stop waiting. The ordinary key stays
+    /// as long as the place does, because the holder may guard transactions by it, and because it may be a
+    /// client's key that only looks like a place.
+    pub(in crate::store) fn move_places(&mut self, semantics: u16) {
+        let revision = self.revision() + 1;
+        let place = |slot: &KeyHistory| {
+            // The origin is kept, because its revision is the holder's token and decides the order of the
+            // queue.
+            let version = KeyVersion::new(revision, slot.latest.origin(), slot.latest.value());
+            Some((place_of_version_1(&slot.key, version.value(), version.lease())?, version))
+        };
+        let places: Vec<(Bytes, KeyVersion)> = self.present(&KeyRange::all()).filter_map(place).collect();
+        for (key, version) in places {
+            let lease = version.lease();
+            self.history.restore_version(&key, version);
+            self.leases.moves(&key, 0, lease);
+            self.changed_keys.extend(self.history.find(&key));
+        }
+        // The commit sees empty queues, and so ends no wait. The waits are added again below, under their new
+        // keys.
+        let queues = std::mem::replace(&mut self.locks, LockQueues::new(semantics)).queues;
+        self.commit();
+        let mut turns = Vec::new();
+        for (name, queue) in queues {
+            for waits in queue.waits.into_values() {
+                let place = self.locks.keys(&name, waits.lease).find(|key| self.history.get(key).is_some());
+                let Some(key) = place else {
+                    // The key was detached from its lease, so it is no place any more.
+                    turns.push(EndedWait::Gone { tickets: waits.tickets, lease: waits.lease });
+                    continue;
+                };
+                for ticket in waits.tickets {
+                    self.locks.wait(&self.history, &name, key.clone(), waits.lease, ticket);
+                }
+            }
+            // Version 1 counts every key under the name as a place, so what a command waited for may be no
+            // place now.
+            self.locks.end_waits_of_holders(&name, false, &mut turns);
+        }
+        for turn in turns {
+            self.answer_ended_wait(turn);
+        }
+    }
+
+    /// When a place ends that was an ordinary key in version 1, deletes that ordinary key as well. The common
+    /// creation revision identifies it: no other revision has created both a place and a key of that name.
+    pub(super) fn delete_ordinary_keys(&mut self) {
+        // By index, because the loop appends to the list. It need not reach the appended keys.
+        for at in 0..self.changed_keys.len() {
+            let slot = self.history.slot(self.changed_keys[at]);
+            let ended = slot.latest.is_deletion().then(|| QueuePlace::read(&slot.key)).flatten();
+            let Some((place, before)) = ended.zip(slot.before()) else { continue };
+            let Some(ordinary) = self.history.find(&place.ordinary_key()) else { continue };
+            let (created, revision) = (before.origin().create_revision, self.revision() + 1);
+            let KeyHistory { key, latest, .. } = self.history.slot(ordinary);
+            // A key that this revision has changed already cannot get a second version in it.
+            if latest.origin().create_revision == created && latest.mod_revision < revision {
+                self.leases.moves(key, latest.lease(), 0);
+                self.history.delete(revision, &[ordinary]);
+                self.changed_keys.push(ordinary);
+            }
+        }
+    }
+}
+
+/// Returns the event of a place with the ordinary key that the place had in version 1.
+pub(super) fn as_ordinary_key(mut event: KeyEvent) -> KeyEvent {
+    for entry in std::iter::once(&mut event.entry).chain(&mut event.previous) {
+        if let Some(place) = QueuePlace::read(&entry.key) {
+            entry.key = place.ordinary_key();
+        }
+    }
+    event
+}

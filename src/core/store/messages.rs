@@ -1,0 +1,946 @@
+//! The commands and queries of a store, and its answers.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_macros::Wire;
+
+use super::Right;
+use crate::base::wire::{Decode as _, Encode as _};
+use crate::state::{LeaseId, LeaseTerms, Revision};
+
+/// The index in the log of a command that waits.
+pub type CommandTicket = u64;
+
+/// The id of a watch, chosen by the caller.
+pub type WatchToken = u64;
+
+/// A key with its value, revisions, version and lease.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub struct KeyEntry {
+    /// The key.
+    pub key: Bytes,
+    /// The value.
+    pub value: Bytes,
+    /// The revision that created the key.
+    pub create_revision: Revision,
+    /// The revision that changed the key last.
+    pub mod_revision: Revision,
+    /// The number of times that the key was set since it was created; 1 at first.
+    pub version: u64,
+    /// The lease with which the key is deleted; 0: none.
+    pub lease: LeaseId,
+}
+
+/// A range of keys, in the order of their bytes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
+pub enum KeyRange {
+    /// A single key.
+    #[tag(1)]
+    One(Bytes),
+    /// The keys from the first (included) to the second (excluded).
+    #[tag(2)]
+    Between(Bytes, Bytes),
+    /// All keys from this key on.
+    #[tag(3)]
+    From(Bytes),
+}
+
+/// The state of the store that a query reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum ReadAt {
+    /// The present state.
+    #[tag(1)]
+    Now,
+    /// The state after this revision.
+    #[tag(2)]
+    At(Revision),
+}
+
+/// A query that reads a range of keys.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub struct RangeQuery {
+    /// The keys to read.
+    pub keys: KeyRange,
+    /// The state that is read.
+    pub past: ReadAt,
+    /// The greatest number of entries; 0: as many as fit into an answer.
+    pub limit: u64,
+    /// The order of the entries. With a limit, the first entries in this order are returned.
+    pub sort: Sort,
+    /// Whether to leave out the values.
+    pub keys_only: bool,
+    /// Whether to return only the number of entries.
+    pub count_only: bool,
+    /// Only entries whose `mod_revision` is within these bounds, both included, are returned.
+    pub modified: Option<(Revision, Revision)>,
+    /// Only entries whose `create_revision` is within these bounds, both included, are returned.
+    pub created: Option<(Revision, Revision)>,
+}
+
+/// An order of entries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Wire)]
+pub struct Sort {
+    /// The field to sort by. Equal entries stay in the order of their keys.
+    pub by: EntryField,
+    /// Ascending or descending.
+    pub order: SortDirection,
+}
+
+/// A field by which entries are sorted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Wire)]
+pub enum EntryField {
+    /// The key.
+    #[default]
+    #[tag(1)]
+    Key,
+    /// The number of times that the key was set since it was created.
+    #[tag(2)]
+    Version,
+    /// The revision that created the key.
+    #[tag(3)]
+    Created,
+    /// The revision that changed the key last.
+    #[tag(4)]
+    Modified,
+    /// The value.
+    #[tag(5)]
+    Value,
+}
+
+/// Ascending or descending.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Wire)]
+pub enum SortDirection {
+    /// The smallest entry first.
+    #[default]
+    #[tag(1)]
+    Ascending,
+    /// The greatest entry first.
+    #[tag(2)]
+    Descending,
+}
+
+/// Sets a key.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub struct Put {
+    /// The key to set. Must not be empty.
+    pub key: Bytes,
+    /// The new value; `None`: the key must exist and keeps its value.
+    pub value: Option<Bytes>,
+    /// The new lease of the key.
+    pub lease: PutLease,
+    /// Whether to return the previous entry.
+    pub previous: bool,
+}
+
+/// The lease of a key that is set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum PutLease {
+    /// The key has no lease from now on.
+    #[tag(1)]
+    None,
+    /// The key has this lease from now on. The lease must exist.
+    #[tag(2)]
+    With(LeaseId),
+    /// The key keeps its lease. The key must exist.
+    #[tag(3)]
+    Keep,
+}
+
+/// One step of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum StoreOperation {
+    /// Sets a key.
+    #[tag(1)]
+    Put(Put),
+    /// Deletes keys.
+    #[tag(2)]
+    Delete {
+        /// The keys to delete.
+        keys: KeyRange,
+        /// Whether to return the deleted entries.
+        previous: bool,
+    },
+    /// Reads keys, including the changes of the steps before.
+    #[tag(3)]
+    Range(RangeQuery),
+}
+
+/// A condition of a transaction. It holds if it holds for each existing key of the range. If no key of the
+/// range exists, the condition is checked against a key whose revisions, version and lease are 0, and a
+/// comparison with a value fails.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub struct Compare {
+    /// The keys for which the condition must hold.
+    pub keys: KeyRange,
+    /// How the present field must compare to the expected one.
+    pub is: Comparison,
+    /// The value, version, revision or lease to compare with.
+    pub expected: ComparedValue,
+}
+
+/// A comparison.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum Comparison {
+    /// Both are equal.
+    #[tag(1)]
+    Equal,
+    /// Both are different.
+    #[tag(2)]
+    NotEqual,
+    /// The present field is greater than the expected one.
+    #[tag(3)]
+    Greater,
+    /// The present field is less than the expected one.
+    #[tag(4)]
+    Less,
+}
+
+/// The expected field of a comparison.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum ComparedValue {
+    /// A value.
+    #[tag(1)]
+    Value(Bytes),
+    /// A version.
+    #[tag(2)]
+    Version(u64),
+    /// The revision that created the key.
+    #[tag(3)]
+    Created(Revision),
+    /// The revision that changed the key last.
+    #[tag(4)]
+    Modified(Revision),
+    /// The lease of the key.
+    #[tag(5)]
+    Lease(LeaseId),
+}
+
+/// A command that changes the store. Each has its own entry in the log.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum StoreCommand {
+    /// Sets a key. Answered with [`OperationResult::Put`].
+    #[tag(1)]
+    Put(Put),
+    /// Deletes keys. Answered with [`OperationResult::Deleted`].
+    #[tag(2)]
+    Delete {
+        /// The keys to delete.
+        keys: KeyRange,
+        /// Whether to return the deleted entries.
+        previous: bool,
+    },
+    /// Executes the steps of `success` if all conditions hold, and those of `failure` otherwise. All steps
+    /// take effect in one revision or, when one of them is refused, none does. The steps of a branch must not
+    /// set a key twice, nor both set and delete it. Transactions cannot be nested. Answered with
+    /// [`CommandAnswer::Transaction`].
+    #[tag(3)]
+    Transaction {
+        /// The conditions.
+        compares: Vec<Compare>,
+        /// The steps to take when all conditions hold.
+        success: Vec<StoreOperation>,
+        /// The steps to take when at least one condition does not hold.
+        failure: Vec<StoreOperation>,
+    },
+    /// Sets a key, or deletes it if `value` is `None`, provided that the key is as expected. A short form of
+    /// a transaction. Answered with [`CommandAnswer::Swapped`].
+    #[tag(4)]
+    CompareAndSwap {
+        /// The key to set or to delete.
+        key: Bytes,
+        /// The expected field of the key; `None`: the key must not exist.
+        expected: Option<ComparedValue>,
+        /// The new value; `None`: the key is deleted.
+        value: Option<Bytes>,
+        /// The lease of the key from then on.
+        lease: PutLease,
+    },
+    /// Creates a lease. Answered with [`CommandAnswer::Granted`].
+    #[tag(5)]
+    Grant {
+        /// The id of the lease; 0: the store chooses a free id.
+        lease: LeaseId,
+        /// The time to live of the lease if it is not renewed.
+        ttl: Duration,
+        /// The member in whose process the holder of the lease runs; 0: none.
+        home: u64,
+    },
+    /// Ends a lease and deletes all its keys, in one revision. Answered with [`CommandAnswer::Revoked`].
+    #[tag(6)]
+    Revoke {
+        /// The lease to end.
+        lease: LeaseId,
+    },
+    /// Records that the holder of a lease has connected again, to the same or another member. Answered with
+    /// [`CommandAnswer::Attached`].
+    #[tag(7)]
+    Attach {
+        /// The lease to attach.
+        lease: LeaseId,
+        /// The member in whose process the holder of the lease runs; 0: none.
+        home: u64,
+    },
+    /// Compacts history: deletes versions before a revision that no reader at this revision or later needs.
+    /// Answered with [`CommandAnswer::Compacted`].
+    #[tag(8)]
+    Compact {
+        /// The earliest revision that can still be read afterwards.
+        revision: Revision,
+    },
+    /// Queues for a lock or an election. The lease gets a place, which is a key, and the oldest place is the
+    /// holder. In version 1 of the [semantics](super::SEMANTICS) the place is the ordinary key `name/`
+    /// followed by the lease in hexadecimal. Answered with [`CommandAnswer::Locked`] once the place is the
+    /// holder.
+    #[tag(9)]
+    Acquire {
+        /// The name of the lock or election.
+        name: Bytes,
+        /// The lease of the place, which must exist. When it ends, the place is deleted and the command stops
+        /// waiting.
+        lease: LeaseId,
+        /// The value of the place's key: what a leader says about itself.
+        value: Bytes,
+        /// Whether to wait in the queue. If not, and another lease is the holder, nothing changes, and the
+        /// answer is [`CommandAnswer::Held`].
+        wait: bool,
+    },
+    /// As [`StoreCommand::Acquire`], but for one purpose: a lock, an election, a read-write lock and a semaphore
+    /// of one name are independent of each other. Known from version 2 of the [semantics](super::SEMANTICS) on;
+    /// refused as malformed before, and so is each purpose before the version that has it.
+    #[tag(12)]
+    AcquireFor {
+        /// What is wanted.
+        purpose: QueuePurpose,
+        /// The name of the lock, election or semaphore.
+        name: Bytes,
+        /// As in [`StoreCommand::Acquire`].
+        lease: LeaseId,
+        /// As in [`StoreCommand::Acquire`]; for a semaphore, the number of its permits, in decimal digits.
+        value: Bytes,
+        /// As in [`StoreCommand::Acquire`].
+        wait: bool,
+    },
+    /// Leaves the queue of a lock or an election. If this lease was the holder, the next place becomes the
+    /// holder in the same entry of the log. Answered with [`CommandAnswer::Released`].
+    #[tag(10)]
+    Release {
+        /// The name of the lock or election.
+        name: Bytes,
+        /// The lease of the place.
+        lease: LeaseId,
+    },
+    /// Clears the out-of-space alarm, so that the store accepts new data again. Refused while the store is
+    /// full. Answered with [`CommandAnswer::Disarmed`].
+    #[tag(11)]
+    Disarm,
+    /// Takes the first free item of a queue of work, by priority and age: writes the consumer into it, and counts a
+    /// try. Answered with [`OperationResult::Range`] of the item's new entry. It has none if no item is free, if the
+    /// first one has had all its tries, or if the consumer's key is gone. Refused as malformed before
+    /// [`CLAIMS_FROM`](super::CLAIMS_FROM), and while the queue has an item that members cannot read.
+    #[tag(13)]
+    Claim {
+        /// The prefix of the queue's items and consumers.
+        queue: Bytes,
+        /// The id of the consumer, in letters and digits.
+        consumer: Bytes,
+        /// The time by the consumer's clock, in microseconds since 1970. Items that are due later are not free.
+        now: u64,
+        /// How often an item may be taken.
+        tries: u64,
+    },
+    /// Takes the first free item of a queue of work, even in a full store. It replaces [`StoreCommand::Claim`], which
+    /// clients of 0.4.0 send. Answered with [`CommandAnswer::Offer`]. Refused as malformed before
+    /// [`ITEMS_FROM`](super::ITEMS_FROM), like the next two commands, and while the queue has an item that members cannot
+    /// read.
+    #[tag(14)]
+    TakeItem {
+        /// The prefix of all keys of the queue.
+        queue: Bytes,
+        /// Who asks, and for which items.
+        request: ItemRequest,
+    },
+    /// Ends a try of an item that has not changed since it was taken, even in a full store. Answered with
+    /// [`CommandAnswer::Transaction`], without results.
+    #[tag(15)]
+    ReturnItem {
+        /// The prefix of all keys of the queue.
+        queue: Bytes,
+        /// The last part of the item's key.
+        name: Bytes,
+        /// The revision in which the item was taken.
+        revision: Revision,
+        /// The new first line of the item's value, with its line feed.
+        header: Bytes,
+        /// Whether the item moves to the failures.
+        has_failed: bool,
+    },
+    /// Lists the items of a consumer, without their values. It changes nothing, but as a command it follows the requests
+    /// for items that got no answer. Answered with [`OperationResult::Range`].
+    #[tag(16)]
+    HeldItems {
+        /// The prefix of all keys of the queue.
+        queue: Bytes,
+        /// The id of the consumer.
+        consumer: Bytes,
+    },
+}
+
+/// A consumer's request for an item. Times are by the consumer's clock, in microseconds since 1970.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub struct ItemRequest {
+    /// The id of the consumer, in letters and digits. Empty if the store was too full to give it a lease.
+    pub consumer: Bytes,
+    /// Items that are due later are not free.
+    pub now: u64,
+    /// When an item that was taken without an id is due again.
+    pub until: u64,
+    /// How often an item may be taken.
+    pub tries: u64,
+    /// Whether to pass over suspects while the consumer has an item in its last try. A suspect is an item whose consumer
+    /// has died, and that has one try left.
+    pub isolates: bool,
+}
+
+/// The answer to an [`ItemRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum WorkOffer {
+    /// The consumer has this item now, and the try is counted.
+    #[tag(1)]
+    Taken(KeyEntry),
+    /// The first free item has had all its tries. It is unchanged.
+    #[tag(2)]
+    Exhausted(KeyEntry),
+    /// No item is free.
+    #[tag(3)]
+    Empty {
+        /// When the next delayed item is due.
+        due: Option<u64>,
+    },
+    /// The consumer's key is gone, so its item would be free for all others at once.
+    #[tag(4)]
+    Expired,
+}
+
+/// A query, which changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum StoreQuery {
+    /// Reads keys. Answered with [`OperationResult::Range`].
+    #[tag(1)]
+    Range(RangeQuery),
+    /// The leader of an election: the key of the holder's place. In version 1 of the
+    /// [semantics](super::SEMANTICS), and for its clients, locks are elections. Answered with
+    /// [`OperationResult::Range`] of one entry or none.
+    #[tag(2)]
+    Holder(Bytes),
+    /// The time to live and the keys of a lease. Answered with [`CommandAnswer::Lease`].
+    #[tag(3)]
+    Lease(LeaseId),
+    /// The ids of all leases. Answered with [`CommandAnswer::Leases`].
+    #[tag(4)]
+    Leases,
+    /// The sizes, the alarm and the digest of the store. Answered with [`CommandAnswer::Status`].
+    #[tag(5)]
+    Status,
+    /// The events of some keys. Answered with [`CommandAnswer::Events`], perhaps much later.
+    #[tag(6)]
+    Watch(WatchQuery),
+}
+
+/// The purpose of a place in a queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum QueuePurpose {
+    /// A lock or an election: clients of version 1 of the [semantics](super::SEMANTICS) do not say which.
+    /// Excludes both.
+    #[tag(1)]
+    Any,
+    /// A lock.
+    #[tag(2)]
+    Lock,
+    /// An election.
+    #[tag(3)]
+    Election,
+    /// Reading under a read-write lock. Excludes writers. From version 3 on, as all that follow.
+    #[tag(4)]
+    Reader,
+    /// Writing under a read-write lock. Excludes readers and writers.
+    #[tag(5)]
+    Writer,
+    /// A permit of a semaphore. Excludes younger places once all permits are taken.
+    #[tag(6)]
+    Permit,
+}
+
+/// A query for the events of some keys. It is answered once, with all events that there are. To receive more,
+/// a client asks again, any member, from the `next` of [`CommandAnswer::Events`] on.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct WatchQuery {
+    /// The keys to watch.
+    pub keys: KeyRange,
+    /// The first revision whose events are wanted; 0: the next revision.
+    pub from: Revision,
+    /// Whether to return the previous entry with each event, as far as history still has it.
+    pub previous: bool,
+    /// Whether to wait until there is an event. If not, the answer comes at once and says from which revision
+    /// to go on. Clients whose keys do not change learn newer revisions in this way, so that history before
+    /// them may be compacted.
+    pub wait: bool,
+    /// Whether to return events of places in queues too, under the ordinary keys that the places had in
+    /// version 1 of the [semantics](super::SEMANTICS): clients observe elections by watching `name/`.
+    pub places: bool,
+}
+
+/// A change of a key.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub struct KeyEvent {
+    /// Whether the key was set or deleted.
+    pub kind: EventKind,
+    /// The entry after the event. For a deletion: the key, and the revision of the deletion as
+    /// `mod_revision`.
+    pub entry: KeyEntry,
+    /// The entry before the event, if the query asked for it and history still has it.
+    pub previous: Option<KeyEntry>,
+}
+
+/// A kind of event.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum EventKind {
+    /// The key was set.
+    #[tag(1)]
+    Put,
+    /// The key was deleted.
+    #[tag(2)]
+    Delete,
+}
+
+/// The sizes, the alarm and the digest of a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+pub struct StoreStatus {
+    /// The revision up to which history was compacted: earlier revisions cannot be read.
+    pub compacted: Revision,
+    /// The number of keys.
+    pub keys: u64,
+    /// The number of leases.
+    pub leases: u64,
+    /// The size of all entries, their history, leases and waiting commands, in bytes.
+    pub bytes: u64,
+    /// Whether the out-of-space alarm is set: the store refuses new data.
+    pub alarm: bool,
+    /// A digest of all replicated state.
+    pub digest: u64,
+}
+
+/// All replicated state in full, to compare a store with another one or with a model.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Contents {
+    /// The version of the semantics.
+    pub semantics: u16,
+    /// The present revision.
+    pub revision: Revision,
+    /// The revision up to which history was compacted: earlier revisions cannot be read.
+    pub compacted: Revision,
+    /// Whether the out-of-space alarm is set.
+    pub alarm: bool,
+    /// All versions that history has, by key and revision. For a deletion, `create_revision` and `version`
+    /// are 0.
+    pub versions: Vec<KeyEntry>,
+    /// Each lease with its keys.
+    pub leases: Vec<(LeaseId, LeaseTerms, Vec<Bytes>)>,
+    /// The waiting commands by the key of their place, with its lease.
+    pub waits: Vec<(Bytes, LeaseId, Vec<CommandTicket>)>,
+}
+
+/// The answer to a command or a query.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub struct StoreAnswer {
+    /// The revision of the store when the answer was given.
+    pub revision: Revision,
+    /// The reply.
+    pub reply: CommandAnswer,
+}
+
+/// The result of one step, alone or in a transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum OperationResult {
+    /// The key is set.
+    #[tag(1)]
+    Put {
+        /// The previous entry, if the command asked for it.
+        previous: Option<KeyEntry>,
+    },
+    /// The keys are deleted.
+    #[tag(2)]
+    Deleted {
+        /// The number of keys that were deleted.
+        count: u64,
+        /// The deleted entries, if the command asked for them.
+        previous: Vec<KeyEntry>,
+    },
+    /// The entries that were read.
+    #[tag(3)]
+    Range {
+        /// The entries, in the order of the query.
+        entries: Vec<KeyEntry>,
+        /// Whether there are more entries, which exceed the limit or the size of an answer.
+        more: bool,
+        /// The number of all matching entries. With a limit: the number of returned entries, plus one if
+        /// there are more.
+        count: u64,
+    },
+}
+
+/// A reply of the store.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum CommandAnswer {
+    /// The result of a command or query that is a single step.
+    #[tag(1)]
+    Done(OperationResult),
+    /// The result of a transaction.
+    #[tag(2)]
+    Transaction {
+        /// Whether all conditions held.
+        succeeded: bool,
+        /// The result of each step of the branch that was executed.
+        results: Vec<OperationResult>,
+    },
+    /// The result of a compare-and-swap.
+    #[tag(3)]
+    Swapped {
+        /// Whether the key was as expected, and was set or deleted.
+        swapped: bool,
+        /// The entry before the command, if the key existed.
+        previous: Option<KeyEntry>,
+    },
+    /// The lease was created.
+    #[tag(4)]
+    Granted {
+        /// The lease's id.
+        lease: LeaseId,
+        /// Identifies the holder's present connection. If that connection is lost, the lease ends only if its
+        /// holder has not attached it again.
+        attachment: u64,
+    },
+    /// The lease has ended.
+    #[tag(5)]
+    Revoked {
+        /// The number of keys that were deleted with the lease.
+        count: u64,
+    },
+    /// The new connection of the lease's holder was recorded.
+    #[tag(6)]
+    Attached {
+        /// Identifies the holder's present connection, as in [`CommandAnswer::Granted`].
+        attachment: u64,
+    },
+    /// History was compacted.
+    #[tag(7)]
+    Compacted {
+        /// The oldest revision that can still be read.
+        revision: Revision,
+    },
+    /// The place holds the lock or leads the election.
+    #[tag(8)]
+    Locked {
+        /// The key of the place.
+        key: Bytes,
+        /// The fencing token: the revision that created the place. It is greater than those of all holders
+        /// before.
+        token: Revision,
+    },
+    /// Another lease holds the lock, and the command was not queued.
+    #[tag(9)]
+    Held {
+        /// The fencing token of its present holder.
+        token: Revision,
+    },
+    /// The lease has no place in the queue any more.
+    #[tag(10)]
+    Released {
+        /// Whether this lease had a place in the queue.
+        was_queued: bool,
+    },
+    /// The time to live and the keys of a lease.
+    #[tag(11)]
+    Lease {
+        /// The time to live if the lease is not renewed. Only the leader knows how much of it is left.
+        ttl: Duration,
+        /// The keys of the lease, as many as fit into an answer.
+        keys: Vec<Bytes>,
+    },
+    /// The ids of all leases, as many as fit into an answer.
+    #[tag(12)]
+    Leases(Vec<LeaseId>),
+    /// The sizes, the alarm and the digest of the store.
+    #[tag(13)]
+    Status(StoreStatus),
+    /// The events of the watched keys, in the order of their revisions and, within a revision, of their keys.
+    /// The events of one revision always come together.
+    #[tag(14)]
+    Events {
+        /// The events.
+        events: Vec<KeyEvent>,
+        /// The revision from which to ask for more events. 0, only in a subscription: this is a piece of a large answer,
+        /// and the next reply continues it.
+        next: Revision,
+    },
+    /// The out-of-space alarm is cleared.
+    #[tag(15)]
+    Disarmed,
+    /// The command or query was refused, and nothing changed.
+    #[tag(16)]
+    Refused(StoreRefusal),
+    /// The roles do not allow the command or query to its caller, and nothing changed. Members turn this into an error
+    /// that clients of all releases know.
+    #[tag(17)]
+    Denied {
+        /// The right that the caller lacks.
+        right: Right,
+        /// The key, the beginning of the range or the name of the lock; empty if the request has none.
+        key: Bytes,
+    },
+    /// The result of a request for an item of a queue of work.
+    #[tag(18)]
+    Offer(WorkOffer),
+}
+
+/// Why the store refuses a command or a query. Nothing changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error, Wire)]
+pub enum StoreRefusal {
+    /// The bytes do not encode a command or a query.
+    #[error("the request is malformed")]
+    #[tag(1)]
+    Malformed,
+    /// The requested history was compacted.
+    #[error("the requested revision was compacted; history begins at revision {revision}")]
+    #[tag(2)]
+    Compacted {
+        /// The earliest revision that can be read.
+        revision: Revision,
+    },
+    /// The requested revision is not reached yet.
+    #[error("revision {revision} is not reached yet")]
+    #[tag(3)]
+    Future {
+        /// The present revision.
+        revision: Revision,
+    },
+    /// The store is full, or the command would exceed its quota. To write again, delete keys, compact history
+    /// and disarm the alarm.
+    #[error(
+        "the store may hold at most {limit} bytes: delete keys and compact(), or raise the quota; then disarm()"
+    )]
+    #[tag(4)]
+    Quota {
+        /// The store's quota, in bytes.
+        limit: u64,
+    },
+    /// The command, or its answer, is too large.
+    #[error("the request or its answer has {bytes} bytes; at most {limit} are allowed")]
+    #[tag(5)]
+    TooLarge {
+        /// The size of the command or of the answer, in bytes.
+        bytes: u64,
+        /// The greatest size that is allowed, in bytes.
+        limit: u64,
+    },
+    /// The transaction has too many steps or conditions.
+    #[error("the transaction has {count} conditions or steps; at most {limit} are allowed")]
+    #[tag(6)]
+    TooMany {
+        /// The number of steps or conditions.
+        count: u64,
+        /// The greatest number that is allowed.
+        limit: u64,
+    },
+    /// Two steps of one branch set the same key, or one sets and the other deletes it.
+    #[error("two steps of a transaction change the same key")]
+    #[tag(7)]
+    DuplicateKey,
+    /// A key is empty.
+    #[error("a key must not be empty")]
+    #[tag(8)]
+    EmptyKey,
+    /// A key lies in the range that is reserved for the places of locks and elections.
+    #[error(
+        "a key must not begin with a zero byte and \"queue/\": these keys are reserved for locks and \
+         elections"
+    )]
+    #[tag(13)]
+    ReservedKey,
+    /// The command keeps the value or the lease of a key that does not exist.
+    #[error("the key does not exist")]
+    #[tag(9)]
+    KeyNotFound,
+    /// The lease does not exist, or has ended.
+    #[error("the lease does not exist, or has expired")]
+    #[tag(10)]
+    LeaseNotFound,
+    /// The semaphore is in use with another number of permits.
+    #[error("the semaphore is in use with {permits} permits: all its users must name the same number")]
+    #[tag(14)]
+    Permits {
+        /// The number of permits that its present users have named.
+        permits: u64,
+    },
+    /// A lease with this id exists already.
+    #[error("a lease with this id already exists")]
+    #[tag(11)]
+    LeaseExists,
+    /// The time to live of a lease is zero or too long.
+    #[error("a lease's time to live must be positive, and below a hundred years")]
+    #[tag(12)]
+    BadTtl,
+    /// The new roles would not let the caller change them again.
+    #[error("these roles would lock this client out: grant its name the right to administer first")]
+    #[tag(15)]
+    LockedOut,
+    /// The watch would show other keys than it has shown so far.
+    #[error(
+        "the keys that this client may read have changed before revision {revision}: read them anew, and watch from \
+         there"
+    )]
+    #[tag(16)]
+    RightsChanged {
+        /// The earliest revision from which the client can watch.
+        revision: Revision,
+    },
+}
+
+impl KeyEvent {
+    /// Returns about how many bytes the event takes, in memory or encoded.
+    pub fn weight(&self) -> usize {
+        let entries = std::iter::once(&self.entry).chain(&self.previous);
+        entries.map(|entry| size_of::<Self>() + entry.key.len() + entry.value.len()).sum()
+    }
+}
+
+impl StoreCommand {
+    /// Returns whether an encoded command creates a lease, by its tag alone.
+    pub const fn is_grant(command: &[u8]) -> bool {
+        matches!(command, [5, ..])
+    }
+
+    /// Removes the `home` from an encoded command that has one, so that the lease does not end with that member.
+    pub fn clear_home(command: &mut Bytes) {
+        if matches!(command[..], [5 | 7, ..])
+            && let Ok(mut decoded) = Self::from_bytes(command.clone(), super::VERSION)
+            && let Self::Grant { home, .. } | Self::Attach { home, .. } = &mut decoded
+            && *home != super::LeaseTerms::NO_HOLDER
+            && std::mem::take(home) != 0
+        {
+            *command = decoded.to_bytes();
+        }
+    }
+
+    /// Returns whether an encoded command queues for a lock, by its tag alone.
+    pub const fn is_acquire(command: &[u8]) -> bool {
+        matches!(command, [9 | 12, ..])
+    }
+}
+
+impl StoreQuery {
+    /// Returns whether an encoded query asks for events, by its tag alone.
+    pub const fn is_watch(query: &[u8]) -> bool {
+        matches!(query, [6, ..])
+    }
+}
+
+impl KeyRange {
+    /// Returns the range of all keys.
+    pub const fn all() -> Self {
+        Self::From(Bytes::new())
+    }
+
+    /// Returns the range of the keys that begin with `prefix`.
+    pub fn prefix(prefix: Bytes) -> Self {
+        // If the prefix is empty or has only bytes of 255, no key sorts after the keys that begin with it.
+        let Some(last) = prefix.iter().rposition(|byte| *byte < u8::MAX) else { return Self::From(prefix) };
+        let mut end = prefix[..=last].to_vec();
+        end[last] += 1;
+        Self::Between(prefix, end.into())
+    }
+
+    /// Returns the first key of the range.
+    pub const fn start(&self) -> &Bytes {
+        let (Self::One(start) | Self::Between(start, _) | Self::From(start)) = self;
+        start
+    }
+
+    /// Returns whether the range contains a key.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        match self {
+            Self::One(one) => one == key,
+            Self::Between(start, end) => &start[..] <= key && key < &end[..],
+            Self::From(start) => &start[..] <= key,
+        }
+    }
+}
+
+impl RangeQuery {
+    /// Returns a query for the present entries of a range, in the order of their keys.
+    pub const fn of(keys: KeyRange) -> Self {
+        Self {
+            keys,
+            past: ReadAt::Now,
+            limit: 0,
+            sort: Sort { by: EntryField::Key, order: SortDirection::Ascending },
+            keys_only: false,
+            count_only: false,
+            modified: None,
+            created: None,
+        }
+    }
+
+    /// Returns a query for the present entry of a single key.
+    pub const fn one(key: Bytes) -> Self {
+        Self::of(KeyRange::One(key))
+    }
+
+    /// Returns the query for the state after `revision`.
+    #[must_use]
+    pub const fn at(mut self, revision: Revision) -> Self {
+        self.past = ReadAt::At(revision);
+        self
+    }
+
+    /// Returns the query with a limit on the number of entries; 0: as many as fit into an answer.
+    #[must_use]
+    pub const fn limit(mut self, limit: u64) -> Self {
+        self.limit = limit;
+        self
+    }
+}
+
+impl Put {
+    /// Returns a command that sets `key` to `value`, without a lease.
+    pub const fn new(key: Bytes, value: Bytes) -> Self {
+        Self { key, value: Some(value), lease: PutLease::None, previous: false }
+    }
+}
+
+impl StoreAnswer {
+    /// Returns the missing right and its key, if an encoded answer is [`CommandAnswer::Denied`]. Decodes no other answer.
+    #[inline]
+    pub fn denial(answer: &Bytes) -> Option<(Right, Bytes)> {
+        // The tag of the reply follows the revision, and 17 is that of `Denied`.
+        answer.get(size_of::<Revision>()).filter(|tag| **tag == 17)?;
+        match Self::from_bytes(answer.clone(), super::VERSION).ok()?.reply {
+            CommandAnswer::Denied { right, key } => Some((right, key)),
+            _ => None,
+        }
+    }
+
+    /// Returns the refusal, if the store has refused.
+    pub const fn refusal(&self) -> Option<StoreRefusal> {
+        match self.reply {
+            CommandAnswer::Refused(refusal) => Some(refusal),
+            _ => None,
+        }
+    }
+}
+
+/// Returns the key of a lease's place in the queue of a lock, in version 1 of the
+/// [semantics](super::SEMANTICS).
+pub fn lock_key(name: &[u8], lease: LeaseId) -> Bytes {
+    [name, format!("/{lease:x}").as_bytes()].concat().into()
+}

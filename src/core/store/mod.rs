@@ -1,0 +1,96 @@
+//! The state that members replicate: ordered keys with revisions, leases, transactions, watches and locks. Its data
+//! model is etcd's.
+//!
+//! ```text
+//!                       ┌──────────── history: what was under each key, by revision ◄── watches, reads of the past
+//!   command ──► Store ──┤
+//!                       ├──────────── leases: when one ends, its keys go, in one revision
+//!                       └──────────── locks: the oldest place in a queue holds; a deletion hands on at once
+//! ```
+//!
+//! **Revisions.** An empty store is at revision 1. An entry of the log that changes at least one key
+//! increases the revision by one, however many keys it changes; nothing else does. Each key records the
+//! revision that created it, the revision that changed it last, and how often it was set since it was
+//! created.
+//!
+//! **Determinism.** The store reads no clock and uses no random numbers: the same commands at the same
+//! indexes give the same state on every member, and [`Store::digest`] shows it. When a lease has expired, and
+//! how long history is kept, is decided outside of the store and arrives as an entry of the log.
+//!
+//! **Semantics.** A committed command has the same effect on every member, whatever release the member runs.
+//! A release that changes the effect of commands therefore switches to its new semantics by an entry of the
+//! log, an upgrade, which the leader proposes once all members know the new semantics; snapshots
+//! carry the version. In version 1 the places of locks and elections lie among the ordinary keys; in version
+//! 2 keys, locks and elections have separate namespaces. Version 3 adds read-write locks and semaphores. From version 4 on,
+//! commands name their [`Caller`], whom roles may limit and an audit trail records.
+//!
+//! **Bounds.** [`StoreLimits`] bound the size of one command, of one answer and of the whole store, and the
+//! number of revisions of history that are kept.
+
+/// Returns whether a test has planted this bug in the store. Always `false` without the feature `mutants`.
+macro_rules! mutant {
+    ($store:expr, $name:ident) => {{
+        #[cfg(feature = "mutants")]
+        {
+            $store.limits.mutant == Some($crate::store::StoreMutant::$name)
+        }
+        #[cfg(not(feature = "mutants"))]
+        {
+            false
+        }
+    }};
+}
+
+mod audit;
+mod backup;
+mod callers;
+mod codec;
+mod history;
+mod leases;
+mod limits;
+mod locks;
+mod machine;
+mod messages;
+mod order;
+mod places;
+mod replicated;
+mod roles;
+mod snapshot;
+mod versions;
+mod watches;
+mod work;
+
+/// The version of the encoding of commands, queries and answers. They are kept in logs and pass through
+/// members of other releases, so new tags may be added, but nothing else may change. The frames and snapshots
+/// around them have a version of their own, [`crate::base::wire::VERSION`].
+pub const VERSION: u16 = 1;
+
+/// The first version of the semantics that has [`StoreCommand::Claim`].
+pub const CLAIMS_FROM: u16 = 5;
+
+/// The first version of the semantics that has [`StoreCommand::TakeItem`], [`StoreCommand::ReturnItem`] and
+/// [`StoreCommand::HeldItems`].
+pub const ITEMS_FROM: u16 = 6;
+
+pub use audit::{AuditHead, AuditLines, write_json_text};
+pub use backup::{
+    BackupPages, RESTORED_BY, combine_backups, decode_backup, differential_backup, encode_backup,
+};
+pub use callers::{CALLER_BYTES_MAX, CALLERS_FROM, Caller};
+pub use limits::StoreLimits;
+#[cfg(feature = "mutants")]
+pub use limits::StoreMutant;
+pub use machine::Store;
+pub use messages::{
+    CommandAnswer, CommandTicket, Compare, ComparedValue, Comparison, Contents, EntryField, EventKind,
+    ItemRequest, KeyEntry, KeyEvent, KeyRange, OperationResult, Put, PutLease, QueuePurpose, RangeQuery,
+    ReadAt, Sort, SortDirection, StoreAnswer, StoreCommand, StoreOperation, StoreQuery, StoreRefusal,
+    StoreStatus, WatchQuery, WatchToken, WorkOffer, lock_key,
+};
+pub use places::place_key;
+pub use roles::{ROLES_KEY, Right};
+pub use snapshot::PinnedSnapshot;
+
+pub use crate::state::{
+    HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms, MaybeAnswer, Revision, SEMANTICS,
+};

@@ -1,0 +1,248 @@
+//! Places in the queues of locks, elections and semaphores. Each place is a key of the store, so that it is
+//! deleted with its lease, and a transaction can require that it exists.
+//!
+//! One rule decides who holds: **a place holds as long as no older place excludes it.** A lock excludes every
+//! other; readers exclude only writers, so they hold together, and a writer that waits is not overtaken. A
+//! semaphore's permits exclude younger places once there are as many older ones as permits.
+//!
+//! In version 1 of the store's semantics a place is an ordinary key, `name/lease`. From version 2 on, places
+//! have a key range of their own, which queries of ordinary keys leave out:
+//!
+//! ```text
+//!   \0queue/lock/ name \0 lease          \0queue/election/ name \0 lease
+//!   \0queue/any/ name \0 lease           of a client of version 1, which cannot say which of the two it means
+//! ```
+//!
+//! Version 3 adds `reader`, `writer` and `permit`.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::history::StoreHistory;
+use super::versions::KeyHistory;
+use super::{KeyRange, LeaseId, QueuePurpose, Revision, lock_key};
+
+/// The prefix of all places.
+const AREA: &[u8] = b"\0queue/";
+
+/// Separates the name from the lease. A name may contain this byte, but a lease cannot, so the last one in a
+/// key is the separator.
+const END: u8 = 0;
+
+impl QueuePurpose {
+    const ALL: [Self; 6] = [Self::Any, Self::Lock, Self::Election, Self::Reader, Self::Writer, Self::Permit];
+
+    /// Returns the purposes that places have in a version of the [semantics](super::SEMANTICS).
+    pub(super) fn of(semantics: u16) -> &'static [Self] {
+        match semantics {
+            1 => &Self::ALL[..1],
+            2 => &Self::ALL[..3],
+            _ => &Self::ALL,
+        }
+    }
+
+    const fn area(self) -> &'static [u8] {
+        match self {
+            Self::Any => b"\0queue/any/",
+            Self::Lock => b"\0queue/lock/",
+            Self::Election => b"\0queue/election/",
+            Self::Reader => b"\0queue/reader/",
+            Self::Writer => b"\0queue/writer/",
+            Self::Permit => b"\0queue/permit/",
+        }
+    }
+
+    /// Returns the purpose of this name, such as `lock`.
+    pub fn named(name: &str) -> Option<Self> {
+        let is_it = |area: &[u8]| area[AREA.len()..].strip_suffix(b"/") == Some(name.as_bytes());
+        Self::ALL.into_iter().find(|purpose| is_it(purpose.area()))
+    }
+
+    /// Returns whether a lease that has a place for one of these purposes needs none for the other.
+    pub(super) fn covers(self, other: Self) -> bool {
+        let either = |purpose| matches!(purpose, Self::Any | Self::Lock | Self::Election);
+        self == other || [self, other].contains(&Self::Any) && either(self) && either(other)
+    }
+
+    /// Returns the purposes whose places exclude places for this one.
+    pub(super) fn exclusive(self) -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().filter(move |other| match (self, other) {
+            // A writer that only waits excludes younger readers, too, so a stream of readers cannot starve
+            // it.
+            (Self::Reader, _) => *other == Self::Writer,
+            (Self::Writer, Self::Reader) => true,
+            _ => self.covers(*other),
+        })
+    }
+}
+
+/// Returns the number of a semaphore's permits, which each of its places has as its value.
+pub(super) fn permits(value: &[u8]) -> Option<u64> {
+    std::str::from_utf8(value).ok()?.parse().ok().filter(|permits| *permits > 0)
+}
+
+/// Returns whether a key lies in the key range of places.
+pub(super) fn is_place(key: &[u8]) -> bool {
+    key.starts_with(AREA)
+}
+
+/// Returns whether a query of this range sees places. Queries of ranges that begin outside of the places
+/// leave them out.
+pub(super) fn asks_for_places(keys: &KeyRange) -> bool {
+    // A holder guards its transactions by the single key of its place.
+    matches!(keys, KeyRange::One(_)) || is_place(keys.start())
+}
+
+/// The parts of a place's key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct QueuePlace<'a> {
+    pub(super) purpose: QueuePurpose,
+    pub(super) name: &'a [u8],
+    /// The lease's id, in hexadecimal digits.
+    lease: &'a [u8],
+}
+
+impl<'a> QueuePlace<'a> {
+    /// Parses the key of a place. Returns `None` for ordinary keys.
+    pub(super) fn read(key: &'a [u8]) -> Option<Self> {
+        if !is_place(key) {
+            return None;
+        }
+        let parsed = QueuePurpose::ALL
+            .into_iter()
+            .find_map(|purpose| Some((purpose, key.strip_prefix(purpose.area())?)));
+        let (purpose, rest) = parsed?;
+        let end = rest.iter().rposition(|byte| *byte == END)?;
+        Some(Self { purpose, name: &rest[..end], lease: &rest[end + 1..] })
+    }
+
+    /// Returns the ordinary key that this place has in version 1.
+    pub(super) fn ordinary_key(self) -> Bytes {
+        [self.name, b"/", self.lease].concat().into()
+    }
+}
+
+/// Returns the key of a lease's place in the queue of a lock or an election, from version 2 of the
+/// [semantics](super::SEMANTICS) on.
+pub fn place_key(purpose: QueuePurpose, name: &[u8], lease: LeaseId) -> Bytes {
+    [purpose.area(), name, &[END], format!("{lease:x}").as_bytes()].concat().into()
+}
+
+/// Returns the new key of a place that is an ordinary key in version 1. Returns `None` if the key is no
+/// place: the key of a place ends with the id of its lease.
+pub(super) fn place_of_version_1(key: &[u8], value: &[u8], lease: LeaseId) -> Option<Bytes> {
+    let name = key.strip_suffix(format!("/{lease:x}").as_bytes()).filter(|_| lease != 0)?;
+    Some(place_key(purpose_of_version_1(value), name, lease))
+}
+
+/// Returns the purpose of a client of version 1, as far as the value shows it: the place of a lock has no
+/// value.
+pub(super) const fn purpose_of_version_1(value: &[u8]) -> QueuePurpose {
+    if value.is_empty() { QueuePurpose::Any } else { QueuePurpose::Election }
+}
+
+/// A place, by its age: the revision that created it, and its key. Places that were created in one revision are
+/// in the order of their keys.
+pub(super) type PlaceAge = (Revision, Bytes);
+
+/// The places of one name, by purpose, the oldest first.
+#[derive(Clone, Debug)]
+pub(super) struct QueuePlaces {
+    by_purpose: [BTreeSet<PlaceAge>; QueuePurpose::ALL.len()],
+    /// The number of the semaphore's permits, which all its places name alike. Of no meaning without places.
+    permits: u64,
+}
+
+impl QueuePlaces {
+    /// Returns the places of a name for `purposes`.
+    pub(super) fn of(
+        history: &StoreHistory,
+        semantics: u16,
+        name: &[u8],
+        purposes: impl IntoIterator<Item = QueuePurpose>,
+    ) -> Self {
+        // 1 and not 0, because `barrier` subtracts one from it.
+        let mut places = Self { by_purpose: Default::default(), permits: 1 };
+        for purpose in purposes {
+            each_of_name(history, semantics, name, purpose, |slot| places.insert(purpose, slot));
+        }
+        places
+    }
+
+    pub(super) fn insert(&mut self, purpose: QueuePurpose, slot: &KeyHistory) {
+        if purpose == QueuePurpose::Permit {
+            self.permits = permits(slot.latest.value()).unwrap_or(1);
+        }
+        self.by_purpose[purpose as usize].insert((slot.latest.origin().create_revision, slot.read_key()));
+    }
+
+    pub(super) fn remove(&mut self, purpose: QueuePurpose, slot: &KeyHistory, created: Revision) {
+        self.by_purpose[purpose as usize].remove(&(created, slot.read_key()));
+    }
+
+    /// Returns the number of the semaphore's permits, if anybody uses the semaphore.
+    pub(super) fn permits(&self) -> Option<u64> {
+        (!self.by_purpose[QueuePurpose::Permit as usize].is_empty()).then_some(self.permits)
+    }
+
+    /// Returns the oldest place that excludes all younger places for `purpose`. It may be for that purpose
+    /// itself, and then it is the last one that holds.
+    pub(super) fn barrier(&self, purpose: QueuePurpose) -> Option<&PlaceAge> {
+        // Only permits exclude others not alone, but together, and they exclude nothing but permits.
+        let before = if purpose == QueuePurpose::Permit { self.permits as usize - 1 } else { 0 };
+        purpose.exclusive().filter_map(|other| self.by_purpose[other as usize].iter().nth(before)).min()
+    }
+
+    /// Returns the places that hold, because no older place excludes them. With `unfair`, a planted bug,
+    /// returns the newest place instead.
+    pub(super) fn holders(&self, unfair: bool) -> impl Iterator<Item = &PlaceAge> {
+        let newest = self.by_purpose.iter().filter_map(BTreeSet::last).max().filter(|_| unfair);
+        let holding = QueuePurpose::ALL.into_iter().filter(move |_| !unfair).flat_map(|purpose| {
+            let barrier = self.barrier(purpose);
+            let places = self.by_purpose[purpose as usize].iter();
+            // The places are in the order of their age, so the walk ends at the first one that waits.
+            places.take_while(move |place| barrier.is_none_or(|barrier| *place <= barrier))
+        });
+        newest.into_iter().chain(holding)
+    }
+}
+
+/// Calls `see` for all places for `purpose` under a name, in the given version of the semantics.
+fn each_of_name<'a>(
+    history: &'a StoreHistory,
+    semantics: u16,
+    name: &[u8],
+    purpose: QueuePurpose,
+    mut see: impl FnMut(&'a KeyHistory),
+) {
+    if semantics == 1 {
+        // In version 1 all places have the same purpose, and every key under the name counts as a place.
+        if purpose == QueuePurpose::Any {
+            let keys = KeyRange::prefix([name, b"/"].concat().into());
+            history.present(&keys).map(|key_id| history.slot(key_id)).for_each(see);
+        }
+        return;
+    }
+    let prefix = [purpose.area(), name, &[END]].concat();
+    let start = prefix.len();
+    for slot in history.present(&KeyRange::prefix(prefix.into())).map(|key_id| history.slot(key_id)) {
+        // With another separator, this is the place of a longer name that begins with this name and a zero
+        // byte.
+        if !slot.key[start..].contains(&END) {
+            see(slot);
+        }
+    }
+}
+
+/// Returns the key of a lease's place, in the given version of the semantics.
+pub(super) fn key_of(semantics: u16, purpose: QueuePurpose, name: &[u8], lease: LeaseId) -> Bytes {
+    if semantics == 1 { lock_key(name, lease) } else { place_key(purpose, name, lease) }
+}
+
+/// Returns the key ranges of all places of a name.
+pub(super) fn places_of(name: &[u8]) -> Vec<KeyRange> {
+    let prefix = |purpose: QueuePurpose| KeyRange::prefix([purpose.area(), name, &[END]].concat().into());
+    // The ranges are in the order of their keys.
+    [QueuePurpose::Any, QueuePurpose::Election, QueuePurpose::Lock].into_iter().map(prefix).collect()
+}

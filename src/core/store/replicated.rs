@@ -1,0 +1,139 @@
+//! Implements the state machine of a replica for [`Store`], including the expiry of leases.
+
+use bytes::Bytes;
+
+use super::{
+    HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, MaybeAnswer, Revision, SEMANTICS, Store,
+};
+use crate::base::wire::{Encode, Malformed};
+use crate::raft::Index;
+use crate::replica::{RequestToken, StateMachine};
+
+/// The part of the quota that past versions may take up: an eighth.
+const HISTORY_PART: u64 = 8;
+
+/// The number of latest revisions that are not compacted at once while there is room, because watches deliver them a moment
+/// after they are committed.
+const REVISIONS_RECENT: u64 = 64;
+
+impl StateMachine for Store {
+    fn apply(&mut self, index: Index, command: &Bytes) -> MaybeAnswer {
+        self.execute(index, command)
+    }
+
+    fn sender(&self, command: &[u8]) -> u64 {
+        self.header_of(command).map_or(0, |(caller, _)| caller.served().id.0)
+    }
+
+    fn query(&mut self, token: RequestToken, query: &Bytes) -> MaybeAnswer {
+        self.ask(token, query)
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        Self::snapshot(self)
+    }
+
+    fn restore(&mut self, bytes: &Bytes) -> Result<(), Malformed> {
+        Self::restore(self, bytes.clone())
+    }
+
+    fn expire(&mut self, lease: LeaseId, attachment: u64) {
+        let ignores = mutant!(self, ExpiryOfAnotherConnection);
+        // The holder may have connected again between the leader's decision and this entry, and then keeps
+        // its lease.
+        if self.lease(lease).is_some_and(|terms| terms.attachment == attachment || ignores) {
+            // A revocation is refused only if the lease does not exist, and this one does.
+            let _ = self.revoke(lease);
+            // No caller is named here, so the entry gets a line only if the trail has begun.
+            self.audit.is_recording = self.audit.head.line > 0;
+            self.commit();
+            self.audit.note_expiry(lease);
+            self.audit.finish(self.revision(), None);
+        }
+    }
+
+    fn compact(&mut self, revision: Revision) {
+        // A refusal means that this history was compacted already, or that the revision is not reached yet.
+        let _ = self.compact_to(revision);
+    }
+
+    fn crowded(&self) -> Option<HistoryExcess> {
+        let (quota, past) = (self.limits.quota, self.history.past_bytes());
+        let bound = quota / HISTORY_PART;
+        // Version 1 compacts by itself, after a fixed number of revisions.
+        if self.semantics() == 1 || past <= bound {
+            return None;
+        }
+        let (latest, compacted) = (self.revision(), self.compacted());
+        // Under earlier semantics, a client's compaction at the latest revision would be refused after the leader's.
+        let last = latest - u64::from(self.semantics() < LOGGED_QUOTA_FROM);
+        // Under the alarm nothing is added, so there is no hurry.
+        let room = if self.alarm { quota } else { quota.saturating_sub(self.bytes()) };
+        // Half of the history at a time: the sizes of single revisions are not known, and if that frees too
+        // little, the next call asks for half of the rest. There is no time for that if history is about to fill
+        // the store.
+        let half = compacted + (latest - compacted).div_ceil(2);
+        let revision = if room < bound && past > quota / 2 { last } else { half.min(last) };
+        let can_wait = latest - revision < REVISIONS_RECENT && room >= 2 * bound;
+        (revision > compacted).then_some(HistoryExcess { revision, awaited: can_wait.then_some(latest) })
+    }
+
+    fn set_quota(&mut self, bytes: u64) {
+        self.limits.quota = bytes;
+    }
+
+    fn upgrade(&mut self, semantics: u16) -> bool {
+        // The leader may propose the same upgrade twice, and the second entry must change nothing.
+        if semantics <= self.known && semantics > self.semantics() {
+            if self.semantics() == 1 {
+                // From version 2 on, the leader compacts, by age and by size.
+                self.limits.revisions_max = 0;
+                self.move_places(semantics);
+            }
+            self.locks.semantics = semantics;
+        }
+        semantics <= SEMANTICS
+    }
+
+    fn semantics(&self) -> Option<u16> {
+        // The first release reports no version, and a store that stands in for it does not either.
+        (self.known > 1).then(|| Self::semantics(self))
+    }
+
+    fn forget(&mut self, token: RequestToken) {
+        self.watches.remove(token);
+    }
+
+    fn is_waiting(&self, ticket: Index) -> bool {
+        self.locks.waits().any(|(.., waits)| waits.tickets.contains(&ticket))
+    }
+
+    fn take_woken(&mut self) -> Vec<(Index, Bytes)> {
+        let woken = Self::take_woken(self);
+        woken.into_iter().map(|(ticket, answer)| (ticket, answer.to_bytes())).collect()
+    }
+
+    fn take_watched(&mut self) -> Vec<(RequestToken, Bytes)> {
+        let watched = Self::take_watched(self);
+        watched.into_iter().map(|(token, answer)| (token, answer.to_bytes())).collect()
+    }
+
+    fn take_lease_changes(&mut self) -> Vec<LeaseChange> {
+        std::mem::take(&mut self.lease_changes)
+    }
+
+    fn leases(&self) -> Vec<LeaseChange> {
+        self.leases().map(|(lease, terms)| LeaseChange { lease, terms: Some(terms) }).collect()
+    }
+
+    fn revision(&self) -> Option<Revision> {
+        Some(Self::revision(self))
+    }
+}
+
+/// Lets the observers of a state machine that wraps a store read the store.
+impl AsRef<Self> for Store {
+    fn as_ref(&self) -> &Self {
+        self
+    }
+}

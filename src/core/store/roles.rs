@@ -1,0 +1,233 @@
+//! Roles: who may read, write and lock under which prefixes, and who may administer.
+//!
+//! They are the value of one reserved key, [`ROLES_KEY`], so that snapshots and backups carry them, and a change is an
+//! ordinary compare-and-swap. The value is text: `on` or `off`, then a rule on each line.
+//!
+//! ```text
+//!   on
+//!   rw 6a6f62732f ann        the rights (read, write, lock, administer), the prefix in hexadecimal, the name
+//!   a  ops
+//! ```
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use coterie_macros::Wire;
+
+use super::KeyRange;
+use super::callers::UserId;
+use super::places::{QueuePlace, is_place};
+
+/// The key with the roles. It lies among the places of locks: no client of any release could set a key there, and reading,
+/// watching or deleting all keys leaves it out.
+pub const ROLES_KEY: &[u8] = b"\0queue/roles";
+
+/// What a caller needs for a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum Right {
+    /// To read and to watch keys.
+    #[tag(1)]
+    Read,
+    /// To set and to delete keys.
+    #[tag(2)]
+    Write,
+    /// To acquire locks and permits, and to take part in elections.
+    #[tag(3)]
+    Lock,
+    /// To do everything, such as to change the roles or the members.
+    #[tag(4)]
+    Administer,
+    /// To use a lease, which only the user who has created it may.
+    #[tag(5)]
+    Lease,
+}
+
+impl Right {
+    /// Returns the word for this right in audit files, which must never change.
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::Lock => "lock",
+            Self::Administer => "administer",
+            Self::Lease => "lease",
+        }
+    }
+}
+
+/// The rights of all users.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Roles {
+    pub(super) is_on: bool,
+    users: BTreeMap<UserId, UserRights>,
+    /// The rights of a user without a rule.
+    nothing: UserRights,
+}
+
+/// The rights of one user.
+#[derive(Clone, Debug, Default)]
+pub(super) struct UserRights {
+    pub(super) administers: bool,
+    pub(super) read: Prefixes,
+    pub(super) write: Prefixes,
+    pub(super) lock: Prefixes,
+}
+
+/// Prefixes in order, of which none begins with another. So only the last one before a key can be a prefix of that key.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Prefixes(Vec<Bytes>);
+
+impl Roles {
+    /// Reads the value of [`ROLES_KEY`]. Returns `None` if it is malformed.
+    pub(super) fn parse(value: &[u8]) -> Option<Self> {
+        let mut lines = std::str::from_utf8(value).ok()?.split('\n');
+        let is_on = lines.next().filter(|state| ["on", "off"].contains(state))? == "on";
+        let mut users = BTreeMap::<UserId, UserRights>::new();
+        for line in lines {
+            let (letters, rest) = line.split_once(' ')?;
+            // The name comes last, so it may contain spaces.
+            let (digits, name) = rest.split_once(' ')?;
+            let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+            let prefix: Bytes = (0..digits.len()).step_by(2).map(byte).collect::<Option<Vec<u8>>>()?.into();
+            let user = users.entry(UserId::of(name.as_bytes())).or_default();
+            for letter in letters.chars() {
+                match letter {
+                    'r' => user.read.0.push(prefix.clone()),
+                    'w' => user.write.0.push(prefix.clone()),
+                    'l' => user.lock.0.push(prefix.clone()),
+                    'a' => user.administers = true,
+                    _ => return None,
+                }
+            }
+        }
+        for user in users.values_mut() {
+            for Prefixes(prefixes) in [&mut user.read, &mut user.write, &mut user.lock] {
+                prefixes.sort();
+                // In sorted order, all that begin with a prefix follow it directly, so one pass removes them.
+                prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
+            }
+        }
+        Some(Self { is_on, users, nothing: UserRights::default() })
+    }
+
+    /// Returns what a user is limited to; `None` if the user may do everything.
+    #[inline]
+    pub(super) fn limits(&self, user: UserId) -> Option<&UserRights> {
+        self.is_on.then(|| self.users.get(&user).unwrap_or(&self.nothing)).filter(|user| !user.administers)
+    }
+}
+
+impl UserRights {
+    /// Returns whether the user may read a key, which may be a place in the queue of a lock.
+    pub(super) fn sees(&self, key: &[u8]) -> bool {
+        if is_place(key) {
+            QueuePlace::read(key).is_some_and(|place| self.sees_queue(place.name))
+        } else {
+            self.read.contain(key)
+        }
+    }
+
+    /// Returns whether the user may know who holds a lock or leads an election.
+    pub(super) fn sees_queue(&self, name: &[u8]) -> bool {
+        self.lock.contain(name) || self.read.contain(name)
+    }
+}
+
+impl Prefixes {
+    pub(super) const fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Returns whether a key begins with one of the prefixes.
+    pub(super) fn contain(&self, key: &[u8]) -> bool {
+        self.prefix_of(key).is_some()
+    }
+
+    /// Returns whether all keys of a range begin with one and the same prefix. No prefix covers the places of locks.
+    pub(super) fn cover(&self, keys: &KeyRange) -> bool {
+        let Some(prefix) = self.prefix_of(keys.start()).filter(|_| !is_place(keys.start())) else {
+            return false;
+        };
+        match keys {
+            KeyRange::One(_) => true,
+            keys => match (KeyRange::prefix(prefix.clone()), keys) {
+                (KeyRange::Between(_, limit), KeyRange::Between(_, end)) => *end <= limit,
+                // A range without an end is covered only by a prefix that has no end either.
+                (covered, _) => matches!(covered, KeyRange::From(_)),
+            },
+        }
+    }
+
+    /// Returns whether any key of a range begins with one of the prefixes.
+    pub(super) fn overlap(&self, keys: &KeyRange) -> bool {
+        // Either the range begins under a prefix, or the next prefix after its start begins inside it.
+        let next = self.0.get(self.after(keys.start()));
+        self.contain(keys.start()) || next.is_some_and(|prefix| keys.contains(prefix))
+    }
+
+    /// Returns the prefixes that have keys of a range; `None` if one of them has all.
+    pub(super) fn within(&self, keys: &KeyRange) -> Option<Vec<&Bytes>> {
+        let has_any = |prefix: &&Bytes| keys.start().starts_with(prefix) || keys.contains(prefix);
+        (!self.cover(keys)).then(|| self.0.iter().filter(has_any).collect())
+    }
+
+    fn prefix_of(&self, key: &[u8]) -> Option<&Bytes> {
+        self.0[..self.after(key)].last().filter(|prefix| key.starts_with(prefix))
+    }
+
+    fn after(&self, key: &[u8]) -> usize {
+        self.0.partition_point(|prefix| prefix[..] <= *key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fmt::Write as _;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn key() -> impl Strategy<Value = Bytes> {
+        prop::collection::vec(prop::sample::select(vec![b'a', b'b', 255]), 0..3).prop_map(Bytes::from)
+    }
+
+    proptest! {
+        #[test]
+        fn a_search_among_prefixes_finds_what_trying_all_of_them_finds(
+            prefixes in prop::collection::vec(key(), 0..5),
+            keys in prop_oneof![
+                key().prop_map(KeyRange::One),
+                key().prop_map(KeyRange::From),
+                key().prop_map(KeyRange::prefix),
+                (key(), key()).prop_map(|(one, other)| KeyRange::Between(one, other)),
+            ],
+            key in key(),
+        ) {
+            let mut text = "on".to_owned();
+            for prefix in &prefixes {
+                text += "\nr ";
+                prefix.iter().for_each(|byte| write!(text, "{byte:02x}").expect("a string"));
+                text += " ann";
+            }
+            let roles = Roles::parse(text.as_bytes()).expect("roles");
+            let read = &roles.limits(UserId::of(b"ann")).expect("no administrator").read;
+            let is_allowed = prefixes.iter().any(|prefix| key.starts_with(prefix));
+            prop_assert_eq!(read.contain(&key), is_allowed);
+            if keys.contains(&key) {
+                prop_assert!(is_allowed || !read.cover(&keys));
+                prop_assert!(!is_allowed || read.overlap(&keys));
+            }
+            prop_assert_eq!(read.cover(&KeyRange::prefix(key)), is_allowed);
+        }
+    }
+
+    #[test]
+    fn text_that_is_no_roles_is_refused() {
+        for text in
+            ["", "yes", "on\n", "on\nx  ann", "on\nr 6 ann", "on\nr zz ann", "on\nr ä ann", "on\nr 61"]
+        {
+            assert!(Roles::parse(text.as_bytes()).is_none(), "{text:?}");
+        }
+    }
+}

@@ -1,0 +1,313 @@
+//! Snapshots of the store: writes the whole state in pieces, while the store goes on changing.
+//!
+//! A pinned state is not copied, because history already contains it. The snapshot consists of the versions
+//! up to the pinned revision, key after key. Only versions that a compaction removes before they were written
+//! are kept for the snapshot.
+//!
+//! ```text
+//!   header:  the version of wire, from 2 on that of the semantics, revision, compacted, alarm, limits, leases, who waits for locks, what history's digest must be;
+//!            from semantics 4 on, the end of the audit trail and the owners of leases
+//!   1, key, versions …     for each key, in order, the oldest first
+//!   2, key, version        what a compaction took
+//!   0                      the end
+//! ```
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::callers::UserId;
+use super::history::{HistoryPin, StoreHistory};
+use super::leases::StoreLease;
+use super::locks::LockQueues;
+use super::versions::{KeyHistory, KeyVersion};
+use super::{AuditHead, CALLERS_FROM, LeaseTerms, Revision, SEMANTICS, Store, StoreLimits};
+use crate::base::wire::{Decode, Encode, Malformed, WireReader, write_count, write_range};
+use crate::replica::SnapshotPieces;
+use crate::state::SNAPSHOT_LAYOUT;
+
+/// The first version of [`crate::base::wire`] whose snapshots contain the version of the semantics.
+const VERSION_OF_SEMANTICS: u16 = 2;
+
+pub(super) const END: u8 = 0;
+pub(super) const KEY: u8 = 1;
+const SAVED: u8 = 2;
+
+/// A state that is being written to a snapshot. Until [`SnapshotPieces::unpin`] releases it, the store keeps the
+/// versions that the snapshot needs.
+#[derive(Debug)]
+pub struct PinnedSnapshot {
+    id: u64,
+    header: Vec<u8>,
+    done: bool,
+}
+
+impl SnapshotPieces for Store {
+    type Pinned = PinnedSnapshot;
+
+    /// Returns the first wire version that has the store's semantics.
+    fn version_min(&self) -> u16 {
+        self.semantics()
+    }
+
+    fn pin(&mut self, version: u16) -> PinnedSnapshot {
+        // Leases, waits and limits have no history from which they could be read later, so they are encoded
+        // now.
+        let mut header = Vec::new();
+        self.encode_header(version, &mut header);
+        let id = self.history.pins.last_key_value().map_or(0, |(last, _)| last + 1);
+        let pin = HistoryPin { revision: self.revision(), ..HistoryPin::default() };
+        self.history.pins.insert(id, pin);
+        PinnedSnapshot { id, header, done: false }
+    }
+
+    fn write(&mut self, pinned: &mut PinnedSnapshot, bytes: usize, out: &mut Vec<u8>) -> bool {
+        let end = out.len().saturating_add(bytes);
+        out.append(&mut pinned.header);
+        if pinned.done {
+            return false;
+        }
+        // The pin is missing if another snapshot has replaced the state. It is taken out of the map so that
+        // it can change while the history is read.
+        let Some(mut pin) = self.history.pins.remove(&pinned.id) else { return false };
+        let mut last = None;
+        // Continues after the last key, not at a position: keys come and go between two pieces.
+        for slot in self.history.after(pin.written.as_deref()) {
+            if out.len() >= end {
+                break;
+            }
+            slot.encode_through(pin.revision, out);
+            last = Some(slot);
+        }
+        if let Some(slot) = last {
+            pin.written = Some(slot.key.clone());
+        }
+        while out.len() < end
+            && let Some((key, version)) = pin.saved.pop()
+        {
+            out.push(SAVED);
+            write_range(&key, out);
+            version.encode(out);
+        }
+        let more = !pin.saved.is_empty() || self.history.after(pin.written.as_deref()).next().is_some();
+        pinned.done = !more;
+        self.history.pins.insert(pinned.id, pin);
+        if pinned.done {
+            out.push(END);
+        }
+        more
+    }
+
+    fn is_whole(pinned: &PinnedSnapshot) -> bool {
+        pinned.done
+    }
+
+    fn unpin(&mut self, pinned: PinnedSnapshot) {
+        self.history.pins.remove(&pinned.id);
+    }
+}
+
+impl Store {
+    /// Returns a snapshot of the whole present state.
+    pub fn snapshot(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        self.encode_header(SNAPSHOT_LAYOUT.max(self.semantics()), &mut out);
+        for slot in self.history.after(None) {
+            slot.encode_through(self.revision(), &mut out);
+        }
+        out.push(END);
+        out
+    }
+
+    /// Replaces the state with that of a snapshot. If the snapshot is malformed, nothing changes. Waiting
+    /// watches stay, and those that have events in the new state are answered.
+    pub fn restore(&mut self, bytes: Bytes) -> Result<(), Malformed> {
+        let mut input = WireReader::versioned(bytes)?;
+        // The snapshot is read into a store of its own, so that an error leaves this one as it is.
+        let restored = self.read(&mut input)?;
+        input.finish()?;
+        self.adopt(restored);
+        Ok(())
+    }
+
+    pub(super) fn encode_header(&self, version: u16, out: &mut Vec<u8>) {
+        debug_assert!(
+            version >= self.version_min(),
+            "version {version} cannot say by which semantics this works"
+        );
+        version.encode(out);
+        if version >= VERSION_OF_SEMANTICS {
+            self.semantics().encode(out);
+        }
+        for word in [self.revision(), self.compacted(), u64::from(self.alarm), self.history.digest] {
+            word.encode(out);
+        }
+        let StoreLimits { quota, request_bytes_max, answer_bytes_max, operations_max, revisions_max, .. } =
+            self.limits;
+        for word in [quota, request_bytes_max, answer_bytes_max, operations_max, revisions_max] {
+            word.encode(out);
+        }
+        write_count(self.leases.all.len(), out);
+        for (id, lease) in &self.leases.all {
+            id.encode(out);
+            lease.terms.encode(out);
+            // By the semantics, not by the wire version: members of earlier releases must read this until the
+            // upgrade.
+            if self.semantics() >= CALLERS_FROM {
+                lease.owner.0.encode(out);
+            }
+        }
+        if self.semantics() >= CALLERS_FROM {
+            self.audit.head.encode(out);
+        }
+        write_count(self.locks.waits().count(), out);
+        for (name, key, waits) in self.locks.waits() {
+            name.encode(out);
+            key.encode(out);
+            waits.lease.encode(out);
+            waits.tickets.encode(out);
+        }
+    }
+
+    fn read(&self, input: &mut WireReader) -> Result<Self, Malformed> {
+        let semantics = if input.version() >= VERSION_OF_SEMANTICS { input.u16()? } else { 1 };
+        if !(1..=SEMANTICS).contains(&semantics) {
+            return Err(input.malformed(Malformed::UNKNOWN_VERSION));
+        }
+        let (revision, compacted, alarm, digest) = (input.u64()?, input.u64()?, input.u64()?, input.u64()?);
+        // Revisions begin at 1, and the next one must not overflow.
+        if revision == 0 || revision == u64::MAX || compacted > revision || alarm > 1 {
+            return Err(input.malformed("a history that can be before this"));
+        }
+        // The snapshot's limits replace this member's own, because they decide which commands are refused.
+        let mut limits = self.limits;
+        for limit in [
+            &mut limits.quota,
+            &mut limits.request_bytes_max,
+            &mut limits.answer_bytes_max,
+            &mut limits.operations_max,
+            &mut limits.revisions_max,
+        ] {
+            *limit = input.u64()?;
+        }
+        let mut store = Self::knowing(limits, self.known);
+        store.locks = LockQueues::new(semantics);
+        store.alarm = alarm == 1;
+        (store.history.revision, store.history.compacted) = (revision, compacted);
+        for _ in 0..input.count(u64::SIZE_MIN + LeaseTerms::SIZE_MIN)? {
+            let (id, terms) = (input.u64()?, LeaseTerms::decode(input)?);
+            let owner = UserId(if semantics >= CALLERS_FROM { input.u64()? } else { 0 });
+            let lease = StoreLease { terms, keys: BTreeSet::new(), owner };
+            if id == 0 || store.leases.all.insert(id, lease).is_some() {
+                return Err(input.malformed("a lease of its own before this"));
+            }
+        }
+        if semantics >= CALLERS_FROM {
+            store.audit.head = AuditHead::decode(input)?;
+        }
+        // The waiting commands are added last, because the keys of their places come with the history.
+        let mut waits = Vec::new();
+        for _ in 0..input.count(2 * Bytes::SIZE_MIN + u64::SIZE_MIN + u32::SIZE_MIN)? {
+            let (name, key, lease) = (input.range()?, input.range()?, input.u64()?);
+            waits.push((name, key, lease, Vec::<u64>::decode(input)?));
+        }
+        store.history.read(input)?;
+        // The digest was summed anew from the versions that were read, so a lost or changed version shows
+        // here.
+        if store.history.digest != digest {
+            return Err(input.malformed("the history that was summed before this"));
+        }
+        // The roles and the keys of each lease follow from the history, so the snapshot does not repeat them.
+        store.read_roles();
+        store.link_leases(input)?;
+        if !mutant!(store, RestartForgetsTheQueue) {
+            store.link_waits(waits, input)?;
+        }
+        #[cfg(feature = "mutants")]
+        if mutant!(store, RestartFindsTheRevision) {
+            store.history.revision = store.history.latest_mod_revision();
+            store.history.compacted = compacted.min(store.history.revision);
+        }
+        Ok(store)
+    }
+
+    /// Adds to each lease its keys.
+    fn link_leases(&mut self, input: &WireReader) -> Result<(), Malformed> {
+        for slot in self.history.after(None).filter(|slot| slot.latest.lease() != 0) {
+            match self.leases.all.get_mut(&slot.latest.lease()) {
+                Some(lease) => {
+                    lease.keys.insert(slot.read_key());
+                }
+                // With a planted bug, keys may outlive their leases.
+                #[cfg(feature = "mutants")]
+                None if self.limits.mutant.is_some() => {}
+                None => return Err(input.malformed("leases for all keys that have one")),
+            }
+        }
+        Ok(())
+    }
+
+    fn link_waits(
+        &mut self,
+        waits: Vec<(Bytes, Bytes, u64, Vec<u64>)>,
+        input: &WireReader,
+    ) -> Result<(), Malformed> {
+        for (name, key, lease, tickets) in waits {
+            let under = self.locks.keys(&name, lease).any(|own| own == key);
+            if !under || tickets.is_empty() || self.history.get(&key).is_none() {
+                return Err(input.malformed("waits of keys that are there"));
+            }
+            // A slice would keep the whole snapshot in memory.
+            let key = Bytes::copy_from_slice(&key);
+            for ticket in tickets {
+                self.locks.wait(&self.history, &name, key.clone(), lease, ticket);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl KeyHistory {
+    /// Appends the versions up to a revision, if there are any.
+    fn encode_through(&self, revision: Revision, out: &mut Vec<u8>) {
+        let count = self.versions().take_while(|version| version.mod_revision <= revision).count();
+        // A key that was created after the pinned revision is no part of the snapshot.
+        if count > 0 {
+            out.push(KEY);
+            write_range(&self.key, out);
+            write_count(count, out);
+            self.versions().take(count).for_each(|version| version.encode(out));
+        }
+    }
+}
+
+impl StoreHistory {
+    fn read(&mut self, input: &mut WireReader) -> Result<(), Malformed> {
+        loop {
+            match input.u8()? {
+                END => break,
+                KEY => {
+                    let key = input.range()?;
+                    for _ in 0..input.count(KeyVersion::SIZE_MIN)? {
+                        self.read_version(&key, input)?;
+                    }
+                }
+                SAVED => {
+                    let key = input.range()?;
+                    self.read_version(&key, input)?;
+                }
+                _ => return Err(input.malformed("a key, or the end, before this")),
+            }
+        }
+        self.restore_log();
+        Ok(())
+    }
+
+    fn read_version(&mut self, key: &Bytes, input: &mut WireReader) -> Result<(), Malformed> {
+        let version = KeyVersion::decode(input)?;
+        if key.is_empty() || version.mod_revision > self.revision || !self.restore_version(key, version) {
+            return Err(input.malformed("a version of its own before this"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,207 @@
+//! Queues of work: the layout of their keys, and an index that finds the first free item.
+//!
+//! Clients keep a queue in ordinary keys. `QUEUE/live/consumer/ID` exists while a consumer lives, and the value of
+//! `QUEUE/live/item/NAME` is a line of JSON followed by the item's bytes:
+//!
+//! ```text
+//!   {"priority": 0, "due": 0.0, "tries": 1, "consumer": "ID"}
+//! ```
+//!
+//! An item that has had all its tries moves to `QUEUE/failed/NAME`. `QUEUE/ticket/NAME` exists beside each other item, for
+//! consumers that choose their items themselves.
+//!
+//! An index is a cache: it is in no snapshot, and is built by the first claim that needs it. So what it finds must depend
+//! only on the keys and on the arguments, never on earlier searches.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::Revision;
+use super::versions::KeyHistory;
+
+/// What follows the prefix of a queue in the keys of its items and consumers.
+pub(super) const LIVE: &[u8] = b"live/";
+/// What follows the prefix of a queue in the keys of its failed items.
+pub(super) const FAILED: &[u8] = b"failed/";
+/// What follows the prefix of a queue in the keys of its tickets.
+pub(super) const TICKETS: &[u8] = b"ticket/";
+/// What follows [`LIVE`] in the keys of items.
+pub(super) const ITEMS: &[u8] = b"item/";
+/// What follows [`LIVE`] in the keys of consumers.
+pub(super) const CONSUMERS: &[u8] = b"consumer/";
+
+/// The value of an item's key.
+pub(super) struct ItemRecord<'a> {
+    /// The text before the tries, which a claim keeps as it is.
+    start: &'a str,
+    priority: i64,
+    /// In microseconds since 1970.
+    due: u64,
+    pub(super) tries: u32,
+    consumer: &'a str,
+    /// The end of the first line, and the item's bytes.
+    rest: &'a [u8],
+}
+
+/// The priority, the revision that created the key, and the key: the order in which items are taken.
+type Position = (i64, Revision, Bytes);
+
+/// The items of one queue.
+#[derive(Clone, Debug, Default)]
+pub(super) struct WorkIndex {
+    items: BTreeMap<Bytes, IndexedItem>,
+    /// The empty id has the items that nobody has taken.
+    by_consumer: BTreeMap<Box<str>, ItemGroup>,
+}
+
+#[derive(Clone, Debug)]
+struct IndexedItem {
+    position: Position,
+    due: u64,
+    tries: u32,
+    consumer: Box<str>,
+}
+
+/// The items that name one consumer.
+#[derive(Clone, Debug, Default)]
+struct ItemGroup {
+    /// With the time at which they are due.
+    ready: BTreeMap<Position, u64>,
+    /// The items that a search has found not to be due. They are left out of `ready`.
+    delayed: BTreeSet<(u64, Position)>,
+}
+
+impl<'a> ItemRecord<'a> {
+    /// Reads a value that is spelled exactly as clients write it.
+    #[expect(clippy::cast_sign_loss, reason = "a time before 1970 is due, as 0 is")]
+    pub(super) fn parse(value: &'a [u8]) -> Option<Self> {
+        let (line, rest) = value.split_at(value.iter().position(|byte| *byte == b'\n')?);
+        let (start, end) = std::str::from_utf8(line).ok()?.split_once(r#", "tries": "#)?;
+        let (priority, due) = start.strip_prefix(r#"{"priority": "#)?.split_once(r#", "due": "#)?;
+        let (tries, consumer) = end.strip_suffix(r#""}"#)?.split_once(r#", "consumer": ""#)?;
+        let due = (due.parse::<f64>().ok()? * 1e6).ceil() as u64;
+        Some(Self {
+            start,
+            priority: priority.parse().ok()?,
+            due,
+            tries: tries.parse().ok()?,
+            consumer,
+            rest,
+        })
+    }
+
+    /// Returns the value during the item's next try.
+    pub(super) fn taken_by(&self, consumer: &str) -> Bytes {
+        let (start, tries) = (self.start, u64::from(self.tries) + 1);
+        let line = format!(r#"{start}, "tries": {tries}, "consumer": "{consumer}"}}"#);
+        [line.as_bytes(), self.rest].concat().into()
+    }
+
+    /// Returns the value during a try by a consumer without an id, which has the item until it is due again.
+    pub(super) fn taken_until(&self, due: u64) -> Bytes {
+        let (priority, seconds, fraction) = (self.priority, due / 1_000_000, due % 1_000_000);
+        let start = format!(r#"{{"priority": {priority}, "due": {seconds}.{fraction:06}"#);
+        ItemRecord { start: &start, ..*self }.taken_by("")
+    }
+}
+
+impl WorkIndex {
+    pub(super) fn is_empty(&self) -> bool {
+        self.items.is_empty()
+    }
+
+    /// Takes note of the present state of an item's key.
+    pub(super) fn update(&mut self, slot: &KeyHistory) {
+        let key = self.remove(&slot.key);
+        if slot.latest.is_deletion() {
+            return;
+        }
+        let key = key.unwrap_or_else(|| Bytes::copy_from_slice(&slot.key));
+        // The position of a value that cannot be read is unknown. It comes first, so that no item overtakes it.
+        let (priority, due, tries, consumer) = ItemRecord::parse(slot.latest.value())
+            .map_or((i64::MIN, 0, 0, ""), |record| {
+                (record.priority, record.due, record.tries, record.consumer)
+            });
+        let position = (priority, slot.latest.origin().create_revision, key.clone());
+        self.by_consumer.entry(consumer.into()).or_default().ready.insert(position.clone(), due);
+        self.items.insert(key, IndexedItem { position, due, tries, consumer: consumer.into() });
+    }
+
+    /// Returns the key of the first item that is due at `now`, and that no living consumer has taken. Passes over the
+    /// items of dead consumers whose next try would have the number `passed_try`.
+    pub(super) fn first_free(
+        &mut self,
+        now: u64,
+        passed_try: Option<u64>,
+        is_alive: impl Fn(&str) -> bool,
+    ) -> Option<Bytes> {
+        let items = &self.items;
+        let free = self.by_consumer.iter_mut().filter(|(id, _)| id.is_empty() || !is_alive(id));
+        let firsts = free.filter_map(|(id, group)| {
+            group.advance_to(now);
+            let is_passed =
+                |key: &Bytes| !id.is_empty() && Some(u64::from(items[key].tries) + 1) == passed_try;
+            let first = group.ready.iter().find(|(position, due)| **due <= now && !is_passed(&position.2));
+            first.map(|(position, _)| position.clone())
+        });
+        firsts.min().map(|(_, _, key)| key)
+    }
+
+    /// Returns when the next free item is due. Call it only after `first_free` has found none at the same time.
+    pub(super) fn next_due(&self, now: u64, is_alive: impl Fn(&str) -> bool) -> Option<u64> {
+        let free = self.by_consumer.iter().filter(|(id, _)| id.is_empty() || !is_alive(id));
+        free.flat_map(|(_, group)| group.ready.values().chain(group.delayed.first().map(|(due, _)| due)))
+            .copied()
+            .filter(|due| *due > now)
+            .min()
+    }
+
+    /// Returns the keys and the tries of a consumer's items, in an order that depends on earlier searches.
+    pub(super) fn held_by(&self, consumer: &str) -> impl Iterator<Item = (&Bytes, u64)> {
+        let group = self.by_consumer.get(consumer).filter(|_| !consumer.is_empty());
+        group
+            .into_iter()
+            .flat_map(|group| group.ready.keys().chain(group.delayed.iter().map(|(_, position)| position)))
+            .map(|(_, _, key)| (key, u64::from(self.items[key].tries)))
+    }
+
+    /// Returns whether a free item was left by a dead consumer, and has one of `tries` left.
+    pub(super) fn is_suspect(&self, key: &[u8], tries: u64) -> bool {
+        self.items
+            .get(key)
+            .is_some_and(|item| !item.consumer.is_empty() && u64::from(item.tries) + 1 == tries)
+    }
+
+    /// Forgets an item, and returns its key if it was known.
+    fn remove(&mut self, key: &[u8]) -> Option<Bytes> {
+        let (key, item) = self.items.remove_entry(key)?;
+        if let Some(group) = self.by_consumer.get_mut(&item.consumer) {
+            group.ready.remove(&item.position);
+            group.delayed.remove(&(item.due, item.position));
+            if group.ready.is_empty() && group.delayed.is_empty() {
+                self.by_consumer.remove(&item.consumer);
+            }
+        }
+        Some(key)
+    }
+}
+
+impl ItemGroup {
+    /// Makes the items ready that are due, and sets aside those at the front that are not.
+    fn advance_to(&mut self, now: u64) {
+        while self.delayed.first().is_some_and(|(due, _)| *due <= now) {
+            self.ready.extend(self.delayed.pop_first().map(|(due, position)| (position, due)));
+        }
+        // Also an item that was due for an earlier search, because the clocks of consumers differ.
+        while let Some(first) = self.ready.first_entry().filter(|first| *first.get() > now) {
+            let (position, due) = first.remove_entry();
+            self.delayed.insert((due, position));
+        }
+    }
+}
+
+/// Returns the prefix of the live keys of the queue of which this key would be an item.
+pub(super) fn queue_of(key: &[u8]) -> Option<&[u8]> {
+    key[..=key.iter().rposition(|byte| *byte == b'/')?].strip_suffix(ITEMS)
+}

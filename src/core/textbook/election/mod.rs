@@ -1,0 +1,358 @@
+//! Leader election by weight, with terms: the heaviest member leads.
+//!
+//! ```text
+//!   nobody leads, or a lighter one     Campaign term, weight ──►   others   one vote a term, for nobody lighter than oneself
+//!   a majority has voted for it        Lead term, weight     ──►   others   until they hear nothing more of it
+//! ```
+//!
+//! As in the bully algorithm (Garcia-Molina, 1982), the heaviest member that runs takes over. As in Raft, a candidate
+//! needs the votes of a majority, and no member votes twice in a term. So no term ever has two leaders, even if
+//! messages are lost or late. A leader that is cut off may believe that it still leads while a later term has another
+//! leader, so receivers of its orders must compare terms.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use coterie_macros::Wire;
+
+use crate::base::id::{NodeId, RequestId};
+use crate::base::protocol::{Outbox, Promises, Protocol, planted};
+use crate::base::quorum::majority;
+use crate::base::random::Random;
+use crate::base::time::Instant;
+
+/// The number of an election.
+pub type ElectionTerm = u64;
+
+/// The messages between members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum ElectionMessage {
+    /// Asks for a vote.
+    #[tag(1)]
+    Campaign {
+        /// The candidate's term.
+        term: ElectionTerm,
+        /// The weight of the candidate.
+        weight: u64,
+    },
+    /// Grants or refuses a vote. A refusal also tells an old leader about a later term.
+    #[tag(2)]
+    Vote {
+        /// The term of the vote. For a refusal, the sender's term, which may be later.
+        term: ElectionTerm,
+        /// Whether the vote is granted.
+        granted: bool,
+    },
+    /// Announces the leader of a term.
+    #[tag(3)]
+    Lead {
+        /// The leader's term.
+        term: ElectionTerm,
+        /// The weight of the leader.
+        weight: u64,
+    },
+}
+
+/// The record in the write-ahead log: a vote.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
+pub struct ElectionVote {
+    /// The term of the election.
+    pub term: ElectionTerm,
+    /// The member that got the vote.
+    pub candidate: NodeId,
+}
+
+/// The timers of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum ElectionTimer {
+    /// Starts a campaign, because no acceptable leader was heard from.
+    Election,
+    /// Repeats the leader's announcement.
+    Lead,
+}
+
+/// The events for the application.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ElectionEvent {
+    /// A member leads in this term.
+    Elected {
+        /// The term.
+        term: ElectionTerm,
+        /// The member that leads it.
+        leader: NodeId,
+    },
+}
+
+/// The requests that a member takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ElectionRequest {
+    /// Sets the member's weight.
+    Weigh(u64),
+}
+
+/// Why a request failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum ElectionError {
+    /// The node is not a member, and only members can be elected.
+    #[error("this node is not a member")]
+    NotAMember,
+}
+
+/// Bugs that tests can plant (never in a wheel).
+#[cfg(feature = "mutants")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ElectionMutant {
+    /// A member votes forevery candidate that asks.
+    VotesTwice,
+    /// A vote is sent before it is on the disk.
+    VotesBeforeItsRecord,
+    /// Half of the members count as a majority.
+    HalfIsEnough,
+    /// Heavier members do not replace a lighter leader.
+    LighterLeaderStays,
+}
+
+/// A member of a cluster that is led by the heaviest reachable member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Election {
+    id: NodeId,
+    members: Vec<NodeId>,
+    weight: u64,
+    random: Random,
+    term: ElectionTerm,
+    /// The latest vote.
+    vote: ElectionVote,
+    votes: BTreeSet<NodeId>,
+    leader: Option<NodeId>,
+    is_waiting: bool,
+    #[cfg(feature = "mutants")]
+    mutant: Option<ElectionMutant>,
+}
+
+/// The time between two announcements of a leader.
+const LEAD_EVERY: Duration = Duration::from_millis(50);
+/// The shortest time without an acceptable leader after which a member campaigns. The time is random, up to twice as
+/// long.
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(200);
+/// A term that no correct member reaches. Messages with higher terms are ignored.
+const TERM_MAX: ElectionTerm = 1 << 62;
+
+impl Election {
+    /// Creates a member that has not started. All members get the same list.
+    pub fn new(id: NodeId, members: impl IntoIterator<Item = NodeId>, weight: u64) -> Self {
+        Self {
+            id,
+            members: members.into_iter().collect(),
+            weight,
+            random: Random::new(0),
+            term: 0,
+            vote: ElectionVote::default(),
+            votes: BTreeSet::new(),
+            leader: None,
+            is_waiting: false,
+            #[cfg(feature = "mutants")]
+            mutant: None,
+        }
+    }
+
+    /// A member with a planted bug.
+    #[cfg(feature = "mutants")]
+    #[must_use]
+    pub fn with(self, mutant: ElectionMutant) -> Self {
+        Self { mutant: Some(mutant), ..self }
+    }
+
+    /// Returns the leader of the latest term that this member knows of, if it knows the leader.
+    pub const fn leader(&self) -> Option<NodeId> {
+        self.leader
+    }
+
+    /// Returns the latest term that this member knows of.
+    pub const fn term(&self) -> ElectionTerm {
+        self.term
+    }
+
+    /// Returns the member's weight.
+    pub const fn weight(&self) -> u64 {
+        self.weight
+    }
+
+    fn peers(&self) -> impl Iterator<Item = NodeId> + use<> {
+        let id = self.id;
+        self.members.clone().into_iter().filter(move |member| *member != id)
+    }
+
+    fn wait(&mut self, now: Instant, at_least: Duration, out: &mut Outbox<Self>) {
+        let drawn = Duration::from_nanos(self.random.below(at_least.as_nanos() as u64));
+        self.is_waiting = true;
+        out.set(ElectionTimer::Election, now + at_least + drawn);
+    }
+
+    /// Enters a later term, and forgets the leader and the votes of the term before.
+    fn follow(&mut self, now: Instant, term: ElectionTerm, out: &mut Outbox<Self>) {
+        if term <= self.term {
+            return;
+        }
+        if self.leader == Some(self.id) {
+            // A leader has no election timer, and needs one in case the later term finds no leader.
+            out.cancel(ElectionTimer::Lead);
+            self.wait(now, ELECTION_TIMEOUT, out);
+        }
+        // The term needs no record: only a vote must not be forgotten, and its record names its term.
+        self.term = term;
+        self.leader = None;
+        self.votes.clear();
+    }
+
+    fn campaign(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        let term = self.term + 1;
+        self.follow(now, term, out);
+        // First the candidate's own vote: the promises below leave only once its record is durable.
+        self.give_vote(self.id, out);
+        for peer in self.peers() {
+            out.send_after_sync(peer, ElectionMessage::Campaign { term, weight: self.weight });
+        }
+        self.wait(now, ELECTION_TIMEOUT, out);
+    }
+
+    fn give_vote(&mut self, candidate: NodeId, out: &mut Outbox<Self>) {
+        let vote = ElectionVote { term: self.term, candidate };
+        if self.vote != vote {
+            self.vote = vote;
+            out.persist(vote);
+        }
+        let message = ElectionMessage::Vote { term: self.term, granted: true };
+        if planted!(self, ElectionMutant::VotesBeforeItsRecord) && candidate != self.id {
+            out.send(candidate, message);
+        } else {
+            // A vote that a crash could erase could be given again, to a second candidate of the same term.
+            out.send_after_sync(candidate, message);
+        }
+    }
+
+    fn may_vote(&self, candidate: NodeId) -> bool {
+        self.vote.term < self.term
+            || self.vote.candidate == candidate
+            || planted!(self, ElectionMutant::VotesTwice)
+    }
+
+    fn lead(&self, now: Instant, out: &mut Outbox<Self>) {
+        for peer in self.peers() {
+            out.send(peer, ElectionMessage::Lead { term: self.term, weight: self.weight });
+        }
+        out.set(ElectionTimer::Lead, now + LEAD_EVERY);
+    }
+
+    fn name(&mut self, leader: NodeId, out: &mut Outbox<Self>) {
+        if self.leader != Some(leader) {
+            self.leader = Some(leader);
+            out.notify(ElectionEvent::Elected { term: self.term, leader });
+        }
+    }
+}
+
+impl Protocol for Election {
+    type Message = ElectionMessage;
+    type Record = ElectionVote;
+    type Timer = ElectionTimer;
+    type Event = ElectionEvent;
+    type Request = ElectionRequest;
+    type Answer = ();
+    type Error = ElectionError;
+
+    fn start(&mut self, now: Instant, random: Random, records: Vec<ElectionVote>, out: &mut Outbox<Self>) {
+        self.random = random;
+        if let Some(vote) = records.last() {
+            self.vote = *vote;
+            self.term = vote.term;
+        }
+        if self.members.contains(&self.id) {
+            self.wait(now, ELECTION_TIMEOUT, out);
+        }
+    }
+
+    fn receive(&mut self, now: Instant, from: NodeId, message: ElectionMessage, out: &mut Outbox<Self>) {
+        let (ElectionMessage::Campaign { term, .. }
+        | ElectionMessage::Vote { term, .. }
+        | ElectionMessage::Lead { term, .. }) = message;
+        let is_known = self.members.contains(&from) && self.members.contains(&self.id);
+        if !is_known || term >= TERM_MAX {
+            return;
+        }
+        self.follow(now, term, out);
+        match message {
+            ElectionMessage::Campaign { weight, .. } => {
+                // The id decides between equal weights, so that exactly one member is the heaviest.
+                let is_lighter = (weight, from) < (self.weight, self.id);
+                if term == self.term && !is_lighter && self.may_vote(from) {
+                    self.give_vote(from, out);
+                    self.wait(now, ELECTION_TIMEOUT, out);
+                } else {
+                    out.send(from, ElectionMessage::Vote { term: self.term, granted: false });
+                    // This member is heavier than the candidate, so it campaigns soon instead.
+                    if is_lighter && self.is_waiting {
+                        self.wait(now, LEAD_EVERY, out);
+                    }
+                }
+            }
+            ElectionMessage::Vote { granted: true, .. }
+                if term == self.term && self.vote.candidate == self.id =>
+            {
+                self.votes.insert(from);
+                let all = self.members.len();
+                let enough =
+                    if planted!(self, ElectionMutant::HalfIsEnough) { all / 2 } else { majority(all) };
+                // Votes beyond the majority find the leader named, and start nothing again.
+                if self.votes.len() >= enough && self.leader.is_none() {
+                    self.is_waiting = false;
+                    out.cancel(ElectionTimer::Election);
+                    self.name(self.id, out);
+                    self.lead(now, out);
+                }
+            }
+            ElectionMessage::Vote { .. } => {}
+            ElectionMessage::Lead { .. } if term < self.term => {
+                // The sender was replaced without noticing. The later term makes it step down.
+                out.send(from, ElectionMessage::Vote { term: self.term, granted: false });
+            }
+            ElectionMessage::Lead { weight, .. } => {
+                if from == self.id || self.leader == Some(self.id) {
+                    return;
+                }
+                self.name(from, out);
+                // A member that is heavier than the leader does not restart its timer, so that it campaigns.
+                if (weight, from) > (self.weight, self.id)
+                    || planted!(self, ElectionMutant::LighterLeaderStays)
+                {
+                    self.wait(now, ELECTION_TIMEOUT, out);
+                }
+            }
+        }
+    }
+
+    fn expire(&mut self, now: Instant, timer: ElectionTimer, out: &mut Outbox<Self>) {
+        match timer {
+            ElectionTimer::Election if std::mem::take(&mut self.is_waiting) => self.campaign(now, out),
+            ElectionTimer::Lead if self.leader == Some(self.id) => self.lead(now, out),
+            _ => {}
+        }
+    }
+
+    fn request(&mut self, _now: Instant, id: RequestId, request: ElectionRequest, out: &mut Outbox<Self>) {
+        let ElectionRequest::Weigh(weight) = request;
+        if self.members.contains(&self.id) {
+            self.weight = weight;
+            out.answer(id, Ok(()));
+        } else {
+            out.answer(id, Err(ElectionError::NotAMember));
+        }
+    }
+}
+
+impl Promises for Election {
+    type Promised = ElectionVote;
+
+    fn promised(&self) -> ElectionVote {
+        self.vote
+    }
+}

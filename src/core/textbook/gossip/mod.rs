@@ -1,0 +1,274 @@
+//! A value that spreads until all members have it: anti-entropy by push and pull (Demers and others, "Epidemic
+//! algorithms for replicated database maintenance", PODC 1987).
+//!
+//! ```text
+//!   one member, each round     Offer version ──►   any other    newer there: Value back · older there: Offer back
+//! ```
+//!
+//! Each write has a version: a logical clock that is ahead of all that the writer has seen (Lamport, 1978), then the
+//! writer's id. The greatest version wins, so members that have exchanged their values agree, even if messages were
+//! lost, duplicated or late. Of concurrent writes, one wins everywhere and the others are lost, since no majority is
+//! asked.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_macros::Wire;
+
+use crate::base::id::{NodeId, RequestId};
+use crate::base::protocol::{Outbox, Promises, Protocol, planted};
+use crate::base::random::Random;
+use crate::base::time::Instant;
+
+/// The version of a write. No two writes share a version.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Wire)]
+pub struct GossipVersion {
+    /// The logical clock, greater than all that the writer had seen.
+    pub clock: u64,
+    /// The member that made the write.
+    pub writer: NodeId,
+}
+
+/// A value and its version.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Wire)]
+pub struct Versioned {
+    /// The version of the write.
+    pub version: GossipVersion,
+    /// The value that was written.
+    pub value: Bytes,
+}
+
+/// The messages between members.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum GossipMessage {
+    /// Offers the sender's value, by its version.
+    #[tag(1)]
+    Offer(GossipVersion),
+    /// Sends a value, which the receiver takes if it is newer than its own.
+    #[tag(2)]
+    Value(Versioned),
+}
+
+/// The only timer of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum GossipTimer {
+    /// Starts an exchange with a random member.
+    Round,
+}
+
+/// The events for the application.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum GossipEvent {
+    /// The member has a new value.
+    Changed {
+        /// The value that the member has now.
+        to: Versioned,
+        /// The member from which it came.
+        by: NodeId,
+    },
+}
+
+/// The requests that a member takes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum GossipRequest {
+    /// Writes a value in place of the current one. The answer comes when the value is on this member's disk.
+    Write(Bytes),
+}
+
+/// Why a request failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum GossipError {
+    /// The node is not a member, and only members can write.
+    #[error("this node is not a member")]
+    NotAMember,
+}
+
+/// Bugs that tests can plant (never in a wheel).
+#[cfg(feature = "mutants")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum GossipMutant {
+    /// Of two values with the same clock, each member keeps its own.
+    KeepsItsOwnOfTwo,
+    /// A writer's clock ignores the versions of other writers.
+    CountsItsOwnWrites,
+    /// A value is sent before it is on the writer's disk, so the version may be used again after a crash.
+    SpreadsBeforeItsRecord,
+    /// A member that offers an older version does not get the newer value.
+    KeepsWhatIsNewer,
+}
+
+/// A member that spreads its value, one exchange at a time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Gossip {
+    id: NodeId,
+    members: Vec<NodeId>,
+    random: Random,
+    current: Versioned,
+    /// Writes that are not on the disk yet, with the requests to answer.
+    waiting: Vec<(GossipVersion, RequestId)>,
+    is_set: bool,
+    #[cfg(feature = "mutants")]
+    mutant: Option<GossipMutant>,
+}
+
+/// The mean time between two exchanges that a member starts.
+pub const ROUND: Duration = Duration::from_millis(100);
+/// A clock that no correct member reaches. Higher clocks are ignored.
+const CLOCK_MAX: u64 = 1 << 62;
+
+impl Gossip {
+    /// Creates a member that has not started. All members get the same list.
+    pub fn new(id: NodeId, members: impl IntoIterator<Item = NodeId>) -> Self {
+        Self {
+            id,
+            members: members.into_iter().collect(),
+            random: Random::new(0),
+            current: Versioned::default(),
+            waiting: Vec::new(),
+            is_set: false,
+            #[cfg(feature = "mutants")]
+            mutant: None,
+        }
+    }
+
+    /// Returns the member with a planted bug.
+    #[cfg(feature = "mutants")]
+    #[must_use]
+    pub fn with(self, mutant: GossipMutant) -> Self {
+        Self { mutant: Some(mutant), ..self }
+    }
+
+    /// Adds a member. The lists of the members may differ: a value reaches every member that its holders exchange
+    /// with.
+    pub fn meet(&mut self, member: NodeId) {
+        if !self.members.contains(&member) {
+            self.members.push(member);
+        }
+    }
+
+    /// Returns the current value of this member.
+    pub const fn current(&self) -> &Versioned {
+        &self.current
+    }
+
+    fn alarm(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        // The time is random, so that members that start together do not all speak together.
+        let drawn = Duration::from_nanos(self.random.below(ROUND.as_nanos() as u64 / 2));
+        self.is_set = true;
+        out.set(GossipTimer::Round, now + ROUND * 3 / 4 + drawn);
+    }
+
+    fn is_newer(&self, version: GossipVersion) -> bool {
+        if planted!(self, GossipMutant::KeepsItsOwnOfTwo) {
+            version.clock > self.current.version.clock
+        } else {
+            version > self.current.version
+        }
+    }
+
+    /// Sends the current value once it is on the disk here, so that its version is never used again.
+    fn tell(&self, to: NodeId, out: &mut Outbox<Self>) {
+        let message = GossipMessage::Value(self.current.clone());
+        if planted!(self, GossipMutant::SpreadsBeforeItsRecord) {
+            out.send(to, message);
+        } else {
+            out.send_after_sync(to, message);
+        }
+    }
+}
+
+impl Protocol for Gossip {
+    type Message = GossipMessage;
+    type Record = Versioned;
+    type Timer = GossipTimer;
+    type Event = GossipEvent;
+    type Request = GossipRequest;
+    type Answer = GossipVersion;
+    type Error = GossipError;
+
+    fn start(&mut self, now: Instant, random: Random, records: Vec<Versioned>, out: &mut Outbox<Self>) {
+        self.random = random;
+        if let Some(last) = records.into_iter().max_by_key(|record| record.version) {
+            self.current = last;
+        }
+        if self.members.len() > 1 && self.members.contains(&self.id) {
+            self.alarm(now, out);
+        }
+    }
+
+    fn receive(&mut self, _now: Instant, from: NodeId, message: GossipMessage, out: &mut Outbox<Self>) {
+        if !self.members.contains(&from) {
+            return;
+        }
+        match message {
+            GossipMessage::Offer(version) if self.is_newer(version) => {
+                // The pull: the sender sees that this version is older, and answers with its value.
+                out.send(from, GossipMessage::Offer(self.current.version));
+            }
+            GossipMessage::Offer(version) if version < self.current.version => {
+                if !planted!(self, GossipMutant::KeepsWhatIsNewer) {
+                    self.tell(from, out);
+                }
+            }
+            GossipMessage::Offer(_) => {}
+            GossipMessage::Value(value) if from == self.id => {
+                // A write of this member is on the disk now.
+                if value.version == self.current.version {
+                    out.notify(GossipEvent::Changed { to: value.clone(), by: from });
+                }
+                // The write-ahead log keeps its order, so all earlier writes are durable, too.
+                self.waiting.retain(|(version, id)| {
+                    let is_done = *version <= value.version;
+                    if is_done {
+                        out.answer(*id, Ok(*version));
+                    }
+                    !is_done
+                });
+            }
+            GossipMessage::Value(value) => {
+                if self.is_newer(value.version) && value.version.clock < CLOCK_MAX {
+                    self.current = value.clone();
+                    out.persist(value.clone());
+                    out.notify(GossipEvent::Changed { to: value, by: from });
+                }
+            }
+        }
+    }
+
+    fn expire(&mut self, now: Instant, _timer: GossipTimer, out: &mut Outbox<Self>) {
+        if !std::mem::take(&mut self.is_set) {
+            return;
+        }
+        let peers: Vec<NodeId> = self.members.iter().copied().filter(|member| *member != self.id).collect();
+        let peer = peers[self.random.below(peers.len() as u64) as usize];
+        out.send(peer, GossipMessage::Offer(self.current.version));
+        self.alarm(now, out);
+    }
+
+    fn request(&mut self, _now: Instant, id: RequestId, request: GossipRequest, out: &mut Outbox<Self>) {
+        let GossipRequest::Write(value) = request;
+        if !self.members.contains(&self.id) {
+            out.answer(id, Err(GossipError::NotAMember));
+            return;
+        }
+        let seen = self.current.version;
+        let is_own = seen.writer == self.id;
+        let clock = if planted!(self, GossipMutant::CountsItsOwnWrites) && !is_own { 0 } else { seen.clock };
+        // Ahead of every version seen here, so the write wins over all that its writer may have read.
+        let version = GossipVersion { clock: clock + 1, writer: self.id };
+        let written = Versioned { version, value };
+        self.current = written.clone();
+        out.persist(written.clone());
+        self.waiting.push((version, id));
+        // This message comes back once the record is durable, and then the request is answered.
+        out.send_after_sync(self.id, GossipMessage::Value(written));
+    }
+}
+
+impl Promises for Gossip {
+    type Promised = GossipVersion;
+
+    fn promised(&self) -> GossipVersion {
+        self.current.version
+    }
+}

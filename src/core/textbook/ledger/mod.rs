@@ -1,0 +1,627 @@
+//! A ledger among members of whom fewer than a third may lie: Simplex (Chan and Pass, "Simplex Consensus", 2023).
+//!
+//! ```text
+//!   leader of the height   Propose block ──►  members
+//!   each member            Vote notarize ──►  members    two thirds: the block is notarized, the next height begins
+//!                          Vote finalize ──►  members    two thirds: the block and all before it are final
+//!   after a timeout       Vote skip     ──►  members    two thirds: the next height begins without a block
+//! ```
+//!
+//! An honest member notarizes one block a height, and never votes both to skip a height and to finalize its block.
+//! Any two quorums share an honest member. So a height has at most one notarized block, and once that is final, the
+//! height cannot be skipped: every later block builds on it.
+//!
+//! **Deviations from the paper.** Messages may be lost and members may crash, so a member stores its votes before it
+//! sends them, and asks the others in turn for what it lacks. A leader sends the certificates on which its block builds
+//! together with the block. Members vote only while there are entries that are not final.
+
+mod block;
+mod liar;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+#[cfg(feature = "mutants")]
+pub use block::LedgerMutant;
+pub use block::{
+    BallotKind, BlockHeader, BlockId, CertifiedHeight, LedgerBallot, LedgerBlock, LedgerCertificate,
+    LedgerEntry, LedgerHash, LedgerKeys, LedgerProof, SignatureScheme, leaf, merkle_path, merkle_root,
+};
+use bytes::Bytes;
+use coterie_macros::Wire;
+pub use liar::{LedgerLiar, LedgerMember};
+
+use crate::base::id::{NodeId, RequestId};
+use crate::base::protocol::{Outbox, Promises, Protocol, planted};
+use crate::base::random::Random;
+use crate::base::time::Instant;
+
+/// The messages between members.
+#[derive(Clone, PartialEq, Eq, Hash, Wire)]
+pub enum LedgerMessage {
+    /// Asks the members to write these entries.
+    #[tag(1)]
+    Entries(Vec<LedgerEntry>),
+    /// The block of the height's leader.
+    #[tag(2)]
+    Propose {
+        /// The block.
+        block: LedgerBlock,
+        /// The leader's own vote to notarize it.
+        signature: Bytes,
+        /// The certificates from the parent's height on.
+        proof: Vec<CertifiedHeight>,
+    },
+    /// A vote of the sender, with its signature.
+    #[tag(3)]
+    Vote(LedgerBallot, Bytes),
+    /// Asks foreverything from a height on.
+    #[tag(4)]
+    Ask {
+        /// The first height of which the sender lacks something.
+        from: u64,
+        /// The height of the sender's last final block.
+        last: u64,
+    },
+    /// Part of the answer.
+    #[tag(5)]
+    Certified(CertifiedHeight),
+}
+
+// Traces and diagrams call a vote by its kind, and show no signatures.
+impl fmt::Debug for LedgerMessage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Entries(entries) => f.debug_tuple("Entries").field(entries).finish(),
+            Self::Propose { block, .. } => f.debug_tuple("Propose").field(block).finish(),
+            Self::Vote(ballot, _) => ballot.fmt(f),
+            Self::Ask { from, last } => write!(f, "Ask {{ from: {from}, last: {last} }}"),
+            Self::Certified(it) => f.debug_tuple("Certified").field(&it.certificate.ballot).finish(),
+        }
+    }
+}
+
+/// The records in the write-ahead log.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum LedgerRecord {
+    /// The member has voted. With a vote to notarize comes the block, so that the voters of a block have it.
+    #[tag(1)]
+    Voted(LedgerBallot, Option<LedgerBlock>),
+    /// A quorum has voted.
+    #[tag(2)]
+    Certified(CertifiedHeight),
+}
+
+/// The timers of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum LedgerTimer {
+    /// Votes to skip the height.
+    Skip,
+    /// Asks the next member for what this one lacks.
+    Ask,
+}
+
+/// The events for the application. After a restart they begin again with the first block.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum LedgerEvent {
+    /// This block is final, as are all before it.
+    Finalized(LedgerBlock),
+}
+
+/// The requests that a member takes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum LedgerRequest {
+    /// Writes an entry, unless it is there already. The answer is the height of its block, once that is final.
+    Append(LedgerEntry),
+}
+
+/// Why a request failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum LedgerError {
+    /// The node is not a member, and only members vote.
+    #[error("this node is not a member")]
+    NotAMember,
+}
+
+/// The time without a certificate after which a member votes to skip the height. The paper needs three times the
+/// longest time that a message takes.
+const SKIP_TIMEOUT: Duration = Duration::from_millis(300);
+/// The time between two questions to other members.
+const ASK_EVERY: Duration = Duration::from_millis(50);
+/// Votes and blocks for heights further ahead than this are ignored, so that a liar cannot fill the memory. A member
+/// that is so late catches up by certificates.
+const HEIGHTS_AHEAD: u64 = 16;
+/// The most certificates in the answer to one question.
+const ANSWER_MAX: usize = 64;
+/// The most entries in a block, and the most that wait at a member because others told it of them.
+const ENTRIES_MAX: usize = 100;
+const WAITING_MAX: usize = 10_000;
+
+/// An honest member.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Ledger {
+    id: NodeId,
+    secret: Bytes,
+    keys: LedgerKeys,
+    /// The greatest number of entries in this member's own blocks.
+    entries_max: usize,
+    /// The height on which this member votes. All lower ones are certified.
+    height: u64,
+    certified: BTreeMap<(u64, BallotKind), CertifiedHeight>,
+    /// The blocks that the leaders of this height and later ones have proposed.
+    proposals: BTreeMap<u64, LedgerBlock>,
+    /// The first vote of each member for each height and kind: the hash of the block, and the signature.
+    votes: BTreeMap<(u64, BallotKind, NodeId), (Bytes, Bytes)>,
+    /// This member's own votes.
+    given: BTreeMap<(u64, BallotKind), LedgerBallot>,
+    /// The names of the final blocks.
+    chain: Vec<BlockId>,
+    /// The entries of the final blocks, each with its height.
+    written: BTreeMap<LedgerEntry, u64>,
+    /// The entries that are not final.
+    pending: BTreeSet<LedgerEntry>,
+    asked: BTreeMap<LedgerEntry, Vec<RequestId>>,
+    is_timing: bool,
+    questions: usize,
+}
+
+impl Ledger {
+    /// Creates a member that has not started. All members get the same keys.
+    pub fn new(id: NodeId, secret: Bytes, keys: LedgerKeys) -> Self {
+        Self {
+            id,
+            secret,
+            keys,
+            entries_max: ENTRIES_MAX,
+            height: 1,
+            certified: BTreeMap::new(),
+            proposals: BTreeMap::new(),
+            votes: BTreeMap::new(),
+            given: BTreeMap::new(),
+            chain: Vec::new(),
+            written: BTreeMap::new(),
+            pending: BTreeSet::new(),
+            asked: BTreeMap::new(),
+            is_timing: false,
+            questions: 0,
+        }
+    }
+
+    /// Returns the final blocks, in order, each with the certificate that notarized it.
+    pub fn blocks(&self) -> impl Iterator<Item = (&LedgerBlock, &LedgerCertificate)> {
+        self.chain.iter().filter_map(|id| {
+            let notarized = self.certified.get(&(id.height, BallotKind::Notarize))?;
+            Some((notarized.block.as_ref()?, &notarized.certificate))
+        })
+    }
+
+    /// Returns the certificate that finalized the last block.
+    pub fn last_certificate(&self) -> Option<&LedgerCertificate> {
+        self.chain.last().and_then(|last| self.finalization(last.height))
+    }
+
+    /// Returns a proof that an entry is in a final block.
+    pub fn proof(&self, entry: &LedgerEntry) -> Option<LedgerProof> {
+        let height = *self.written.get(entry)?;
+        let block = self.block(self.chain.iter().find(|id| id.height == height)?)?;
+        let hash = self.keys.scheme.hash;
+        let at = block.entries.iter().position(|other| other == entry)?;
+        // Not every final block has a certificate of its own, but one of its successors has.
+        let certificate = self.chain.iter().find_map(|id| {
+            (id.height >= height)
+                .then(|| self.finalization(id.height).filter(|it| it.ballot.block == id.hash))?
+        })?;
+        let between =
+            self.chain.iter().filter(|id| (height..=certificate.ballot.height).contains(&id.height));
+        Some(LedgerProof {
+            entry: entry.clone(),
+            path: merkle_path(hash, &block.leaves(hash), at),
+            headers: between.filter_map(|id| Some(self.block(id)?.header(hash))).collect(),
+            certificate: certificate.clone(),
+        })
+    }
+
+    fn is_member(&self, id: NodeId) -> bool {
+        self.keys.members.contains_key(&id)
+    }
+
+    fn peers(&self) -> Vec<NodeId> {
+        self.keys.members.keys().copied().filter(|member| *member != self.id).collect()
+    }
+
+    /// Returns the last final block, or where the chain begins.
+    pub fn last(&self) -> BlockId {
+        self.chain.last().cloned().unwrap_or_else(|| self.keys.genesis())
+    }
+
+    fn finalization(&self, height: u64) -> Option<&LedgerCertificate> {
+        self.certified.get(&(height, BallotKind::Finalize)).map(|it| &it.certificate)
+    }
+
+    /// Returns the certified vote that ends a height: the one that notarizes its block, or else the one that skips it.
+    fn ending(&self, height: u64) -> Option<&LedgerBallot> {
+        let mut certified =
+            self.certified.range((height, BallotKind::Notarize)..(height, BallotKind::Finalize));
+        certified.next().map(|(_, it)| &it.certificate.ballot)
+    }
+
+    /// Returns a notarized block.
+    fn block(&self, id: &BlockId) -> Option<&LedgerBlock> {
+        let notarized = self.certified.get(&(id.height, BallotKind::Notarize))?;
+        notarized.block.as_ref().filter(|_| notarized.certificate.ballot.block == id.hash)
+    }
+
+    /// Returns the blocks from `id` back to the last final one, without that, or the height of one that is missing.
+    fn branch(&self, id: &BlockId) -> Result<Vec<&LedgerBlock>, u64> {
+        let last = self.last();
+        let (mut branch, mut id) = (Vec::new(), id);
+        while id.height > last.height {
+            let block = self.block(id).ok_or(id.height)?;
+            branch.push(block);
+            id = &block.parent;
+        }
+        if *id == last { Ok(branch) } else { Err(id.height) }
+    }
+
+    /// Returns the first height of which this member lacks a certificate, or the block on which another one builds.
+    fn first_missing(&self) -> u64 {
+        let last = self.last().height;
+        let later = self.certified.range((last + 1, BallotKind::Notarize)..);
+        let parents = later.filter_map(|(_, it)| Some(&it.block.as_ref()?.parent));
+        let missing = parents.filter(|id| id.height > last && self.block(id).is_none()).map(|id| id.height);
+        missing.chain([self.height]).min().unwrap_or(self.height)
+    }
+
+    /// Returns the notarized block on which the next one builds. Every height in between is skipped.
+    fn tip(&self) -> BlockId {
+        let before = self.certified.range(..(self.height, BallotKind::Notarize));
+        let notarized = before.rev().find(|((_, kind), _)| *kind == BallotKind::Notarize);
+        notarized.map_or_else(|| self.keys.genesis(), |(_, it)| it.certificate.ballot.block_id())
+    }
+
+    /// Stores a vote of this member, and sends it once it is durable.
+    fn vote(&mut self, ballot: &LedgerBallot, out: &mut Outbox<Self>) {
+        let signature = self.give(ballot, out);
+        for member in self.keys.members.keys() {
+            out.send_after_sync(*member, LedgerMessage::Vote(ballot.clone(), signature.clone()));
+        }
+    }
+
+    fn give(&mut self, ballot: &LedgerBallot, out: &mut Outbox<Self>) -> Bytes {
+        let block =
+            self.proposals.get(&ballot.height).filter(|_| ballot.kind == BallotKind::Notarize).cloned();
+        self.given.insert((ballot.height, ballot.kind), ballot.clone());
+        // A member that forgot a vote in a crash could contradict it, and would then count among the liars.
+        out.persist(LedgerRecord::Voted(ballot.clone(), block));
+        self.keys.sign(&self.secret, ballot)
+    }
+
+    /// Returns the message with the block that this member has proposed.
+    fn proposal(&self, block: &LedgerBlock, signature: Bytes) -> LedgerMessage {
+        let proof = self
+            .certified
+            .range((block.parent.height, BallotKind::Notarize)..(block.height, BallotKind::Notarize));
+        let proof =
+            proof.filter(|((_, kind), _)| *kind != BallotKind::Finalize).map(|(_, it)| it.clone()).collect();
+        LedgerMessage::Propose { block: block.clone(), signature, proof }
+    }
+
+    /// Stores a certificate that was not known.
+    fn certify(&mut self, certified: CertifiedHeight, out: &mut Outbox<Self>) {
+        let ballot = &certified.certificate.ballot;
+        out.persist(LedgerRecord::Certified(certified.clone()));
+        self.certified.insert((ballot.height, ballot.kind), certified);
+    }
+
+    /// Handles a certificate of another member, who may lie.
+    fn learn(&mut self, certified: CertifiedHeight, out: &mut Outbox<Self>) {
+        let ballot = &certified.certificate.ballot;
+        // The signatures cover only the block's hash, so the block itself must be checked against that.
+        let fits = match (&certified.block, ballot.kind) {
+            (Some(block), BallotKind::Notarize) => block.id(self.keys.scheme.hash) == ballot.block_id(),
+            (None, BallotKind::Skip | BallotKind::Finalize) => true,
+            _ => false,
+        };
+        let is_new = !self.certified.contains_key(&(ballot.height, ballot.kind));
+        // The signatures come last, because they cost the most to check.
+        if is_new && fits && self.keys.is_valid(&certified.certificate) {
+            self.certify(certified, out);
+        }
+    }
+
+    /// Counts a vote, and certifies what it completes.
+    fn count(&mut self, from: NodeId, ballot: LedgerBallot, signature: Bytes, out: &mut Outbox<Self>) {
+        let LedgerBallot { height, kind, block } = ballot.clone();
+        // Votes to finalize a height are sent when their senders leave it, so they arrive for earlier
+        // heights.
+        let oldest = if kind == BallotKind::Finalize { self.last().height + 1 } else { self.height };
+        if !(oldest..self.height + HEIGHTS_AHEAD).contains(&height)
+            || self.certified.contains_key(&(height, kind))
+            || !self.keys.has_signed(from, &ballot, &signature)
+        {
+            return;
+        }
+        // Only a member's first vote is kept, so a liar cannot fill the memory with votes for many blocks.
+        self.votes.entry((height, kind, from)).or_insert((block.clone(), signature));
+        let signatures: Vec<_> = self
+            .votes
+            .range((height, kind, NodeId(0))..=(height, kind, NodeId(u64::MAX)))
+            .filter(|(_, (other, _))| *other == block)
+            .map(|((.., member), (_, signature))| (*member, signature.clone()))
+            .collect();
+        let proposed = self.proposals.get(&height).filter(|_| kind == BallotKind::Notarize);
+        let proposed = proposed.filter(|it| it.id(self.keys.scheme.hash).hash == block).cloned();
+        // Without the block there is no use in its certificate. Who has both will send them.
+        if signatures.len() >= self.keys.quorum() && (kind != BallotKind::Notarize || proposed.is_some()) {
+            let certificate = LedgerCertificate { ballot, signatures };
+            self.certify(CertifiedHeight { certificate, block: proposed }, out);
+        }
+    }
+
+    /// Does everything that has become possible.
+    fn go_on(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        while let Some(ballot) = self.ending(self.height) {
+            let height = self.height;
+            // Never both: so no height can have a quorum to skip it and a quorum to finalize its block.
+            let may_finalize = !self.given.contains_key(&(height, BallotKind::Skip))
+                || planted!(self.keys, LedgerMutant::FinalizesAfterSkip);
+            if ballot.kind == BallotKind::Notarize && may_finalize {
+                self.vote(&LedgerBallot { kind: BallotKind::Finalize, ..ballot.clone() }, out);
+            }
+            self.enter(height + 1, out);
+        }
+        self.finalize(out);
+        self.propose(false, out);
+        self.notarize(out);
+        let is_waiting =
+            !self.pending.is_empty() && !self.given.contains_key(&(self.height, BallotKind::Skip));
+        // The timeout runs only while entries wait, so an idle ledger does not skip height after height.
+        if is_waiting && !self.is_timing {
+            out.set(LedgerTimer::Skip, now + SKIP_TIMEOUT);
+        } else if self.is_timing && !is_waiting {
+            out.cancel(LedgerTimer::Skip);
+        }
+        self.is_timing = is_waiting;
+    }
+
+    /// Begins to vote on a height.
+    fn enter(&mut self, height: u64, out: &mut Outbox<Self>) {
+        self.height = height;
+        self.proposals = self.proposals.split_off(&height);
+        let last = self.last().height;
+        self.votes.retain(|(of, kind, _), _| *of >= height || (*kind == BallotKind::Finalize && *of > last));
+        if std::mem::take(&mut self.is_timing) {
+            out.cancel(LedgerTimer::Skip);
+        }
+    }
+
+    /// Extends the final chain up to the highest finalized block whose predecessors are all known.
+    fn finalize(&mut self, out: &mut Outbox<Self>) {
+        let later = (self.last().height + 1, BallotKind::Notarize)..;
+        let finalized =
+            self.certified.range(later).rev().filter(|((_, kind), _)| *kind == BallotKind::Finalize);
+        let mut ids = finalized.map(|(_, it)| it.certificate.ballot.block_id());
+        let Some(branch) = ids.find_map(|id| self.branch(&id).ok()) else { return };
+        for block in branch.into_iter().rev().cloned().collect::<Vec<_>>() {
+            for entry in &block.entries {
+                self.pending.remove(entry);
+                self.written.insert(entry.clone(), block.height);
+                for id in self.asked.remove(entry).unwrap_or_default() {
+                    out.answer(id, Ok(block.height));
+                }
+            }
+            self.chain.push(block.id(self.keys.scheme.hash));
+            out.notify(LedgerEvent::Finalized(block));
+        }
+    }
+
+    /// Proposes a block, if it is this member's turn. An empty one finalizes those before it, and is proposed only if
+    /// that takes long.
+    fn propose(&mut self, is_late: bool, out: &mut Outbox<Self>) {
+        let is_turn = self.keys.leader(self.height) == Some(self.id);
+        if self.pending.is_empty() || !is_turn || self.proposals.contains_key(&self.height) {
+            return;
+        }
+        let parent = self.tip();
+        let Ok(branch) = self.branch(&parent) else { return };
+        // Entries stay pending until they are final, also those that a notarized block already holds.
+        let is_new = |entry: &&LedgerEntry| !branch.iter().any(|block| block.entries.contains(entry));
+        let mut entries = self.pending.iter().filter(is_new).cloned().peekable();
+        if entries.peek().is_none() && !is_late {
+            return;
+        }
+        let entries = entries.take(self.entries_max).collect();
+        let block = LedgerBlock { height: self.height, parent, entries };
+        self.proposals.insert(self.height, block.clone());
+        // The leader's vote is stored with its block, so it proposes no other block for this height after a
+        // crash.
+        let signature = self.give(&self.notarizes(&block), out);
+        let proposal = self.proposal(&block, signature);
+        for member in self.keys.members.keys() {
+            out.send_after_sync(*member, proposal.clone());
+        }
+    }
+
+    fn notarizes(&self, block: &LedgerBlock) -> LedgerBallot {
+        let BlockId { height, hash: block } = block.id(self.keys.scheme.hash);
+        LedgerBallot { height, kind: BallotKind::Notarize, block }
+    }
+
+    /// Votes for the leader's block, if it is valid and the first.
+    fn notarize(&mut self, out: &mut Outbox<Self>) {
+        if let Some(block) = self.proposals.get(&self.height)
+            && !self.given.contains_key(&(self.height, BallotKind::Notarize))
+            && self.may_follow(block)
+        {
+            self.vote(&self.notarizes(block), out);
+        }
+    }
+
+    /// Returns whether a block continues the chain: it builds on a notarized block, every height in between is
+    /// skipped, and no entry is there twice.
+    fn may_follow(&self, block: &LedgerBlock) -> bool {
+        let Ok(branch) = self.branch(&block.parent) else { return false };
+        let mut seen: BTreeSet<&LedgerEntry> = branch.iter().flat_map(|block| &block.entries).collect();
+        block.parent.height < block.height
+            // A final height has no certificate to skip it, so no block can bypass a final one.
+            && (block.parent.height + 1..block.height)
+                .all(|height| self.certified.contains_key(&(height, BallotKind::Skip)))
+            && block.entries.iter().all(|entry| !self.written.contains_key(entry) && seen.insert(entry))
+    }
+
+    /// Asks the next member for what this one may lack, and repeats the entries that are not final.
+    fn ask(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        let peers = self.peers();
+        self.questions += 1;
+        if let Some(peer) = peers.get(self.questions % peers.len().max(1)) {
+            out.send(*peer, LedgerMessage::Ask { from: self.first_missing(), last: self.last().height });
+            if !self.pending.is_empty() {
+                let entries = self.pending.iter().take(ENTRIES_MAX).cloned().collect();
+                out.send(*peer, LedgerMessage::Entries(entries));
+            }
+        }
+        self.propose(true, out);
+        out.set(LedgerTimer::Ask, now + ASK_EVERY);
+    }
+
+    /// Sends what a member lacks: certificates, and this member's votes for the height at which both are.
+    fn tell(&self, peer: NodeId, from: u64, last: u64, out: &mut Outbox<Self>) {
+        for (_, certified) in self.certified.range((from, BallotKind::Notarize)..).take(ANSWER_MAX) {
+            out.send(peer, LedgerMessage::Certified(certified.clone()));
+        }
+        let finalized =
+            self.chain.iter().rev().find_map(|id| self.certified.get(&(id.height, BallotKind::Finalize)));
+        if let Some(certified) =
+            finalized.filter(|it| it.certificate.ballot.height > last && it.certificate.ballot.height < from)
+        {
+            out.send(peer, LedgerMessage::Certified(certified.clone()));
+        }
+        // Single votes help only at a height that has no certificate yet.
+        if from != self.height {
+            return;
+        }
+        for ballot in self.given.range((from, BallotKind::Notarize)..).map(|(_, ballot)| ballot) {
+            let signature = self.keys.sign(&self.secret, ballot);
+            let is_own = ballot.kind == BallotKind::Notarize && self.keys.leader(from) == Some(self.id);
+            let message = match self.proposals.get(&from).filter(|_| is_own) {
+                Some(block) => self.proposal(block, signature),
+                None => LedgerMessage::Vote(ballot.clone(), signature),
+            };
+            out.send_after_sync(peer, message);
+        }
+    }
+}
+
+impl Protocol for Ledger {
+    type Message = LedgerMessage;
+    type Record = LedgerRecord;
+    type Timer = LedgerTimer;
+    type Event = LedgerEvent;
+    type Request = LedgerRequest;
+    type Answer = u64;
+    type Error = LedgerError;
+
+    fn start(&mut self, now: Instant, _random: Random, records: Vec<LedgerRecord>, out: &mut Outbox<Self>) {
+        for record in records {
+            match record {
+                LedgerRecord::Voted(ballot, block) => {
+                    self.proposals.extend(block.map(|block| (ballot.height, block)));
+                    self.given.insert((ballot.height, ballot.kind), ballot);
+                }
+                LedgerRecord::Certified(certified) => {
+                    let LedgerBallot { height, kind, .. } = certified.certificate.ballot;
+                    self.certified.insert((height, kind), certified);
+                }
+            }
+        }
+        if self.is_member(self.id) {
+            // Heights that were certified before the crash get no vote to finalize now.
+            let mut height = 1;
+            while self.ending(height).is_some() {
+                height += 1;
+            }
+            self.finalize(out);
+            self.enter(height, out);
+            // The votes of the others come again when this member asks, but nobody else repeats its own to it.
+            let given = self.given.range((self.last().height, BallotKind::Notarize)..);
+            for ballot in given.map(|(_, ballot)| ballot.clone()).collect::<Vec<_>>() {
+                let signature = self.keys.sign(&self.secret, &ballot);
+                self.count(self.id, ballot, signature, out);
+            }
+            self.go_on(now, out);
+            out.set(LedgerTimer::Ask, now + ASK_EVERY);
+        }
+    }
+
+    fn receive(&mut self, now: Instant, from: NodeId, message: LedgerMessage, out: &mut Outbox<Self>) {
+        if !self.is_member(from) || !self.is_member(self.id) {
+            return;
+        }
+        match message {
+            LedgerMessage::Entries(entries) => {
+                let room = WAITING_MAX.saturating_sub(self.pending.len());
+                let unwritten = entries.into_iter().filter(|entry| !self.written.contains_key(entry));
+                self.pending.extend(unwritten.take(room));
+            }
+            LedgerMessage::Propose { block, signature, proof } => {
+                let (ballot, leader) = (self.notarizes(&block), self.keys.leader(block.height));
+                let is_near = (self.height..self.height + HEIGHTS_AHEAD).contains(&block.height);
+                let Some(leader) =
+                    leader.filter(|leader| is_near && self.keys.has_signed(*leader, &ballot, &signature))
+                else {
+                    return;
+                };
+                for certified in proof {
+                    self.learn(certified, out);
+                }
+                // A lying leader may propose several blocks for a height. Only the first one can get this
+                // member's vote.
+                self.proposals.entry(block.height).or_insert(block);
+                self.count(leader, ballot, signature, out);
+            }
+            LedgerMessage::Vote(ballot, signature) => self.count(from, ballot, signature, out),
+            // A question changes nothing here, so nothing new has become possible.
+            LedgerMessage::Ask { from: height, last } => return self.tell(from, height, last, out),
+            LedgerMessage::Certified(certified) => self.learn(certified, out),
+        }
+        self.go_on(now, out);
+    }
+
+    fn expire(&mut self, now: Instant, timer: LedgerTimer, out: &mut Outbox<Self>) {
+        match timer {
+            LedgerTimer::Skip if std::mem::take(&mut self.is_timing) => {
+                let skip = LedgerBallot { height: self.height, kind: BallotKind::Skip, block: Bytes::new() };
+                self.vote(&skip, out);
+            }
+            LedgerTimer::Ask if self.is_member(self.id) => self.ask(now, out),
+            _ => {}
+        }
+    }
+
+    fn request(&mut self, now: Instant, id: RequestId, request: LedgerRequest, out: &mut Outbox<Self>) {
+        let LedgerRequest::Append(entry) = request;
+        if !self.is_member(self.id) {
+            out.answer(id, Err(LedgerError::NotAMember));
+        } else if let Some(height) = self.written.get(&entry) {
+            out.answer(id, Ok(*height));
+        } else {
+            // The next leader must know the entry, and the others must time out if it is not written.
+            for peer in self.peers() {
+                out.send(peer, LedgerMessage::Entries(vec![entry.clone()]));
+            }
+            self.asked.entry(entry.clone()).or_default().push(id);
+            self.pending.insert(entry);
+            self.go_on(now, out);
+        }
+    }
+}
+
+impl Promises for Ledger {
+    type Promised = usize;
+
+    /// Votes are only ever added.
+    fn promised(&self) -> usize {
+        self.given.len()
+    }
+}

@@ -1,0 +1,447 @@
+//! Single-decree Paxos (Lamport, "Paxos Made Simple", 2001): a group chooses one value, which never changes.
+//!
+//! ```text
+//!   proposer    Prepare ballot ──►  acceptors    Prepared: none below this ballot, and what was accepted before
+//!               Accept value   ──►               Accepted
+//!               Chosen value   ──►  everybody    a majority has accepted it, so no other value can be chosen
+//! ```
+//!
+//! Each member is proposer, acceptor and learner. A proposer adopts the value that was accepted under the highest
+//! ballot in a majority, so a value that may have been chosen stays chosen. It tries again under a higher ballot
+//! after a random pause, which ends duels between proposers. Any minority may crash, and messages may be lost,
+//! duplicated, delayed and reordered.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_macros::Wire;
+
+use crate::base::id::{NodeId, RequestId};
+use crate::base::protocol::{Outbox, Promises, Protocol, planted};
+use crate::base::quorum::majority;
+use crate::base::random::Random;
+use crate::base::time::Instant;
+
+/// The number of an attempt to have a value chosen. No two attempts share a ballot.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
+pub struct Ballot {
+    /// The round, greater than every round that the proposer had seen.
+    pub round: u64,
+    /// The member that makes the attempt.
+    pub node: NodeId,
+}
+
+/// A value, and the ballot under which it was accepted.
+pub type AcceptedValue = (Ballot, Bytes);
+
+/// The messages between members.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum PaxosMessage {
+    /// Asks the receiver to promise that it accepts nothing below this ballot.
+    #[tag(1)]
+    Prepare(Ballot),
+    /// Confirms that promise, with the value that was accepted before.
+    #[tag(2)]
+    Prepared {
+        /// The ballot that was promised.
+        ballot: Ballot,
+        /// The value that was accepted last, if any.
+        accepted: Option<AcceptedValue>,
+    },
+    /// Asks the receiver to accept this value under this ballot.
+    #[tag(3)]
+    Accept(Ballot, Bytes),
+    /// The sender has accepted the ballot's value.
+    #[tag(4)]
+    Accepted(Ballot),
+    /// Refuses a ballot, because a higher one was promised.
+    #[tag(5)]
+    Refused {
+        /// The ballot that was refused.
+        ballot: Ballot,
+        /// The higher ballot that was promised.
+        promised: Ballot,
+    },
+    /// Announces the chosen value.
+    #[tag(6)]
+    Chosen(Bytes),
+    /// Confirms that the chosen value is on the sender's disk.
+    #[tag(7)]
+    Learned,
+}
+
+/// The records in the write-ahead log.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum PaxosRecord {
+    /// The member has promised to accept nothing below this ballot.
+    #[tag(1)]
+    Promised(Ballot),
+    /// The member has accepted this value under this ballot.
+    #[tag(2)]
+    Accepted(Ballot, Bytes),
+    /// This value was chosen.
+    #[tag(3)]
+    Chosen(Bytes),
+}
+
+/// The only timer of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum PaxosTimer {
+    /// Repeats an attempt or an announcement that was not answered.
+    Retry,
+}
+
+/// The events for the application.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum PaxosEvent {
+    /// This value was chosen. A member repeats the event after a restart.
+    Chosen(Bytes),
+}
+
+/// The requests that a member takes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum PaxosRequest {
+    /// Proposes a value. The answer is the value that was chosen, which may be another one.
+    Propose(Bytes),
+}
+
+/// Why a request failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum PaxosError {
+    /// The node is not a member, and only members can propose.
+    #[error("this node is not a member")]
+    NotAMember,
+}
+
+/// Bugs that tests can plant (never in a wheel).
+#[cfg(feature = "mutants")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum PaxosMutant {
+    /// A proposer proposes its own value, whatever was accepted before.
+    InsistsOnItsValue,
+    /// An acceptor accepts a value below the ballot that it promised.
+    AcceptsBelowItsPromise,
+    /// Half of the members count as a majority.
+    HalfIsEnough,
+}
+
+/// A member of a cluster that chooses one value: proposer, acceptor and learner in one.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Paxos {
+    id: NodeId,
+    members: Vec<NodeId>,
+    random: Random,
+    promised: Ballot,
+    accepted: Option<AcceptedValue>,
+    chosen: Option<Bytes>,
+    /// The highest ballot in any message that was received.
+    seen: Ballot,
+    wanted: Option<Bytes>,
+    waiting: Vec<RequestId>,
+    attempt: Option<PaxosAttempt>,
+    attempts: u32,
+    /// The members that may not know the chosen value.
+    untold: BTreeSet<NodeId>,
+    is_set: bool,
+    #[cfg(feature = "mutants")]
+    mutant: Option<PaxosMutant>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct PaxosAttempt {
+    ballot: Ballot,
+    prepared: BTreeMap<NodeId, Option<AcceptedValue>>,
+    /// The proposed value, once a majority has promised.
+    value: Option<Bytes>,
+    accepted: BTreeSet<NodeId>,
+}
+
+/// How long a proposer waits for answers to its first attempt, plus a random time of up to the same length.
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+/// How many times the wait is doubled at most.
+const DOUBLINGS: u32 = 5;
+/// A round that no correct member reaches. Higher rounds are ignored.
+const ROUND_MAX: u64 = 1 << 48;
+
+impl Paxos {
+    /// Creates a member that has not started. All members get the same list.
+    pub fn new(id: NodeId, members: impl IntoIterator<Item = NodeId>) -> Self {
+        Self {
+            id,
+            members: members.into_iter().collect(),
+            random: Random::new(0),
+            promised: Ballot::default(),
+            accepted: None,
+            chosen: None,
+            seen: Ballot::default(),
+            wanted: None,
+            waiting: Vec::new(),
+            attempt: None,
+            attempts: 0,
+            untold: BTreeSet::new(),
+            is_set: false,
+            #[cfg(feature = "mutants")]
+            mutant: None,
+        }
+    }
+
+    /// Returns the member with a planted bug.
+    #[cfg(feature = "mutants")]
+    #[must_use]
+    pub fn with(self, mutant: PaxosMutant) -> Self {
+        Self { mutant: Some(mutant), ..self }
+    }
+
+    /// Returns the chosen value, once this member knows it.
+    pub const fn chosen(&self) -> Option<&Bytes> {
+        self.chosen.as_ref()
+    }
+
+    fn peers(&self) -> impl Iterator<Item = NodeId> + use<> {
+        let id = self.id;
+        self.members.clone().into_iter().filter(move |member| *member != id)
+    }
+
+    fn is_enough(&self, count: usize) -> bool {
+        let all = self.members.len();
+        count >= if planted!(self, PaxosMutant::HalfIsEnough) { all / 2 } else { majority(all) }
+    }
+
+    fn alarm(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        let least = RETRY_AFTER * (1 << self.attempts.min(DOUBLINGS));
+        // Two proposers could interrupt each other forever. The random part lets one of them finish.
+        let drawn = Duration::from_nanos(self.random.below(least.as_nanos() as u64));
+        self.attempts += 1;
+        self.is_set = true;
+        out.set(PaxosTimer::Retry, now + least + drawn);
+    }
+
+    fn cancel_retry(&mut self, out: &mut Outbox<Self>) {
+        if std::mem::take(&mut self.is_set) {
+            out.cancel(PaxosTimer::Retry);
+        }
+    }
+
+    fn begin(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        let ballot = Ballot { round: self.seen.max(self.promised).round + 1, node: self.id };
+        // The own promise is durable before the requests leave, so no ballot is used again after a crash.
+        self.promise(ballot, out);
+        for peer in self.peers() {
+            out.send_after_sync(peer, PaxosMessage::Prepare(ballot));
+        }
+        // The member's own promise counts like the others: only once its record is durable.
+        out.send_after_sync(self.id, PaxosMessage::Prepared { ballot, accepted: self.accepted.clone() });
+        self.attempt = Some(PaxosAttempt { ballot, ..PaxosAttempt::default() });
+        self.alarm(now, out);
+    }
+
+    fn promise(&mut self, ballot: Ballot, out: &mut Outbox<Self>) {
+        if ballot > self.promised {
+            self.promised = ballot;
+            out.persist(PaxosRecord::Promised(ballot));
+        }
+    }
+
+    fn accept(&mut self, ballot: Ballot, value: Bytes, out: &mut Outbox<Self>) {
+        // A member that accepts a ballot also promises it: otherwise a lower one could still be accepted afterwards.
+        self.promised = self.promised.max(ballot);
+        let vote = Some((ballot, value.clone()));
+        if self.accepted != vote {
+            self.accepted = vote;
+            out.persist(PaxosRecord::Accepted(ballot, value));
+        }
+        // The proposer counts this towards a majority, so it must survive a crash here.
+        out.send_after_sync(ballot.node, PaxosMessage::Accepted(ballot));
+    }
+
+    /// Proposes a value once a majority has promised: the value accepted under the highest ballot, or else the wanted
+    /// one.
+    fn propose(&mut self, out: &mut Outbox<Self>) {
+        let (Some(attempt), Some(wanted)) = (&self.attempt, &self.wanted) else { return };
+        // A ballot has one value. Promises that arrive after the majority must not change it.
+        if attempt.value.is_some() || !self.is_enough(attempt.prepared.len()) {
+            return;
+        }
+        // A majority may have accepted the value with the highest ballot, and then it is chosen already.
+        let votes = attempt.prepared.values().flatten();
+        let vote =
+            votes.max_by_key(|vote| vote.0).filter(|_| !planted!(self, PaxosMutant::InsistsOnItsValue));
+        let value = vote.map_or(wanted, |(_, value)| value).clone();
+        let ballot = attempt.ballot;
+        if let Some(attempt) = &mut self.attempt {
+            attempt.value = Some(value.clone());
+        }
+        for peer in self.peers() {
+            // No record is needed first: after a crash the proposer uses a higher ballot.
+            out.send(peer, PaxosMessage::Accept(ballot, value.clone()));
+        }
+        // As an acceptor, this member may have promised a higher ballot since it began this attempt.
+        if ballot >= self.promised {
+            self.accept(ballot, value, out);
+        }
+    }
+
+    /// Records the chosen value, and tells it to all members that may not know it: the proposer may have crashed.
+    fn learn(&mut self, now: Instant, value: &Bytes, out: &mut Outbox<Self>) {
+        if self.chosen.is_some() {
+            return;
+        }
+        self.chosen = Some(value.clone());
+        self.attempt = None;
+        self.cancel_retry(out);
+        out.persist(PaxosRecord::Chosen(value.clone()));
+        out.notify(PaxosEvent::Chosen(value.clone()));
+        for id in std::mem::take(&mut self.waiting) {
+            out.answer(id, Ok(value.clone()));
+        }
+        self.untold = self.peers().collect();
+        self.attempts = 0;
+        self.tell(now, out);
+    }
+
+    /// Sends the chosen value to the members that may not know it.
+    fn tell(&mut self, now: Instant, out: &mut Outbox<Self>) {
+        let Some(chosen) = self.chosen.clone() else { return };
+        for peer in &self.untold {
+            out.send(*peer, PaxosMessage::Chosen(chosen.clone()));
+        }
+        if !self.untold.is_empty() {
+            self.alarm(now, out);
+        }
+    }
+}
+
+impl Protocol for Paxos {
+    type Message = PaxosMessage;
+    type Record = PaxosRecord;
+    type Timer = PaxosTimer;
+    type Event = PaxosEvent;
+    type Request = PaxosRequest;
+    type Answer = Bytes;
+    type Error = PaxosError;
+
+    fn start(&mut self, now: Instant, random: Random, records: Vec<PaxosRecord>, out: &mut Outbox<Self>) {
+        self.random = random;
+        for record in records {
+            match record {
+                PaxosRecord::Promised(ballot) => self.promised = ballot,
+                PaxosRecord::Accepted(ballot, value) => {
+                    self.promised = ballot;
+                    self.accepted = Some((ballot, value));
+                }
+                PaxosRecord::Chosen(value) => {
+                    out.notify(PaxosEvent::Chosen(value.clone()));
+                    self.chosen = Some(value);
+                    self.untold = self.peers().collect();
+                }
+            }
+        }
+        self.tell(now, out);
+    }
+
+    fn receive(&mut self, now: Instant, from: NodeId, message: PaxosMessage, out: &mut Outbox<Self>) {
+        if !self.members.contains(&from) {
+            return;
+        }
+        if let PaxosMessage::Prepare(ballot) | PaxosMessage::Accept(ballot, _) = &message {
+            if ballot.node != from || ballot.round >= ROUND_MAX {
+                return;
+            }
+            // The proposer is late, and learns the outcome instead of running both phases.
+            if let Some(chosen) = &self.chosen {
+                out.send(from, PaxosMessage::Chosen(chosen.clone()));
+                return;
+            }
+            self.seen = self.seen.max(*ballot);
+        }
+        match message {
+            // An equal ballot is a repeated message, and gets the same answer again.
+            PaxosMessage::Prepare(ballot) if ballot >= self.promised => {
+                self.promise(ballot, out);
+                out.send_after_sync(from, PaxosMessage::Prepared { ballot, accepted: self.accepted.clone() });
+            }
+            PaxosMessage::Accept(ballot, value)
+                if ballot >= self.promised || planted!(self, PaxosMutant::AcceptsBelowItsPromise) =>
+            {
+                self.accept(ballot, value, out);
+            }
+            PaxosMessage::Prepare(ballot) | PaxosMessage::Accept(ballot, _) => {
+                out.send(from, PaxosMessage::Refused { ballot, promised: self.promised });
+            }
+            PaxosMessage::Prepared { ballot, accepted } => {
+                if let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.ballot == ballot) {
+                    attempt.prepared.insert(from, accepted);
+                    self.propose(out);
+                }
+            }
+            PaxosMessage::Accepted(ballot) => {
+                let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.ballot == ballot) else {
+                    return;
+                };
+                let Some(value) = attempt.value.clone() else { return };
+                attempt.accepted.insert(from);
+                let count = attempt.accepted.len();
+                if self.is_enough(count) {
+                    self.learn(now, &value, out);
+                }
+            }
+            PaxosMessage::Refused { ballot, promised } => {
+                // The attempt goes on, because the others may still be a majority. The next one starts above
+                // this ballot.
+                if promised.round < ROUND_MAX && self.attempt.as_ref().is_some_and(|own| own.ballot == ballot)
+                {
+                    self.seen = self.seen.max(promised);
+                }
+            }
+            PaxosMessage::Chosen(value) => {
+                self.learn(now, &value, out);
+                if from != self.id {
+                    out.send_after_sync(from, PaxosMessage::Learned);
+                }
+            }
+            // Only `Learned` shows that a member has the value on its disk. A sender of `Chosen` may still
+            // lose the value.
+            PaxosMessage::Learned => {
+                if self.untold.remove(&from) && self.untold.is_empty() {
+                    self.cancel_retry(out);
+                }
+            }
+        }
+    }
+
+    fn expire(&mut self, now: Instant, _timer: PaxosTimer, out: &mut Outbox<Self>) {
+        if !std::mem::take(&mut self.is_set) {
+            return;
+        }
+        if self.chosen.is_some() {
+            self.tell(now, out);
+        } else {
+            self.begin(now, out);
+        }
+    }
+
+    fn request(&mut self, now: Instant, id: RequestId, request: PaxosRequest, out: &mut Outbox<Self>) {
+        let PaxosRequest::Propose(value) = request;
+        if !self.members.contains(&self.id) {
+            out.answer(id, Err(PaxosError::NotAMember));
+        } else if let Some(chosen) = &self.chosen {
+            out.answer(id, Ok(chosen.clone()));
+        } else {
+            // Only one value can be chosen, so later requests wait for the outcome of the first.
+            self.wanted.get_or_insert(value);
+            self.waiting.push(id);
+            if self.attempt.is_none() {
+                self.begin(now, out);
+            }
+        }
+    }
+}
+
+impl Promises for Paxos {
+    type Promised = (Ballot, Option<Ballot>);
+
+    fn promised(&self) -> Self::Promised {
+        (self.promised, self.accepted.as_ref().map(|(ballot, _)| *ballot))
+    }
+}

@@ -1,0 +1,400 @@
+//! Primary-backup replication: a write is done when all backups have it (Alsberg and Day, 1976; views as in van
+//! Renesse and Schneider, "Chain replication", OSDI 2004).
+//!
+//! ```text
+//!   outside      View epoch, primary, backups ──►  the new primary
+//!   a client     Write value ──►  primary    Update ──►  every backup    Held ──►  primary   ──►  done
+//! ```
+//!
+//! The primary is chosen outside of this protocol, by a person or by a group with consensus: no timeout promotes a
+//! member. A member refuses messages of earlier epochs, so a replaced primary can complete no more writes. It can
+//! complete no reads either, because a read takes the same path as a write. If a member of the view is down, writes
+//! wait for the next view.
+//!
+//! **The next view** must have a greater epoch, which no other view shares. Its primary must have been in every view
+//! since the last one that completed a request. So the primary has every write that was ever acknowledged.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_macros::Wire;
+
+use crate::base::id::{NodeId, RequestId};
+use crate::base::protocol::{Outbox, Promises, Protocol, planted};
+use crate::base::random::Random;
+use crate::base::time::Instant;
+
+/// The primary and its backups, in one epoch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Wire)]
+pub struct PrimaryView {
+    /// The number of the view, greater than that of every earlier view.
+    pub epoch: u64,
+    /// The member that takes the requests.
+    pub primary: NodeId,
+    /// The members that must store each write.
+    pub backups: Vec<NodeId>,
+}
+
+/// The number of a write.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
+pub struct WriteVersion {
+    /// The epoch in which it was written.
+    pub epoch: u64,
+    /// The number of the write in its epoch, as counted by the primary.
+    pub number: u64,
+}
+
+/// The messages between members.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum ReplicationMessage {
+    /// Sends a write, which the receiver stores if it is newer than its own.
+    #[tag(1)]
+    Update {
+        /// The view of the primary that sends the write.
+        view: PrimaryView,
+        /// The number of the write.
+        version: WriteVersion,
+        /// The value that was written.
+        value: Bytes,
+    },
+    /// Confirms that the sender's disk has this write, and with it all earlier ones.
+    #[tag(2)]
+    Held(WriteVersion),
+    /// Refuses a write, because this later epoch has begun.
+    #[tag(3)]
+    Superseded(u64),
+}
+
+/// The records in the write-ahead log.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
+pub enum ReplicationRecord {
+    /// The member entered this view, and takes no writes of earlier epochs.
+    #[tag(1)]
+    View(PrimaryView),
+    /// A write.
+    #[tag(2)]
+    Write(WriteVersion, Bytes),
+}
+
+/// The only timer of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum ReplicationTimer {
+    /// Sends the last write again to the backups that have not confirmed it.
+    Retry,
+}
+
+/// The events for the application.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum ReplicationEvent {
+    /// The member has a new value. The write may not be acknowledged yet.
+    Changed(WriteVersion, Bytes),
+}
+
+/// The requests that a member takes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum ReplicationRequest {
+    /// Makes this member the primary of a view. The answer comes when all members of the view have the primary's
+    /// value.
+    View(PrimaryView),
+    /// Write this value.
+    Write(Bytes),
+    /// Read the value.
+    Read,
+}
+
+/// The answer to a request that was carried out.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum ReplicationAnswer {
+    /// The view takes requests now.
+    Serves,
+    /// All members of the view have the write.
+    Written,
+    /// The value.
+    Value(Bytes),
+}
+
+/// Why a request failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum ReplicationError {
+    /// Another member is the primary, or there is none.
+    #[error("this node is not the primary; {0} is, as far as it knows")]
+    NotPrimary(NodeId),
+    /// The epoch of the view is not greater than the current one.
+    #[error("epoch {0} has already begun")]
+    Older(u64),
+    /// Another view began before the request was complete. A write may be in that view or not.
+    #[error("another view has begun, so it is unknown whether the value was written")]
+    Unknown,
+}
+
+/// Bugs that tests can plant (never in a wheel).
+#[cfg(feature = "mutants")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum ReplicationMutant {
+    /// A write is acknowledged when one backup has it.
+    OneBackupIsEnough,
+    /// A backup takes writes from the primary of an earlier epoch.
+    TakesFromEarlierEpochs,
+    /// A write is confirmed before it is on the disk.
+    HeldBeforeItsRecord,
+    /// The primary answers reads without its backups, though it may have been replaced.
+    ReadsAlone,
+}
+
+/// A member, which is the primary, a backup, or neither at the moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct Replication {
+    id: NodeId,
+    view: PrimaryView,
+    version: WriteVersion,
+    value: Bytes,
+    /// By member: the last write of this view that the member has confirmed.
+    held: BTreeMap<NodeId, u64>,
+    waiting: VecDeque<PendingWrite>,
+    is_set: bool,
+    #[cfg(feature = "mutants")]
+    mutant: Option<ReplicationMutant>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct PendingWrite {
+    number: u64,
+    id: RequestId,
+    answer: ReplicationAnswer,
+}
+
+/// How long the primary waits for confirmations before it sends a write again.
+const RETRY_AFTER: Duration = Duration::from_millis(50);
+
+impl Replication {
+    /// Creates a member that has not started. It takes no requests before it is in a view.
+    pub fn new(id: NodeId) -> Self {
+        Self { id, ..Self::default() }
+    }
+
+    /// Returns the member with a planted bug.
+    #[cfg(feature = "mutants")]
+    #[must_use]
+    pub fn with(self, mutant: ReplicationMutant) -> Self {
+        Self { mutant: Some(mutant), ..self }
+    }
+
+    /// Returns the value of this member. On a backup it may be older than the primary's.
+    pub const fn value(&self) -> &Bytes {
+        &self.value
+    }
+
+    fn is_primary(&self) -> bool {
+        self.view.epoch > 0 && self.view.primary == self.id
+    }
+
+    /// Enters a later view. The outcome of requests that wait in the view before is unknown.
+    fn enter(&mut self, view: PrimaryView, out: &mut Outbox<Self>) {
+        for waiting in self.waiting.drain(..) {
+            out.answer(waiting.id, Err(ReplicationError::Unknown));
+        }
+        if std::mem::take(&mut self.is_set) {
+            out.cancel(ReplicationTimer::Retry);
+        }
+        // Writes are numbered anew in each epoch, so the old confirmations would count for the wrong writes.
+        self.held.clear();
+        out.persist(ReplicationRecord::View(view.clone()));
+        self.view = view;
+    }
+
+    /// Makes a write as the primary. `answer` is sent when all members of the view have the write.
+    fn write(
+        &mut self,
+        now: Instant,
+        value: Bytes,
+        answer: Option<(RequestId, ReplicationAnswer)>,
+        out: &mut Outbox<Self>,
+    ) {
+        let epoch = self.view.epoch;
+        let last = if self.version.epoch == epoch { self.version.number } else { 0 };
+        self.hold(WriteVersion { epoch, number: last + 1 }, value, out);
+        if let Some((id, answer)) = answer {
+            self.waiting.push_back(PendingWrite { number: last + 1, id, answer });
+        }
+        // The primary is among the receivers: its own message tells it that its disk has the write.
+        let members = [self.id].into_iter().chain(self.view.backups.iter().copied()).collect();
+        self.tell(now, members, out);
+    }
+
+    fn hold(&mut self, version: WriteVersion, value: Bytes, out: &mut Outbox<Self>) {
+        (self.version, self.value) = (version, value.clone());
+        out.persist(ReplicationRecord::Write(version, value));
+    }
+
+    /// Sends the last write once it is on the disk here, so that no other write gets its number after a crash.
+    fn tell(&mut self, now: Instant, members: Vec<NodeId>, out: &mut Outbox<Self>) {
+        for member in members {
+            let (view, version, value) = (self.view.clone(), self.version, self.value.clone());
+            out.send_after_sync(member, ReplicationMessage::Update { view, version, value });
+        }
+        self.is_set = true;
+        out.set(ReplicationTimer::Retry, now + RETRY_AFTER);
+    }
+
+    fn held_by(&self, member: NodeId) -> u64 {
+        self.held.get(&member).copied().unwrap_or(0)
+    }
+
+    fn hear_held(&mut self, from: NodeId, version: WriteVersion, out: &mut Outbox<Self>) {
+        let is_member = from == self.id || self.view.backups.contains(&from);
+        if self.is_primary() && is_member && version.epoch == self.view.epoch && version <= self.version {
+            let held = self.held.entry(from).or_default();
+            *held = version.number.max(*held);
+            self.answer(out);
+        }
+    }
+
+    /// Answers the requests whose writes all members of the view have.
+    fn answer(&mut self, out: &mut Outbox<Self>) {
+        let backups = self.view.backups.iter().map(|backup| self.held_by(*backup));
+        let reached =
+            if planted!(self, ReplicationMutant::OneBackupIsEnough) { backups.max() } else { backups.min() };
+        // Without backups, the primary's own copy is enough.
+        let done = self.held_by(self.id).min(reached.unwrap_or(u64::MAX));
+        let count = self.waiting.iter().take_while(|waiting| waiting.number <= done).count();
+        for waiting in self.waiting.drain(..count) {
+            out.answer(waiting.id, Ok(waiting.answer));
+        }
+        if done == self.version.number && std::mem::take(&mut self.is_set) {
+            out.cancel(ReplicationTimer::Retry);
+        }
+    }
+
+    fn update(
+        &mut self,
+        from: NodeId,
+        view: PrimaryView,
+        version: WriteVersion,
+        value: Bytes,
+        out: &mut Outbox<Self>,
+    ) {
+        let is_late =
+            view.epoch < self.view.epoch && !planted!(self, ReplicationMutant::TakesFromEarlierEpochs);
+        if is_late {
+            out.send(from, ReplicationMessage::Superseded(self.view.epoch));
+            return;
+        }
+        // Two different views with the same epoch are a mistake of their creator.
+        if view.primary != from
+            || !view.backups.contains(&self.id)
+            || view.epoch == self.view.epoch && view != self.view
+        {
+            return;
+        }
+        if view.epoch > self.view.epoch {
+            self.enter(view, out);
+        }
+        // A write carries the whole value, so a newer one replaces any that were lost on the way.
+        if version > self.version {
+            self.hold(version, value.clone(), out);
+            out.notify(ReplicationEvent::Changed(version, value));
+        }
+        // A repeated write is confirmed, too, because the first confirmation may have been lost.
+        if planted!(self, ReplicationMutant::HeldBeforeItsRecord) {
+            out.send(from, ReplicationMessage::Held(version));
+        } else {
+            out.send_after_sync(from, ReplicationMessage::Held(version));
+        }
+    }
+}
+
+impl Protocol for Replication {
+    type Message = ReplicationMessage;
+    type Record = ReplicationRecord;
+    type Timer = ReplicationTimer;
+    type Event = ReplicationEvent;
+    type Request = ReplicationRequest;
+    type Answer = ReplicationAnswer;
+    type Error = ReplicationError;
+
+    fn start(
+        &mut self,
+        now: Instant,
+        _random: Random,
+        records: Vec<ReplicationRecord>,
+        out: &mut Outbox<Self>,
+    ) {
+        for record in records {
+            match record {
+                ReplicationRecord::View(view) => self.view = view,
+                ReplicationRecord::Write(version, value) => (self.version, self.value) = (version, value),
+            }
+        }
+        if self.is_primary() {
+            // The backups may lack the last write, and no other member would send it to them.
+            self.write(now, self.value.clone(), None, out);
+        }
+    }
+
+    fn receive(&mut self, _now: Instant, from: NodeId, message: ReplicationMessage, out: &mut Outbox<Self>) {
+        match message {
+            ReplicationMessage::Update { view, version, value } if from == self.id => {
+                // A write of this member is on the disk now.
+                if view.epoch == self.view.epoch {
+                    out.notify(ReplicationEvent::Changed(version, value));
+                    self.hear_held(from, version, out);
+                }
+            }
+            ReplicationMessage::Update { view, version, value } => {
+                self.update(from, view, version, value, out);
+            }
+            ReplicationMessage::Held(version) => self.hear_held(from, version, out),
+            // The creator of the next view also tells the members, so there is nothing to do.
+            ReplicationMessage::Superseded(_) => {}
+        }
+    }
+
+    fn expire(&mut self, now: Instant, _timer: ReplicationTimer, out: &mut Outbox<Self>) {
+        if !std::mem::take(&mut self.is_set) {
+            return;
+        }
+        let mut late = self.view.backups.clone();
+        late.retain(|backup| self.held_by(*backup) < self.version.number);
+        self.tell(now, late, out);
+    }
+
+    fn request(&mut self, now: Instant, id: RequestId, request: ReplicationRequest, out: &mut Outbox<Self>) {
+        match request {
+            ReplicationRequest::View(view) if view.epoch <= self.view.epoch => {
+                out.answer(id, Err(ReplicationError::Older(self.view.epoch)));
+            }
+            ReplicationRequest::View(view) if view.primary != self.id => {
+                out.answer(id, Err(ReplicationError::NotPrimary(view.primary)));
+            }
+            ReplicationRequest::View(view) => {
+                self.enter(view, out);
+                // The backups may be new, or hold a write that was never acknowledged. This write makes all
+                // values equal.
+                self.write(now, self.value.clone(), Some((id, ReplicationAnswer::Serves)), out);
+            }
+            ReplicationRequest::Write(_) | ReplicationRequest::Read if !self.is_primary() => {
+                out.answer(id, Err(ReplicationError::NotPrimary(self.view.primary)));
+            }
+            ReplicationRequest::Write(value) => {
+                self.write(now, value, Some((id, ReplicationAnswer::Written)), out);
+            }
+            ReplicationRequest::Read if planted!(self, ReplicationMutant::ReadsAlone) => {
+                out.answer(id, Ok(ReplicationAnswer::Value(self.value.clone())));
+            }
+            // A read writes the same value again, so that a replaced primary cannot answer it.
+            ReplicationRequest::Read => {
+                let value = self.value.clone();
+                self.write(now, value.clone(), Some((id, ReplicationAnswer::Value(value))), out);
+            }
+        }
+    }
+}
+
+impl Promises for Replication {
+    type Promised = (u64, WriteVersion);
+
+    fn promised(&self) -> Self::Promised {
+        (self.view.epoch, self.version)
+    }
+}

@@ -1,0 +1,418 @@
+//! Consensus on a log: the properties in the figures of Raft's papers, and those that every replicated log must have.
+//!
+//! The checker mirrors each member's log with one word per entry: a *chain*, the digest of the entry and all entries
+//! before it. Two logs are equal up to an entry if their chains there are equal, so each rule costs one comparison
+//! per entry.
+
+use std::collections::BTreeMap;
+
+use smallvec::SmallVec;
+
+use super::Violation;
+use crate::base::id::NodeId;
+
+/// An entry of a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogEntryDigest {
+    /// The term in which a leader appended it.
+    pub term: u64,
+    /// A digest of its content.
+    pub digest: u64,
+}
+
+/// Checks a replicated log while it grows. Indexes count from 1.
+#[derive(Clone, Debug, Default)]
+pub struct ConsensusJudge {
+    /// By term: the member that was elected, and in which of its lives.
+    elected: BTreeMap<u64, (NodeId, u32)>,
+    members: BTreeMap<NodeId, MemberLog>,
+    /// By index: each entry that any log ever held there, as its term and chain.
+    known: Vec<SmallVec<[(u64, u64); 1]>>,
+    /// By index: the committed entry.
+    committed: Vec<CommittedEntry>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct CommittedEntry {
+    entry: LogEntryDigest,
+    chain: u64,
+    /// The member that applied it first.
+    by: NodeId,
+    /// The term in which that member led, if it did: the entry was committed in that term.
+    led: Option<u64>,
+}
+
+#[derive(Clone, Debug, Default)]
+struct MemberLog {
+    /// The log begins after this index. A snapshot covers the entries up to here.
+    base: u64,
+    base_term: u64,
+    base_chain: u64,
+    /// The term and the chain of each entry.
+    log: Vec<(u64, u64)>,
+    /// The last index that the state machine has applied in this life.
+    applied: u64,
+    /// The term in which the member leads, if it does.
+    leads: Option<u64>,
+    /// The number of times that the member has crashed.
+    life: u32,
+    /// The last index that the member has reported as durable, or less if entries below it were replaced since.
+    acknowledged: u64,
+    /// The index and the chain of the last acknowledged entry, which the next life must find in its log.
+    owed: Option<(u64, u64)>,
+}
+
+impl MemberLog {
+    fn last(&self) -> u64 {
+        self.base + self.log.len() as u64
+    }
+
+    fn at(&self, index: u64) -> Option<(u64, u64)> {
+        if index == self.base {
+            return Some((self.base_term, self.base_chain));
+        }
+        self.log.get(index.checked_sub(self.base + 1)? as usize).copied()
+    }
+
+    /// Returns the last index through which the log is unchanged, if `replaced` were its entries from `first` on.
+    fn agrees_through(&self, first: u64, replaced: &[(u64, u64)]) -> u64 {
+        let differs = (first..).zip(replaced).find(|(index, was)| self.at(*index) != Some(**was));
+        differs.map_or(u64::MAX, |(index, _)| index - 1)
+    }
+
+    /// Makes the log begin after `last`. The entries after `last` are kept if the log has an equal entry there.
+    fn rebase(&mut self, last: u64, term: u64, chain: u64) {
+        if self.at(last).is_some_and(|(_, at)| at == chain) {
+            self.log.drain(..(last - self.base) as usize);
+        } else {
+            self.log.clear();
+            // It is unknown at which index the old log began to differ.
+            self.acknowledged = 0;
+        }
+        (self.base, self.base_term, self.base_chain) = (last, term, chain);
+    }
+}
+
+impl ConsensusJudge {
+    /// Records that `leader` was elected in `term`. A term has one leader, and the newest leader has all committed
+    /// entries.
+    pub fn elected(&mut self, leader: NodeId, term: u64) -> Result<(), Violation> {
+        let member = self.members.entry(leader).or_default();
+        // The life counts, too: a member that wins the same term again after a crash may have forgotten
+        // entries that it had sent in that term.
+        if let Some(&(other, life)) = self.elected.get(&term).filter(|&&other| other != (leader, member.life))
+        {
+            let lives =
+                if other == leader { format!(" (lives {life} and {})", member.life) } else { String::new() };
+            let detail = format!("{other:?} and {leader:?} both lead term {term}{lives}");
+            return Err(Violation::new("election safety", detail));
+        }
+        let newest = self.elected.last_key_value().is_none_or(|(&latest, _)| latest < term);
+        self.elected.insert(term, (leader, member.life));
+        member.leads = Some(term);
+        // A candidate of an old term may still be elected by a delayed vote. Its log need not have the
+        // entries that later terms have committed.
+        if newest { self.is_complete(leader, term) } else { Ok(()) }
+    }
+
+    /// Records that `member` does not lead any more.
+    pub fn stepped_down(&mut self, member: NodeId) {
+        self.members.entry(member).or_default().leads = None;
+    }
+
+    /// Records that `member` crashed. Its log and its state are unknown until it has recovered.
+    pub fn crashed(&mut self, member: NodeId) {
+        let member = self.members.entry(member).or_default();
+        // Noted before the log is cleared. The chain stands for all entries up to there.
+        member.owed = member.at(member.acknowledged).map(|(_, chain)| (member.acknowledged, chain));
+        member.leads = None;
+        member.life += 1;
+        member.log.clear();
+        member.applied = 0;
+    }
+
+    /// Records that `member` has told others that its log is durable up to `index`.
+    pub fn acknowledged(&mut self, member: NodeId, index: u64) {
+        let member = self.members.entry(member).or_default();
+        // The maximum, because a member may also acknowledge less than before, as in the answer to a repeated
+        // message.
+        member.acknowledged = member.acknowledged.max(index.min(member.last()));
+    }
+
+    /// Records that `leader` treats the log up to `index` as committed because a quorum stores it. Only an entry of
+    /// the leader's own term may be committed in this way (thesis §3.6.2), because an earlier entry could still be
+    /// overwritten.
+    pub fn counted(&self, leader: NodeId, index: u64) -> Result<(), Violation> {
+        let Some(state) = self.members.get(&leader) else { return Ok(()) };
+        match (state.leads, state.at(index)) {
+            (Some(leads), Some((term, _))) if leads != term => {
+                let detail = format!(
+                    "{leader:?}, the leader of term {leads}, takes {term}/{index} for committed because a majority has it"
+                );
+                Err(Violation::new("leaders commit by an entry of their own term", detail))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Records that `leader` appends a membership. The previous membership is at index `before`, and the leader knows
+    /// that the log is committed up to `commit`. Only one change at a time is allowed (§4.1), and only after an entry
+    /// of the leader's own term is committed.
+    pub fn changes(&self, leader: NodeId, before: u64, commit: u64) -> Result<(), Violation> {
+        let Some(state) = self.members.get(&leader) else { return Ok(()) };
+        let Some(leads) = state.leads else { return Ok(()) };
+        // An entry that a snapshot covers has no known term here, and gets the benefit of the doubt.
+        let settled = state.at(commit).is_none_or(|(term, _)| term == leads);
+        if before <= commit && settled {
+            return Ok(());
+        }
+        let detail = format!(
+            "{leader:?}, the leader of term {leads}, replaces the membership at index {before}, and has committed up to {commit}"
+        );
+        Err(Violation::new("one membership change at a time", detail))
+    }
+
+    /// Records that `member` starts with a log that begins after `base`, an entry of `base_term`.
+    pub fn recovered(
+        &mut self,
+        member: NodeId,
+        base: u64,
+        base_term: u64,
+        entries: impl IntoIterator<Item = LogEntryDigest>,
+    ) -> Result<(), Violation> {
+        let chain = self.snapshot_chain(member, base, base_term)?;
+        let state = self.members.entry(member).or_default();
+        let (life, acknowledged, owed) = (state.life, state.acknowledged, state.owed.take());
+        let base_of = MemberLog { base, base_term, base_chain: chain, applied: base, ..MemberLog::default() };
+        *state = MemberLog { life, acknowledged, ..base_of };
+        // As an append, so that the recovered entries are checked for log matching, too.
+        self.appended(member, base + 1, entries)?;
+        let state = self.members.entry(member).or_default();
+        match owed {
+            // Below the base, a snapshot of committed entries has replaced what was acknowledged.
+            Some((index, chain)) if index >= base && state.at(index).is_none_or(|(_, now)| now != chain) => {
+                let detail = format!(
+                    "{member:?} had acknowledged its log up to index {index}, but restarts with another log, up to {}",
+                    state.last()
+                );
+                Err(Violation::new("a restart forgets no promise", detail))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Records that `member` wrote `entries` from index `first` on, in place of all entries that it had from there
+    /// on.
+    pub fn appended(
+        &mut self,
+        member: NodeId,
+        first: u64,
+        entries: impl IntoIterator<Item = LogEntryDigest>,
+    ) -> Result<(), Violation> {
+        let state = self.members.entry(member).or_default();
+        let kept = first.wrapping_sub(state.base + 1);
+        if first <= state.base || kept > state.log.len() as u64 {
+            let detail = format!(
+                "{member:?} has the entries {} to {}, and writes from {first} on",
+                state.base + 1,
+                state.last()
+            );
+            return Err(Violation::new("a log without gaps", detail));
+        }
+        let replaced = state.log.split_off(kept as usize);
+        let mut chain = state.log.last().map_or(state.base_chain, |&(_, chain)| chain);
+        for (index, entry) in (first..).zip(entries) {
+            chain = link(chain, entry);
+            recognise(&mut self.known, member, index, entry, chain)?;
+            state.log.push((entry.term, chain));
+        }
+        // A later leader may replace entries that were acknowledged but not committed. The member no longer
+        // owes those.
+        state.acknowledged = state.acknowledged.min(state.agrees_through(first, &replaced));
+        self.replaced(member, first, &replaced)
+    }
+
+    /// Records that `member` replaced its state by a snapshot that covers all entries through `last`, an entry of
+    /// `term`. The log after `last` stays if the member had an equal entry there.
+    pub fn installed(&mut self, member: NodeId, last: u64, term: u64) -> Result<(), Violation> {
+        self.compacted(member, last, term)?;
+        self.restored(member, last, term)
+    }
+
+    /// Records that `member` starts with the state of a snapshot that covers all entries through `last`, an entry of
+    /// `term`. The member's log may begin earlier.
+    pub fn restored(&mut self, member: NodeId, last: u64, term: u64) -> Result<(), Violation> {
+        // Only for its check: the log stays as it was recovered.
+        self.snapshot_chain(member, last, term)?;
+        let state = self.members.entry(member).or_default();
+        state.applied = state.applied.max(last);
+        Ok(())
+    }
+
+    /// Records that `member` dropped its log through `last`, an entry of `term`, because a snapshot covers it.
+    pub fn compacted(&mut self, member: NodeId, last: u64, term: u64) -> Result<(), Violation> {
+        let chain = self.snapshot_chain(member, last, term)?;
+        self.members.entry(member).or_default().rebase(last, term, chain);
+        Ok(())
+    }
+
+    /// Records that `member` applies `entries` from index `first` on.
+    pub fn committed(
+        &mut self,
+        member: NodeId,
+        first: u64,
+        entries: impl IntoIterator<Item = LogEntryDigest>,
+    ) -> Result<(), Violation> {
+        let state = self.members.entry(member).or_default();
+        if first != state.applied + 1 {
+            let detail = format!("{member:?} has applied index {}, and then applies {first}", state.applied);
+            return Err(Violation::new("applied in order", detail));
+        }
+        let mut index = first;
+        let mut fresh = false;
+        for entry in entries {
+            match self.committed.get(index as usize - 1) {
+                Some(known) if known.entry == entry => {}
+                Some(known) => {
+                    let detail = format!(
+                        "at index {index}, {:?} has applied {:?}, but {member:?} applies {entry:?}",
+                        known.by, known.entry
+                    );
+                    return Err(Violation::new("state-machine safety", detail));
+                }
+                // The first member to apply an entry determines its content. All others must agree.
+                None if index as usize == self.committed.len() + 1 => {
+                    let chain = link(self.committed.last().map_or(0, |last| last.chain), entry);
+                    recognise(&mut self.known, member, index, entry, chain)?;
+                    let led = self.members.get(&member).and_then(|state| state.leads);
+                    self.committed.push(CommittedEntry { entry, chain, by: member, led });
+                    fresh = true;
+                }
+                None => {
+                    let detail = format!(
+                        "{member:?} applies index {index}, but no member has applied {}",
+                        self.committed.len() + 1
+                    );
+                    return Err(Violation::new("applied in order", detail));
+                }
+            }
+            index += 1;
+        }
+        self.members.entry(member).or_default().applied = index - 1;
+        // A leader was checked when it was elected, but an entry that is committed by an earlier leader may
+        // be applied only later.
+        if fresh { self.newest_leader_is_complete() } else { Ok(()) }
+    }
+
+    /// Returns the last index that `member` has applied.
+    pub fn applied(&self, member: NodeId) -> u64 {
+        self.members.get(&member).map_or(0, |member| member.applied)
+    }
+
+    /// Checks that the leader of the newest term has all committed entries.
+    fn newest_leader_is_complete(&self) -> Result<(), Violation> {
+        match self.elected.last_key_value() {
+            Some((&term, &(leader, _)))
+                if self.members.get(&leader).is_some_and(|m| m.leads == Some(term)) =>
+            {
+                self.is_complete(leader, term)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn is_complete(&self, leader: NodeId, term: u64) -> Result<(), Violation> {
+        let (Some(last), Some(state)) = (self.committed.last(), self.members.get(&leader)) else {
+            return Ok(());
+        };
+        let index = self.committed.len() as u64;
+        // Equal chains at the last committed index mean that all committed entries are there.
+        if index < state.base || state.at(index).is_some_and(|(_, chain)| chain == last.chain) {
+            return Ok(());
+        }
+        let detail = format!(
+            "{leader:?}, the leader of term {term}, has a log up to index {}, which lacks entries that {:?} has committed up to {index}",
+            state.last(),
+            last.by
+        );
+        Err(Violation::new("leader completeness", detail))
+    }
+
+    /// Checks the overwritten entries of a member. A leader overwrites none, and no member a committed one.
+    fn replaced(&self, member: NodeId, first: u64, replaced: &[(u64, u64)]) -> Result<(), Violation> {
+        let Some(state) = self.members.get(&member) else { return Ok(()) };
+        for (index, &(term, chain)) in (first..).zip(replaced) {
+            // The same entry was written again.
+            if state.at(index).is_some_and(|(_, now)| now == chain) {
+                continue;
+            }
+            if let Some(leads) = state.leads {
+                let detail = format!(
+                    "{member:?}, the leader of term {leads}, overwrites its own entry {term}/{index}"
+                );
+                return Err(Violation::new("leader append-only", detail));
+            }
+            // A member that has not heard of the leader that committed the entry may still follow an older
+            // leader, whose term had ended by then, and take replacements from it.
+            let newest = state.log.last().map_or(state.base_term, |&(term, _)| term);
+            let gives_up = |committed: &CommittedEntry| {
+                committed.chain == chain && committed.led.is_none_or(|led| newest >= led || newest <= term)
+            };
+            if self.committed.get(index as usize - 1).is_some_and(gives_up) {
+                let detail = format!("{member:?} removes the entry {term}/{index}, which is committed");
+                return Err(Violation::new("committed entries stay", detail));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the chain at the last entry of a snapshot, which may only contain committed entries.
+    fn snapshot_chain(&self, member: NodeId, last: u64, term: u64) -> Result<u64, Violation> {
+        if last == 0 {
+            return Ok(0);
+        }
+        let contradiction = match self.committed.get(last as usize - 1) {
+            Some(committed) if committed.entry.term == term => return Ok(committed.chain),
+            Some(committed) => format!("but {}/{last} is committed", committed.entry.term),
+            None => "which no member has applied".to_owned(),
+        };
+        let detail = format!("{member:?} has a snapshot up to {term}/{last}, {contradiction}");
+        Err(Violation::new("state-machine safety", detail))
+    }
+}
+
+/// Checks log matching (thesis §3.5): entries with the same index and term have the same content and the same log
+/// before them.
+fn recognise(
+    known: &mut Vec<SmallVec<[(u64, u64); 1]>>,
+    member: NodeId,
+    index: u64,
+    entry: LogEntryDigest,
+    chain: u64,
+) -> Result<(), Violation> {
+    let offset = index as usize - 1;
+    if known.len() <= offset {
+        known.resize_with(offset + 1, SmallVec::new);
+    }
+    match known[offset].iter().find(|(term, _)| *term == entry.term) {
+        Some(&(_, same)) if same == chain => Ok(()),
+        Some(_) => {
+            let detail = format!(
+                "entry {}/{index} of {member:?}, or an entry before it, differs from another member's",
+                entry.term
+            );
+            Err(Violation::new("log matching", detail))
+        }
+        None => {
+            known[offset].push((entry.term, chain));
+            Ok(())
+        }
+    }
+}
+
+/// Returns the chain through `entry`, which follows `chain`.
+const fn link(chain: u64, entry: LogEntryDigest) -> u64 {
+    let word = (chain ^ entry.digest).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    let word = (word ^ (word >> 32) ^ entry.term).wrapping_mul(0xd6e8_feb8_6659_fd93);
+    word ^ (word >> 32)
+}

@@ -1,0 +1,104 @@
+//! Requests: what clients are told of their commands and reads agrees with the log.
+//!
+//! The order of the log is the witness: a command takes effect at its index, and a read names the state that it saw.
+//! That takes one look-up per request, while a search for some order that explains all answers would be exponential.
+
+use std::collections::BTreeMap;
+
+use smallvec::SmallVec;
+
+use super::Violation;
+
+/// Checks commands and reads while they happen. The caller numbers the commands: the requests for one command have
+/// the same number.
+#[derive(Clone, Debug, Default)]
+pub struct RequestJudge {
+    commands: BTreeMap<u64, JudgedCommand>,
+    /// The latest state that a client has seen, as an index of the log or a revision.
+    seen: u64,
+    reads: u64,
+    writes: u64,
+}
+
+#[derive(Clone, Debug, Default)]
+struct JudgedCommand {
+    /// How often the command may take effect: once per request, but only once for all requests of a session's command.
+    asked: usize,
+    /// How many requests may have had an effect.
+    open: usize,
+    /// The indexes at which the command took effect.
+    applied: SmallVec<[u64; 1]>,
+}
+
+impl RequestJudge {
+    /// Records a request for `command`. `once`: further requests for it repeat it, and take effect only once.
+    pub fn asked(&mut self, command: u64, once: bool) {
+        let state = self.commands.entry(command).or_default();
+        state.asked = if once { 1 } else { state.asked + 1 };
+        state.open += 1;
+    }
+
+    /// Records that `command` takes effect at `index`, when the first member applies that entry.
+    pub fn applied(&mut self, command: u64, index: u64) -> Result<(), Violation> {
+        let state = self.commands.entry(command).or_default();
+        state.applied.push(index);
+        state.check()
+    }
+
+    /// Records that a request for `command` was refused: it has not taken effect and never will.
+    pub fn refused(&mut self, command: u64) -> Result<(), Violation> {
+        let state = self.commands.entry(command).or_default();
+        // The command may have been applied before the refusal, so this side checks, too.
+        state.open = state.open.saturating_sub(1);
+        state.check()
+    }
+
+    /// Records that a client was told that `command` took effect at `index`.
+    pub fn acknowledged(&mut self, command: u64, index: u64) -> Result<(), Violation> {
+        self.writes += 1;
+        let applied = self.commands.get(&command).map_or(&[][..], |state| &state.applied);
+        if applied.contains(&index) {
+            return Ok(());
+        }
+        let detail = format!("a command was acknowledged at index {index}, but applied at {applied:?}");
+        Err(Violation::new("no acknowledged write lost", detail))
+    }
+
+    /// Records that a read which began when clients had seen the state `since` was answered from the state `at`.
+    pub fn read(&mut self, since: u64, at: u64) -> Result<(), Violation> {
+        self.reads += 1;
+        if since <= at {
+            return Ok(());
+        }
+        let detail = format!("a read saw state {at}, but began after a client had seen state {since}");
+        Err(Violation::new("linearizable reads", detail))
+    }
+
+    /// Records that a client has seen the state `at`: reads that begin from now on must see it, too.
+    pub fn saw(&mut self, at: u64) {
+        self.seen = self.seen.max(at);
+    }
+
+    /// Returns the latest state that a client has seen.
+    pub const fn seen(&self) -> u64 {
+        self.seen
+    }
+
+    /// Returns the numbers of reads that were answered, and of writes that were acknowledged.
+    pub const fn counts(&self) -> (u64, u64) {
+        (self.reads, self.writes)
+    }
+}
+
+impl JudgedCommand {
+    fn check(&self) -> Result<(), Violation> {
+        let invariant = match self.applied.len() {
+            count if count <= self.asked.min(self.open) => return Ok(()),
+            _ if self.asked == 0 => "only requested commands are applied",
+            count if count > self.asked => "exactly once",
+            _ => "refused operations have no effect",
+        };
+        let detail = format!("a command was applied at {:?}, {} requests for it", self.applied, self.open);
+        Err(Violation::new(invariant, format!("{detail} may have had an effect")))
+    }
+}

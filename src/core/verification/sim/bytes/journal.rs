@@ -1,0 +1,259 @@
+//! The write-ahead log of a process as files on a simulated disk, with lost writes, torn writes and bit rot.
+
+use std::marker::PhantomData;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::super::medium::{Damage, DiskFailed, SimulatedJournal, ValueJournal};
+use crate::base::protocol::Protocol;
+use crate::base::random::{Random, mix, scale};
+use crate::base::wal::{
+    DirectoryAccess, FileAction, FileError, FileOperation, MemoryFiles, Recovery, SyncPlan, Wal, WalError,
+    WalSettings,
+};
+use crate::base::wire::{Decode, Encode};
+use crate::verification::check::Violation;
+
+/// The write-ahead log of [`wal`](crate::base::wal) on files in memory.
+///
+/// The file operations of a sync are done when the sync ends. If a crash comes first, a random number of them has been
+/// done. The recovered records are compared with those that were written: all durable records must be there, then
+/// perhaps some of the others in order, and nothing else.
+#[derive(Debug)]
+pub struct ByteJournal<R> {
+    files: MemoryFiles,
+    settings: WalSettings,
+    /// `None` while the process is down.
+    wal: Option<Wal>,
+    sync_plan: Option<SyncPlan>,
+    /// The digests of the records that were written, with which the recovered ones are compared. `None` if only
+    /// other checkers are to notice a difference.
+    written: Option<ValueJournal<u64>>,
+    /// The files in which a bit flipped.
+    rotten: Vec<String>,
+    end: EndFault,
+    scratch: Vec<u8>,
+    records: PhantomData<R>,
+}
+
+/// Whether a disk loses the end of its log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum EndFault {
+    Never,
+    AfterRot,
+    AtNextCrash,
+    Lost,
+}
+
+/// One in this many crashes kills only the process: what it wrote to its files survives until the power fails.
+const KILL_ONE_IN: u64 = 4;
+/// One in this many recoveries is interrupted by another crash.
+const INTERRUPT_ONE_IN: u64 = 8;
+
+impl<R> ByteJournal<R> {
+    /// Creates an empty write-ahead log, whose segment size is derived from the random `word`.
+    pub fn new(word: u64) -> Self {
+        // The log must recover from files that grow and from files with preallocated space.
+        let files = if word & 1 == 0 { MemoryFiles::new() } else { MemoryFiles::preallocating() };
+        // From segments that hold a batch or two up to segments that never fill.
+        let segment_bytes = 512 << (2 * scale(mix(word), 6));
+        Self {
+            files,
+            settings: WalSettings { segment_bytes, ..WalSettings::default() },
+            wal: None,
+            sync_plan: None,
+            written: Some(ValueJournal::default()),
+            rotten: Vec::new(),
+            end: EndFault::Never,
+            scratch: Vec::new(),
+            records: PhantomData,
+        }
+    }
+
+    /// Returns the files in which the write-ahead log is stored.
+    pub const fn files(&mut self) -> &mut MemoryFiles {
+        &mut self.files
+    }
+
+    /// Stops comparing recovered records with those that were written. For tests of other checkers.
+    pub fn trust(&mut self) {
+        self.written = None;
+    }
+
+    /// Makes rot [destroy the end of the log](MemoryFiles::lose_end) at the next crash, instead of flipping a bit. That
+    /// crash kills only the process, because after a power failure the high-water mark may lag behind.
+    pub const fn rot_at_the_end(&mut self) {
+        self.end = EndFault::AfterRot;
+    }
+
+    /// Opens the write-ahead log. Sometimes a crash interrupts a first attempt.
+    fn open(&mut self, random: &mut Random) -> Result<(Wal, Recovery), WalError> {
+        if random.below(INTERRUPT_ONE_IN) == 0 {
+            // Recovery changes files, too, so a crash after any of its first operations must leave a write-ahead log
+            // that can be recovered.
+            self.files.halt_after(random.below(8));
+            let attempt = Wal::open(&mut self.files, self.settings);
+            self.files.resume();
+            if let Err(WalError::Disk(_)) = attempt {
+                self.files.crash(|bound| random.below(bound));
+            }
+        }
+        Wal::open(&mut self.files, self.settings)
+    }
+
+    /// Classifies the error of an unreadable write-ahead log: noticed damage if its files were damaged, otherwise a bug.
+    fn unreadable(&mut self, error: &WalError) -> Damage {
+        // A flipped bit explains the error only if no checkpoint has removed its file since.
+        let files = self.files.list().unwrap_or_default();
+        if self.end == EndFault::Lost || self.rotten.iter().any(|file| files.contains(file)) {
+            Damage::Noticed(error.to_string())
+        } else {
+            Violation::new("valid journals are readable", error.to_string()).into()
+        }
+    }
+}
+
+impl<R: Encode> ByteJournal<R> {
+    /// Appends a record to the log. Only a write-ahead log whose disk has failed refuses a record, which then never becomes
+    /// durable.
+    fn write(
+        &mut self,
+        record: &R,
+        is_checkpoint: bool,
+        write: impl FnOnce(&mut Wal, &[u8]) -> Result<u64, WalError>,
+    ) {
+        self.scratch.clear();
+        record.encode(&mut self.scratch);
+        if self.wal.as_mut().is_some_and(|wal| write(wal, &self.scratch).is_ok())
+            && let Some(written) = &mut self.written
+        {
+            written.queued.push_back((xxh3_64(&self.scratch), is_checkpoint));
+        }
+    }
+}
+
+impl<P: Protocol> SimulatedJournal<P> for ByteJournal<P::Record>
+where
+    P::Record: Encode + Decode,
+{
+    fn append(&mut self, record: P::Record) {
+        self.write(&record, false, Wal::append);
+    }
+
+    fn checkpoint(&mut self, record: P::Record) {
+        self.write(&record, true, Wal::checkpoint);
+    }
+
+    fn begin_sync(&mut self) {
+        self.sync_plan = self.wal.as_mut().and_then(Wal::begin_sync);
+    }
+
+    fn end_sync(&mut self, _count: u64, failing: Option<u64>) -> Result<u64, DiskFailed> {
+        let (Some(wal), Some(sync)) = (&mut self.wal, self.sync_plan.take()) else {
+            return Err(DiskFailed);
+        };
+        let outcome = match failing {
+            Some(word) => fail(sync, &mut self.files, word),
+            None => sync.run(&mut self.files),
+        };
+        let durable = wal.end_sync(outcome).map_err(|_| DiskFailed)?;
+        if let Some(written) = &mut self.written {
+            written.confirm(durable);
+        }
+        Ok(durable)
+    }
+
+    fn crash(&mut self, random: &mut Random) {
+        if let Some(mut sync) = self.sync_plan.take() {
+            // Anything from none to all of the operations, since a crash may also come between the last one
+            // and the report of its completion.
+            let done = random.below(sync.operations().len() as u64 + 1);
+            for _ in 0..done {
+                if sync.step(&mut self.files).is_err() {
+                    break;
+                }
+            }
+        }
+        self.wal = None;
+        if self.end == EndFault::AtNextCrash {
+            self.files.lose_end(|bound| random.below(bound));
+            self.end = EndFault::Lost;
+        } else if random.below(KILL_ONE_IN) > 0 {
+            self.files.crash(|bound| random.below(bound));
+        }
+    }
+
+    fn rot(&mut self, random: &mut Random) -> bool {
+        if self.end == EndFault::AfterRot {
+            self.end = EndFault::AtNextCrash;
+        }
+        if self.end != EndFault::Never {
+            return true;
+        }
+        let flipped = self.files.rot(|bound| random.below(bound));
+        // Remembered, so that `unreadable` can tell this damage from a bug of the log.
+        self.rotten.extend(flipped.iter().map(|(file, _)| file.clone()));
+        flipped.is_some()
+    }
+
+    fn recover(&mut self, random: &mut Random) -> Result<Vec<P::Record>, Damage> {
+        // A record that cannot be decoded makes the write-ahead log unreadable, like a wrong checksum.
+        let opened = self.open(random).and_then(|(wal, recovery)| Ok((wal, recovery.decode()?, recovery)));
+        let (wal, records, recovery) = opened.map_err(|error| self.unreadable(&error))?;
+        if let Some(written) = &mut self.written {
+            let recovered: Vec<u64> = recovery.records.iter().map(|stored| xxh3_64(&stored.bytes)).collect();
+            check_recovered(written, &recovered)?;
+        }
+        self.wal = Some(wal);
+        Ok(records)
+    }
+}
+
+/// Runs a sync up to a random operation, which fails with an error or because the disk is full.
+fn fail(mut sync: SyncPlan, files: &mut MemoryFiles, word: u64) -> Result<(), FileError> {
+    let successful = scale(word, sync.operations().len() as u64);
+    for _ in 0..successful {
+        sync.step(files)?;
+    }
+    let Some(next) = sync.operations().next() else { return Ok(()) };
+    let action = action(next);
+    if matches!(action, FileAction::Write | FileAction::Create) && mix(word) & 1 == 0 {
+        files.set_capacity(Some(files.used()));
+        // Writes into preallocated space succeed even on a full disk.
+        let outcome = sync.run(files);
+        files.set_capacity(None);
+        return outcome;
+    }
+    files.fail_next(action);
+    sync.run(files)
+}
+
+const fn action(operation: &FileOperation) -> FileAction {
+    match operation {
+        FileOperation::Create { .. } => FileAction::Create,
+        FileOperation::Write { .. } | FileOperation::Mark { .. } => FileAction::Write,
+        FileOperation::Sync { .. } => FileAction::Sync,
+        FileOperation::SyncDirectory => FileAction::SyncDirectory,
+        FileOperation::Remove { .. } => FileAction::Remove,
+    }
+}
+
+/// Checks that the recovered records are the durable ones, followed by some of the others in order. After the
+/// restart, all of them count as durable.
+fn check_recovered(written: &mut ValueJournal<u64>, recovered: &[u64]) -> Result<(), Violation> {
+    let durable = written.durable.len();
+    // One record at a time, because a checkpoint among them replaces those before it: `recovered` need not begin
+    // with the durable records.
+    while written.durable != recovered {
+        if written.queued.is_empty() {
+            let detail = format!(
+                "the {} recovered records are not those that were written, of which {durable} were durable",
+                recovered.len()
+            );
+            return Err(Violation::new("recovery returns what was written", detail));
+        }
+        written.keep(1);
+    }
+    written.reset();
+    Ok(())
+}

@@ -1,0 +1,632 @@
+//! Faults: a plan is a list of faults, written by hand or drawn at random.
+//!
+//! A plan is plain data. Each fault draws from its own random generator, which is seeded by the fault's `key`. So the
+//! removal of one fault leaves the draws of all others unchanged, which is what makes plans shrink.
+
+use std::time::Duration;
+
+use coterie_macros::Dataclass;
+
+use super::latency::nanos;
+use crate::base::id::NodeId;
+use crate::base::random::{Random, mix};
+use crate::base::time::Instant;
+
+/// A kind of fault, with its parameters.
+#[derive(Clone, Debug, PartialEq, Dataclass)]
+#[python(module = "coterie.sim", name = "a fault")]
+pub enum FaultKind {
+    /// The processes in `side` and all others cannot reach each other.
+    Partition {
+        /// The members on one side; the others are on the other.
+        side: Vec<NodeId>,
+    },
+    /// Messages from `from` do not reach `to`. An empty list means all processes.
+    OneWay {
+        /// The members whose messages are lost.
+        #[python(name = "senders")]
+        from: Vec<NodeId>,
+        /// The members that do not receive these messages.
+        #[python(name = "receivers")]
+        to: Vec<NodeId>,
+    },
+    /// The processes in `left` and `right` cannot reach each other. A process in neither list reaches both.
+    Bridge {
+        /// The members on one side.
+        left: Vec<NodeId>,
+        /// The members on the other side.
+        right: Vec<NodeId>,
+    },
+    /// Messages on these links are lost.
+    Drop {
+        /// The share of the messages.
+        rate: f64,
+        /// The links that are affected.
+        on: Links,
+    },
+    /// Messages on these links arrive twice.
+    Duplicate {
+        /// The share of the messages.
+        rate: f64,
+        /// The links that are affected.
+        on: Links,
+    },
+    /// Messages on these links are held back for up to `by`, so that later ones overtake them.
+    Reorder {
+        /// The share of the messages.
+        rate: f64,
+        /// The longest time for which a message is held back.
+        by: Duration,
+        /// The links that are affected.
+        on: Links,
+    },
+    /// Frames on these links arrive damaged.
+    Corrupt {
+        /// The share of the messages.
+        rate: f64,
+        /// The links that are affected.
+        on: Links,
+    },
+    /// Messages on these links take longer.
+    SlowLink {
+        /// The time that each message takes longer.
+        by: Duration,
+        /// The links that are affected.
+        on: Links,
+    },
+    /// All other processes are told that their connection to this process has ended, though it has not. When the
+    /// fault ends, they are told that the connection is up.
+    FalseEvidence {
+        /// The member whose connections are reported as lost.
+        about: NodeId,
+        /// Whether the others are told that nobody listens there, instead of that the connection has ended.
+        refused: bool,
+    },
+    /// The process crashes at a random point of its next effects, and starts again when the fault ends.
+    Crash {
+        /// The member that it affects.
+        node: NodeId,
+    },
+    /// The process stands still. Its inputs wait until the fault ends.
+    Pause {
+        /// The member that it affects.
+        node: NodeId,
+    },
+    /// The clock of the process jumps ahead, once.
+    Jump {
+        /// The member that it affects.
+        node: NodeId,
+        /// How far the clock jumps.
+        by: Duration,
+    },
+    /// The clock of the process runs too fast or too slow.
+    Drift {
+        /// The member that it affects.
+        node: NodeId,
+        /// The drift in parts per million; negative if the clock runs too slow.
+        ppm: i64,
+    },
+    /// The syncs of the process's disk take longer.
+    SlowDisk {
+        /// The member that it affects.
+        node: NodeId,
+        /// The time that each sync takes longer.
+        by: Duration,
+    },
+    /// The next sync of the process fails. The driver drops the machine, which starts again when the fault ends.
+    FailSync {
+        /// The member that it affects.
+        node: NodeId,
+    },
+    /// The disk is full: no sync begins until the fault ends.
+    FullDisk {
+        /// The member that it affects.
+        node: NodeId,
+    },
+    /// The disk does not answer: no sync ends until the fault ends.
+    StalledDisk {
+        /// The member that it affects.
+        node: NodeId,
+    },
+    /// At these processes and on the links among them, all active faults end permanently, and so do those before this one
+    /// in the plan that have not begun yet. The other processes stay as they are. An empty list means all processes.
+    Heal {
+        /// The members that are healed.
+        core: Vec<NodeId>,
+    },
+    /// A bit flips in a part of the write-ahead log that was on the disk before the last sync. The process notices when it
+    /// starts again, and then stays down permanently. Only in worlds that run [through bytes](super::ByteMedium).
+    Rot {
+        /// The member that it affects.
+        node: NodeId,
+    },
+}
+
+/// Directed links.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Dataclass)]
+#[python(module = "coterie.sim")]
+pub struct Links {
+    /// The process whose outgoing links are meant; `None` for all processes.
+    #[python(name = "sender")]
+    pub from: Option<NodeId>,
+    /// The process whose incoming links are meant; `None` for all processes.
+    #[python(name = "receiver")]
+    pub to: Option<NodeId>,
+}
+
+impl Links {
+    /// All links.
+    pub const ALL: Self = Self { from: None, to: None };
+
+    /// The single link from `from` to `to`.
+    pub const fn between(from: NodeId, to: NodeId) -> Self {
+        Self { from: Some(from), to: Some(to) }
+    }
+
+    /// Returns whether the link from `from` to `to` is one of these.
+    pub(super) fn contains(self, from: NodeId, to: NodeId) -> bool {
+        self.from.is_none_or(|own| own == from) && self.to.is_none_or(|own| own == to)
+    }
+}
+
+/// Stands for the process that leads when the fault begins, as reported by
+/// [`WorldWatch::target`](super::WorldWatch::target). If there is no leader, the fault draws a process.
+pub const LEADER: NodeId = NodeId(u64::MAX);
+/// Stands for the process that voted last when the fault begins.
+pub const VOTER: NodeId = NodeId(u64::MAX - 1);
+
+impl FaultKind {
+    /// The names of all kinds, by [`FaultKind::number`].
+    pub const NAMES: [&'static str; 19] = [
+        "partition",
+        "one-way partition",
+        "bridge",
+        "drop",
+        "duplicate",
+        "reorder",
+        "corrupt",
+        "slow link",
+        "false evidence",
+        "crash",
+        "pause",
+        "jump",
+        "drift",
+        "slow disk",
+        "failed sync",
+        "full disk",
+        "stalled disk",
+        "heal",
+        "rot",
+    ];
+
+    /// Returns the number of this kind, its index in [`FaultKind::NAMES`].
+    pub const fn number(&self) -> usize {
+        match self {
+            Self::Partition { .. } => 0,
+            Self::OneWay { .. } => 1,
+            Self::Bridge { .. } => 2,
+            Self::Drop { .. } => 3,
+            Self::Duplicate { .. } => 4,
+            Self::Reorder { .. } => 5,
+            Self::Corrupt { .. } => 6,
+            Self::SlowLink { .. } => 7,
+            Self::FalseEvidence { .. } => 8,
+            Self::Crash { .. } => 9,
+            Self::Pause { .. } => 10,
+            Self::Jump { .. } => 11,
+            Self::Drift { .. } => 12,
+            Self::SlowDisk { .. } => 13,
+            Self::FailSync { .. } => 14,
+            Self::FullDisk { .. } => 15,
+            Self::StalledDisk { .. } => 16,
+            Self::Heal { .. } => 17,
+            Self::Rot { .. } => 18,
+        }
+    }
+
+    /// Returns the process that the fault affects, if it affects a single process and not links.
+    pub const fn node(&self) -> Option<NodeId> {
+        match self {
+            Self::FalseEvidence { about: node, .. }
+            | Self::Crash { node }
+            | Self::Pause { node }
+            | Self::Jump { node, .. }
+            | Self::Drift { node, .. }
+            | Self::SlowDisk { node, .. }
+            | Self::FailSync { node }
+            | Self::FullDisk { node }
+            | Self::StalledDisk { node }
+            | Self::Rot { node } => Some(*node),
+            _ => None,
+        }
+    }
+
+    /// Returns the process that this fault cuts off, so that its connections may be reported as ended.
+    fn cut_off(&self) -> Option<NodeId> {
+        match self {
+            Self::Partition { side } | Self::OneWay { from: side, .. } => side.first().copied(),
+            Self::Pause { node } => Some(*node),
+            _ => None,
+        }
+    }
+
+    /// Returns the same fault, with each process that it names replaced by the result of `at`.
+    pub(super) fn aimed(&self, mut at: impl FnMut(NodeId) -> NodeId) -> Self {
+        let mut kind = self.clone();
+        match &mut kind {
+            Self::FalseEvidence { about: node, .. }
+            | Self::Crash { node }
+            | Self::Pause { node }
+            | Self::Jump { node, .. }
+            | Self::Drift { node, .. }
+            | Self::SlowDisk { node, .. }
+            | Self::FailSync { node }
+            | Self::FullDisk { node }
+            | Self::StalledDisk { node }
+            | Self::Rot { node } => *node = at(*node),
+            Self::Partition { side: one } | Self::Heal { core: one } => {
+                for node in one {
+                    *node = at(*node);
+                }
+            }
+            Self::OneWay { from: one, to: two } | Self::Bridge { left: one, right: two } => {
+                for node in one.iter_mut().chain(two) {
+                    *node = at(*node);
+                }
+            }
+            Self::Drop { on, .. }
+            | Self::Duplicate { on, .. }
+            | Self::Reorder { on, .. }
+            | Self::Corrupt { on, .. }
+            | Self::SlowLink { on, .. } => {
+                for node in [&mut on.from, &mut on.to].into_iter().flatten() {
+                    *node = at(*node);
+                }
+            }
+        }
+        kind
+    }
+}
+
+/// A fault with its start and its length.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Fault {
+    /// The start, as simulated time since the beginning of the world.
+    pub start: Instant,
+    /// The length; [`Fault::FOR_EVER`] for a fault that never ends.
+    pub length: Duration,
+    /// The kind of fault, with its parameters.
+    pub kind: FaultKind,
+    /// The seed of the fault's random generator. Faults with equal keys draw alike.
+    pub key: u64,
+}
+
+impl Fault {
+    /// The length of a fault that never ends.
+    pub const FOR_EVER: Duration = Duration::MAX;
+
+    /// Creates a fault that begins at `start` and lasts for `length`. Its key is set when it is added to a plan.
+    pub fn new(start: Duration, length: Duration, kind: FaultKind) -> Self {
+        Self { start: Instant::ZERO + start, length, kind, key: 0 }
+    }
+
+    /// Returns the fault with a key from a random word. The key is never 0, which means that a fault has none yet.
+    pub(super) const fn keyed(mut self, word: u64) -> Self {
+        self.key = word | 1;
+        self
+    }
+
+    /// The moment at which the fault ends.
+    pub fn end(&self) -> Instant {
+        self.start + self.length
+    }
+}
+
+/// The faults that a [`FaultKind::Heal`] has ended. Later ones have an effect again, such as those that a user adds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct HealedFaults {
+    /// The index of the heal in the plan: it ends all faults before it permanently, even those that have not begun.
+    pub(super) before: usize,
+    /// The time of the heal, which also ends the active faults after it in the plan.
+    pub(super) began_before: Instant,
+}
+
+impl HealedFaults {
+    /// Returns whether the fault at index `fault_index` of the plan, which begins at `start`, was ended.
+    pub(super) fn has(&self, fault_index: usize, start: Instant) -> bool {
+        fault_index < self.before || start < self.began_before
+    }
+}
+
+/// A list of faults, in any order.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct FaultPlan {
+    /// The faults. Each can be removed without a change in what the others draw.
+    pub faults: Vec<Fault>,
+}
+
+impl FaultPlan {
+    /// A plan without faults.
+    pub const fn none() -> Self {
+        Self { faults: Vec::new() }
+    }
+
+    /// Creates a plan of these faults. A fault without a key gets its position, counted from 1, as its key.
+    pub fn new(faults: impl IntoIterator<Item = Fault>) -> Self {
+        let mut plan = Self::none();
+        for fault in faults {
+            plan.push(fault);
+        }
+        plan
+    }
+
+    /// Adds a fault.
+    pub fn push(&mut self, mut fault: Fault) {
+        // The key stays with the fault from here on, so that the removal of an earlier fault does not change
+        // its draws.
+        if fault.key == 0 {
+            fault.key = self.faults.len() as u64 + 1;
+        }
+        self.faults.push(fault);
+    }
+
+    /// Returns the plan without the fault at index `fault_index`.
+    #[must_use]
+    pub fn without(&self, fault_index: usize) -> Self {
+        let mut plan = self.clone();
+        plan.faults.remove(fault_index);
+        plan
+    }
+}
+
+/// Draws plans in which each kind of fault is on or off (swarm testing: Groce et al., "Swarm testing", ISSTA 2012).
+/// This finds rare combinations, which a mixture of all kinds would hide.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Swarm {
+    /// The number of processes. Their ids count from 1.
+    pub members: u64,
+    /// The time after which no fault begins. A drawn quorum heals permanently then, and the rest may stay broken.
+    pub horizon: Duration,
+    /// Whether a quorum heals at the horizon.
+    pub heals: bool,
+    /// The probability that a kind of fault is on.
+    pub share: f64,
+    /// The mean time between two faults of a kind that is on.
+    pub interval: Duration,
+    /// The mean length of a fault.
+    pub length: Duration,
+    /// The greatest drift of a clock in parts per million; 0 for clocks without drift.
+    pub drift_ppm_max: i64,
+    /// The greatest jump of a clock; zero for clocks that do not jump.
+    pub jump_max: Duration,
+    /// The share of the faults that are aimed at the current leader or the last voter, in thousandths.
+    pub aimed: u64,
+    /// The share of the partitions and pauses that also end connections, in thousandths: the other processes soon
+    /// learn of them.
+    pub evident: u64,
+    /// The longest time between the first and the last crash of processes that crash together.
+    pub stagger: Duration,
+}
+
+/// The number of [`FaultKind::Crash`].
+const CRASH: u64 = FaultKind::Crash { node: NodeId(0) }.number() as u64;
+/// The number of the last kind that [`Swarm::draw`] draws.
+const LAST_DRAWN: u64 = FaultKind::StalledDisk { node: NodeId(0) }.number() as u64;
+
+impl Swarm {
+    /// Creates the default settings for `members` processes and faults that begin before `horizon`.
+    pub const fn new(members: u64, horizon: Duration) -> Self {
+        Self {
+            members,
+            horizon,
+            heals: true,
+            share: 0.4,
+            interval: Duration::from_secs(6),
+            length: Duration::from_millis(1500),
+            drift_ppm_max: 10_000,
+            jump_max: Duration::ZERO,
+            aimed: 0,
+            evident: 0,
+            stagger: Duration::ZERO,
+        }
+    }
+
+    /// Draws the plan of `seed`.
+    pub fn draw(&self, seed: u64) -> FaultPlan {
+        let mut root = Random::new(seed);
+        let mut plan = FaultPlan::none();
+        for kind in 0..=LAST_DRAWN {
+            // Each kind has its own random stream, so that switching one kind off leaves the draws of the
+            // others unchanged.
+            let mut random = root.split();
+            if random.unit() < self.share {
+                self.strike(kind, &mut random, &mut plan);
+            }
+        }
+        // Last in the plan, because a heal ends the faults before it permanently, even those that have not
+        // begun.
+        if self.heals {
+            self.heal(&mut root, &mut plan);
+        }
+        plan
+    }
+
+    fn strike(&self, kind: u64, random: &mut Random, plan: &mut FaultPlan) {
+        // The mean interval and length also differ from plan to plan, by a factor of up to four.
+        let interval = share(self.interval, 500, 2_000, random);
+        let length = share(self.length, 500, 2_000, random);
+        let mut at = Duration::ZERO;
+        loop {
+            at += share(interval, 100, 1_900, random);
+            if at >= self.horizon {
+                return;
+            }
+            // Independent crashes would rarely take a quorum down at once, which is when lost records show.
+            if kind == CRASH && random.below(3) == 0 {
+                self.die_together(at, length, random, plan);
+                continue;
+            }
+            let lasting = share(length, 20, 1_980, random);
+            // Jumps and drifts are left out if the settings allow none.
+            let Some(drawn) = self.kind(kind, random) else { continue };
+            let key = random.word() | 1;
+            let drawn = self.aim(drawn, random);
+            let evident = random.below(1_000) < self.evident;
+            // Drawn even if unused, so that `evident` does not change the draws of later faults.
+            let (after, refused) = (share(Duration::from_millis(20), 0, 1_000, random), random.below(2) == 0);
+            if let (true, Some(about)) = (evident, drawn.cut_off()) {
+                let evidence = FaultKind::FalseEvidence { about, refused };
+                plan.push(Fault::new(at + after, lasting, evidence).keyed(mix(key)));
+            }
+            plan.push(Fault::new(at, lasting, drawn).keyed(key));
+        }
+    }
+
+    /// Adds crashes of several processes at once or soon after each other, as after a power failure or by a common
+    /// bug.
+    fn die_together(&self, at: Duration, length: Duration, random: &mut Random, plan: &mut FaultPlan) {
+        let mut nodes = self.shuffled(random);
+        nodes.truncate(1 + random.below(self.members) as usize);
+        if random.below(1_000) < self.aimed {
+            nodes.insert(0, LEADER);
+        }
+        for node in nodes {
+            let after = share(self.stagger, 0, 1_000, random);
+            let lasting = share(length, 20, 1_980, random);
+            plan.push(Fault::new(at + after, lasting, FaultKind::Crash { node }).keyed(random.word()));
+        }
+    }
+
+    fn kind(&self, number: u64, random: &mut Random) -> Option<FaultKind> {
+        // The product of two uniform numbers favors low rates, and still reaches one half at times.
+        let rate = 0.02 + 0.5 * random.unit() * random.unit();
+        let by = Duration::from_nanos(1_000_000 + random.below(300_000_000));
+        let node = self.node(random);
+        let on = self.links(random);
+        Some(match number {
+            0 => FaultKind::Partition { side: self.some(random) },
+            1 => FaultKind::OneWay { from: self.some(random), to: self.some(random) },
+            2 => {
+                let mut ids = self.shuffled(random);
+                // The process that is popped belongs to neither side, and is the bridge. It forms a majority
+                // with the left side.
+                let right = ids.split_off(ids.len() / 2 + 1);
+                ids.pop();
+                FaultKind::Bridge { left: ids, right }
+            }
+            3 => FaultKind::Drop { on, rate },
+            4 => FaultKind::Duplicate { on, rate },
+            5 => FaultKind::Reorder { on, rate, by },
+            6 => FaultKind::Corrupt { on, rate },
+            7 => FaultKind::SlowLink { on, by },
+            8 => FaultKind::FalseEvidence { about: node, refused: random.below(2) == 0 },
+            9 => FaultKind::Crash { node },
+            10 => FaultKind::Pause { node },
+            11 if self.jump_max > Duration::ZERO => {
+                FaultKind::Jump { node, by: share(self.jump_max, 0, 1_000, random) }
+            }
+            12 if self.drift_ppm_max > 0 => {
+                let bound = self.drift_ppm_max;
+                FaultKind::Drift { node, ppm: random.below(2 * bound as u64 + 1) as i64 - bound }
+            }
+            13 => FaultKind::SlowDisk { node, by },
+            14 => FaultKind::FailSync { node },
+            15 => FaultKind::FullDisk { node },
+            16 => FaultKind::StalledDisk { node },
+            _ => return None,
+        })
+    }
+
+    /// Heals a quorum permanently. Each of the other processes gets at most one fault that never ends.
+    fn heal(&self, root: &mut Random, plan: &mut FaultPlan) {
+        let mut random = root.split();
+        let mut core = self.shuffled(&mut random);
+        let rest = core.split_off(core.len() / 2 + 1);
+        core.sort_unstable();
+        for &node in &rest {
+            let kind = match random.below(7) {
+                0 => FaultKind::Crash { node },
+                1 => FaultKind::Pause { node },
+                2 => FaultKind::Partition { side: vec![node] },
+                3 => FaultKind::OneWay { from: vec![node], to: Vec::new() },
+                4 => FaultKind::OneWay { from: Vec::new(), to: vec![node] },
+                5 => FaultKind::Drop { on: Links { from: None, to: Some(node) }, rate: 0.5 },
+                // Some of the others get no new fault, but nothing heals them either.
+                _ => continue,
+            };
+            plan.push(Fault::new(self.horizon, Fault::FOR_EVER, kind).keyed(random.word()));
+        }
+        // A heal covers only the core and the links within it, so the faults above stay.
+        plan.push(Fault::new(self.horizon, Fault::FOR_EVER, FaultKind::Heal { core }).keyed(random.word()));
+    }
+
+    fn node(&self, random: &mut Random) -> NodeId {
+        NodeId(1 + random.below(self.members))
+    }
+
+    fn links(&self, random: &mut Random) -> Links {
+        let from = (random.below(3) > 0).then(|| self.node(random));
+        let to = (random.below(3) > 0).then(|| self.node(random));
+        Links { from, to }
+    }
+
+    /// Returns a random set of processes that is neither empty nor complete.
+    fn some(&self, random: &mut Random) -> Vec<NodeId> {
+        let mut ids = self.shuffled(random);
+        ids.truncate(1 + random.below(self.members.saturating_sub(1)) as usize);
+        ids.sort_unstable();
+        ids
+    }
+
+    fn shuffled(&self, random: &mut Random) -> Vec<NodeId> {
+        let mut ids: Vec<NodeId> = (1..=self.members).map(NodeId).collect();
+        // The shuffle of Fisher and Yates.
+        for position in (1..ids.len()).rev() {
+            ids.swap(position, random.below(position as u64 + 1) as usize);
+        }
+        ids
+    }
+
+    /// Returns the fault, which is sometimes aimed at the leader or at the last voter.
+    fn aim(&self, kind: FaultKind, random: &mut Random) -> FaultKind {
+        let whom = match (random.below(1_000) < self.aimed, random.below(4)) {
+            (false, _) => return kind,
+            (true, 0) => VOTER,
+            (true, _) => LEADER,
+        };
+        // The target and at most one other process, which is a minority of five.
+        let first = |mut nodes: Vec<NodeId>| {
+            nodes.truncate(2);
+            nodes[0] = whom;
+            nodes
+        };
+        let alone = random.below(2) == 0;
+        match kind {
+            FaultKind::Partition { .. } if alone => FaultKind::Partition { side: vec![whom] },
+            FaultKind::Partition { side } => FaultKind::Partition { side: first(side) },
+            FaultKind::OneWay { .. } if alone => FaultKind::OneWay { from: Vec::new(), to: vec![whom] },
+            FaultKind::OneWay { to, .. } => FaultKind::OneWay { from: vec![whom], to },
+            FaultKind::Bridge { mut left, right } => {
+                left[0] = whom;
+                FaultKind::Bridge { left, right }
+            }
+            FaultKind::Drop { rate, .. } => FaultKind::Drop { on: links_of(whom, alone), rate },
+            FaultKind::SlowLink { by, .. } => FaultKind::SlowLink { on: links_of(whom, alone), by },
+            FaultKind::Reorder { rate, by, .. } => FaultKind::Reorder { on: links_of(whom, alone), rate, by },
+            one if one.node().is_some() => one.aimed(|_| whom),
+            other => other,
+        }
+    }
+}
+
+/// Returns the links to a process if `to` is set, otherwise the links from it.
+const fn links_of(node: NodeId, to: bool) -> Links {
+    if to { Links { from: None, to: Some(node) } } else { Links { from: Some(node), to: None } }
+}
+
+/// Returns a random part of a duration, between `from` and `to` thousandths. Integer arithmetic makes it the same on
+/// every platform.
+fn share(of: Duration, from: u64, to: u64, random: &mut Random) -> Duration {
+    let part = from + random.below(to - from + 1);
+    Duration::from_nanos((u128::from(nanos(of)) * u128::from(part) / 1_000) as u64)
+}

@@ -1,0 +1,48 @@
+//! A deterministic simulator: networks, disks, clocks and their faults, in virtual time.
+//!
+//! ```text
+//!   Settings ─► World ── verbs ──► machines ── effects ──► network, disks, applications
+//!   Plan ──────►  │                                              │
+//!                 └── digest, trace, statistics ◄── watchers ◄───┘
+//! ```
+//!
+//! A [`World`] uses one thread, one event queue and no real clock: the same settings give the same world on every
+//! platform. Random draws are keyed by (link | disk | process | fault, n-th draw), so that removing one fault leaves
+//! the draws of all others unchanged.
+//!
+//! Disk faults are simulated at the level of the disk: a missing sync, a directory that was not synced, or a
+//! snapshot that is gone after a crash.
+
+mod bytes;
+mod clients;
+mod clock;
+mod faults;
+mod host;
+mod latency;
+mod medium;
+mod network;
+mod process;
+mod queue;
+mod replay;
+mod rot;
+mod settings;
+mod shrink;
+pub mod standard;
+mod statistics;
+mod trace;
+mod world;
+
+pub use clients::{ClientOperation, ClientWorkload};
+pub use faults::{Fault, FaultKind, FaultPlan, LEADER, Links, Swarm, VOTER};
+pub use host::{LoadRequests, NoApplication, ProcessView, SimulatedHost, WorldLoad, WorldWatch};
+pub use latency::Latency;
+pub use medium::{Damage, DiskFailed, Medium, SimulatedJournal, ValueJournal, ValueMedium};
+pub use network::NetworkSettings;
+pub use replay::{Divergence, replay};
+pub use settings::{ClockSettings, DiskSettings, WorldSettings};
+pub use shrink::{ShrinkTrial, Shrunk, shrink};
+pub use statistics::WorldStatistics;
+pub use trace::{Fingerprint, ProcessRole, Row, Trace, TraceDigest, TraceVerb, of_debug, of_hash};
+pub use world::{World, WorldFailure};
+
+pub use self::bytes::{ByteJournal, ByteMedium, SentFrame};

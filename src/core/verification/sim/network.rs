@@ -1,0 +1,301 @@
+//! The links of the simulated network: whether, when and how often a message arrives, and whether it is damaged.
+
+use std::time::Duration;
+
+use smallvec::SmallVec;
+
+use super::faults::{FaultKind, HealedFaults, Links};
+use super::latency::{Draw, Latency, Quantiles, nanos};
+use crate::base::id::NodeId;
+use crate::base::random::{Random, mix};
+use crate::base::time::Instant;
+
+/// The properties of a network without faults.
+#[derive(Clone, Debug, PartialEq)]
+pub struct NetworkSettings {
+    /// The latency of a message.
+    pub latency: Latency,
+    /// Messages of one link arrive in the order in which they were sent, as on one TCP connection.
+    pub fifo: bool,
+    /// The share of messages that are lost.
+    pub drop: f64,
+    /// The share of messages that arrive twice.
+    pub duplicate: f64,
+    /// Whether processes get a hint when the connection to a peer ends or is up again.
+    pub hints: bool,
+    /// How many bytes per second each link carries. Messages that may pass others do not wait for them. `None`: a
+    /// message of any size arrives at once. Messages have a size only in worlds that run
+    /// [through bytes](super::ByteMedium).
+    pub bandwidth: Option<u64>,
+}
+
+impl Default for NetworkSettings {
+    /// A latency of 50 µs plus an exponential tail with a mean of 50 µs; messages arrive in order, and none is lost.
+    fn default() -> Self {
+        Self {
+            latency: Latency::new(Duration::from_micros(50), Duration::from_micros(50)),
+            fifo: true,
+            drop: 0.0,
+            duplicate: 0.0,
+            hints: true,
+            bandwidth: None,
+        }
+    }
+}
+
+/// How a message arrives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Route {
+    /// The nanoseconds until the message arrives.
+    pub(super) after: u64,
+    /// The nanoseconds until a duplicate arrives, if there is one.
+    pub(super) again: Option<u64>,
+    /// The random word that determines the damage, if the message is damaged.
+    pub(super) damage: Option<u64>,
+    /// Whether a fault has changed how the message arrives.
+    pub(super) disturbed: bool,
+}
+
+/// One direction of the connection between two processes.
+struct LinkState {
+    random: Random,
+    /// When the last message arrives, if messages stay in order.
+    last: u64,
+    /// When the link has sent all messages so far that keep their order, and when the last of them arrives.
+    busy: (u64, u64),
+    /// The number of active partitions that cut this link.
+    cuts: u32,
+    /// The faults that no longer affect the link.
+    healed: HealedFaults,
+    /// The active faults on this link, by index in the plan.
+    faults: SmallVec<[u32; 4]>,
+}
+
+/// An active fault on links, with its random generator.
+struct LinkTrouble {
+    random: Random,
+    what: LinkFault,
+}
+
+enum LinkFault {
+    Drop(u64),
+    Duplicate(u64),
+    Reorder(u64, u64),
+    Corrupt(u64),
+    Slow(u64),
+}
+
+/// All links between `members` processes, which are numbered from 0.
+pub(super) struct LinkTable {
+    members: usize,
+    links: Vec<LinkState>,
+    /// The faults on links that have begun, by index in the plan.
+    troubles: Vec<Option<LinkTrouble>>,
+    quantiles: Quantiles,
+    latency: Draw,
+    drop: u64,
+    duplicate: u64,
+    fifo: bool,
+    bandwidth: Option<u64>,
+}
+
+impl LinkTable {
+    pub(super) fn new(network: &NetworkSettings, members: usize, mut random: Random) -> Self {
+        let link = |_| LinkState {
+            random: random.split(),
+            last: 0,
+            busy: (0, 0),
+            cuts: 0,
+            healed: HealedFaults::default(),
+            faults: SmallVec::new(),
+        };
+        Self {
+            members,
+            links: (0..members * members).map(link).collect(),
+            troubles: Vec::new(),
+            quantiles: Quantiles::new(),
+            latency: network.latency.into(),
+            drop: threshold(network.drop),
+            duplicate: threshold(network.duplicate),
+            fifo: network.fifo,
+            bandwidth: network.bandwidth,
+        }
+    }
+
+    /// Returns how a message that is sent at `now` arrives, or `None` if it is lost.
+    #[inline]
+    pub(super) fn route(&mut self, now: u64, from: usize, to: usize) -> Option<Route> {
+        let link = &mut self.links[from * self.members + to];
+        // Each message takes exactly one draw from its link, so that removing a fault leaves all other draws
+        // unchanged.
+        let word = link.random.word();
+        let after = self.quantiles.draw(self.latency, word);
+        let mut route = Route { after, again: None, damage: None, disturbed: false };
+        // Further decisions are derived from that one word, each with a constant of its own.
+        if self.duplicate > 0 && mix(word ^ 1) < self.duplicate {
+            route.again = Some(self.quantiles.draw(self.latency, mix(word ^ 2)));
+        }
+        // The network's own losses end with a heal, as faults do.
+        if self.drop > 0 && mix(word ^ 3) < self.drop && link.healed == HealedFaults::default() {
+            return None;
+        }
+        let mut overtakes = false;
+        if link.cuts > 0 || !link.faults.is_empty() {
+            let usual = route;
+            for &fault in &link.faults {
+                let Some(trouble) = &mut self.troubles[fault as usize] else { continue };
+                overtakes |= trouble.apply(&mut route, &self.quantiles, self.latency)?;
+            }
+            // After the other faults have drawn, so that removing a partition leaves their draws unchanged.
+            if link.cuts > 0 {
+                return None;
+            }
+            route.disturbed = route != usual;
+        }
+        // A message waits for the one before it. One that a fault holds back is exempt, or all later messages
+        // would wait for it and none could overtake it.
+        if self.fifo && !overtakes {
+            route.after = route.after.max(link.last.saturating_sub(now));
+            link.last = now + route.after;
+        }
+        Some(route)
+    }
+
+    /// Returns after how long a message of `bytes` bytes arrives, if an empty one takes `after`.
+    #[inline]
+    pub(super) fn carry(
+        &mut self,
+        now: u64,
+        (from, to): (usize, usize),
+        after: u64,
+        bytes: usize,
+        passes: bool,
+    ) -> u64 {
+        let Some(bandwidth) = self.bandwidth else { return after };
+        let takes = (bytes as u64).saturating_mul(1_000_000_000) / bandwidth.max(1);
+        if passes {
+            return after + takes;
+        }
+        let (sent, arrived) = &mut self.links[from * self.members + to].busy;
+        *sent = now.max(*sent) + takes;
+        // Latencies differ, so without the maximum a message could arrive before the previous one.
+        *arrived = (*sent + after).max(*arrived);
+        *arrived - now
+    }
+
+    /// Returns whether no partition cuts this link.
+    pub(super) fn is_open(&self, from: usize, to: usize) -> bool {
+        self.links[from * self.members + to].cuts == 0
+    }
+
+    /// Returns a latency of the undisturbed network, drawn by `word`.
+    pub(super) fn latency(&self, word: u64) -> u64 {
+        self.quantiles.draw(self.latency, word)
+    }
+
+    pub(super) const fn quantiles(&self) -> &Quantiles {
+        &self.quantiles
+    }
+
+    /// Begins the fault at index `fault_index` of the plan.
+    pub(super) fn begin(&mut self, fault_index: usize, start: Instant, kind: &FaultKind, random: Random) {
+        let fault = LinkFault::of(kind);
+        for (from, to, link) in self.each().filter(|(.., link)| !link.healed.has(fault_index, start)) {
+            // A count and no flag: partitions overlap, and a link opens only when the last of them ends.
+            link.cuts += u32::from(cuts(kind, from, to));
+            if fault.as_ref().is_some_and(|(on, _)| on.contains(from, to)) {
+                link.faults.push(fault_index as u32);
+            }
+        }
+        if self.troubles.len() <= fault_index {
+            self.troubles.resize_with(fault_index + 1, || None);
+        }
+        self.troubles[fault_index] = fault.map(|(_, what)| LinkTrouble { random, what });
+    }
+
+    /// Ends the fault at index `fault_index` of the plan.
+    pub(super) fn end(&mut self, fault_index: usize, start: Instant, kind: &FaultKind) {
+        for (from, to, link) in self.each() {
+            // A heal has reset the count, so what is left of it belongs to later partitions.
+            if cuts(kind, from, to) && !link.healed.has(fault_index, start) {
+                link.cuts = link.cuts.saturating_sub(1);
+            }
+            link.faults.retain(|fault| *fault as usize != fault_index);
+        }
+    }
+
+    /// Ends these faults on all links among the processes whose entry in `core` is true.
+    pub(super) fn heal(&mut self, core: &[bool], healed: HealedFaults) {
+        let is_core = |node: NodeId| core[node.0 as usize - 1];
+        for (.., link) in self.each().filter(|(from, to, _)| is_core(*from) && is_core(*to)) {
+            (link.healed, link.cuts) = (healed, 0);
+            link.faults.clear();
+        }
+    }
+
+    /// Returns all links, each with its sender and its receiver.
+    fn each(&mut self) -> impl Iterator<Item = (NodeId, NodeId, &mut LinkState)> {
+        let ids = (1..=self.members as u64).map(NodeId);
+        let ends = ids.clone().flat_map(move |from| ids.clone().map(move |to| (from, to)));
+        ends.zip(&mut self.links).map(|((from, to), link)| (from, to, link))
+    }
+}
+
+/// Returns whether a fault of this kind cuts the link from `from` to `to`.
+fn cuts(kind: &FaultKind, from: NodeId, to: NodeId) -> bool {
+    let within = |set: &[NodeId], node| set.is_empty() || set.contains(&node);
+    match kind {
+        FaultKind::Partition { side } => side.contains(&from) != side.contains(&to),
+        FaultKind::OneWay { from: unheard, to: deaf } => within(unheard, from) && within(deaf, to),
+        FaultKind::Bridge { left, right } => {
+            (left.contains(&from) && right.contains(&to)) || (right.contains(&from) && left.contains(&to))
+        }
+        _ => false,
+    }
+}
+
+impl LinkFault {
+    fn of(kind: &FaultKind) -> Option<(Links, Self)> {
+        match *kind {
+            FaultKind::Drop { on, rate } => Some((on, Self::Drop(threshold(rate)))),
+            FaultKind::Duplicate { on, rate } => Some((on, Self::Duplicate(threshold(rate)))),
+            FaultKind::Reorder { on, rate, by } => Some((on, Self::Reorder(threshold(rate), nanos(by)))),
+            FaultKind::Corrupt { on, rate } => Some((on, Self::Corrupt(threshold(rate)))),
+            FaultKind::SlowLink { on, by } => Some((on, Self::Slow(nanos(by)))),
+            _ => None,
+        }
+    }
+}
+
+/// A delay that is longer than any world lasts, and far from overflow.
+const FOR_EVER: u64 = 1 << 62;
+
+impl LinkTrouble {
+    /// Applies the fault to a message. Returns `None` if the message is lost, otherwise whether later messages may
+    /// overtake it.
+    fn apply(&mut self, route: &mut Route, quantiles: &Quantiles, latency: Draw) -> Option<bool> {
+        // Each fault draws from its own generator, so that its removal leaves the draws of the link and of
+        // the other faults unchanged.
+        let word = self.random.word();
+        match self.what {
+            LinkFault::Drop(rate) if word < rate => return None,
+            LinkFault::Duplicate(rate) if word < rate => {
+                route.again = Some(route.after + quantiles.draw(latency, mix(word)));
+            }
+            LinkFault::Reorder(rate, by) if word < rate => {
+                route.after += crate::base::random::scale(mix(word), by);
+                return Some(true);
+            }
+            LinkFault::Corrupt(rate) if word < rate => route.damage = Some(mix(word)),
+            LinkFault::Slow(by) => route.after = route.after.saturating_add(by).min(FOR_EVER),
+            _ => {}
+        }
+        Some(false)
+    }
+}
+
+/// Converts a probability to a threshold: the event happens if a random word is below it.
+pub(super) fn threshold(rate: f64) -> u64 {
+    // The cast saturates, so at a probability of 1 a single word in 2^64 is still not below the threshold.
+    (rate.clamp(0.0, 1.0) * 18_446_744_073_709_551_616.0) as u64
+}

@@ -1,0 +1,63 @@
+//! The common parts of the standard worlds: clients, an operator, and checkers for any protocol that contains Raft.
+//!
+//! There are five members, three clients, ten keys, and a hundred operations per second in all. The seed switches
+//! each kind of fault and of operation on or off. At the horizon a drawn quorum heals permanently while the other
+//! members stay broken, and the quorum must make progress. `tests/scenarios` draws the settings from a seed.
+
+mod fingerprint;
+mod keys;
+mod load;
+mod operator;
+mod raft;
+pub mod replicated;
+mod watcher;
+
+use std::time::Duration;
+
+pub use keys::{KeySnapshots, KeyWrites, PutKey};
+pub use load::{LoadGenerator, PendingRequest, Serves, SimulatedClient, own_alarm};
+pub use operator::{Operator, Orders};
+pub use raft::{LogEvent, RaftInside, RaftJudge};
+pub use watcher::{RaftWatcher, SpeaksRaft};
+
+use crate::base::id::NodeId;
+
+/// The time after which no more faults begin.
+pub const HORIZON: Duration = Duration::from_secs(50);
+/// The time for which the healed quorum is watched after the horizon.
+pub const EPILOGUE: Duration = Duration::from_secs(10);
+/// The longest time for which the healed quorum may go without an acknowledged write.
+pub const PROGRESS_BOUND: Duration = Duration::from_secs(6);
+
+/// A value for some processes of a world. Watchers look one up after each batch of inputs, and the ids in a world are
+/// small, so they are indexes here.
+#[derive(Clone, Debug)]
+struct ByProcess<T>(Vec<Option<T>>);
+
+impl<T> Default for ByProcess<T> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<T> ByProcess<T> {
+    fn get(&self, node: NodeId) -> Option<&T> {
+        self.0.get(node.0 as usize)?.as_ref()
+    }
+
+    fn insert(&mut self, node: NodeId, value: T) {
+        let index = node.0 as usize;
+        if self.0.len() <= index {
+            self.0.resize_with(index + 1, || None);
+        }
+        self.0[index] = Some(value);
+    }
+
+    fn remove(&mut self, node: NodeId) -> Option<T> {
+        self.0.get_mut(node.0 as usize)?.take()
+    }
+
+    fn iter(&self) -> impl Iterator<Item = (NodeId, &T)> {
+        (0..).map(NodeId).zip(&self.0).filter_map(|(node, value)| Some((node, value.as_ref()?)))
+    }
+}

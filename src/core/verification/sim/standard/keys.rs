@@ -1,0 +1,130 @@
+//! The replicated state of the standard world: the last operation on each key.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::super::host::SimulatedHost;
+use crate::base::id::NodeId;
+use crate::base::protocol::Application;
+use crate::base::random::Random;
+use crate::raft::{Entries, Position, Raft, RaftEvent, RaftRequest, RunPayload, Snapshot, SnapshotId};
+
+/// A command that sets `key` to the number of its operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PutKey {
+    /// The number of the operation, which is also the value that it writes.
+    pub operation: u64,
+    /// The number of the key.
+    pub key: u64,
+}
+
+impl PutKey {
+    /// Encodes the command for the log.
+    pub fn to_bytes(self) -> [u8; 16] {
+        let mut bytes = [0; 16];
+        bytes[..8].copy_from_slice(&self.operation.to_le_bytes());
+        bytes[8..].copy_from_slice(&self.key.to_le_bytes());
+        bytes
+    }
+
+    /// Decodes a command from the log.
+    pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
+        let (operation, key) = bytes.split_first_chunk::<8>()?;
+        let key = key.first_chunk::<8>()?;
+        Some(Self { operation: u64::from_le_bytes(*operation), key: u64::from_le_bytes(*key) })
+    }
+}
+
+/// The replicated state, which is the last operation on each key, and the snapshots on its disk.
+#[derive(Clone, Debug, Default)]
+pub struct KeyWrites {
+    id: NodeId,
+    values: BTreeMap<u64, u64>,
+    applied: Position,
+    snapshots: KeySnapshots,
+}
+
+/// The disk of a [`KeyWrites`]: complete and partial snapshots.
+pub type KeySnapshots = BTreeMap<SnapshotId, Vec<u8>>;
+
+impl KeyWrites {
+    fn apply(&mut self, entries: &Entries) {
+        for run in entries.runs() {
+            if let RunPayload::Commands(batch) = &run.payload {
+                let puts = batch.iter().filter_map(PutKey::from_bytes);
+                self.values.extend(puts.map(|put| (put.key, put.operation)));
+            }
+        }
+        self.applied = entries.last().unwrap_or(self.applied);
+    }
+
+    fn restore(&mut self, snapshot: &Snapshot) {
+        let bytes = self.snapshots.get(&snapshot.id).map_or(&[][..], Vec::as_slice);
+        self.values = bytes
+            .chunks_exact(16)
+            .filter_map(PutKey::from_bytes)
+            .map(|put| (put.key, put.operation))
+            .collect();
+        self.applied = snapshot.id.last;
+    }
+
+    fn make_snapshot(&mut self) -> RaftRequest {
+        let puts = self.values.iter().map(|(&key, &operation)| PutKey { operation, key });
+        let bytes: Vec<u8> = puts.flat_map(PutKey::to_bytes).collect();
+        let length = bytes.len() as u64;
+        self.snapshots.insert(SnapshotId { last: self.applied, by: self.id }, bytes);
+        RaftRequest::Snapshotted { last: self.applied.index, length }
+    }
+
+    fn write(&mut self, snapshot: SnapshotId, offset: u64, data: &[u8]) -> RaftRequest {
+        let there = self.snapshots.entry(snapshot).or_default();
+        // A chunk that is repeated or leaves a gap is ignored. The answer names the offset from which to go
+        // on.
+        if offset == there.len() as u64 {
+            there.extend_from_slice(data);
+        }
+        RaftRequest::Written { snapshot, offset: there.len() as u64 }
+    }
+
+    fn read(&self, snapshot: SnapshotId, offset: u64, length: u64, to: NodeId) -> RaftRequest {
+        let range = offset as usize..offset.saturating_add(length) as usize;
+        let data =
+            self.snapshots.get(&snapshot).and_then(|bytes| bytes.get(range)).map(Bytes::copy_from_slice);
+        RaftRequest::Chunk { snapshot, offset, to, data }
+    }
+}
+
+impl Application<Raft> for KeyWrites {
+    fn hear(&mut self, event: RaftEvent) -> Vec<RaftRequest> {
+        match event {
+            RaftEvent::Committed(entries) => self.apply(&entries),
+            RaftEvent::Restore(snapshot) | RaftEvent::Install(snapshot) => self.restore(&snapshot),
+            RaftEvent::MakeSnapshot => return vec![self.make_snapshot()],
+            RaftEvent::Write { snapshot, offset, data } => {
+                return vec![self.write(snapshot.id, offset, &data)];
+            }
+            RaftEvent::Read { snapshot, offset, length, to } => {
+                return vec![self.read(snapshot, offset, length, to)];
+            }
+            RaftEvent::Discard(snapshot) => {
+                self.snapshots.remove(&snapshot);
+            }
+            _ => {}
+        }
+        Vec::new()
+    }
+}
+
+impl SimulatedHost<Raft> for KeyWrites {
+    type Disk = KeySnapshots;
+
+    fn open(id: NodeId, snapshots: KeySnapshots) -> Self {
+        Self { id, snapshots, ..Self::default() }
+    }
+
+    fn crash(self, _random: &mut Random) -> KeySnapshots {
+        // Snapshots are durable at once here, so a crash loses none.
+        self.snapshots
+    }
+}

@@ -1,0 +1,222 @@
+//! The load of a simulated cluster: clients with one request under way each, and an operator.
+
+use std::time::Duration;
+
+use super::super::host::{LoadRequests, WorldLoad};
+use super::{Operator, RaftInside};
+use crate::base::id::{NodeId, RequestId};
+use crate::base::protocol::Protocol;
+use crate::base::random::Random;
+use crate::raft::{Membership, RaftRequest};
+
+/// A simulated client: its requests, and what it learns from the answers.
+pub trait SimulatedClient {
+    /// The requests of the client's protocol.
+    type Request;
+    /// The answers of the client's protocol.
+    type Answer;
+    /// The errors of the client's protocol.
+    type Error;
+    /// The purpose of a request, which is kept until the answer arrives.
+    type Intent;
+    /// The state that all clients of a world share.
+    type Shared;
+
+    /// Returns the client's own random generator.
+    fn random(&mut self) -> &mut Random;
+
+    /// Draws the time for which the client waits for an answer: from a quarter of `timeout` to twice as long.
+    fn draw_timeout(&mut self, timeout: Duration) -> Duration {
+        // On both sides of the request's deadline: some clients give up while the member still works on the
+        // request, and others wait for its error.
+        let timeout = timeout.as_nanos() as u64;
+        Duration::from_nanos(timeout / 4 + self.random().below((timeout / 4 * 7).max(1)))
+    }
+
+    /// Called when the world begins, for clients that also act outside of their regular requests.
+    fn begin<P: Serves<Self>>(&mut self, _shared: &mut Self::Shared, _asks: &mut LoadRequests<'_, P>) {}
+
+    /// Makes the next request. Returns `None` if there is no answer to wait for.
+    fn ask<P: Serves<Self>>(
+        &mut self,
+        shared: &mut Self::Shared,
+        asks: &mut LoadRequests<'_, P>,
+    ) -> Option<PendingRequest<Self::Intent>>;
+
+    /// Called with the answer to a request.
+    fn answered(&mut self, request: PendingRequest<Self::Intent>, answer: Result<Self::Answer, Self::Error>);
+
+    /// Called when the client has waited long enough. It does not know the outcome of the request.
+    fn timed_out<P: Serves<Self>>(
+        &mut self,
+        request: PendingRequest<Self::Intent>,
+        shared: &mut Self::Shared,
+        asks: &mut LoadRequests<'_, P>,
+    );
+
+    /// Called with an answer that may belong to a request outside of the regular ones. Returns whether it belongs to
+    /// this client.
+    fn answered_beside<P: Serves<Self>>(
+        &mut self,
+        _id: RequestId,
+        _answer: &Result<Self::Answer, Self::Error>,
+        _shared: &mut Self::Shared,
+        _asks: &mut LoadRequests<'_, P>,
+    ) -> bool {
+        false
+    }
+
+    /// Called at a wake-up that the client requested with a token of [`own_alarm`].
+    fn woken<P: Serves<Self>>(
+        &mut self,
+        _alarm: u64,
+        _id: RequestId,
+        _shared: &mut Self::Shared,
+        _asks: &mut LoadRequests<'_, P>,
+    ) {
+    }
+}
+
+/// A protocol that the clients `C` speak.
+pub trait Serves<C: SimulatedClient + ?Sized>:
+    Protocol<Request = C::Request, Answer = C::Answer, Error = C::Error>
+{
+}
+
+impl<P, C> Serves<C> for P
+where
+    P: Protocol<Request = C::Request, Answer = C::Answer, Error = C::Error>,
+    C: SimulatedClient + ?Sized,
+{
+}
+
+/// A request whose answer a client waits for.
+#[derive(Clone, Debug)]
+pub struct PendingRequest<T> {
+    /// The id of the request.
+    pub id: RequestId,
+    /// The member that was asked.
+    pub node: NodeId,
+    /// The purpose of the request.
+    pub intent: T,
+    /// How long the client waits for the answer.
+    pub timeout: Duration,
+}
+
+/// The clients, and an operator that transfers leadership and changes the membership.
+pub struct LoadGenerator<C: SimulatedClient> {
+    each: Vec<(C, Option<PendingRequest<C::Intent>>)>,
+    shared: C::Shared,
+    /// The mean time between two requests of a client.
+    interval: Duration,
+    members: u64,
+    operator: Option<Operator>,
+}
+
+// The tokens of wake-ups. The token for a client's next request is the client's number. The token of a
+// timeout or of a client's own alarm consists of a marking bit, the client's number and the request's id.
+const OPERATOR: u64 = 1 << 32;
+const TIMEOUT: u64 = 1 << 63;
+const OWN: u64 = 1 << 62;
+const ALARM_SHIFT: u32 = 56;
+const CLIENT_SHIFT: u32 = 48;
+
+/// Returns the token of a wake-up for a client's own use, with the number of the alarm and the request that it
+/// concerns.
+pub const fn own_alarm(client: u64, alarm: u64, id: RequestId) -> u64 {
+    OWN | alarm << ALARM_SHIFT | client << CLIENT_SHIFT | id.0
+}
+
+impl<C: SimulatedClient> LoadGenerator<C> {
+    /// Creates a load of these clients, for a cluster of `members` members.
+    pub fn new(
+        clients: impl Iterator<Item = C>,
+        shared: C::Shared,
+        interval: Duration,
+        members: u64,
+        operator: Option<Operator>,
+    ) -> Self {
+        let each = clients.map(|client| (client, None)).collect();
+        Self { each, shared, interval, members, operator }
+    }
+
+    /// Schedules a client's next request. With `soon`, as after an error, the mean wait is an eighth of the usual
+    /// one.
+    fn schedule<P: Protocol>(&mut self, number: usize, soon: bool, asks: &mut LoadRequests<'_, P>) {
+        // The wait is uniform from zero to twice its mean.
+        let wait = (self.interval.as_nanos() as u64).saturating_mul(2) / if soon { 8 } else { 1 };
+        let wait = self.each[number].0.random().below(wait.max(1));
+        asks.wake_at(asks.now() + Duration::from_nanos(wait), number as u64);
+    }
+}
+
+impl<P: RaftInside + Serves<C>, C: SimulatedClient> WorldLoad<P> for LoadGenerator<C> {
+    fn begin(&mut self, asks: &mut LoadRequests<'_, P>) {
+        let membership = Membership::of((1..=self.members).map(NodeId));
+        for node in (1..=self.members).map(NodeId) {
+            // Nobody waits for these answers: `answered` finds no client for them.
+            asks.request(node, P::raft_request(RaftRequest::Bootstrap(membership.clone())));
+        }
+        for number in 0..self.each.len() {
+            self.schedule(number, false, asks);
+            self.each[number].0.begin(&mut self.shared, asks);
+        }
+        asks.wake_at(asks.now() + Duration::from_secs(2), OPERATOR);
+    }
+
+    fn wake(&mut self, token: u64, asks: &mut LoadRequests<'_, P>) {
+        if token == OPERATOR {
+            if let Some(operator) = &mut self.operator {
+                operator.operate(token, asks);
+            }
+            return;
+        }
+        let id = RequestId(token & ((1 << CLIENT_SHIFT) - 1));
+        if token & TIMEOUT != 0 {
+            let number = ((token & !TIMEOUT) >> CLIENT_SHIFT) as usize;
+            let (client, pending) = &mut self.each[number];
+            // Wake-ups cannot be canceled, so this one may belong to a request that has been answered.
+            if let Some(request) = pending.take_if(|request| request.id == id) {
+                client.timed_out(request, &mut self.shared, asks);
+                self.schedule(number, true, asks);
+            }
+        } else if token & OWN != 0 {
+            let number = (token >> CLIENT_SHIFT & 0xff) as usize;
+            let alarm = (token & !OWN) >> ALARM_SHIFT;
+            self.each[number].0.woken(alarm, id, &mut self.shared, asks);
+        } else {
+            let number = token as usize;
+            let (client, pending) = &mut self.each[number];
+            *pending = client.ask(&mut self.shared, asks);
+            match pending {
+                Some(PendingRequest { id, timeout, .. }) => {
+                    asks.wake_at(asks.now() + *timeout, TIMEOUT | token << CLIENT_SHIFT | id.0);
+                }
+                None => self.schedule(number, false, asks),
+            }
+        }
+    }
+
+    fn answered(
+        &mut self,
+        _node: NodeId,
+        id: RequestId,
+        answer: Result<P::Answer, P::Error>,
+        asks: &mut LoadRequests<'_, P>,
+    ) {
+        if let Some(operator) = &mut self.operator {
+            operator.answered(id, &answer, asks);
+        }
+        for number in 0..self.each.len() {
+            let (client, pending) = &mut self.each[number];
+            if let Some(request) = pending.take_if(|request| request.id == id) {
+                let failed = answer.is_err();
+                client.answered(request, answer);
+                return self.schedule(number, failed, asks);
+            }
+            if client.answered_beside(id, &answer, &mut self.shared, asks) {
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! An operator that transfers leadership and changes the membership.
+
+use std::time::Duration;
+
+use super::super::host::LoadRequests;
+use super::{HORIZON, RaftInside};
+use crate::base::id::{NodeId, RequestId};
+use crate::base::random::{Random, mix};
+use crate::base::time::Instant;
+use crate::raft::{MembershipChange, RaftRequest, WEIGHT};
+
+/// The kinds of orders that an operator gives, and how often.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Orders {
+    /// Whether leadership is transferred.
+    pub transfers: bool,
+    /// Whether members are demoted, removed and added again.
+    pub changes: bool,
+    /// Whether members are told to start an election.
+    pub campaigns: bool,
+    /// The mean time between two orders.
+    pub interval: Duration,
+}
+
+/// Gives random orders until the horizon.
+#[derive(Clone, Debug)]
+pub struct Operator {
+    random: Random,
+    members: u64,
+    orders: Orders,
+    /// The current leader, as far as the operator knows.
+    leader: Option<NodeId>,
+    latest: Option<SentOrder>,
+}
+
+/// An order of the operator.
+#[derive(Clone, Debug, PartialEq)]
+enum OperatorOrder {
+    /// The leader is to transfer its leadership to this member.
+    Transfer(NodeId),
+    /// The leader is to change the membership.
+    Change(MembershipChange),
+    /// This member is to start an election.
+    Campaign(NodeId),
+}
+
+#[derive(Clone, Debug)]
+struct SentOrder {
+    id: RequestId,
+    order: OperatorOrder,
+    /// Whether the order was sent again, to the leader that another member had named.
+    was_redirected: bool,
+}
+
+/// The deadline of a membership change.
+const ORDER_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Operator {
+    /// Creates an operator that gives `orders` to a cluster of `members` members.
+    pub fn new(seed: u64, members: u64, orders: Orders) -> Self {
+        // The constant ("oper" in ASCII) keeps this stream apart from others of the same seed.
+        let random = Random::new(mix(seed ^ 0x6f70_6572));
+        Self { random, members, orders, leader: None, latest: None }
+    }
+
+    /// Gives an order unless the horizon has passed, and requests the next wake-up with `token`.
+    pub(super) fn operate<P: RaftInside>(&mut self, token: u64, asks: &mut LoadRequests<'_, P>) {
+        // Orders disturb the cluster as faults do, and after the horizon it must make progress.
+        if asks.now().since(Instant::ZERO) > HORIZON {
+            return;
+        }
+        let wait = self.orders.interval.as_nanos() as u64 * 2;
+        asks.wake_at(asks.now() + Duration::from_nanos(self.random.below(wait.max(1))), token);
+        let drawn = NodeId(1 + self.random.below(self.members));
+        for order in self.draw(drawn) {
+            self.send(self.leader.unwrap_or(drawn), order, false, asks);
+        }
+    }
+
+    /// Handles an answer that may belong to an order. Only the leader carries out orders; other members may name the
+    /// leader.
+    pub(super) fn answered<P: RaftInside>(
+        &mut self,
+        id: RequestId,
+        answer: &Result<P::Answer, P::Error>,
+        asks: &mut LoadRequests<'_, P>,
+    ) {
+        let Some(sent) = self.latest.take_if(|sent| sent.id == id) else { return };
+        match (answer, P::named_leader(answer)) {
+            (Err(_), Some(leader)) => {
+                self.leader = Some(leader);
+                // Only once: members with stale views may name each other as the leader.
+                if !sent.was_redirected {
+                    self.send(leader, sent.order, true, asks);
+                }
+            }
+            (Ok(_), Some(leader)) => self.leader = Some(leader),
+            (Ok(_), None) => {}
+            // The next order goes to a random member.
+            (Err(_), None) => self.leader = None,
+        }
+    }
+
+    fn send<P: RaftInside>(
+        &mut self,
+        node: NodeId,
+        order: OperatorOrder,
+        was_redirected: bool,
+        asks: &mut LoadRequests<'_, P>,
+    ) {
+        let (node, request) = match &order {
+            OperatorOrder::Transfer(to) => (node, RaftRequest::Transfer { to: *to }),
+            OperatorOrder::Change(change) => {
+                let deadline = asks.clock(node) + ORDER_TIMEOUT;
+                (node, RaftRequest::Change { changes: vec![*change], deadline })
+            }
+            OperatorOrder::Campaign(candidate) => (*candidate, RaftRequest::Campaign),
+        };
+        let id = asks.request(node, P::raft_request(request));
+        self.latest = Some(SentOrder { id, order, was_redirected });
+    }
+
+    fn draw(&mut self, drawn: NodeId) -> Vec<OperatorOrder> {
+        let to = NodeId(1 + self.random.below(self.members));
+        // Sometimes there are two changes at once, as by an impatient operator or by two operators.
+        let times = if self.random.below(3) == 0 { 2 } else { 1 };
+        match self.random.below(3) {
+            0 if self.orders.transfers => vec![OperatorOrder::Transfer(to)],
+            1 if self.orders.changes => (0..times).map(|_| self.change()).collect(),
+            2 if self.orders.campaigns => vec![OperatorOrder::Campaign(drawn)],
+            _ => Vec::new(),
+        }
+    }
+
+    /// Draws a change of one member. Half of the changes add a voter, so that the cluster keeps some voters.
+    fn change(&mut self) -> OperatorOrder {
+        let of = NodeId(1 + self.random.below(self.members));
+        OperatorOrder::Change(match self.random.below(8) {
+            0 => MembershipChange::Remove(of),
+            1 => MembershipChange::AddLearner(of),
+            2 | 3 => MembershipChange::Demote(of),
+            _ => MembershipChange::AddVoter(of, WEIGHT),
+        })
+    }
+}

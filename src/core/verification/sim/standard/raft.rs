@@ -1,0 +1,372 @@
+//! The checks forevery world whose protocol contains Raft.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::super::faults::VOTER;
+use super::super::host::ProcessView;
+use super::super::trace::of_hash;
+use super::ByProcess;
+use crate::base::id::NodeId;
+use crate::base::protocol::{Effect, Protocol};
+use crate::base::time::Instant;
+use crate::raft::{
+    Entries, HardState, Index, Membership, Position, Raft, RaftAnswer, RaftError, RaftEvent, RaftMessage,
+    RaftRecord, RaftRequest, RaftRole, Run, RunPayload, Snapshot, Term,
+};
+use crate::verification::check::{ConsensusJudge, LeaseJudge, LogEntryDigest, Violation, VoteJudge};
+
+/// Reports the actions of each member's Raft to the checkers in `check`, as plain values.
+#[derive(Clone, Debug, Default)]
+pub struct RaftJudge {
+    /// Checks the properties that Raft guarantees.
+    pub consensus: ConsensusJudge,
+    /// Checks the votes of the members.
+    pub votes: VoteJudge,
+    /// Checks the leases that members grant and that leaders count on.
+    pub leases: LeaseJudge,
+    roles: ByProcess<LastSeen>,
+    /// By member: the index of the entry that set its membership.
+    changed: BTreeMap<NodeId, Index>,
+}
+
+/// The state of a member when it was last seen.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct LastSeen {
+    role: RaftRole,
+    term: Term,
+    commit: Index,
+}
+
+/// A protocol that contains a Raft machine and has the same records as Raft.
+pub trait RaftInside: Protocol<Record = RaftRecord> {
+    /// Returns the Raft machine.
+    fn raft(&self) -> &Raft;
+
+    /// Returns the Raft message within a message, if there is one.
+    fn inner_message(message: &Self::Message) -> Option<&RaftMessage>;
+
+    /// Returns the meaning of an event for the log.
+    fn log_event(event: &Self::Event) -> LogEvent<'_>;
+
+    /// Wraps a request to the Raft machine.
+    fn raft_request(request: RaftRequest) -> Self::Request;
+
+    /// Returns the leader that an answer names.
+    fn named_leader(answer: &Result<Self::Answer, Self::Error>) -> Option<NodeId>;
+}
+
+impl RaftInside for Raft {
+    fn raft_request(request: RaftRequest) -> RaftRequest {
+        request
+    }
+
+    fn named_leader(answer: &Result<RaftAnswer, RaftError>) -> Option<NodeId> {
+        match answer {
+            Ok(RaftAnswer::Transferred { leader, .. }) => Some(*leader),
+            Err(RaftError::NotLeader { leader, .. }) => *leader,
+            _ => None,
+        }
+    }
+
+    fn raft(&self) -> &Raft {
+        self
+    }
+
+    fn inner_message(message: &RaftMessage) -> Option<&RaftMessage> {
+        Some(message)
+    }
+
+    fn log_event(event: &RaftEvent) -> LogEvent<'_> {
+        match event {
+            RaftEvent::Committed(entries) => LogEvent::Applies(entries),
+            RaftEvent::Restore(snapshot) => LogEvent::Restores(snapshot),
+            RaftEvent::Install(snapshot) => LogEvent::Installs(snapshot),
+            RaftEvent::Membership(index, membership) => LogEvent::Changes(*index, membership),
+            RaftEvent::Halted(why) => LogEvent::Halts(why),
+            _ => LogEvent::Nothing,
+        }
+    }
+}
+
+/// The meaning of an event for the log.
+#[derive(Clone, Copy, Debug)]
+pub enum LogEvent<'a> {
+    /// These entries are applied.
+    Applies(&'a Entries),
+    /// The process starts with the state of this snapshot.
+    Restores(&'a Snapshot),
+    /// This snapshot replaces the state.
+    Installs(&'a Snapshot),
+    /// This membership takes effect at this index, though it may not be committed.
+    Changes(Index, &'a Membership),
+    /// The member has halted, for this reason.
+    Halts(&'static str),
+    /// The event does not concern the log.
+    Nothing,
+}
+
+impl RaftJudge {
+    /// Called before a process starts from these records.
+    pub fn recovered(&mut self, node: NodeId, records: &[RaftRecord]) -> Result<(), Violation> {
+        let (base, entries) = recall(records);
+        let hard = hard_state(records);
+        self.votes.recovered(node, hard.term, hard.vote)?;
+        self.consensus.recovered(node, base.index, base.term, entries)
+    }
+
+    /// Called after a batch of inputs.
+    pub fn handled<P: RaftInside, H>(&mut self, seen: &ProcessView<'_, P, H>) -> Result<(), Violation> {
+        self.role_seen(seen.at, seen.node, seen.machine.raft())
+    }
+
+    /// Called for each effect when it happens.
+    pub fn effect<P: RaftInside, H>(
+        &mut self,
+        seen: &ProcessView<'_, P, H>,
+        effect: &Effect<P>,
+    ) -> Result<(), Violation> {
+        let (at, node, raft) = (seen.at, seen.node, seen.machine.raft());
+        match effect {
+            Effect::Persist(record) | Effect::Checkpoint(record) => {
+                if let RaftRecord::Append(entries) = record {
+                    self.changes(node, raft, entries)?;
+                }
+                wrote(&mut self.consensus, node, record)
+            }
+            Effect::Send(to, message) => {
+                self.gives(at, node, P::inner_message(message))?;
+                self.promised(seen, *to, message)
+            }
+            // A lease forbids a vote from the moment at which it is decided. The promise itself is checked in
+            // `promised`, because a crash may still drop it, and then it binds nobody.
+            Effect::SendAfterSync(_, message) => self.gives(at, node, P::inner_message(message)),
+            Effect::Notify(event) => {
+                let event = P::log_event(event);
+                if let LogEvent::Changes(index, _) = event {
+                    self.changed.insert(node, index);
+                }
+                check_event(&mut self.consensus, node, event)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Called when a promise or another message is sent.
+    pub fn promised<P: RaftInside, H>(
+        &mut self,
+        seen: &ProcessView<'_, P, H>,
+        to: NodeId,
+        message: &P::Message,
+    ) -> Result<(), Violation> {
+        match P::inner_message(message) {
+            Some(message) => self.message_sent(seen.at, seen.node, seen.machine.raft(), to, message),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the last voter for `VOTER`, and otherwise the leader of the latest term that has a leader.
+    pub fn target(&self, whom: NodeId) -> Option<NodeId> {
+        if whom == VOTER {
+            return self.votes.latest();
+        }
+        let leaders = self.roles.iter().filter(|(_, part)| part.role == RaftRole::Leader);
+        leaders.max_by_key(|(_, part)| part.term).map(|(node, _)| node)
+    }
+
+    /// Called after a process has crashed.
+    pub fn crashed(&mut self, node: NodeId) {
+        self.roles.remove(node);
+        self.consensus.crashed(node);
+    }
+
+    fn role_seen(&mut self, at: Instant, node: NodeId, machine: &Raft) -> Result<(), Violation> {
+        let (role, term, commit) = (machine.role(), machine.term(), machine.commit());
+        let (before, now) = (self.roles.get(node).copied(), LastSeen { role, term, commit });
+        if before != Some(now) {
+            self.roles.insert(node, now);
+        }
+        // The term is compared, too: within one batch a member may lose its role and gain it again.
+        let stays = before.is_some_and(|before| before.role == role && before.term == term);
+        if role != RaftRole::Leader {
+            if before.is_some_and(|before| before.role == RaftRole::Leader) {
+                self.leases.counts_on_none(node);
+            }
+            if !stays {
+                self.consensus.stepped_down(node);
+            }
+            return Ok(());
+        }
+        if !stays {
+            self.consensus.elected(node, term)?;
+            self.leases.elected(node, term, at)?;
+        } else if before.is_some_and(|before| before.commit < commit) {
+            // The checker knows the leader's log only up to the previous batch, but that includes all entries
+            // that a quorum stores.
+            self.consensus.counted(node, commit)?;
+        }
+        self.counts(at, node, machine)
+    }
+
+    /// Checks that a leader counts on its lease no longer than a quorum has promised.
+    fn counts(&mut self, at: Instant, node: NodeId, machine: &Raft) -> Result<(), Violation> {
+        let Some(left) = machine.lease_left() else {
+            if machine.settings().lease.is_some() {
+                self.leases.counts_on_none(node);
+            }
+            return Ok(());
+        };
+        // The leader is part of the quorum, and needs no promise from itself.
+        let until = |voter| if voter == node { Instant::NEVER } else { self.leases.promised_until(voter) };
+        let promised = machine.membership().reached(until).unwrap_or(Instant::NEVER);
+        self.leases.counts(node, machine.term(), at, left, promised)
+    }
+
+    /// Reports a message that is sent, because no restart may forget what the message promises.
+    fn message_sent(
+        &mut self,
+        at: Instant,
+        node: NodeId,
+        machine: &Raft,
+        to: NodeId,
+        message: &RaftMessage,
+    ) -> Result<(), Violation> {
+        match *message {
+            RaftMessage::Vote { term, granted: true } => self.votes.voted(node, term, to),
+            RaftMessage::RequestVote { term, .. } => self.votes.voted(node, term, node),
+            // An acknowledgement of an older term says nothing any more: a later leader may have replaced the
+            // entries.
+            RaftMessage::Appended { term, matched: index, .. }
+            | RaftMessage::Stored { term, last: index }
+                if term == machine.term() =>
+            {
+                self.consensus.acknowledged(node, index);
+                Ok(())
+            }
+            RaftMessage::HeartbeatResponse { term, beat, lease: true } => {
+                if let Some(lease) = machine.settings().lease {
+                    self.leases.granted(node, at, (term, beat.round), lease.length, lease.drift);
+                }
+                Ok(())
+            }
+            // A leader that transfers its leadership gives its leases back, or nobody could vote for its
+            // successor.
+            RaftMessage::TimeoutNow { term, round } => {
+                self.leases.given_back(term, round);
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Reports a vote as soon as it is given, even if its message has not been sent yet.
+    fn gives(&self, at: Instant, node: NodeId, message: Option<&RaftMessage>) -> Result<(), Violation> {
+        match message {
+            Some(RaftMessage::Vote { granted: true, .. } | RaftMessage::RequestVote { .. }) => {
+                self.leases.voted(node, at)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Checks that a leader appends a new membership only if the previous one is committed.
+    fn changes(&self, node: NodeId, machine: &Raft, entries: &Entries) -> Result<(), Violation> {
+        // Only an entry of the leader's own term is a change that it has decided on.
+        let own =
+            |run: &Arc<Run>| matches!(run.payload, RunPayload::Membership(_)) && run.term == machine.term();
+        if machine.role() == RaftRole::Leader && entries.runs().iter().any(own) {
+            let before = self.changed.get(&node).copied().unwrap_or(0);
+            return self.consensus.changes(node, before, machine.commit());
+        }
+        Ok(())
+    }
+}
+
+/// Reports a record that a member has written.
+pub(super) fn wrote(
+    consensus: &mut ConsensusJudge,
+    node: NodeId,
+    record: &RaftRecord,
+) -> Result<(), Violation> {
+    match record {
+        RaftRecord::Identity { .. } | RaftRecord::HardState(_) => Ok(()),
+        RaftRecord::Append(entries) => {
+            entries.first().map_or(Ok(()), |first| consensus.appended(node, first, plain(entries)))
+        }
+        RaftRecord::Checkpoint(checkpoint) => {
+            let base = checkpoint.base;
+            consensus.compacted(node, base.index, base.term)?;
+            // The checkpoint replaces the whole write-ahead log, so the mirrored log must end where its entries end.
+            let last = checkpoint.entries.last().map_or(base.index, |last| last.index);
+            consensus.appended(node, last + 1, [])
+        }
+    }
+}
+
+/// Reports what an event of a member means for the log.
+pub(super) fn check_event(
+    consensus: &mut ConsensusJudge,
+    node: NodeId,
+    event: LogEvent<'_>,
+) -> Result<(), Violation> {
+    match event {
+        LogEvent::Applies(entries) => {
+            entries.first().map_or(Ok(()), |first| consensus.committed(node, first, plain(entries)))
+        }
+        LogEvent::Restores(Snapshot { id, .. }) => consensus.restored(node, id.last.index, id.last.term),
+        LogEvent::Installs(Snapshot { id, .. }) => consensus.installed(node, id.last.index, id.last.term),
+        LogEvent::Halts(why) => Err(Violation::new("no member halts", format!("{node:?}: {why}"))),
+        LogEvent::Changes(..) | LogEvent::Nothing => Ok(()),
+    }
+}
+
+/// Returns the last term and vote in these records.
+fn hard_state(records: &[RaftRecord]) -> HardState {
+    let hard = |record: &RaftRecord| match record {
+        RaftRecord::HardState(hard) => Some(*hard),
+        RaftRecord::Checkpoint(checkpoint) => Some(checkpoint.hard),
+        _ => None,
+    };
+    records.iter().rev().find_map(hard).unwrap_or_default()
+}
+
+/// Returns the log in these records: the position before its first entry, and the digests of its entries.
+pub(super) fn recall<'a>(
+    records: impl IntoIterator<Item = &'a RaftRecord>,
+) -> (Position, Vec<LogEntryDigest>) {
+    let (mut base, mut log) = (Position::default(), Vec::new());
+    for record in records {
+        match record {
+            RaftRecord::Identity { .. } | RaftRecord::HardState(_) => {}
+            RaftRecord::Append(entries) => {
+                let first = entries.first().unwrap_or(base.index + 1);
+                // An append replaces all entries from its first index on.
+                log.truncate(first.saturating_sub(base.index + 1) as usize);
+                log.extend(plain(entries));
+            }
+            RaftRecord::Checkpoint(checkpoint) => {
+                base = checkpoint.base;
+                log = plain(&checkpoint.entries).collect();
+            }
+        }
+    }
+    (base, log)
+}
+
+/// Converts entries to the digests that the checkers take.
+fn plain(entries: &Entries) -> impl Iterator<Item = LogEntryDigest> + '_ {
+    entries.runs().iter().flat_map(|run: &Arc<Run>| {
+        let term = run.term;
+        // One iterator type for all kinds of runs, without an allocation. Each command is an entry of its
+        // own.
+        let (mut single, mut commands) = match &run.payload {
+            RunPayload::Blank => (Some(1), None),
+            RunPayload::Membership(membership) => (Some(of_hash(membership)), None),
+            RunPayload::Commands(batch) => (None, Some(batch.iter())),
+        };
+        std::iter::from_fn(move || single.take().or_else(|| commands.as_mut()?.next().map(xxh3_64)))
+            .map(move |digest| LogEntryDigest { term, digest })
+    })
+}

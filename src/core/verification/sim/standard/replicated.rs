@@ -1,0 +1,237 @@
+//! The standard world of a replica: a store, and clients with sessions and timeouts.
+
+mod client;
+mod judge;
+
+use std::time::Duration;
+
+pub use client::{StoreClient, StoreClientScript};
+pub use judge::{AskedRequest, JudgedCounts, ReplicatedJudge};
+
+use super::super::clients::ClientWorkload;
+use super::super::faults::FaultKind;
+use super::super::host::SimulatedHost;
+use super::super::medium::{Medium, ValueMedium};
+use super::super::settings::WorldSettings;
+use super::super::trace::Fingerprint;
+use super::super::world::{World, WorldFailure};
+use super::{EPILOGUE, HORIZON, LoadGenerator, LogEvent, Operator, Orders, PROGRESS_BOUND, RaftInside};
+use crate::base::id::NodeId;
+use crate::base::protocol::Protocol;
+use crate::base::random::Random;
+use crate::base::time::Instant;
+use crate::raft::{self, InvalidSetting, Raft};
+use crate::replica::{
+    self, Machine, MemberAnswer, Replica, ReplicaError, ReplicaEvent, ReplicaMessage, ReplicaRequest,
+    SessionLimits, SnapshotStore, StateMachine,
+};
+use crate::store::{CALLERS_FROM, Store, StoreLimits};
+use crate::verification::check::ProgressJudge;
+
+/// The world of a replicated store.
+pub type Replicated<M = ValueMedium> = World<Replica, Machine<Store>, ReplicatedJudge, StoreClients, M>;
+
+/// The clients of a replicated store, and the operator.
+pub type StoreClients = LoadGenerator<StoreClient>;
+
+/// The limits of the session table. They are low, so that the sessions of clients that come back late have expired.
+pub const LIMITS: SessionLimits =
+    SessionLimits { sessions_max: 8, results_max: 8192, result_bytes_max: 64 << 20 };
+
+/// The settings of a world. They differ from seed to seed, and can be changed before the world is built.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ReplicatedScenario {
+    /// The world: its seed, network, disks, clocks and faults.
+    pub world: WorldSettings,
+    /// The settings of the members.
+    pub replica: replica::ReplicaSettings,
+    /// The workload of the clients.
+    pub clients: ClientWorkload,
+    /// The orders that the operator gives until the horizon.
+    pub orders: Option<Orders>,
+}
+
+impl ReplicatedScenario {
+    /// Returns whether the settings guarantee progress once a quorum is healthy.
+    const fn is_live(&self) -> bool {
+        self.replica.raft.pre_vote && self.replica.raft.check_quorum
+    }
+
+    /// Builds the world.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the settings are invalid.
+    pub fn build(self) -> Replicated {
+        self.build_over()
+    }
+
+    /// Builds the world over the medium `M`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the settings are invalid.
+    pub fn build_over<M: Medium<Replica>>(self) -> Replicated<M> {
+        self.build_with(|id, settings| Replica::new(id, settings).expect("settings that work"))
+    }
+
+    /// Builds the world with members made by `make`. Serves tests that plant a bug in a member.
+    pub fn build_with<P, H, M>(
+        self,
+        make: impl Fn(NodeId, replica::ReplicaSettings) -> P + Send + 'static,
+    ) -> World<P, H, ReplicatedJudge, StoreClients, M>
+    where
+        P: Replicates + Fingerprint,
+        H: SimulatedHost<P> + AsRef<Machine<Store>>,
+        M: Medium<P>,
+    {
+        let (seed, members) = (self.world.seed, self.world.members);
+        let operator = self.orders.map(|orders| Operator::new(seed, members, orders));
+        // Floating-point division gives the same result on every platform. A rate that is negative or not a
+        // number counts as 0.
+        let interval = (self.clients.count as f64 * 1e9 / self.clients.rate.max(0.0)) as u64;
+        let script = StoreClientScript {
+            clients: self.clients.clone(),
+            members,
+            abandons: operator.is_some(),
+            tags: 0,
+        };
+        let each = client::clients(seed, self.clients.count);
+        let callers = StoreClients::new(each, script, Duration::from_nanos(interval), members, operator);
+        // Elections and timeouts delay progress, so long ones raise the bound.
+        let longest_wait = (self.replica.raft.election_timeout * 20).max(self.clients.timeout * 12);
+        let bound = PROGRESS_BOUND.max(longest_wait);
+        let (from, core) = heals(&self.world.faults);
+        let mut progress = ProgressJudge::new(bound);
+        // Progress means an acknowledged command, so there is none to expect without clients.
+        if let Some(from) =
+            from.filter(|_| self.is_live() && self.clients.rate > 0.0 && self.clients.count > 0)
+        {
+            progress.expect_from(Instant::ZERO + from);
+        }
+        let answer = self.clients.timeout * 2 + Duration::from_secs(4);
+        let judge = ReplicatedJudge::new(StoreLimits::default(), progress, core, answer);
+        // A member that is alone logs its semantics, so later ones would change the digests that users have stored.
+        let settings =
+            replica::ReplicaSettings { semantics: self.replica.semantics.min(CALLERS_FROM), ..self.replica };
+        World::with(self.world, move |id| make(id, settings.clone()), judge, callers)
+    }
+}
+
+/// Builds the world of a replicated store with these clients. `settings` has the faults. If they include
+/// a heal, or if there are no faults at all, there must be progress from then on.
+pub fn world(
+    settings: WorldSettings,
+    replica: replica::ReplicaSettings,
+    clients: ClientWorkload,
+) -> Result<Replicated, InvalidSetting> {
+    replica.check()?;
+    Ok(ReplicatedScenario { world: settings, replica, clients, orders: None }.build())
+}
+
+/// Runs a standard world to its end, and makes the checks that are possible only there: that there was progress, and
+/// that every request to a healthy member was answered.
+pub fn finish<P, H, M>(world: &mut World<P, H, ReplicatedJudge, StoreClients, M>) -> Result<(), WorldFailure>
+where
+    P: Replicates + Fingerprint,
+    H: SimulatedHost<P> + AsRef<Machine<Store>>,
+    M: Medium<P>,
+{
+    finish_within(world, HORIZON + EPILOGUE)
+}
+
+/// Runs a world for `length` only, and makes the same checks as [`finish`].
+pub fn finish_within<P, H, M>(
+    world: &mut World<P, H, ReplicatedJudge, StoreClients, M>,
+    length: Duration,
+) -> Result<(), WorldFailure>
+where
+    P: Replicates + Fingerprint,
+    H: SimulatedHost<P> + AsRef<Machine<Store>>,
+    M: Medium<P>,
+{
+    world.run(length)?;
+    world.finish(ReplicatedJudge::finish)
+}
+
+/// A replica, or a wrapper around a replica in a test.
+pub trait Replicates:
+    RaftInside<Event = ReplicaEvent, Request = ReplicaRequest, Answer = MemberAnswer, Error = ReplicaError>
+{
+}
+
+impl<
+    P: RaftInside<Event = ReplicaEvent, Request = ReplicaRequest, Answer = MemberAnswer, Error = ReplicaError>,
+> Replicates for P
+{
+}
+
+impl RaftInside for Replica {
+    fn raft_request(request: raft::RaftRequest) -> ReplicaRequest {
+        ReplicaRequest::Raft(request)
+    }
+
+    fn named_leader(answer: &Result<MemberAnswer, ReplicaError>) -> Option<NodeId> {
+        match answer {
+            Ok(MemberAnswer::Transferred { leader, .. }) => Some(*leader),
+            Err(ReplicaError::NotLeader { leader, .. }) => *leader,
+            _ => None,
+        }
+    }
+
+    fn raft(&self) -> &Raft {
+        self.raft()
+    }
+
+    fn inner_message(message: &ReplicaMessage) -> Option<&raft::RaftMessage> {
+        match message {
+            ReplicaMessage::Raft(message) => Some(message),
+            _ => None,
+        }
+    }
+
+    fn log_event(event: &ReplicaEvent) -> LogEvent<'_> {
+        match event {
+            ReplicaEvent::Apply { entries, .. } => LogEvent::Applies(entries),
+            ReplicaEvent::Raft(event) => Raft::log_event(event),
+            _ => LogEvent::Nothing,
+        }
+    }
+}
+
+/// Lets the checker read the application of a member. A test may wrap it.
+impl<S> AsRef<Self> for Machine<S> {
+    fn as_ref(&self) -> &Self {
+        self
+    }
+}
+
+impl<P, S> SimulatedHost<P> for Machine<S>
+where
+    P: Protocol,
+    Self: crate::base::protocol::Application<P>,
+    S: StateMachine + Default,
+{
+    type Disk = SnapshotStore;
+
+    fn open(id: NodeId, snapshots: SnapshotStore) -> Self {
+        Self::open(id, S::default(), LIMITS, snapshots)
+    }
+
+    fn crash(self, _random: &mut Random) -> SnapshotStore {
+        self.crash()
+    }
+}
+
+/// Returns the time from which a plan demands progress, if it does, and the members that must make it (all if empty).
+pub fn heals(plan: &super::super::faults::FaultPlan) -> (Option<Duration>, Vec<NodeId>) {
+    let heal = plan.faults.iter().find_map(|fault| match &fault.kind {
+        FaultKind::Heal { core } => Some((fault.start.since(Instant::ZERO), core.clone())),
+        _ => None,
+    });
+    match heal {
+        Some((start, core)) => (Some(start), core),
+        None if plan.faults.is_empty() => (Some(Duration::ZERO), Vec::new()),
+        None => (None, Vec::new()),
+    }
+}

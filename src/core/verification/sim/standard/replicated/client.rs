@@ -1,0 +1,310 @@
+//! The clients of a replicated store.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::super::super::clients::{ClientOperation, ClientWorkload};
+use super::super::super::host::LoadRequests;
+use super::super::load::{PendingRequest, Serves, SimulatedClient};
+use crate::base::id::NodeId;
+use crate::base::random::{Random, mix};
+use crate::base::time::Instant;
+use crate::base::wire::{Decode, Encode, VERSION};
+use crate::replica::{Consistency, MemberAnswer, ReplicaError, ReplicaRequest, SessionId, SessionStamp};
+use crate::store::{
+    CommandAnswer, ComparedValue, KeyRange, OperationResult, Put, PutLease, RangeQuery, StoreAnswer,
+    StoreCommand, StoreQuery,
+};
+
+/// The length from which on an appended value begins anew, in bytes.
+const APPENDED_MAX: usize = 64;
+
+/// A client with sessions and timeouts.
+#[derive(Clone, Debug)]
+pub struct StoreClient {
+    random: Random,
+    /// The member that answered last.
+    favourite: Option<NodeId>,
+    session: Option<SessionId>,
+    /// The sequence number of the session's next command.
+    sequence: u64,
+    /// Sessions that the client left without closing them, with their next sequence numbers. It may use them again.
+    left: Vec<(SessionId, u64)>,
+    /// A stamped command that is to be retried, because its outcome is unknown.
+    again: Option<(SessionStamp, StoreCommand)>,
+    /// By key: the value that the client last saw.
+    seen: BTreeMap<Bytes, Option<Bytes>>,
+}
+
+/// The state that all clients of a world share.
+#[derive(Clone, Debug)]
+pub struct StoreClientScript {
+    /// The operations, keys and timeouts of the clients.
+    pub clients: ClientWorkload,
+    /// The number of members.
+    pub members: u64,
+    /// Whether some clients tell the member when they stop waiting. In users' own worlds clients never do.
+    pub abandons: bool,
+    /// The number of values written so far. Each value is a number of its own.
+    pub tags: u64,
+}
+
+/// The purpose of a request.
+#[derive(Clone, Debug)]
+pub enum StoreIntent {
+    /// To open a session.
+    Session,
+    /// To close a session.
+    Closing,
+    /// To run a command, with its stamp if it has one.
+    Command(Option<SessionStamp>, StoreCommand),
+    /// To read the value of a key.
+    Value(Bytes),
+}
+
+/// Creates the clients for the world of `seed`.
+pub(super) fn clients(seed: u64, count: u64) -> impl Iterator<Item = StoreClient> {
+    let mut random = Random::new(mix(seed ^ 0x6361_6c6c_6572_7321));
+    (0..count).map(move |_| StoreClient {
+        random: random.split(),
+        favourite: None,
+        session: None,
+        sequence: 0,
+        left: Vec::new(),
+        again: None,
+        seen: BTreeMap::new(),
+    })
+}
+
+impl SimulatedClient for StoreClient {
+    type Request = ReplicaRequest;
+    type Answer = MemberAnswer;
+    type Error = ReplicaError;
+    type Intent = StoreIntent;
+    type Shared = StoreClientScript;
+
+    fn random(&mut self) -> &mut Random {
+        &mut self.random
+    }
+
+    fn ask<P: Serves<Self>>(
+        &mut self,
+        script: &mut StoreClientScript,
+        asks: &mut LoadRequests<'_, P>,
+    ) -> Option<PendingRequest<StoreIntent>> {
+        let drawn = NodeId(1 + self.random.below(script.members));
+        // Half of the time any member, so that followers get requests, too.
+        let node = self.favourite.filter(|_| self.random.below(2) == 0).unwrap_or(drawn);
+        // Clocks are offset from each other, so a deadline must be on the clock of the member that is asked.
+        let deadline = asks.clock(node) + script.clients.timeout;
+        let (request, intent) = self.draw(&script.clients, &mut script.tags, deadline);
+        let id = asks.request(node, request);
+        Some(PendingRequest { id, node, intent, timeout: self.draw_timeout(script.clients.timeout) })
+    }
+
+    fn answered(&mut self, request: PendingRequest<StoreIntent>, answer: Result<MemberAnswer, ReplicaError>) {
+        self.favourite = answer.is_ok().then_some(request.node);
+        self.learn(request.intent, answer);
+    }
+
+    fn timed_out<P: Serves<Self>>(
+        &mut self,
+        request: PendingRequest<StoreIntent>,
+        script: &mut StoreClientScript,
+        asks: &mut LoadRequests<'_, P>,
+    ) {
+        // Half of the time the client tells the member that it stopped waiting.
+        if script.abandons && self.random.below(2) == 0 {
+            asks.request(request.node, ReplicaRequest::Abandon(vec![request.id]));
+        }
+        self.favourite = None;
+        self.learn(request.intent, Err(ReplicaError::Unknown));
+        self.send_unanswered(request.node, script, asks);
+    }
+}
+
+impl StoreClient {
+    /// Sends up to `insistence` more writes to a member that did not answer, without waiting for answers.
+    fn send_unanswered<P: Serves<Self>>(
+        &mut self,
+        node: NodeId,
+        script: &mut StoreClientScript,
+        asks: &mut LoadRequests<'_, P>,
+    ) {
+        let insistence = script.clients.insistence;
+        if insistence == 0 {
+            return;
+        }
+        let deadline = asks.clock(node) + script.clients.timeout;
+        for _ in 0..self.random.below(insistence + 1) {
+            let key = self.draw_key(&script.clients);
+            let put = self.write(ClientOperation::Put, key, &mut script.tags);
+            asks.request(node, request(None, put, deadline).0);
+        }
+    }
+
+    /// Draws the next request.
+    fn draw(
+        &mut self,
+        clients: &ClientWorkload,
+        tags: &mut u64,
+        deadline: Instant,
+    ) -> (ReplicaRequest, StoreIntent) {
+        // Under the same stamp, so that the command takes effect at most once.
+        if let Some((stamp, command)) = self.again.take() {
+            return request(Some(stamp), command, deadline);
+        }
+        if clients.operations.contains(&ClientOperation::Session)
+            && let Some(drawn) = self.draw_session(deadline)
+        {
+            return drawn;
+        }
+        let key = self.draw_key(clients);
+        let kind = self.kind(clients);
+        let consistency = match kind {
+            ClientOperation::Get => Some(Consistency::Linearizable),
+            ClientOperation::LeaseGet => Some(Consistency::Lease),
+            ClientOperation::StaleGet => Some(Consistency::Stale),
+            // The store has no command that appends: the client reads the value, and later sets a longer one.
+            ClientOperation::Append if !self.seen.contains_key(&key) => Some(Consistency::Linearizable),
+            _ => None,
+        };
+        if let Some(consistency) = consistency {
+            let query = StoreQuery::Range(RangeQuery::one(key.clone())).to_bytes();
+            return (ReplicaRequest::Query { query, consistency, deadline }, StoreIntent::Value(key));
+        }
+        let command = self.write(kind, key, tags);
+        // Some commands have no stamp even within a session, so that both kinds meet in one log.
+        let stamped = self.random.below(8) > 0;
+        let stamp = self.session.filter(|_| stamped).map(|session| self.stamp(session));
+        request(stamp, command, deadline)
+    }
+
+    fn draw_key(&mut self, clients: &ClientWorkload) -> Bytes {
+        format!("k{}", self.random.below(clients.keys.max(1))).into()
+    }
+
+    /// Sometimes opens or closes a session, or leaves the current session or returns to an earlier one.
+    fn draw_session(&mut self, deadline: Instant) -> Option<(ReplicaRequest, StoreIntent)> {
+        match self.session {
+            Some(session) if self.random.below(80) == 0 => {
+                return Some((ReplicaRequest::CloseSession { session, deadline }, StoreIntent::Closing));
+            }
+            Some(session) if self.random.below(80) == 0 => {
+                // The client leaves without a word, so the session may expire before it comes back.
+                self.left.push((session, self.sequence));
+                self.session = None;
+            }
+            None if !self.left.is_empty() && self.random.below(4) == 0 => {
+                let back = self.random.below(self.left.len() as u64) as usize;
+                let (session, sequence) = self.left.swap_remove(back);
+                (self.session, self.sequence) = (Some(session), sequence);
+            }
+            None if self.random.below(4) > 0 => {
+                return Some((ReplicaRequest::OpenSession { deadline }, StoreIntent::Session));
+            }
+            _ => {}
+        }
+        None
+    }
+
+    fn kind(&mut self, clients: &ClientWorkload) -> ClientOperation {
+        // Sessions are drawn separately, in `draw_session`.
+        let kinds = || clients.operations.iter().filter(|kind| **kind != ClientOperation::Session);
+        let drawn = self.random.below((kinds().count() as u64).max(1)) as usize;
+        kinds().nth(drawn).copied().unwrap_or(ClientOperation::Put)
+    }
+
+    /// Returns a command that writes a value of its own, unless it deletes the key.
+    fn write(&self, kind: ClientOperation, key: Bytes, tags: &mut u64) -> StoreCommand {
+        // Each value is unique, so a read shows which write it saw.
+        *tags += 1;
+        let seen = self.seen.get(&key).cloned().flatten();
+        let value = match (kind, &seen) {
+            // A long value begins anew: the command holds all of it, and would outgrow the limits of a small log.
+            (ClientOperation::Append, Some(seen)) if seen.len() < APPENDED_MAX => {
+                format!("{} {tags}", String::from_utf8_lossy(seen))
+            }
+            _ => tags.to_string(),
+        };
+        match kind {
+            ClientOperation::Delete => StoreCommand::Delete { keys: KeyRange::One(key), previous: false },
+            ClientOperation::Append | ClientOperation::CompareAndSwap => StoreCommand::CompareAndSwap {
+                key,
+                expected: seen.map(ComparedValue::Value),
+                value: Some(value.into()),
+                lease: PutLease::None,
+            },
+            _ => StoreCommand::Put(Put::new(key, value.into())),
+        }
+    }
+
+    fn stamp(&mut self, session: SessionId) -> SessionStamp {
+        let sequence = self.sequence;
+        self.sequence += 1;
+        // The client may report late which answers it has received.
+        let answered_below = sequence.saturating_sub(self.random.below(4));
+        SessionStamp { session, sequence, answered_below }
+    }
+
+    /// Updates the client's state with an answer. A timeout counts as the error `Unknown`.
+    fn learn(&mut self, intent: StoreIntent, answer: Result<MemberAnswer, ReplicaError>) {
+        match (intent, answer) {
+            (StoreIntent::Session, Ok(MemberAnswer::Session(session))) => {
+                self.session = Some(session);
+                self.sequence = 0;
+            }
+            (StoreIntent::Closing, Ok(_))
+            | (StoreIntent::Command(Some(_), _), Err(ReplicaError::SessionExpired)) => {
+                self.session = None;
+            }
+            (StoreIntent::Value(key), Ok(MemberAnswer::Queried(result))) => {
+                if let Some(CommandAnswer::Done(OperationResult::Range { mut entries, .. })) = reply(result) {
+                    self.seen.insert(key, entries.pop().map(|entry| entry.value));
+                }
+            }
+            (StoreIntent::Command(_, command), Ok(MemberAnswer::Result { result, .. })) => {
+                self.wrote(command, reply(result));
+            }
+            // Usually the client retries the command at another member to learn its outcome. Sometimes it
+            // gives up.
+            (StoreIntent::Command(Some(stamp), command), Err(_)) if self.random.below(6) > 0 => {
+                self.again = Some((stamp, command));
+            }
+            _ => {}
+        }
+    }
+
+    fn wrote(&mut self, command: StoreCommand, reply: Option<CommandAnswer>) {
+        match (command, reply) {
+            (StoreCommand::Put(Put { key, value, .. }), _) => {
+                self.seen.insert(key, value);
+            }
+            (
+                StoreCommand::CompareAndSwap { key, value, .. },
+                Some(CommandAnswer::Swapped { swapped, previous }),
+            ) => {
+                let there = if swapped { value } else { previous.map(|entry| entry.value) };
+                self.seen.insert(key, there);
+            }
+            (StoreCommand::Delete { keys: KeyRange::One(key), .. }, _) => {
+                self.seen.insert(key, None);
+            }
+            _ => {}
+        }
+    }
+}
+
+fn reply(result: Bytes) -> Option<CommandAnswer> {
+    Some(StoreAnswer::from_bytes(result, VERSION).ok()?.reply)
+}
+
+fn request(
+    stamp: Option<SessionStamp>,
+    command: StoreCommand,
+    deadline: Instant,
+) -> (ReplicaRequest, StoreIntent) {
+    let request = ReplicaRequest::Command { session: stamp, command: command.to_bytes(), deadline };
+    (request, StoreIntent::Command(stamp, command))
+}

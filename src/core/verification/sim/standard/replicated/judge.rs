@@ -1,0 +1,409 @@
+//! The checker of a replicated store: the checks for Raft, and the guarantees that clients have.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::super::super::host::{ProcessView, SimulatedHost, WorldWatch};
+use super::super::ByProcess;
+use super::super::raft::RaftJudge;
+use super::{LIMITS, Replicates};
+use crate::base::id::{NodeId, RequestId};
+use crate::base::protocol::{Application, Effect};
+use crate::base::random::mix;
+use crate::base::time::Instant;
+use crate::base::wire::{Decode, Encode, VERSION};
+use crate::raft::{Entries, Index, RaftEvent, RaftRecord, RaftRequest, Run, RunPayload};
+use crate::replica::{
+    Consistency, EntryAnswer, LogCommand, Machine, MemberAnswer, Replica, ReplicaError, ReplicaEvent,
+    ReplicaRequest, SessionId, SessionStamp, SnapshotStore,
+};
+use crate::store::{
+    CommandAnswer, ReadAt, Revision, Store, StoreAnswer, StoreLimits, StoreQuery, StoreRefusal,
+};
+use crate::verification::check::{AnswerJudge, Asked, ProgressJudge, RequestJudge, Violation};
+
+/// Applies the log to a store of its own, and compares each answer and the state of each member with it.
+#[derive(Clone, Debug)]
+pub struct ReplicatedJudge {
+    /// Checks the properties that Raft guarantees.
+    pub raft: RaftJudge,
+    /// Checks the commands and reads of the clients.
+    pub requests: RequestJudge,
+    /// Checks that there is progress after the heal.
+    pub progress: ProgressJudge,
+    reference: Machine<Store>,
+    /// By index: the digest of the store after that entry.
+    digests: Vec<u64>,
+    /// By index: the result of the command there, once it is known.
+    results: BTreeMap<Index, Bytes>,
+    answers: AnswerJudge<AskedRequest>,
+    /// By running member: the index that it had applied at the last check, and its revision then.
+    members: ByProcess<(Index, Revision)>,
+    /// By index: the digest of the sessions in a snapshot at that index.
+    sessions: BTreeMap<Index, u64>,
+    /// Sessions that were opened, but that no client has received yet.
+    ungiven: BTreeSet<SessionId>,
+    counts: JudgedCounts,
+}
+
+/// A request that has no answer yet.
+#[derive(Clone, Debug)]
+pub struct AskedRequest {
+    /// The request.
+    pub request: ReplicaRequest,
+    /// For a query: the least revision that the answer may show.
+    pub since: Revision,
+}
+
+/// The numbers of things that were checked, by kind.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct JudgedCounts {
+    /// Commands that a session recognized as retries or refused.
+    pub repeated: u64,
+    /// Stale reads.
+    pub stale_reads: u64,
+    /// Sessions that clients opened.
+    pub sessions: u64,
+    /// Answers that a session had expired.
+    pub expired: u64,
+    /// Comparisons of a member's state with the reference store.
+    pub states: u64,
+}
+
+impl ReplicatedJudge {
+    /// Creates the checker of stores with these limits. A request to one of the members in `core` (all if empty) must be
+    /// answered within `answer`.
+    pub fn new(limits: StoreLimits, progress: ProgressJudge, core: Vec<NodeId>, answer: Duration) -> Self {
+        let reference = Machine::open(NodeId(0), Store::new(limits), LIMITS, SnapshotStore::new());
+        Self {
+            raft: RaftJudge::default(),
+            requests: RequestJudge::default(),
+            progress,
+            // Index 0 is the empty store, so the length is always the next index to apply.
+            digests: vec![reference.state().digest()],
+            reference,
+            results: BTreeMap::new(),
+            answers: AnswerJudge::new(core, answer),
+            members: ByProcess::default(),
+            sessions: BTreeMap::new(),
+            ungiven: BTreeSet::new(),
+            counts: JudgedCounts::default(),
+        }
+    }
+
+    /// Returns the numbers of things that were checked besides the requests.
+    pub const fn counts(&self) -> JudgedCounts {
+        self.counts
+    }
+
+    /// Returns the store after all entries that some member has applied.
+    pub const fn store(&self) -> &Store {
+        self.reference.state()
+    }
+
+    /// Returns the digests of the store after each entry, from index 0 on.
+    pub fn digests(&self) -> &[u64] {
+        &self.digests
+    }
+
+    /// Returns the result of the command at `index`, if it is known.
+    pub fn result(&self, index: Index) -> Option<&Bytes> {
+        self.results.get(&index)
+    }
+
+    /// Makes the final checks: there was progress, and every request to a healthy member was answered.
+    pub fn finish(&self, now: Instant) -> Result<(), Violation> {
+        self.progress.check(now)?;
+        self.answers.check(now)
+    }
+}
+
+/// The log and the states of the members.
+impl ReplicatedJudge {
+    /// Splits off the entries that no member has applied before, as runs of one entry.
+    pub fn fresh(&self, entries: &Entries) -> impl Iterator<Item = Run> + use<> {
+        let next = self.digests.len() as Index;
+        // All members but the first to apply an entry find nothing here, and so copy nothing.
+        let runs: Vec<_> = entries.runs().iter().filter(|run| run.last() >= next).cloned().collect();
+        runs.into_iter()
+            .flat_map(move |run| (run.first.max(next)..=run.last()).map(move |index| run.slice(index, index)))
+    }
+
+    /// Applies the next entry to the reference store. Returns the entry, if it holds a command, and its outcome.
+    pub fn apply(&mut self, run: Run) -> Result<Option<(Bytes, EntryAnswer)>, Violation> {
+        let index = run.first;
+        let entry = match &run.payload {
+            RunPayload::Commands(batch) => batch.shared().next(),
+            RunPayload::Blank | RunPayload::Membership(_) => None,
+        };
+        // One entry at a time, because a member's state may be compared with the digest at any index.
+        let event = ReplicaEvent::Apply { entries: Entries::one(run), wanted: true };
+        let mut outcome = EntryAnswer::Nothing;
+        for request in Application::<Replica>::hear(&mut self.reference, event) {
+            match request {
+                ReplicaRequest::Applied { mut outcomes, .. } => outcome = outcomes.pop().unwrap_or(outcome),
+                // Commands that have waited, as for a lock, get their results from this later entry, under
+                // their own indexes.
+                ReplicaRequest::Woken(woken) => {
+                    let woken = woken.into_iter().filter_map(|(ticket, result)| Some((ticket, result?)));
+                    self.results.extend(woken);
+                }
+                _ => {}
+            }
+        }
+        self.digests.push(self.reference.state().digest());
+        let Some(entry) = entry else { return Ok(None) };
+        let command = match LogCommand::decode(&entry) {
+            Some(LogCommand::Plain(command)) => Some((None, command)),
+            Some(LogCommand::Stamped(stamp, command)) => Some((Some(stamp), command)),
+            Some(LogCommand::Open) => {
+                self.ungiven.insert(index);
+                None
+            }
+            // Entries of the leader itself, and ends of sessions.
+            Some(_) => None,
+            None => {
+                let detail = format!("no client has requested the entry at index {index}");
+                return Err(Violation::new("only requested commands are applied", detail));
+            }
+        };
+        if let Some((stamp, command)) = command {
+            match &outcome {
+                // A retry gets the result of the first entry, with that entry's index. So only an entry that
+                // names its own index has taken effect.
+                EntryAnswer::Result { index: first, result } if *first == index => {
+                    self.results.insert(index, result.clone());
+                    self.requests.applied(name_of(stamp, command), index)?;
+                }
+                EntryAnswer::Waiting { ticket } if *ticket == index => {
+                    self.requests.applied(name_of(stamp, command), index)?;
+                }
+                _ => self.counts.repeated += 1,
+            }
+        }
+        Ok(Some((entry, outcome)))
+    }
+
+    /// Checks that a member has the state that the log gives at the same index.
+    fn state_agrees(&mut self, node: NodeId, host: &Machine<Store>) -> Result<(), Violation> {
+        let (index, revision) = (host.applied().index, host.state().revision());
+        // This runs after each batch, and most batches apply nothing.
+        let Some(known) = self.members.get(node).filter(|known| known.0 != index) else { return Ok(()) };
+        // An installed snapshot may replace everything that a member knows, but never by an older state.
+        if known.1 > revision {
+            let detail = format!("{node:?} was at revision {}, and is at {revision}", known.1);
+            return Err(Violation::new("revisions only grow", detail));
+        }
+        self.members.insert(node, (index, revision));
+        self.counts.states += 1;
+        if self.digests.get(index as usize) != Some(&host.state().digest()) {
+            let detail = format!("the state of {node:?} at index {index} differs from what the log gives");
+            return Err(Violation::new("state-machine safety", detail));
+        }
+        // The sessions must be encoded to be compared, so that happens only where some member made a
+        // snapshot.
+        if self.sessions.contains_key(&index) { self.sessions_agree(node, host) } else { Ok(()) }
+    }
+
+    /// Checks that all members have the same sessions at an index at which a member makes a snapshot.
+    fn sessions_agree(&mut self, node: NodeId, host: &Machine<Store>) -> Result<(), Violation> {
+        let index = host.applied().index;
+        let digest = xxh3_64(&host.sessions().to_bytes());
+        if *self.sessions.entry(index).or_insert(digest) == digest {
+            return Ok(());
+        }
+        let detail = format!("the sessions of {node:?} at index {index} differ from another member's");
+        Err(Violation::new("state-machine safety", detail))
+    }
+}
+
+/// The requests of the clients, and their answers.
+impl ReplicatedJudge {
+    /// Records a request. A command to a member that is down may have any outcome.
+    pub fn asked(&mut self, at: Instant, node: NodeId, id: RequestId, request: &ReplicaRequest) {
+        let there = self.members.get(node);
+        let since = match request {
+            ReplicaRequest::Command { session, command, .. } => {
+                self.requests.asked(name_of(*session, command), session.is_some());
+                0
+            }
+            // A stale read may miss what other clients have seen, but not what its own member had applied.
+            ReplicaRequest::Query { consistency: Consistency::Stale, .. } => there.map_or(0, |known| known.1),
+            ReplicaRequest::Query { .. } => self.requests.seen(),
+            ReplicaRequest::OpenSession { .. }
+            | ReplicaRequest::CloseSession { .. }
+            | ReplicaRequest::Lease { .. }
+            | ReplicaRequest::Raft(RaftRequest::Change { .. } | RaftRequest::Transfer { .. }) => 0,
+            _ => return,
+        };
+        // A member that is down never gets the request, and owes no answer.
+        if there.is_some() {
+            let what = AskedRequest { request: request.clone(), since };
+            self.answers.asked(id, Asked { node, at, what });
+        }
+    }
+
+    /// Checks an answer, and returns the request to which it belongs.
+    pub fn answered(
+        &mut self,
+        at: Instant,
+        id: RequestId,
+        answer: &Result<MemberAnswer, ReplicaError>,
+    ) -> Result<Option<Asked<AskedRequest>>, Violation> {
+        let Some(asked) = self.answers.answered(id) else { return Ok(None) };
+        match (&asked.what.request, answer) {
+            (
+                ReplicaRequest::Command { session, command, .. },
+                Ok(MemberAnswer::Result { index, result }),
+            ) => {
+                self.progress.made(at)?;
+                self.requests.acknowledged(name_of(*session, command), *index)?;
+                let meant = self.results.get(index);
+                if meant != Some(result) {
+                    let detail =
+                        format!("{id:?} got {result:?} of index {index}, where the log gives {meant:?}");
+                    return Err(Violation::new("results match the log", detail));
+                }
+                self.requests.saw(read_answer(id, result)?.revision);
+            }
+            (ReplicaRequest::Command { session, command, .. }, Err(error))
+                if *error != ReplicaError::Unknown =>
+            {
+                // Every error but `Unknown` promises that this request has no effect, now or later.
+                self.requests.refused(name_of(*session, command))?;
+                if *error == ReplicaError::SessionExpired {
+                    self.counts.expired += 1;
+                    self.is_closed(session.map_or(0, |stamp| stamp.session))?;
+                }
+            }
+            (ReplicaRequest::Query { query, consistency, .. }, Ok(MemberAnswer::Queried(result))) => {
+                let answer = read_answer(id, result)?;
+                self.requests.read(asked.what.since, answer.revision)?;
+                // Only a read that is linearizable binds later reads.
+                match consistency {
+                    Consistency::Stale => self.counts.stale_reads += 1,
+                    _ => self.requests.saw(answer.revision),
+                }
+                self.read(query, &answer)?;
+            }
+            (ReplicaRequest::OpenSession { .. }, Ok(MemberAnswer::Session(session))) => {
+                self.counts.sessions += 1;
+                if !self.ungiven.remove(session) {
+                    let detail =
+                        format!("{id:?} got {session}, which belongs to another client or was never opened");
+                    return Err(Violation::new("each session belongs to one client", detail));
+                }
+            }
+            (ReplicaRequest::CloseSession { session, .. }, Ok(_)) => {
+                self.progress.made(at)?;
+                self.is_closed(*session)?;
+            }
+            (_, Ok(MemberAnswer::Result { .. } | MemberAnswer::Queried(_))) => {
+                return Err(Violation::new("answers match their requests", format!("{id:?}: {answer:?}")));
+            }
+            _ => {}
+        }
+        Ok(Some(asked))
+    }
+
+    /// Checks that a query of keys saw the state at the revision that the answer names.
+    fn read(&self, query: &Bytes, answer: &StoreAnswer) -> Result<(), Violation> {
+        let query = StoreQuery::from_bytes(query.clone(), VERSION);
+        let (Ok(StoreQuery::Range(mut range)), CommandAnswer::Done(_)) = (query, &answer.reply) else {
+            return Ok(());
+        };
+        // The reference store may be ahead by now, so it is asked for the past.
+        if range.past == ReadAt::Now {
+            range.past = ReadAt::At(answer.revision);
+        }
+        let meant = self.store().query(&StoreQuery::Range(range)).reply;
+        // History that the reference store has compacted since then can no longer be compared.
+        if meant == answer.reply || matches!(meant, CommandAnswer::Refused(StoreRefusal::Compacted { .. })) {
+            return Ok(());
+        }
+        let detail = format!("a read saw {answer:?} instead of {meant:?}");
+        Err(Violation::new("reads return what was written", detail))
+    }
+
+    /// Checks that a session is closed of which a client was told so.
+    fn is_closed(&self, session: SessionId) -> Result<(), Violation> {
+        if self.reference.sessions().is_open(session) {
+            let detail = format!("a client was told that {session} is closed, but it is open");
+            return Err(Violation::new("a closed session stays closed", detail));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the number of a command for the checker of requests. Retries of a session's command have the same number.
+fn name_of(stamp: Option<SessionStamp>, command: &[u8]) -> u64 {
+    xxh3_64_with_seed(command, stamp.map_or(0, |stamp| mix(stamp.session ^ stamp.sequence.rotate_left(32))))
+}
+
+fn read_answer(id: RequestId, result: &Bytes) -> Result<StoreAnswer, Violation> {
+    let malformed = |_| Violation::new("answers match their requests", format!("{id:?}: {result:?}"));
+    StoreAnswer::from_bytes(result.clone(), VERSION).map_err(malformed)
+}
+
+impl<P: Replicates, H: SimulatedHost<P> + AsRef<Machine<Store>>> WorldWatch<P, H> for ReplicatedJudge {
+    fn recovered(&mut self, at: Instant, node: NodeId, records: &[RaftRecord]) -> Result<(), Violation> {
+        self.progress.begun(at);
+        self.members.insert(node, (0, 0));
+        self.raft.recovered(node, records)
+    }
+
+    fn asked(
+        &mut self,
+        at: Instant,
+        node: NodeId,
+        id: RequestId,
+        request: &ReplicaRequest,
+    ) -> Result<(), Violation> {
+        self.asked(at, node, id, request);
+        Ok(())
+    }
+
+    fn handled(&mut self, seen: &ProcessView<'_, P, H>, _effects: &[Effect<P>]) -> Result<(), Violation> {
+        self.raft.handled(seen)?;
+        self.state_agrees(seen.node, seen.host.as_ref())
+    }
+
+    fn effect(&mut self, seen: &ProcessView<'_, P, H>, effect: &Effect<P>) -> Result<(), Violation> {
+        // Raft's checks come first: they ensure that entries are applied in order and alike on all members,
+        // on which `fresh` relies.
+        self.raft.effect(seen, effect)?;
+        match effect {
+            Effect::Notify(ReplicaEvent::Apply { entries, .. }) => {
+                self.fresh(entries).try_for_each(|run| self.apply(run).map(drop))
+            }
+            Effect::Notify(ReplicaEvent::Raft(RaftEvent::MakeSnapshot)) => {
+                self.sessions_agree(seen.node, seen.host.as_ref())
+            }
+            Effect::Answer(id, answer) => self.answered(seen.at, *id, answer).map(drop),
+            _ => Ok(()),
+        }
+    }
+
+    fn promised(
+        &mut self,
+        seen: &ProcessView<'_, P, H>,
+        to: NodeId,
+        message: &P::Message,
+    ) -> Result<(), Violation> {
+        self.raft.promised(seen, to, message)
+    }
+
+    fn target(&self, whom: NodeId) -> Option<NodeId> {
+        self.raft.target(whom)
+    }
+
+    fn crashed(&mut self, _at: Instant, node: NodeId) -> Result<(), Violation> {
+        self.members.remove(node);
+        self.answers.crashed(node);
+        self.raft.crashed(node);
+        Ok(())
+    }
+}

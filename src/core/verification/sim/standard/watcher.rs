@@ -1,0 +1,97 @@
+//! A watcher forevery world in which Raft is spoken, even beside other protocols.
+
+use super::ByProcess;
+use crate::base::id::NodeId;
+use crate::base::protocol::{Effect, Protocol};
+use crate::base::time::Instant;
+use crate::raft::{Raft, RaftEvent, RaftRecord, RaftRole, Term};
+use crate::verification::check::{ConsensusJudge, Violation};
+use crate::verification::sim::standard::raft::{RaftInside as _, check_event, recall, wrote};
+use crate::verification::sim::{LEADER, ProcessView, WorldWatch};
+
+/// A protocol that may contain records, events and machines of Raft.
+pub trait SpeaksRaft: Protocol {
+    /// Returns the record as a Raft record, if it is one.
+    fn record(record: &Self::Record) -> Option<&RaftRecord>;
+    /// Returns the event as a Raft event, if it is one.
+    fn event(event: &Self::Event) -> Option<&RaftEvent>;
+    /// Returns the machine, if it is a native Raft machine.
+    fn machine(&self) -> Option<&Raft>;
+}
+
+impl SpeaksRaft for Raft {
+    fn record(record: &RaftRecord) -> Option<&RaftRecord> {
+        Some(record)
+    }
+
+    fn event(event: &RaftEvent) -> Option<&RaftEvent> {
+        Some(event)
+    }
+
+    fn machine(&self) -> Option<&Raft> {
+        Some(self)
+    }
+}
+
+/// Reports events of Raft to the checker of consensus.
+#[derive(Debug, Default)]
+pub struct RaftWatcher {
+    consensus: ConsensusJudge,
+    roles: ByProcess<(RaftRole, Term)>,
+}
+
+impl RaftWatcher {
+    fn plays(&mut self, node: NodeId, role: RaftRole, term: Term) -> Result<(), Violation> {
+        if self.roles.get(node) == Some(&(role, term)) {
+            return Ok(());
+        }
+        self.roles.insert(node, (role, term));
+        if role == RaftRole::Leader {
+            return self.consensus.elected(node, term);
+        }
+        self.consensus.stepped_down(node);
+        Ok(())
+    }
+}
+
+impl<P: SpeaksRaft, H> WorldWatch<P, H> for RaftWatcher {
+    fn recovered(&mut self, _at: Instant, node: NodeId, records: &[P::Record]) -> Result<(), Violation> {
+        let (base, entries) = recall(records.iter().filter_map(P::record));
+        self.consensus.recovered(node, base.index, base.term, entries)
+    }
+
+    fn handled(&mut self, seen: &ProcessView<'_, P, H>, _effects: &[Effect<P>]) -> Result<(), Violation> {
+        // The state of a native machine shows a new role before the machine reports it.
+        seen.machine.machine().map_or(Ok(()), |machine| self.plays(seen.node, machine.role(), machine.term()))
+    }
+
+    fn effect(&mut self, seen: &ProcessView<'_, P, H>, effect: &Effect<P>) -> Result<(), Violation> {
+        match effect {
+            Effect::Persist(record) | Effect::Checkpoint(record) => {
+                P::record(record).map_or(Ok(()), |record| wrote(&mut self.consensus, seen.node, record))
+            }
+            Effect::Notify(event) => match P::event(event) {
+                // A process in Python shows its role only by this event. For a native machine, the event may
+                // be older than the state that `handled` has seen.
+                Some(RaftEvent::Role { role, term, .. }) if seen.machine.machine().is_none() => {
+                    self.plays(seen.node, *role, *term)
+                }
+                Some(event) => check_event(&mut self.consensus, seen.node, Raft::log_event(event)),
+                None => Ok(()),
+            },
+            _ => Ok(()),
+        }
+    }
+
+    fn target(&self, whom: NodeId) -> Option<NodeId> {
+        let leaders = self.roles.iter().filter(|(_, (role, _))| whom == LEADER && *role == RaftRole::Leader);
+        // A leader that is cut off may not know yet that there is a later one.
+        leaders.max_by_key(|(_, (_, term))| *term).map(|(node, _)| node)
+    }
+
+    fn crashed(&mut self, _at: Instant, node: NodeId) -> Result<(), Violation> {
+        self.roles.remove(node);
+        self.consensus.crashed(node);
+        Ok(())
+    }
+}

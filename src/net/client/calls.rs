@@ -1,0 +1,744 @@
+//! Sends a client's commands and queries, with session stamps, back-off and retries.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::{Decode, Encode};
+use coterie_core::replica::asks::{self, MemberRequest, MemberResult, ReplicaError};
+use coterie_core::replica::{Consistency, SessionId, SessionStamp};
+use coterie_core::store::{self, RESTORED_BY, Revision, StoreCommand, StoreQuery};
+
+use super::leases::LeaseRenewer;
+use super::stamps::Stamps;
+use super::transport::{ConnectionObserver, MemberConnection, Transport};
+use super::{ClientFailure, WaitingCall, now};
+use crate::system::locked;
+
+/// The settings of a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClientSettings {
+    /// The members' [`grace`](coterie_core::replica::ReplicaSettings::grace). When all its connections have ended, the
+    /// client relies on its leases for a little less than this, unless it can attach them again. Unless it is zero, it is
+    /// longer if the client is far away or its machine is busy, and the member has agreed. `None`: the client relies on
+    /// its leases until they expire by its own clock. Default 30 ms.
+    pub grace: Option<Duration>,
+}
+
+impl Default for ClientSettings {
+    fn default() -> Self {
+        Self { grace: Some(Duration::from_millis(30)) }
+    }
+}
+
+/// A client of a cluster. Clones are the same client.
+#[derive(Clone)]
+pub struct Client {
+    pub(super) inner: Arc<ClientInner>,
+}
+
+pub(super) struct ClientInner {
+    pub(super) transport: Arc<dyn Transport>,
+    pub(super) settings: ClientSettings,
+    sessions: Mutex<ClientSessions>,
+    pub(super) leases: LeaseRenewer,
+    closed: AtomicBool,
+    /// Whether the connected member knows only the requests of the first release.
+    first_release: AtomicBool,
+    /// The latest revision in any answer so far.
+    seen: AtomicU64,
+    /// The number of watches so far, which numbers the next one.
+    watches: AtomicU64,
+    /// Why the client has closed itself, if it was not closed by its user.
+    why: OnceLock<String>,
+}
+
+/// The callback that receives the result of a command or query.
+pub(super) type OnAnswer<T> = Box<dyn FnOnce(Result<T, ClientFailure>) + Send>;
+
+#[derive(Default)]
+struct ClientSessions {
+    current: SessionState,
+    /// Sessions that were replaced, but have commands that still wait for their results.
+    retired: BTreeMap<SessionId, Stamps>,
+}
+
+#[derive(Default)]
+enum SessionState {
+    #[default]
+    None,
+    /// The session is requested, and these commands wait for it.
+    Opening(VecDeque<PendingCommand>),
+    /// A thread sends the commands that waited for the session. New commands queue up behind them.
+    Sending(Stamps, VecDeque<PendingCommand>),
+    Open(Stamps),
+}
+
+impl ClientSessions {
+    /// Retires the current session, if there is one. Returns the commands that waited to be sent in it.
+    fn leave(&mut self) -> VecDeque<PendingCommand> {
+        let (over, queue) = match std::mem::take(&mut self.current) {
+            SessionState::None => return VecDeque::new(),
+            SessionState::Opening(queue) => return queue,
+            SessionState::Sending(stamps, queue) => (stamps, queue),
+            SessionState::Open(stamps) => (stamps, VecDeque::new()),
+        };
+        self.retired.insert(over.session(), over);
+        queue
+    }
+}
+
+/// A command that waits for its result.
+struct PendingCommand {
+    command: Bytes,
+    deadline: Instant,
+    tries: u32,
+    /// How many times the command was refused because a member was overloaded.
+    refusals: u32,
+    /// Whether the outcome of an earlier attempt is unknown. The command may have been applied then, so that
+    /// an error of a later attempt does not mean that it was not.
+    uncertain: bool,
+    done: OnAnswer<store::StoreAnswer>,
+}
+
+/// The maximum distance between a session's latest command and its oldest unanswered one. Beyond it, the
+/// client opens a new session: otherwise one lock that is waited for long would make the members keep the
+/// results of all later commands.
+const SPAN_MAX: usize = 4096;
+
+/// The timeout of one request for a session. It is short because commands that join the queue later may have
+/// earlier deadlines than the command that caused the request.
+const OPENING: Duration = Duration::from_secs(1);
+
+/// How many times a command is sent whose outcome is unknown or whose session has expired.
+const TRIES_MAX: u32 = 16;
+
+/// The back-off for commands that an overloaded member has refused: its initial value and its maximum. A
+/// log's memory is free again when its snapshot is written, which takes up to a second.
+const REST_MIN: Duration = Duration::from_millis(2);
+const REST_MAX: Duration = Duration::from_millis(128);
+
+/// The timeout of a request to close a session.
+const GOODBYE: Duration = Duration::from_secs(2);
+
+impl Client {
+    /// Returns a client that sends its requests through `transport`.
+    pub fn new(transport: Arc<dyn Transport>, settings: ClientSettings) -> Self {
+        let inner = Arc::new(ClientInner {
+            transport,
+            settings,
+            sessions: Mutex::default(),
+            leases: LeaseRenewer::default(),
+            closed: AtomicBool::new(false),
+            first_release: AtomicBool::new(false),
+            seen: AtomicU64::new(0),
+            watches: AtomicU64::new(0),
+            why: OnceLock::new(),
+        });
+        // The client owns the transport, so a strong reference back would keep both alive forever.
+        let heard: Weak<dyn ConnectionObserver> = Arc::<ClientInner>::downgrade(&inner);
+        inner.transport.listen(heard);
+        Self { inner }
+    }
+
+    /// Executes a command.
+    pub fn command(
+        &self,
+        command: &StoreCommand,
+        timeout: Duration,
+        done: impl FnOnce(Result<store::StoreAnswer, ClientFailure>) + Send + 'static,
+    ) {
+        self.inner.command(command, now() + timeout, Box::new(done));
+    }
+
+    /// Sends a query to the store. A lease of the leader may stand in for a quorum, if the cluster has such
+    /// leases.
+    pub fn query(
+        &self,
+        query: &StoreQuery,
+        timeout: Duration,
+        done: impl FnOnce(Result<store::StoreAnswer, ClientFailure>) + Send + 'static,
+    ) {
+        self.inner.query(query, Consistency::Lease, now() + timeout, Box::new(done));
+    }
+
+    /// Asks a member about itself or its cluster.
+    pub fn ask(
+        &self,
+        ask: MemberRequest,
+        timeout: Duration,
+        done: impl FnOnce(Result<asks::MemberAnswer, ClientFailure>) + Send + 'static,
+    ) {
+        let inner = Arc::clone(&self.inner);
+        let respond = move |reply: MemberResult| done(reply.map_err(|error| inner.failure(error)));
+        self.inner.transport.submit(timeout, ask, Box::new(respond));
+    }
+
+    /// Polls `call` on this thread until it is ready or `until` has come. Returns whether it is ready.
+    pub fn wait(&self, until: Instant, call: &mut WaitingCall<'_>) -> bool {
+        self.inner.transport.wait(until, call)
+    }
+
+    /// Closes the client: revokes its leases, which releases its locks, ends its sessions and closes the
+    /// transport. `done` is called after that, at the latest after two seconds.
+    pub fn close(&self, done: impl FnOnce() + Send + 'static) {
+        if self.inner.closed.swap(true, Ordering::AcqRel) {
+            done();
+            return;
+        }
+        // The transport closes when the last of the requests below is answered, or at once if there are none.
+        let farewell =
+            Arc::new(CloseOnDrop { inner: Arc::clone(&self.inner), done: Mutex::new(Some(Box::new(done))) });
+        self.inner.leases.close(&self.inner, &farewell);
+        self.inner.end_sessions(&farewell);
+    }
+
+    /// Returns why no member can be reached or none leads, if that is so.
+    pub fn trouble(&self) -> Option<String> {
+        self.inner.transport.trouble()
+    }
+
+    /// Whether the client was closed.
+    pub fn is_closed(&self) -> bool {
+        self.inner.is_closed()
+    }
+
+    /// Returns the names of the locks and elections that the client holds. They are lost when the client is
+    /// dropped.
+    pub fn held(&self) -> Vec<Bytes> {
+        self.inner.leases.held()
+    }
+}
+
+/// Closes the client's transport when dropped. Each of the client's last requests holds a reference until its
+/// reply.
+pub(super) struct CloseOnDrop {
+    inner: Arc<ClientInner>,
+    done: Mutex<Option<Box<dyn FnOnce() + Send>>>,
+}
+
+impl Drop for CloseOnDrop {
+    fn drop(&mut self) {
+        self.inner.transport.close();
+        if let Some(done) = locked(&self.done).take() {
+            done();
+        }
+    }
+}
+
+impl ClientInner {
+    pub(super) fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Acquire)
+    }
+
+    /// Returns when the client must stop relying on the leases that it holds by a connection, if that has ended.
+    pub(super) fn cut_off_at(&self, connection: MemberConnection) -> Option<Instant> {
+        self.transport.cut_off_at(connection, self.settings.grace?)
+    }
+
+    /// Returns the failure of all calls to a closed client.
+    pub(super) fn stopped(&self) -> ClientFailure {
+        ClientFailure::Stopped(self.why.get().map_or("the client is closed", |why| why).to_owned())
+    }
+
+    /// Decodes an answer of the store. Returns an error if the store has refused the request.
+    fn read(&self, answer: Bytes) -> Result<store::StoreAnswer, ClientFailure> {
+        let answer = store::StoreAnswer::from_bytes(answer, store::VERSION);
+        let answer = answer.map_err(|_| ClientFailure::Internal("an answer of the store cannot be read"))?;
+        // Answers arrive in any order, and from members that lag behind.
+        self.seen.fetch_max(answer.revision, Ordering::AcqRel);
+        answer.refusal().map_or(Ok(answer), |refusal| Err(ClientFailure::Refused(refusal)))
+    }
+
+    /// Whether to send only requests that members of the first release know.
+    pub(super) fn is_of_first_release(&self) -> bool {
+        self.first_release.load(Ordering::Acquire)
+    }
+
+    /// Restricts the client to requests of the first release: the connected member does not understand a
+    /// later one, or may not serve it yet.
+    pub(super) fn take_for_first_release(&self) {
+        self.first_release.store(true, Ordering::Release);
+    }
+
+    pub(super) fn command(
+        self: &Arc<Self>,
+        command: &StoreCommand,
+        deadline: Instant,
+        done: OnAnswer<store::StoreAnswer>,
+    ) {
+        if self.is_closed() {
+            done(Err(self.stopped()));
+            return;
+        }
+        let command = command.to_bytes();
+        self.send(PendingCommand { command, deadline, tries: 0, refusals: 0, uncertain: false, done });
+    }
+
+    pub(super) fn query(
+        self: &Arc<Self>,
+        query: &StoreQuery,
+        consistency: Consistency,
+        deadline: Instant,
+        done: OnAnswer<store::StoreAnswer>,
+    ) {
+        if self.is_closed() {
+            done(Err(self.stopped()));
+            return;
+        }
+        // A member in this process that holds a read lease answers on this thread. A watch may have to wait,
+        // so it is always sent.
+        if consistency == Consistency::Lease
+            && !matches!(query, StoreQuery::Watch(_))
+            && let Some(answer) = self.transport.read(query)
+        {
+            done(answer.refusal().map_or(Ok(answer), |refusal| Err(ClientFailure::Refused(refusal))));
+            return;
+        }
+        self.send_query(query.to_bytes(), consistency, deadline, 0, done);
+    }
+
+    fn send_query(
+        self: &Arc<Self>,
+        query: Bytes,
+        consistency: Consistency,
+        deadline: Instant,
+        refusals: u32,
+        done: OnAnswer<store::StoreAnswer>,
+    ) {
+        let ask = MemberRequest::Query { query: query.clone(), consistency };
+        let inner = Arc::clone(self);
+        let respond = move |reply: MemberResult| match reply {
+            Err(ReplicaError::Overloaded { limit }) if inner.may_rest(&limit, refusals, deadline) => {
+                inner.leases.run_later(&inner, backoff(refusals), move |inner| {
+                    inner.send_query(query, consistency, deadline, refusals + 1, done);
+                });
+            }
+            reply => done(inner.queried(reply)),
+        };
+        self.transport.submit(deadline - now(), ask, Box::new(respond));
+    }
+
+    /// Returns the store's answer to a query, from a member's reply.
+    pub(super) fn queried(&self, reply: MemberResult) -> Result<store::StoreAnswer, ClientFailure> {
+        match reply {
+            Ok(asks::MemberAnswer::Queried(answer)) => self.read(answer),
+            Ok(_) => Err(ClientFailure::Internal("the answer to a query has the wrong type")),
+            // A query changes nothing, so a lost one has simply timed out.
+            Err(ReplicaError::Unknown) => Err(self.failure(ReplicaError::TimedOut)),
+            Err(error) => Err(self.failure(error)),
+        }
+    }
+
+    /// Returns a number that no other watch of this client has.
+    pub(super) fn next_watch(&self) -> u64 {
+        self.watches.fetch_add(1, Ordering::Relaxed)
+    }
+
+    fn send(self: &Arc<Self>, waiting: PendingCommand) {
+        let mut sessions = locked(&self.sessions);
+        match &mut sessions.current {
+            SessionState::Open(stamps) if stamps.span() < SPAN_MAX => {
+                // The lock is released before the command is sent, because a transport may call back at once.
+                let stamp = stamps.next();
+                drop(sessions);
+                self.send_stamped(stamp, waiting);
+            }
+            // The command must not overtake those that wait for the session.
+            SessionState::Opening(queue) | SessionState::Sending(_, queue) => queue.push_back(waiting),
+            SessionState::Open(_) | SessionState::None => {
+                self.open_another(sessions, VecDeque::from([waiting]));
+            }
+        }
+    }
+
+    /// Sends the commands that have waited for a session, in the order in which they were submitted.
+    fn send_queued(self: &Arc<Self>) {
+        loop {
+            // The lock is taken anew for each command, because sending may call back and change the state.
+            let mut sessions = locked(&self.sessions);
+            let SessionState::Sending(stamps, queue) = &mut sessions.current else { return };
+            if stamps.span() >= SPAN_MAX && !queue.is_empty() {
+                let rest = std::mem::take(queue);
+                self.open_another(sessions, rest);
+                return;
+            }
+            // Only with an empty queue may other threads send directly again.
+            let Some(waiting) = queue.pop_front() else {
+                if let SessionState::Sending(stamps, _) = std::mem::take(&mut sessions.current) {
+                    sessions.current = SessionState::Open(stamps);
+                }
+                return;
+            };
+            let stamp = stamps.next();
+            drop(sessions);
+            self.send_stamped(stamp, waiting);
+        }
+    }
+
+    /// Opens a new session for the commands in `queue`, which must not be empty. The current session is
+    /// retired, and lasts until its commands are answered.
+    fn open_another(
+        self: &Arc<Self>,
+        mut sessions: MutexGuard<'_, ClientSessions>,
+        queue: VecDeque<PendingCommand>,
+    ) {
+        let timeout = queue.iter().map(|waiting| waiting.deadline).max().map_or(OPENING, |last| last - now());
+        sessions.leave();
+        sessions.current = SessionState::Opening(queue);
+        drop(sessions);
+        self.open_session(timeout);
+    }
+
+    fn open_session(self: &Arc<Self>, timeout: Duration) {
+        let inner = Arc::clone(self);
+        let respond = move |reply: MemberResult| inner.session_answered(reply);
+        self.transport.submit(timeout.min(OPENING), MemberRequest::OpenSession, Box::new(respond));
+    }
+
+    fn session_answered(self: &Arc<Self>, reply: MemberResult) {
+        let mut sessions = locked(&self.sessions);
+        // If no commands wait, the client was closed meanwhile and has failed them.
+        let SessionState::Opening(all) = std::mem::take(&mut sessions.current) else { return };
+        let error = match reply {
+            Ok(asks::MemberAnswer::Session(session)) => {
+                sessions.current = SessionState::Sending(Stamps::new(session), all);
+                drop(sessions);
+                self.send_queued();
+                return;
+            }
+            Ok(_) => ClientFailure::Internal("the answer to the opening of a session has the wrong type"),
+            // None of the waiting commands was sent, whether or not the session was opened.
+            Err(ReplicaError::Unknown | ReplicaError::TimedOut) => self.failure(ReplicaError::TimedOut),
+            Err(error) => self.failure(error),
+        };
+        if let ClientFailure::Overloaded { limit } = &error {
+            drop(sessions);
+            for waiting in all {
+                if self.may_rest(limit, waiting.refusals, waiting.deadline) {
+                    self.send_later(waiting);
+                } else {
+                    (waiting.done)(Err(error.clone()));
+                }
+            }
+            return;
+        }
+        // A request for a session lasts for `OPENING` at most, so commands with more time wait for another
+        // one.
+        let time = now();
+        let again = matches!(error, ClientFailure::Unavailable(_)) && !self.is_closed();
+        let (patient, failed): (VecDeque<_>, VecDeque<_>) =
+            all.into_iter().partition(|waiting| again && waiting.deadline > time);
+        let first = patient.iter().map(|waiting| waiting.deadline - time).min();
+        // The state is restored before the lock is released, so that new commands queue behind these.
+        if first.is_some() {
+            sessions.current = SessionState::Opening(patient);
+        }
+        drop(sessions);
+        for waiting in failed {
+            (waiting.done)(Err(error.clone()));
+        }
+        if let Some(first) = first {
+            self.open_session(first);
+        }
+    }
+
+    fn send_stamped(self: &Arc<Self>, stamp: SessionStamp, waiting: PendingCommand) {
+        let ask = MemberRequest::Command { stamp: Some(stamp), command: waiting.command.clone() };
+        let timeout = waiting.deadline - now();
+        let inner = Arc::clone(self);
+        let respond = move |reply: MemberResult| inner.command_answered(stamp, waiting, reply);
+        self.transport.submit(timeout, ask, Box::new(respond));
+    }
+
+    fn command_answered(
+        self: &Arc<Self>,
+        stamp: SessionStamp,
+        mut waiting: PendingCommand,
+        reply: MemberResult,
+    ) {
+        waiting.tries += 1;
+        if reply == Err(ReplicaError::Unknown)
+            && waiting.tries < TRIES_MAX
+            && waiting.deadline > now()
+            && !self.is_closed()
+        {
+            // The members know by the stamp whether they have applied the command, so sending it again is
+            // safe.
+            waiting.uncertain = true;
+            self.send_stamped(stamp, waiting);
+            return;
+        }
+        let expired = reply == Err(ReplicaError::SessionExpired);
+        // The stamp is used up, whatever the reply: a command that is sent again below gets a new one.
+        self.mark_answered(stamp, expired);
+        let answer = match reply {
+            Ok(asks::MemberAnswer::Result { result, .. }) => self.read(result),
+            Ok(_) => Err(ClientFailure::Internal("the answer to a command has the wrong type")),
+            // This arm comes before the retries: under a new stamp, a command that was applied would be
+            // applied again.
+            Err(_) if waiting.uncertain => Err(ClientFailure::Unknown),
+            // The command was not applied in this session, so it is sent in a new one.
+            Err(ReplicaError::SessionExpired) if waiting.tries < TRIES_MAX => {
+                self.send(waiting);
+                return;
+            }
+            // The command was certainly not applied, and the member may have room for it in a moment.
+            Err(ReplicaError::Overloaded { limit })
+                if self.may_rest(&limit, waiting.refusals, waiting.deadline) =>
+            {
+                self.send_later(waiting);
+                return;
+            }
+            Err(error) => Err(self.failure(error)),
+        };
+        (waiting.done)(answer);
+    }
+
+    fn send_later(self: &Arc<Self>, mut waiting: PendingCommand) {
+        let pause = backoff(waiting.refusals);
+        waiting.refusals += 1;
+        self.leases.run_later(self, pause, |inner| {
+            if inner.is_closed() {
+                (waiting.done)(Err(inner.stopped()));
+            } else {
+                inner.send(waiting);
+            }
+        });
+    }
+
+    /// Whether a retry after the back-off may succeed, and there is time for it.
+    fn may_rest(&self, limit: &str, refusals: u32, deadline: Instant) -> bool {
+        asks::is_transient(limit) && deadline > now() + backoff(refusals) && !self.is_closed()
+    }
+
+    /// Converts an error into a failure for the caller, with what this client knows of the reasons.
+    fn failure(&self, error: ReplicaError) -> ClientFailure {
+        match (error, self.transport.trouble()) {
+            // The transport only knows that it was closed. The client knows why.
+            (ReplicaError::Stopped(_), _) if self.why.get().is_some() => self.stopped(),
+            (ReplicaError::TimedOut, Some(trouble)) => ClientFailure::Unavailable(trouble),
+            (error, _) => error.into(),
+        }
+    }
+
+    fn mark_answered(self: &Arc<Self>, stamp: SessionStamp, expired: bool) {
+        let mut sessions = locked(&self.sessions);
+        let mut queue = VecDeque::new();
+        match &mut sessions.current {
+            SessionState::Open(stamps) | SessionState::Sending(stamps, _)
+                if stamps.session() == stamp.session =>
+            {
+                stamps.mark_answered(stamp.sequence);
+                if expired {
+                    // The members have forgotten this session, so the commands that wait for it need a new
+                    // one.
+                    queue = sessions.leave();
+                }
+            }
+            _ => {
+                if let Some(stamps) = sessions.retired.get_mut(&stamp.session) {
+                    stamps.mark_answered(stamp.sequence);
+                }
+            }
+        }
+        // A retired session stays open while commands wait in it, because closing it would drop their
+        // results.
+        let over = sessions.retired.get(&stamp.session).is_some_and(Stamps::is_settled);
+        if over {
+            sessions.retired.remove(&stamp.session);
+        }
+        if queue.is_empty() {
+            drop(sessions);
+        } else {
+            self.open_another(sessions, queue);
+        }
+        // All commands of the session are answered, so the members may forget it.
+        if over {
+            self.transport.submit(GOODBYE, MemberRequest::CloseSession(stamp.session), Box::new(|_| {}));
+        }
+    }
+
+    fn end_sessions(self: &Arc<Self>, farewell: &Arc<CloseOnDrop>) {
+        let mut sessions = locked(&self.sessions);
+        let failed = sessions.leave();
+        let open = std::mem::take(&mut sessions.retired).into_keys();
+        drop(sessions);
+        for waiting in failed {
+            (waiting.done)(Err(self.stopped()));
+        }
+        for session in open {
+            let farewell = Arc::clone(farewell);
+            let respond = move |_| drop(farewell);
+            self.transport.submit(GOODBYE, MemberRequest::CloseSession(session), Box::new(respond));
+        }
+    }
+
+    /// Closes the client without revoking leases or ending sessions: their ids may belong to other clients by
+    /// now.
+    fn leave(&self, why: String) {
+        if self.why.set(why).is_ok() && !self.closed.swap(true, Ordering::AcqRel) {
+            self.leases.forget();
+            self.transport.close();
+        }
+    }
+}
+
+/// Returns the back-off after this many refusals.
+fn backoff(refusals: u32) -> Duration {
+    // The bound on the exponent keeps the shift from overflowing.
+    (REST_MIN * (1 << refusals.min(16))).min(REST_MAX)
+}
+
+impl Drop for ClientInner {
+    fn drop(&mut self) {
+        self.leases.abandon();
+    }
+}
+
+impl ConnectionObserver for ClientInner {
+    fn changed(&self) {
+        // The new member may run a later release, so the client tries the newer requests again.
+        self.first_release.store(false, Ordering::Release);
+        self.leases.follow_transport(self);
+    }
+
+    fn seen(&self) -> Revision {
+        self.seen.load(Ordering::Acquire)
+    }
+
+    /// A cluster that was put back to an earlier state, or restored from a backup, would answer as if nothing
+    /// had happened: watches would miss events, and the ids of this client's sessions could be those of other
+    /// clients.
+    fn knows(&self, revision: Revision) -> bool {
+        let seen = self.seen();
+        // A restore adds `RESTORED_BY` to the revision. No cluster advances by half of that while a
+        // client looks for a connection.
+        let is_known = (seen..seen.saturating_add(RESTORED_BY / 2)).contains(&revision);
+        if !is_known {
+            self.leave(format!(
+                "the cluster was put back to another state: it is at revision {revision}, but this client \
+                 has seen {seen}. What the client knows is no longer valid; connect anew"
+            ));
+        }
+        is_known
+    }
+
+    fn relies_on(&self, socket: u64) -> bool {
+        self.leases.relies_on(socket)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::store::Put;
+
+    use super::*;
+    use crate::client::{AnswerHandler, MemberConnection};
+
+    /// A member that answers commands with the given errors, in their order.
+    struct ScriptedMember(Mutex<VecDeque<ReplicaError>>);
+
+    impl Transport for ScriptedMember {
+        fn submit(&self, _timeout: Duration, ask: MemberRequest, respond: AnswerHandler) {
+            respond(match ask {
+                MemberRequest::OpenSession => Ok(asks::MemberAnswer::Session(7)),
+                MemberRequest::Command { .. } => {
+                    Err(locked(&self.0).pop_front().expect("asked as often as that"))
+                }
+                _ => Ok(asks::MemberAnswer::Done),
+            });
+        }
+
+        fn connection(&self) -> Option<MemberConnection> {
+            None
+        }
+
+        fn close(&self) {}
+    }
+
+    fn put(answers: impl IntoIterator<Item = ReplicaError>) -> ClientFailure {
+        let script = Arc::new(ScriptedMember(Mutex::new(answers.into_iter().collect())));
+        let client = Client::new(script, ClientSettings::default());
+        let (sender, receiver) = crossbeam_channel::unbounded();
+        let put = StoreCommand::Put(Put::new(Bytes::from_static(b"x"), Bytes::new()));
+        client.command(&put, Duration::from_secs(10), move |answer| drop(sender.send(answer)));
+        receiver.recv_timeout(Duration::from_secs(10)).expect("an answer").expect_err("no result")
+    }
+
+    /// A member that keeps its requests, so that the test can answer them later.
+    #[derive(Default)]
+    struct SlowMember {
+        openings: Mutex<VecDeque<AnswerHandler>>,
+        commands: Mutex<Vec<(SessionStamp, Bytes)>>,
+    }
+
+    impl Transport for SlowMember {
+        fn submit(&self, _timeout: Duration, ask: MemberRequest, respond: AnswerHandler) {
+            match ask {
+                MemberRequest::OpenSession => locked(&self.openings).push_back(respond),
+                MemberRequest::Command { stamp: Some(stamp), command } => {
+                    locked(&self.commands).push((stamp, command));
+                }
+                _ => {}
+            }
+        }
+
+        fn connection(&self) -> Option<MemberConnection> {
+            None
+        }
+
+        fn close(&self) {}
+    }
+
+    #[test]
+    fn what_waits_for_a_session_takes_as_many_as_it_needs_and_keeps_its_order() {
+        const COMMANDS: usize = 10_000;
+        let member = Arc::new(SlowMember::default());
+        let client = Client::new(member.clone(), ClientSettings::default());
+        let command = |n: usize| StoreCommand::Put(Put::new(Bytes::from(n.to_string()), Bytes::new()));
+        for n in 0..COMMANDS {
+            client.command(&command(n), Duration::from_secs(10), |_| {});
+        }
+        for session in 1..=3 {
+            let opening = locked(&member.openings).pop_front().expect("one is asked for");
+            opening(Ok(asks::MemberAnswer::Session(session)));
+        }
+        assert!(locked(&member.openings).is_empty());
+        let asked = locked(&member.commands).clone();
+        let expected: Vec<_> = (0..COMMANDS).map(|n| command(n).to_bytes()).collect();
+        assert_eq!(asked.iter().map(|(_, command)| command.clone()).collect::<Vec<_>>(), expected);
+        for session in 1..=3 {
+            let stamps = asked.iter().filter(|(stamp, _)| stamp.session == session).count();
+            assert_eq!(stamps, SPAN_MAX.min(COMMANDS - (session as usize - 1) * SPAN_MAX));
+        }
+    }
+
+    #[test]
+    fn a_command_in_back_off_fails_when_the_cluster_turns_out_to_be_restored() {
+        let client = Client::new(Arc::new(SlowMember::default()), ClientSettings::default());
+        let (sender, receiver) = crossbeam_channel::unbounded();
+        // A command that an overloaded member has refused waits like this, but for milliseconds.
+        client.inner.leases.run_later(&client.inner, Duration::from_secs(3600), move |inner| {
+            let _ = sender.send(inner.is_closed());
+        });
+        assert!(!client.inner.knows(RESTORED_BY));
+        assert_eq!(receiver.recv_timeout(Duration::from_secs(10)), Ok(true));
+    }
+
+    #[test]
+    fn what_may_have_happened_before_is_not_called_refused() {
+        let stopped = || ReplicaError::Stopped("the member has ended".into());
+        assert_eq!(put([stopped()]), ClientFailure::Stopped("the member has ended".to_owned()));
+        assert_eq!(put([ReplicaError::Unknown, stopped()]), ClientFailure::Unknown);
+        assert_eq!(put([ReplicaError::Unknown, ReplicaError::TimedOut]), ClientFailure::Unknown);
+        assert_eq!(put([ReplicaError::Unknown, ReplicaError::SessionExpired]), ClientFailure::Unknown);
+        assert_eq!(
+            put([ReplicaError::SessionExpired, stopped()]),
+            ClientFailure::Stopped("the member has ended".to_owned())
+        );
+    }
+}

@@ -1,0 +1,133 @@
+//! Timeouts for requests to a member in this process: while the member loads its store, it answers no
+//! request.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
+
+use coterie_core::base::time::Instant;
+use coterie_core::replica::asks::{MemberRequest, MemberResult, ReplicaError};
+
+use super::now;
+use super::transport::AnswerHandler;
+use crate::system::locked;
+
+/// The callers that wait for replies of a member in this process, and their deadlines.
+#[derive(Default)]
+pub(super) struct Deadlines {
+    shared: Arc<SharedDeadlines>,
+}
+
+#[derive(Default)]
+struct SharedDeadlines {
+    waiting: Mutex<WaitingCaller>,
+    news: Condvar,
+}
+
+#[derive(Default)]
+struct WaitingCaller {
+    /// Each callback with the error for a missing reply, by deadline and in the order of the requests.
+    all: BTreeMap<(Instant, u64), (AnswerHandler, ReplicaError)>,
+    count: u64,
+    is_running: bool,
+    is_closed: bool,
+}
+
+/// How long after the deadline a request still waits, because the member sends its own reply at the deadline.
+const SLACK: Duration = Duration::from_millis(50);
+
+impl Deadlines {
+    /// Returns the callback for the reply to `ask`. If no reply comes, `respond` receives an error a little
+    /// after `timeout`.
+    pub(super) fn guard(
+        &self,
+        timeout: Duration,
+        ask: &MemberRequest,
+        respond: AnswerHandler,
+    ) -> impl FnOnce(MemberResult) + Send + use<> {
+        let error = if ask.only_reads() { ReplicaError::TimedOut } else { ReplicaError::Unknown };
+        let mut waiting = locked(&self.shared.waiting);
+        waiting.count += 1;
+        // The count keeps requests with the same deadline apart.
+        let key = (now() + timeout + SLACK, waiting.count);
+        let is_first = waiting.all.first_key_value().is_none_or(|(first, _)| key < *first);
+        waiting.all.insert(key, (respond, error));
+        if !waiting.is_running {
+            waiting.is_running = true;
+            let shared = Arc::clone(&self.shared);
+            // If no thread can be started, only the member's own replies end requests.
+            let thread = std::thread::Builder::new().name("coterie-deadlines".to_owned());
+            let _ = thread.spawn(move || shared.run());
+        }
+        drop(waiting);
+        // The thread sleeps until the earliest deadline, so only an earlier one need wake it.
+        if is_first {
+            self.shared.news.notify_one();
+        }
+        let shared = Arc::clone(&self.shared);
+        move |reply| {
+            // The reply and the deadline race. Whichever removes the entry answers, so the caller hears once.
+            let waiter = locked(&shared.waiting).all.remove(&key);
+            if let Some((respond, _)) = waiter {
+                respond(reply);
+            }
+        }
+    }
+}
+
+impl Drop for Deadlines {
+    fn drop(&mut self) {
+        locked(&self.shared.waiting).is_closed = true;
+        self.shared.news.notify_one();
+    }
+}
+
+impl SharedDeadlines {
+    fn run(&self) {
+        let mut waiting = locked(&self.waiting);
+        // The thread outlives its transport until each waiting caller has heard.
+        while !waiting.is_closed || !waiting.all.is_empty() {
+            let time = now();
+            let next = waiting.all.first_key_value().map_or(Instant::NEVER, |((at, _), _)| *at);
+            if next <= time {
+                // The callback runs without the lock, because it may submit another request.
+                let late = waiting.all.pop_first();
+                drop(waiting);
+                if let Some((_, (respond, error))) = late {
+                    respond(Err(error));
+                }
+                waiting = locked(&self.waiting);
+                continue;
+            }
+            let wait = (next - time).min(Duration::from_secs(3600));
+            waiting = self.news.wait_timeout(waiting, wait).unwrap_or_else(PoisonError::into_inner).0;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_hears_once_in_time_or_that_it_is_late() {
+        let deadlines = Deadlines::default();
+        let (sender, heard) = crossbeam_channel::unbounded();
+        let respond = |name: &'static str| -> AnswerHandler {
+            let sender = sender.clone();
+            Box::new(move |reply| drop(sender.send((name, reply))))
+        };
+        let lease = MemberRequest::Lease { lease: 1, renew: true };
+        let answered = deadlines.guard(Duration::from_secs(60), &MemberRequest::Status, respond("answered"));
+        let late = deadlines.guard(Duration::ZERO, &MemberRequest::Status, respond("read"));
+        let lost = deadlines.guard(Duration::from_millis(1), &lease, respond("renewed"));
+        answered(Ok(coterie_core::replica::asks::MemberAnswer::Done));
+        let all: Vec<_> = heard.iter().take(3).collect();
+        assert_eq!(all[0].0, "answered");
+        assert!(all.contains(&("read", Err(ReplicaError::TimedOut))));
+        assert!(all.contains(&("renewed", Err(ReplicaError::Unknown))));
+        late(Err(ReplicaError::Unknown));
+        drop(lost);
+        assert!(heard.try_recv().is_err(), "whatever comes now is too late");
+    }
+}

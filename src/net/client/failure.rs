@@ -1,0 +1,80 @@
+//! Why a call could not be answered.
+
+use coterie_core::base::id::NodeId;
+use coterie_core::replica::asks::ReplicaError;
+use coterie_core::store::StoreRefusal;
+
+fn unavailable(why: &str) -> String {
+    // That no member could be reached already implies that no majority answered.
+    if why.starts_with("no member could be reached") {
+        why.to_owned()
+    } else {
+        format!("no majority of the members answered in time: {why}")
+    }
+}
+
+/// Why a call failed. Except for [`ClientFailure::Unknown`], the request had no effect and will have none.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ClientFailure {
+    /// No member could be reached, or none led, within the time allowed.
+    #[error("{}", unavailable(.0))]
+    Unavailable(String),
+    /// The request may have taken effect, or may still do so.
+    #[error("the outcome is unknown: no answer came in time, and the request may have taken effect")]
+    Unknown,
+    /// Only the leader takes this, and the member that was asked does not lead.
+    #[error("the member that was asked is not the leader of term {term}")]
+    NotLeader {
+        /// The term.
+        term: u64,
+        /// The leader of that term, if known.
+        leader: Option<NodeId>,
+    },
+    /// A bound is reached. Ask again later.
+    #[error("overloaded: {limit} is reached; ask again later")]
+    Overloaded {
+        /// The setting whose bound was reached.
+        limit: String,
+    },
+    /// The store has refused the request.
+    #[error(transparent)]
+    Refused(StoreRefusal),
+    /// A member has refused the request, for this reason.
+    #[error("{0}")]
+    Rejected(String),
+    /// The lease has expired, or a member has found its holder to be gone.
+    #[error("the lease has expired")]
+    LeaseLost,
+    /// This client, or the member that it speaks to, was closed.
+    #[error("stopped: {0}")]
+    Stopped(String),
+    /// The client could not authenticate to the members.
+    #[error("{0}")]
+    Auth(String),
+    /// The answer does not match the request, which is a bug in Coterie.
+    #[error("{0}")]
+    Internal(&'static str),
+}
+
+impl From<ReplicaError> for ClientFailure {
+    fn from(error: ReplicaError) -> Self {
+        match error {
+            ReplicaError::NotLeader { term, leader } => Self::NotLeader { term, leader },
+            ReplicaError::Overloaded { limit } => Self::Overloaded { limit: limit.into_owned() },
+            ReplicaError::TooLarge { bytes, limit } => Self::Refused(StoreRefusal::TooLarge { bytes, limit }),
+            ReplicaError::TimedOut => {
+                Self::Unavailable("there was no leader, or the member that was asked was cut off".to_owned())
+            }
+            ReplicaError::LeaseNotFound => Self::LeaseLost,
+            ReplicaError::Malformed => {
+                Self::Rejected("the member does not understand the request".to_owned())
+            }
+            ReplicaError::Refused(why) => Self::Rejected(why.to_string()),
+            ReplicaError::Stopped(why) => Self::Stopped(why.into_owned()),
+            ReplicaError::Unauthorized(why) => Self::Auth(why),
+            // Commands in a session are sent again after these errors. Where the errors arrive here, there is
+            // no attempt left.
+            ReplicaError::SessionExpired | ReplicaError::Unknown => Self::Unknown,
+        }
+    }
+}

@@ -1,0 +1,117 @@
+//! Whether an acquired lock is still held.
+//!
+//! The client relies on a lease until the last instant at which no member can have ended it, and each call of
+//! [`Lost::is_lost`] checks that. An operator can also free a lock, by deleting its key. To notice this, the
+//! client asks a member for the key whenever the lease was renewed.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::replica::Consistency;
+use coterie_core::store::{
+    CommandAnswer, LeaseId, OperationResult, RangeQuery, Revision, StoreAnswer, StoreQuery,
+};
+
+use super::calls::ClientInner;
+use super::{ClientFailure, now};
+use crate::system::locked;
+
+/// The timeout for asking a member whether a key exists.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Reports that a lock is lost: with its lease, or because its key was deleted.
+pub struct Lost {
+    inner: Weak<ClientInner>,
+    lease: LeaseId,
+    key: Bytes,
+    token: Revision,
+    over: AtomicBool,
+    /// Whether the holder has released the lock. From then on, `over` does not change.
+    settled: AtomicBool,
+    /// The callbacks to call once, when the lock is lost, by their ids.
+    hear: Mutex<BTreeMap<u64, Box<dyn FnOnce() + Send>>>,
+}
+
+impl Lost {
+    pub(super) fn new(inner: &Arc<ClientInner>, lease: LeaseId, key: Bytes, token: Revision) -> Self {
+        Self {
+            inner: Arc::downgrade(inner),
+            lease,
+            key,
+            token,
+            over: AtomicBool::new(false),
+            settled: AtomicBool::new(false),
+            hear: Mutex::default(),
+        }
+    }
+
+    /// Whether the lock is lost, by the current clock and connection: no other thread need have run before.
+    pub fn is_lost(&self) -> bool {
+        if !self.over.load(Ordering::Acquire) && !self.settled.load(Ordering::Acquire) {
+            let inner = self.inner.upgrade();
+            // A client that was dropped renews no lease.
+            if inner.is_none_or(|inner| !inner.leases.lives(&inner, self.lease)) {
+                self.lose();
+            }
+        }
+        self.over.load(Ordering::Acquire)
+    }
+
+    /// Calls `hear` on the thread that notices the loss, or at once if the lock is lost already. `hear` must
+    /// not block. Returns an id for [`Lost::stop_listening`].
+    pub fn listen(&self, hear: impl FnOnce() + Send + 'static) -> u64 {
+        // `over` is read and set under this lock, so a callback is either taken by `lose` or called here.
+        let mut all = locked(&self.hear);
+        let id = all.last_key_value().map_or(0, |(last, _)| last + 1);
+        if self.over.load(Ordering::Acquire) {
+            drop(all);
+            hear();
+        } else {
+            all.insert(id, Box::new(hear));
+        }
+        id
+    }
+
+    /// Drops a callback that has not been called. Its id may then be given to another one.
+    pub fn stop_listening(&self, id: u64) {
+        locked(&self.hear).remove(&id);
+    }
+
+    pub(super) fn settle(&self) {
+        self.settled.store(true, Ordering::Release);
+    }
+
+    pub(super) fn lose(&self) {
+        if self.settled.load(Ordering::Acquire) {
+            return;
+        }
+        let mut listeners = locked(&self.hear);
+        self.over.store(true, Ordering::Release);
+        let all = std::mem::take(&mut *listeners);
+        // A callback may call `listen`.
+        drop(listeners);
+        for hear in all.into_values() {
+            hear();
+        }
+    }
+
+    /// Asks a member whether the lock's key still exists.
+    pub(super) fn check(self: &Arc<Self>, inner: &Arc<ClientInner>) {
+        let this = Arc::clone(self);
+        let answered = move |answer: Result<StoreAnswer, ClientFailure>| {
+            // A failed query proves nothing. A key of another revision belongs to a later acquisition.
+            if let Ok(StoreAnswer {
+                reply: CommandAnswer::Done(OperationResult::Range { entries, .. }), ..
+            }) = answer
+                && entries.first().is_none_or(|entry| entry.create_revision != this.token)
+            {
+                this.lose();
+            }
+        };
+        let query = StoreQuery::Range(RangeQuery { keys_only: true, ..RangeQuery::one(self.key.clone()) });
+        inner.query(&query, Consistency::Lease, now() + QUERY_TIMEOUT, Box::new(answered));
+    }
+}

@@ -1,0 +1,296 @@
+//! The client's transport over TCP: one connection to one member, preferably the leader. When the connection
+//! ends, the client connects to another member.
+//!
+//! ```text
+//!   submit ──► inbox ──► the client's thread ── requests ──► a member
+//!                          │  waiting requests, by id ◄── replies ──
+//!                          └── the connection has ended: dial the other endpoints, resend what is repeatable
+//! ```
+//!
+//! Any member accepts requests, but only the leader can serve them without forwarding. So the client regularly
+//! asks its member who leads, and moves to the leader. The client also leaves a member that does not answer
+//! this question.
+//!
+//! A client that has leases keeps a second, idle connection to another member ([`witness`]), and goes on over that one
+//! when the first has ended.
+
+mod connection;
+mod dialling;
+mod requests;
+mod shared;
+mod sockets;
+mod witness;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, Weak};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::Encode;
+use coterie_core::replica::asks::{MEMBERS_REQUEST_ID, MemberRequest, ReplicaError};
+use coterie_core::store::{LeaseId, WatchQuery};
+use tokio::runtime::{Handle, Runtime};
+
+use self::connection::Disconnect;
+use self::requests::{AnswerListener, WaitingRequest, weight};
+use self::shared::SharedConnection;
+use self::sockets::TrackedConnection;
+use self::witness::WitnessSearch;
+use super::transport::{AnswerHandler, ConnectionObserver, MemberConnection, Transport, WatchHandler};
+use super::turns::Turns;
+use super::{WaitingCall, now};
+use crate::rpc::{self, CLIENT_PAYLOAD_MAX, Secret, Tls};
+use crate::system::locked;
+
+/// The addresses of a cluster's members, and what a client needs to authenticate to them.
+#[derive(Clone, Debug)]
+pub struct Endpoints {
+    /// Addresses of members, as `host:port`. One is enough, because a member names the others.
+    pub addresses: Vec<String>,
+    /// The cluster's name.
+    pub cluster: String,
+    /// The secret that members and clients share, if the cluster has one.
+    pub secret: Option<Secret>,
+    /// The certificates for TLS, if the members require TLS.
+    pub tls: Option<Tls>,
+    /// Whether the client stays with these addresses, and does not move to the leader: to ask a member about itself.
+    pub stays: bool,
+}
+
+/// A client's [`Transport`] to the members of a cluster, over TCP.
+pub struct ClientNetwork {
+    shared: Arc<SharedConnection>,
+    /// The number of forks before this process: a forked child does not have `thread`.
+    forks: u64,
+    turns: Arc<Turns>,
+    runtime: Weak<Runtime>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+/// The timeout of an attempt to connect to an endpoint, including the handshake. It doubles after each attempt that
+/// took too long, because a line or a machine may be slower than that.
+const DIAL: Duration = Duration::from_secs(1);
+/// How long after a request's deadline the client still waits: the member sends its own reply at the
+/// deadline.
+const SLACK: Duration = Duration::from_millis(50);
+
+impl ClientNetwork {
+    /// Starts the client's thread, which dials the members. If `wait` is true, requests wait for a member
+    /// until their timeouts; otherwise they fail as soon as no member could be reached.
+    pub fn start(endpoints: Endpoints, wait: bool) -> std::io::Result<Arc<Self>> {
+        let shared = Arc::<SharedConnection>::default();
+        let runtime = Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
+        let turns = Arc::<Turns>::default();
+        let life = runtime.spawn(NetworkTask::new(endpoints, wait, Arc::clone(&shared)).run());
+        // Only the thread owns the runtime: dropped by one of its own tasks, it would panic.
+        let (weak, theirs) = (Arc::downgrade(&runtime), Arc::clone(&turns));
+        let thread = std::thread::Builder::new().name("coterie-client".to_owned());
+        let thread = thread.spawn(move || {
+            theirs.run(&runtime, life);
+            // A plain drop would wait for a slow name server, and so would whoever drops the client.
+            if let Some(runtime) = Arc::into_inner(runtime) {
+                runtime.shutdown_background();
+            }
+        })?;
+        let thread = Mutex::new(Some(thread));
+        Ok(Arc::new(Self { shared, forks: rpc::forks(), turns, runtime: weak, thread }))
+    }
+
+    fn is_of_the_parent(&self) -> bool {
+        self.forks != rpc::forks()
+    }
+}
+
+impl Transport for ClientNetwork {
+    fn submit(&self, timeout: Duration, ask: MemberRequest, respond: AnswerHandler) {
+        // A forked child has no thread that would answer, and may have inherited the inbox's lock while it
+        // was taken.
+        if self.is_of_the_parent() {
+            respond(Err(ReplicaError::Stopped(
+                "the client belongs to the parent process; connect again in this one".into(),
+            )));
+            return;
+        }
+        let (bytes, limit) = (weight(&ask), CLIENT_PAYLOAD_MAX / 2);
+        if bytes > limit {
+            // No member accepts such a large frame: it would close the connection, on which other requests
+            // wait too.
+            respond(Err(ReplicaError::TooLarge { bytes: bytes as u64, limit: limit as u64 }));
+            return;
+        }
+        self.shared.submit(now() + timeout, ask, AnswerListener::Once(respond));
+    }
+
+    fn watch(&self, number: u64, watch: &WatchQuery, hear: WatchHandler) -> bool {
+        let is_ours = !self.is_of_the_parent();
+        if is_ours {
+            let ask = MemberRequest::Watch { watch: watch.to_bytes() };
+            self.shared.submit(Instant::NEVER, ask, AnswerListener::Each(number, hear));
+        }
+        is_ours
+    }
+
+    fn unwatch(&self, number: u64) {
+        if !self.is_of_the_parent() {
+            locked(&self.shared.inbox).unwatched.push(number);
+            self.shared.wakeup.notify_one();
+        }
+    }
+
+    fn connection(&self) -> Option<MemberConnection> {
+        locked(&self.shared.sockets).current
+    }
+
+    fn expect_leases(&self) {
+        if !self.is_of_the_parent() && locked(&self.shared.sockets).expect_leases() {
+            self.shared.wakeup.notify_one();
+        }
+    }
+
+    fn hold(&self, lease: LeaseId, attachment: u64) -> Option<MemberConnection> {
+        locked(&self.shared.sockets).hold(lease, attachment)
+    }
+
+    fn cut_off_at(&self, connection: MemberConnection, grace: Duration) -> Option<Instant> {
+        locked(&self.shared.sockets).cut_off_at(connection, grace)
+    }
+
+    fn trouble(&self) -> Option<String> {
+        locked(&self.shared.trouble).describe()
+    }
+
+    fn listen(&self, heard: Weak<dyn ConnectionObserver>) {
+        *locked(&self.shared.observer) = Some(heard);
+    }
+
+    fn wait(&self, until: Instant, call: &mut WaitingCall<'_>) -> bool {
+        self.turns.wait(&self.runtime, until, call)
+    }
+
+    fn close(&self) {
+        if !self.is_of_the_parent() {
+            locked(&self.shared.inbox).closed = true;
+            self.shared.wakeup.notify_one();
+        }
+    }
+}
+
+impl Drop for ClientNetwork {
+    fn drop(&mut self) {
+        self.close();
+        let thread = self.thread.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner).take();
+        if self.is_of_the_parent() {
+            // The thread does not exist in this process, so it can be neither joined nor detached.
+            std::mem::forget(thread);
+        } else if let Some(thread) = thread.filter(|_| Handle::try_current().is_err()) {
+            // Not in one of the client's own tasks, for which the thread waits.
+            let _ = thread.join();
+        }
+    }
+}
+
+/// The state of the client's main task.
+struct NetworkTask {
+    endpoints: Arc<Endpoints>,
+    waits: bool,
+    shared: Arc<SharedConnection>,
+    waiting: BTreeMap<u64, WaitingRequest>,
+    deadlines: BTreeSet<(Instant, u64)>,
+    next: u64,
+    /// The request id of each watch, by the watch's number.
+    watches: BTreeMap<u64, u64>,
+    /// The request ids of the watches that the member is still to be told to end.
+    unwanted: Vec<u64>,
+    /// Whether the cluster is known to have the history that this client has seen. While the client had no
+    /// connection, the cluster may have been put back to an earlier state.
+    is_known: bool,
+    /// How many times in a row the member knew of no leader.
+    leaderless: u32,
+    /// The timeout of the next attempt to connect.
+    dial_timeout: Duration,
+    /// The longest of the latest round trips to a member.
+    round_trip: Duration,
+    /// How long the present member has lately taken to answer. The client waits at least so long before it asks again or
+    /// turns elsewhere: each move gives a busy leader all its watches and leases once more.
+    lag: Duration,
+    /// The addresses to dial, the likeliest first.
+    addresses: Vec<String>,
+    search: WitnessSearch,
+    random: Random,
+}
+
+impl NetworkTask {
+    fn new(endpoints: Endpoints, waits: bool, shared: Arc<SharedConnection>) -> Self {
+        let addresses = endpoints.addresses.clone();
+        // Seeded by the clock, so that the clients of a machine do not all back off for the same time.
+        let random = Random::new(now().as_nanos());
+        Self {
+            endpoints: Arc::new(endpoints),
+            waits,
+            shared,
+            waiting: BTreeMap::new(),
+            deadlines: BTreeSet::new(),
+            // Ids rise with each request, so `waiting` is in the order of submission, also after a
+            // reconnection.
+            next: MEMBERS_REQUEST_ID + 1,
+            watches: BTreeMap::new(),
+            unwanted: Vec::new(),
+            is_known: true,
+            leaderless: 0,
+            dial_timeout: DIAL,
+            round_trip: Duration::ZERO,
+            lag: Duration::ZERO,
+            addresses,
+            search: WitnessSearch::default(),
+            random,
+        }
+    }
+
+    async fn run(mut self) {
+        let mut next = None;
+        for number in 1.. {
+            let mut line = match next.take() {
+                Some(line) => line,
+                None => match self.find_member(number == 1).await {
+                    Some(line) => TrackedConnection::new(line, &self.shared),
+                    None => break,
+                },
+            };
+            locked(&self.shared.trouble).connect();
+            self.search.restart();
+            let disconnect = self.serve_connection(&mut line).await;
+            locked(&self.shared.trouble).is_connected = false;
+            self.shared.publish(None);
+            match disconnect {
+                Disconnect::Closed => break,
+                Disconnect::Lost => {
+                    // The cluster may be restored from a backup before the next connection. A move leaves no
+                    // such gap.
+                    self.is_known = false;
+                    // The member may have stopped, so its address is dialled last.
+                    self.addresses.retain(|other| *other != line.open.address);
+                    self.addresses.push(line.open.address.clone());
+                    line.close();
+                    next = self.search.take_over().await;
+                }
+                Disconnect::Moved(leader) => {
+                    next = Some(TrackedConnection::new(*leader, &self.shared));
+                    tokio::spawn(line.linger());
+                }
+            }
+            self.forget_what_cannot_be_repeated();
+        }
+        // The task of the witness ends with this one.
+        locked(&self.shared.sockets).close_all();
+        self.shared.notify_observer();
+        // Every request gets a reply, also one that the task has not taken from the inbox yet.
+        let late = std::mem::take(&mut locked(&self.shared.inbox).asks);
+        std::mem::take(&mut self.waiting).into_values().chain(late).for_each(WaitingRequest::stop);
+    }
+}
+
+async fn sleep_until(until: Instant) {
+    tokio::time::sleep((until - now()).min(Duration::from_secs(3600))).await;
+}

@@ -1,0 +1,371 @@
+//! Serves the connection to one member: exchanges frames, detects silence, and follows the leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::{Decode, Encode, WireReader, frame};
+use coterie_core::replica::Consistency;
+use coterie_core::replica::asks::{
+    ASKS, AnswerEnvelope, MEMBERS_REQUEST_ID, MemberAnswer, MemberRequest, MemberResult, REPLIES,
+    RequestEnvelope,
+};
+use coterie_core::store::{RangeQuery, StoreQuery};
+
+use super::dialling::{DialResult, OpenConnection, dial};
+use super::sockets::TrackedConnection;
+use super::{NetworkTask, SLACK, sleep_until};
+use crate::rpc::{self, Counters, FrameReader, Hello, OutgoingBytes, Priority, Sending};
+use crate::system::{locked, now};
+
+/// How often the client asks its member who leads while requests wait. This also checks that the member still
+/// answers.
+const LOOK_EVERY: Duration = Duration::from_millis(150);
+/// A member that has not answered that question for so long counts as unresponsive, and the client dials the
+/// others.
+const SILENT: Duration = Duration::from_millis(300);
+/// The most by which a slow member prolongs the client's waits. See [`NetworkTask::lag`].
+const LAG_MAX: Duration = Duration::from_secs(2);
+/// The same as [`SILENT`] while a large request is on its way, at least: a few lost packets silence a busy connection for a second or
+/// two, and another member would get the request from its beginning.
+const SILENT_UPLOADING: Duration = Duration::from_secs(3);
+/// The longest interval between these questions. The interval grows while requests wait, because thousands of
+/// clients may wait for one lock.
+const LOOK_MAX: Duration = Duration::from_secs(5);
+/// The pause before the client leaves a member that is stopping, or repeats a question that the member could
+/// not answer yet.
+const STOPPING: Duration = Duration::from_millis(10);
+/// The number of round trips in which a client surely connects again and attaches its leases.
+const RECONNECT_ROUNDS: u32 = 16;
+/// The time to connect again for which a client need not ask, because members grant it by default.
+const GRACE_DEFAULT: Duration = Duration::from_millis(30);
+/// The maximum number of bytes that wait to be written to a connection.
+const OUT_BYTES_MAX: usize = 256 << 20;
+/// The id of the client's own question for the cluster's current revision.
+const REVISION_REQUEST_ID: u64 = u64::MAX;
+
+/// Decodes the replies in a frame. Returns `None` if the frame is malformed.
+pub(super) fn replies_in(frame: frame::Frame) -> Option<Vec<AnswerEnvelope>> {
+    Vec::decode(&mut WireReader::new(frame.payload, frame.version)).ok()
+}
+
+/// Why [`NetworkTask::serve_connection`] has returned.
+pub(super) enum Disconnect {
+    /// The client is closed.
+    Closed,
+    /// The connection has ended.
+    Lost,
+    /// The client moves to another member, to which this connection is established already.
+    Moved(Box<OpenConnection>),
+}
+
+impl NetworkTask {
+    /// Exchanges messages with a member until the connection ends, the client is closed or the client moves
+    /// to another member.
+    #[expect(
+        clippy::too_many_lines,
+        reason = "one loop waits for everything that can happen to a connection"
+    )]
+    pub(super) async fn serve_connection(&mut self, line: &mut TrackedConnection) -> Disconnect {
+        let TrackedConnection { socket, open } = line;
+        self.lag = open.handshake.min(LAG_MAX);
+        let OpenConnection { address: here, hello, version, parts, can_witness, receiving, sending, .. } =
+            open;
+        let (hello, version, out) = (&*hello, *version, Arc::clone(&socket.out));
+        let shared = Arc::clone(&self.shared);
+        let writing = out.run(sending, *parts, &shared.counters);
+        tokio::pin!(writing);
+        let mut frames = FrameReader::new(receiving, rpc::REPLY_PAYLOAD_MAX, version);
+        // A client that has seen no revision yet has no history that could differ.
+        self.is_known |= shared.observer().is_none_or(|heard| heard.seen() == 0);
+        if self.is_known {
+            self.send_all(&out);
+        } else {
+            out.ask_for_history();
+        }
+        // When the client last looked whether to ask who leads.
+        let mut looked = Instant::ZERO;
+        // A member closes connections that have been silent for `rpc::SILENCE_MAX`.
+        let mut ping = now() + rpc::PING_EVERY;
+        // Set while that question is unanswered: when it was sent, or when bytes last arrived since.
+        let mut asked: Option<Instant> = None;
+        // When the last question about the leader was sent, and the grace that the client has asked for.
+        let (mut sent, mut wished) = (Instant::ZERO, Duration::ZERO);
+        let mut moving: Option<DialResult> = None;
+        // Whether the client leaves because the member is silent.
+        let mut is_suspect = false;
+        // Whether the connection is new or the inbox had news since the last look. An idle client asks
+        // nothing.
+        let mut fresh = true;
+        // Whether the member has answered that it stops.
+        let mut stopping = false;
+        loop {
+            if stopping {
+                // Without this pause, the client would redial a stopping member in a busy loop if there is no
+                // other member.
+                if self.addresses.len() < 2 {
+                    tokio::time::sleep(STOPPING).await;
+                }
+                return Disconnect::Lost;
+            }
+            let time = now();
+            if !socket.runs_on_time(time) {
+                return Disconnect::Lost;
+            }
+            let search = self.choose_sockets(time, (socket.number, hello.id, here), *can_witness);
+            if looked + self.look_every(fresh || asked.is_some(), time) <= time
+                && (fresh || !self.waiting.is_empty())
+            {
+                if moving.is_none() && asked.is_some_and(|asked| time - asked > self.silence_max(asked)) {
+                    // The member may only be slow, and leases are safe while the connection lasts. So the
+                    // client leaves only once another member has answered.
+                    moving = Some(self.dial_another(here));
+                    is_suspect = true;
+                }
+                fresh = false;
+                looked = time;
+                if asked.is_none() {
+                    (asked, sent) = (Some(time), time);
+                    let ask = RequestEnvelope {
+                        id: MEMBERS_REQUEST_ID,
+                        timeout: SILENT,
+                        ask: MemberRequest::Members,
+                    };
+                    out.write(Priority::Urgent, &[ask]);
+                }
+            }
+            if ping <= time {
+                ping = time + rpc::PING_EVERY;
+                out.ping(None);
+            }
+            let look = looked + self.look_every(asked.is_some(), time);
+            // The alarm stays the same from one request to the next, because an earlier one costs a system call.
+            let wake = if self.waiting.is_empty() && look <= time { ping } else { look.min(ping) };
+            let wake = self.next_deadline(wake.min(search));
+            tokio::select! {
+                () = &mut writing => return Disconnect::Lost,
+                // The read has no time limit to speak of, because the question about the leader detects
+                // silence.
+                read = frames.fill(Duration::from_secs(1 << 30), &shared.counters) => {
+                    if read.is_err() {
+                        return Disconnect::Lost;
+                    }
+                    // The answer may be behind a large reply, or the member is still receiving a large request.
+                    asked = asked.map(|_| now());
+                    // The member lives, so the search for another one ends. A move to the leader goes on.
+                    if std::mem::take(&mut is_suspect) {
+                        moving = None;
+                    }
+                }
+                () = shared.wakeup.notified() => fresh = true,
+                () = sleep_until(wake) => {}
+                dialled = poll(&mut self.search.dialling) => self.take_witness(dialled),
+                moved = poll(&mut moving) => {
+                    moving = None;
+                    is_suspect = false;
+                    match moved {
+                        Ok(line) if self.may_move() => return Disconnect::Moved(Box::new(line)),
+                        Ok(_) => {}
+                        Err(error) => self.note_slow_dial(&error),
+                    }
+                }
+            }
+            loop {
+                match frames.take() {
+                    Ok(Some(frame)) if frame.kind == REPLIES => {
+                        let Some(replies) = replies_in(frame) else { return Disconnect::Lost };
+                        for AnswerEnvelope { id, reply } in replies {
+                            if id == REVISION_REQUEST_ID {
+                                if !self.handle_revision(&out, reply).await {
+                                    return Disconnect::Closed;
+                                }
+                            } else if id == MEMBERS_REQUEST_ID {
+                                // Only a member that closes sends this answer without being asked.
+                                let is_closing = asked.take().is_none();
+                                if !is_closing {
+                                    self.lag = ((now() - sent) * 2).max(self.lag / 2).min(LAG_MAX);
+                                    self.ask_for_grace(&out, now() - sent, &mut wished);
+                                }
+                                self.search.note_members(hello.id, &reply);
+                                if moving.is_none() {
+                                    // After a move, a large value that is on its way is sent again, so the client
+                                    // moves only if it must.
+                                    let leader = self.leader_elsewhere(hello, reply);
+                                    moving =
+                                        leader.filter(|_| is_closing || self.uploading_since().is_none());
+                                }
+                            } else {
+                                stopping |= !self.answer(id, reply);
+                            }
+                        }
+                    }
+                    Ok(Some(frame)) if frame.kind == rpc::PING => socket.note_grace(frame),
+                    Ok(Some(_)) | Err(_) => return Disconnect::Lost,
+                    Ok(None) => break,
+                }
+            }
+            // Until the history is confirmed, new requests only wait: their stamps and leases might be those
+            // of other clients.
+            let first = self.next;
+            if !self.take_asks() {
+                if self.is_known {
+                    // Requests that were submitted before the close get a moment to leave.
+                    self.send(&out, first..self.next);
+                    out.out.close();
+                    let _ = tokio::time::timeout(SLACK, &mut writing).await;
+                }
+                return Disconnect::Closed;
+            }
+            if self.is_known {
+                self.send(&out, first..self.next);
+            }
+            self.expire();
+        }
+    }
+
+    /// Handles the member's reply about the current revision. If the cluster has the history that this client
+    /// has seen, sends all waiting requests; if the reply does not say, asks again. Returns `false` if the
+    /// history differs.
+    async fn handle_revision(&mut self, out: &ConnectionWriter, history: MemberResult) -> bool {
+        match self.shared.judge_history(history) {
+            Some(true) => {
+                self.is_known = true;
+                self.send_all(out);
+            }
+            Some(false) => return false,
+            None => {
+                tokio::time::sleep(STOPPING).await;
+                out.ask_for_history();
+            }
+        }
+        true
+    }
+
+    /// Returns the interval between two questions about the leader. The interval is longer when all requests
+    /// have waited for long, as requests that queue for a lock do.
+    fn look_every(&self, soon: bool, time: Instant) -> Duration {
+        let latest = self.waiting.last_key_value().map(|(_, pending)| time - pending.asked);
+        let patient = latest.filter(|_| !soon && self.leaderless == 0).unwrap_or_default();
+        (patient.max(self.lag) / 2).clamp(LOOK_EVERY, LOOK_MAX)
+    }
+
+    /// Learns the members' addresses from `reply`. Returns an attempt to connect to the leader, if another
+    /// member leads, or to any other address, if the member has known of no leader twice in a row.
+    fn leader_elsewhere(&mut self, here: &Hello, reply: MemberResult) -> Option<DialResult> {
+        let Ok(MemberAnswer::Members { leader, members, .. }) = reply else { return None };
+        if self.endpoints.stays {
+            return None;
+        }
+        let known = members.iter().filter(|member| !member.address.is_empty());
+        let addresses: Vec<String> = known.map(|member| member.address.clone()).collect();
+        // A member that waits for the others at its first start names none, and the known addresses stay.
+        if !addresses.is_empty() {
+            self.addresses = addresses;
+        }
+        let address = match leader {
+            Some(leader) if leader == here.id => {
+                self.leaderless = 0;
+                locked(&self.shared.trouble).leaderless = None;
+                return None;
+            }
+            Some(leader) => members.into_iter().find(|member| member.id == leader)?.address,
+            // The first time, an election may be under way. The second time, this member may be cut off from
+            // the majority that has a leader.
+            None => {
+                self.leaderless += 1;
+                let missing = if members.is_empty() {
+                    "waits for the other members: at the first start all of them must run"
+                } else {
+                    "knows of no leader: a majority of the members must run"
+                };
+                locked(&self.shared.trouble).leaderless = Some(format!("{} {missing}", here.address));
+                if self.leaderless < 2 {
+                    return None;
+                }
+                // At random, because any fixed choice may be an address at which nobody answers.
+                let others: Vec<_> = self.addresses.iter().filter(|it| **it != here.address).collect();
+                (*others.get(self.random.below(others.len().max(1) as u64) as usize)?).clone()
+            }
+        };
+        if address.is_empty() || address == here.address {
+            return None;
+        }
+        self.leaderless = 0;
+        let (endpoints, timeout) = (Arc::clone(&self.endpoints), self.dial_timeout);
+        Some(Box::pin(async move { dial(&endpoints, &address, timeout).await }))
+    }
+
+    /// Asks the member to keep the client's leases for as long as the client needs to connect again: a few round trips,
+    /// which take long if the member is far away or a machine is busy.
+    fn ask_for_grace(&mut self, out: &ConnectionWriter, round_trip: Duration, wished: &mut Duration) {
+        // The estimate rises at once and falls slowly, because a grace that is too short loses locks.
+        self.round_trip = round_trip.max(self.round_trip * 7 / 8);
+        let needed = self.round_trip * RECONNECT_ROUNDS;
+        let needed = if needed > GRACE_DEFAULT { needed } else { Duration::ZERO };
+        // Round trips vary, and small changes are not worth a message.
+        if needed.abs_diff(*wished) > *wished / 4 {
+            *wished = needed;
+            out.ping(Some(needed));
+        }
+    }
+
+    /// Returns after how much silence the client looks for another member, if it last heard from this one at `heard`.
+    fn silence_max(&self, heard: Instant) -> Duration {
+        // Elsewhere a large request begins anew. So the client waits for as long as that would lose: then it never takes
+        // more than twice the time that would have been best.
+        self.uploading_since().map_or(SILENT.max(self.lag), |since| (heard - since).max(SILENT_UPLOADING))
+    }
+}
+
+/// Writes frames to a connection, in the version that both ends agreed on.
+pub(super) struct ConnectionWriter {
+    out: OutgoingBytes,
+    pub(super) version: u16,
+}
+
+impl ConnectionWriter {
+    pub(super) fn new(version: u16) -> Self {
+        Self { out: OutgoingBytes::new(OUT_BYTES_MAX), version }
+    }
+
+    /// Sends the frames that are written, until the connection ends.
+    pub(super) async fn run(&self, sending: &mut Sending, parts: Option<u16>, counters: &Counters) {
+        let _ = self.out.run(sending, parts, counters).await;
+    }
+
+    pub(super) fn write(&self, priority: Priority, asks: &[RequestEnvelope]) {
+        if asks.is_empty() {
+            return;
+        }
+        // If the queue is full, the frame is dropped and its requests fail at their deadlines: a member that
+        // reads nothing is about to be left.
+        self.out.push(priority, |out| {
+            frame::write_in(self.version, ASKS, 0, out, |payload| asks.encode(payload));
+        });
+    }
+
+    /// Asks for the cluster's current revision, confirmed by a quorum or by the leader's lease.
+    fn ask_for_history(&self) {
+        // Any query will do, because each answer names the revision. This one returns no data.
+        let range = RangeQuery { count_only: true, ..RangeQuery::one(Bytes::from_static(b"\0")) };
+        let ask = MemberRequest::Query {
+            query: StoreQuery::Range(range).to_bytes(),
+            consistency: Consistency::Lease,
+        };
+        // Renewals wait for the answer, so a busy leader must get the time to give one.
+        self.write(Priority::Urgent, &[RequestEnvelope { id: REVISION_REQUEST_ID, timeout: LOOK_MAX, ask }]);
+    }
+
+    pub(super) fn ping(&self, grace: Option<Duration>) {
+        self.out.push(Priority::Urgent, |out| rpc::ping(self.version, grace, out));
+    }
+}
+
+/// Awaits `future` if there is one; otherwise waits forever.
+async fn poll<F: Future + Unpin>(future: &mut Option<F>) -> F::Output {
+    match future {
+        Some(future) => future.await,
+        None => std::future::pending().await,
+    }
+}

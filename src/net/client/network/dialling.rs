@@ -1,0 +1,227 @@
+//! Connects to a member: dials all endpoints at once, and backs off while none answers.
+
+use std::os::fd::{AsRawFd, RawFd};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::base::id::NodeId;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::VERSION;
+use coterie_core::replica::asks::{CLIENTS_LIMIT, ReplicaError};
+use tokio::task::JoinSet;
+
+use super::{Endpoints, NetworkTask, sleep_until};
+use crate::rpc::{
+    self, Agreement, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, MarkedDescriptor, Protection,
+    Receiving, Sending,
+};
+use crate::system::{locked, now};
+
+const DIAL_MAX: Duration = Duration::from_secs(8);
+/// The delay between dialling one endpoint and dialling the next.
+const STAGGER: Duration = Duration::from_millis(4);
+/// The back-off after all endpoints have failed: its initial value and its maximum.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// A request that has waited so long for any member is logged. Those that fail sooner end with an exception that
+/// says the same.
+const LOGGED_AFTER: Duration = Duration::from_secs(3);
+
+/// An established connection to a member.
+pub(super) struct OpenConnection {
+    pub(super) address: String,
+    pub(super) hello: Hello,
+    pub(super) socket: RawFd,
+    /// The version of frames that both ends speak.
+    pub(super) version: u16,
+    /// The version of the frames in which large requests are sent in parts, if the member can read parts.
+    pub(super) parts: Option<u16>,
+    /// See [`Agreement::can_witness`].
+    pub(super) can_witness: bool,
+    /// See [`Agreement::is_direct`].
+    pub(super) is_direct: bool,
+    /// How long it took to connect.
+    pub(super) handshake: Duration,
+    pub(super) receiving: Receiving,
+    pub(super) sending: Sending,
+    /// Marks the socket's descriptor, so that a forked child closes its copy.
+    _mark: MarkedDescriptor,
+}
+
+/// An attempt to connect that is under way.
+pub(super) type DialResult = Pin<Box<dyn Future<Output = Result<OpenConnection, HandshakeError>> + Send>>;
+
+impl NetworkTask {
+    /// Dials all endpoints until one answers. Returns `None` if the client is closed.
+    pub(super) async fn find_member(&mut self, is_first: bool) -> Option<OpenConnection> {
+        let mut pause = PAUSE_MIN;
+        loop {
+            let (mut refusals, mut full) = (0, 0);
+            let mut why = String::new();
+            let mut dialling = self.dial_all(&self.addresses);
+            loop {
+                // Requests keep arriving and expiring while no member answers.
+                let until = self.next_deadline(Instant::NEVER);
+                tokio::select! {
+                    dialled = dialling.join_next() => match dialled {
+                        Some(Ok(Ok(line))) => return Some(line),
+                        Some(Ok(Err((address, error)))) => {
+                            self.note_slow_dial(&error);
+                            locked(&self.shared.trouble).unreached.insert(address, error.to_string());
+                            full += usize::from(matches!(error, HandshakeError::ByPeer(HandshakeRefusal::Full)));
+                            if error.is_lasting() {
+                                refusals += 1;
+                                why = error.to_string();
+                            }
+                        }
+                        Some(Err(_)) => {}
+                        None => break,
+                    },
+                    () = self.shared.wakeup.notified() => {}
+                    () = sleep_until(until) => {}
+                }
+                if !self.take_asks() {
+                    return None;
+                }
+                self.expire();
+            }
+            // One member may be set up wrongly. Only if all refuse the client is it useless to wait.
+            if refusals == self.addresses.len() {
+                self.give_up_all(&ReplicaError::Unauthorized(why));
+            } else if is_first && self.waits && full == self.addresses.len() {
+                // A client that had a connection waits for room instead, so that its watches go on.
+                self.give_up_all(&ReplicaError::Overloaded { limit: CLIENTS_LIMIT.into() });
+            } else if self.waits {
+                let first = self.waiting.first_key_value();
+                if first.is_some_and(|(_, pending)| now() - pending.asked > LOGGED_AFTER) {
+                    self.shared.log_unreached();
+                }
+            } else {
+                self.give_up_all(&ReplicaError::TimedOut);
+            }
+            // Members may have replaced the addresses that the user gave. The user's addresses are tried
+            // again too, because those from the members may be gone for good.
+            for address in &self.endpoints.addresses {
+                if !self.addresses.contains(address) {
+                    self.addresses.push(address.clone());
+                }
+            }
+            // The jitter keeps the clients of a failed member from all dialling at the same moment.
+            let wait = pause / 2 + Duration::from_nanos(self.random.below(pause.as_nanos() as u64));
+            pause = (pause * 2).min(PAUSE_MAX);
+            let until = now() + wait;
+            while now() < until {
+                let wake = self.next_deadline(until);
+                tokio::select! {
+                    () = self.shared.wakeup.notified() => {}
+                    () = sleep_until(wake) => {}
+                }
+                if !self.take_asks() {
+                    return None;
+                }
+                self.expire();
+            }
+        }
+    }
+
+    pub(super) fn note_slow_dial(&mut self, error: &HandshakeError) {
+        if matches!(error, HandshakeError::TooSlow) {
+            self.dial_timeout = (self.dial_timeout * 2).min(DIAL_MAX);
+        }
+    }
+
+    /// Dials these addresses, each [`STAGGER`] after the one before. An address is not waited for before the next is
+    /// dialled: leases may have only milliseconds to be attached to a new connection.
+    fn dial_all(&self, addresses: &[String]) -> JoinSet<Result<OpenConnection, (String, HandshakeError)>> {
+        let mut dialling = JoinSet::new();
+        for (position, address) in addresses.iter().cloned().enumerate() {
+            let (endpoints, timeout) = (Arc::clone(&self.endpoints), self.dial_timeout);
+            dialling.spawn(async move {
+                if position > 0 {
+                    tokio::time::sleep(STAGGER * position as u32).await;
+                }
+                dial(&endpoints, &address, timeout).await.map_err(|error| (address, error))
+            });
+        }
+        dialling
+    }
+
+    /// Dials all endpoints except `here`, and resolves to the first connection that is established.
+    pub(super) fn dial_another(&self, here: &str) -> DialResult {
+        let elsewhere: Vec<String> =
+            self.addresses.iter().filter(|address| *address != here).cloned().collect();
+        self.dial_first(&elsewhere, |_| true)
+    }
+
+    /// Dials these addresses, and resolves to the first connection that is established and wanted.
+    pub(super) fn dial_first(
+        &self,
+        addresses: &[String],
+        is_wanted: impl Fn(&OpenConnection) -> bool + Send + 'static,
+    ) -> DialResult {
+        let mut dialling = self.dial_all(addresses);
+        Box::pin(async move {
+            let mut failure = None;
+            while let Some(dialled) = dialling.join_next().await {
+                match dialled {
+                    Ok(Ok(line)) if is_wanted(&line) => return Ok(line),
+                    // A timeout is the most telling failure, because it makes the client wait longer.
+                    Ok(Err((_, error))) if !matches!(failure, Some(HandshakeError::TooSlow)) => {
+                        failure = Some(error);
+                    }
+                    _ => {}
+                }
+            }
+            Err(failure.unwrap_or(HandshakeError::Network(std::io::ErrorKind::NotFound.into())))
+        })
+    }
+}
+
+pub(super) async fn dial(
+    endpoints: &Endpoints,
+    address: &str,
+    timeout: Duration,
+) -> Result<OpenConnection, HandshakeError> {
+    if let Some(secret) = &endpoints.secret {
+        // After an error the earlier secret is tried. If that is out of date, the members refuse it.
+        let _ = secret.reload(ConnectionParty::Client);
+    }
+    let begun = now();
+    let (first, fallback) = Protection::of_client(address, endpoints.tls.as_ref(), endpoints.secret.as_ref());
+    let reach = first.dial_or(fallback, |protection, secret| async move {
+        let mut stream = protection.connect(address).await?;
+        // A forked child's copy of the socket would keep the connection, and so the locks, after this process
+        // has died.
+        let mark = MarkedDescriptor::of(stream.tcp());
+        let own = Hello {
+            party: ConnectionParty::Client,
+            cluster: endpoints.cluster.clone(),
+            id: NodeId(0),
+            name: String::new(),
+            address: String::new(),
+            formed: false,
+            observes: false,
+            members: Vec::new(),
+        };
+        let agreement = rpc::dial_in(&mut stream, &own, VERSION, secret.as_ref()).await?;
+        let parts = agreement.parts();
+        let Agreement { hello, version, can_witness, is_direct, .. } = agreement;
+        let (address, socket) = (address.to_owned(), stream.tcp().as_raw_fd());
+        let (receiving, sending) = stream.split();
+        Ok(OpenConnection {
+            address,
+            hello,
+            socket,
+            version,
+            parts,
+            can_witness,
+            is_direct,
+            handshake: now() - begun,
+            receiving,
+            sending,
+            _mark: mark,
+        })
+    });
+    tokio::time::timeout(timeout, reach).await.unwrap_or(Err(HandshakeError::TooSlow))
+}

@@ -1,0 +1,271 @@
+//! The requests that wait for answers: sending, repeating and expiring them.
+
+use std::time::Duration;
+
+use coterie_core::base::time::Instant;
+use coterie_core::replica::asks::{MemberRequest, MemberResult, ReplicaError, RequestEnvelope};
+
+use super::connection::ConnectionWriter;
+use super::{NetworkTask, SLACK};
+use crate::client::transport::{AnswerHandler, WatchHandler};
+use crate::rpc::Priority;
+use crate::system::{locked, now};
+
+/// A request that waits for its reply.
+pub(super) struct WaitingRequest {
+    pub(super) deadline: Instant,
+    pub(super) ask: MemberRequest,
+    pub(super) hears: AnswerListener,
+    pub(super) asked: Instant,
+    /// The number of connections on which the request was sent.
+    pub(super) sent: u32,
+}
+
+/// The callback that receives the reply to a request.
+pub(super) enum AnswerListener {
+    Once(AnswerHandler),
+    /// The number of a watch, and the callback that receives each of its replies.
+    Each(u64, WatchHandler),
+}
+
+/// The maximum number of requests that wait for replies.
+const WAITING_MAX: usize = 1 << 17;
+/// A frame of requests is sent as soon as it holds this many bytes, so its last request may exceed the bound.
+const FRAME_BYTES: usize = 1 << 20;
+/// The size from which on a request is not sent again only to reach the leader directly, in bytes.
+const LARGE: usize = 64 << 10;
+/// The id of the requests for whose replies no caller waits.
+pub(super) const UNAWAITED: u64 = u64::MAX - 1;
+/// The first frame version in which a watch gets more than one reply.
+const WATCHES: u16 = 2;
+/// The first frame version in which members report their health and their log.
+const REPORTS: u16 = 4;
+
+impl WaitingRequest {
+    pub(super) fn stop(self) {
+        self.hears.last(Err(ReplicaError::Stopped("the client is closed".into())));
+    }
+
+    const fn is_watch(&self) -> bool {
+        matches!(self.hears, AnswerListener::Each(..))
+    }
+
+    /// When the client gives the request up.
+    fn due(&self) -> Instant {
+        // The member's own reply at the deadline may say that nothing happened, which the client could not
+        // tell.
+        if self.sent > 0 { self.deadline + SLACK } else { self.deadline }
+    }
+
+    /// Whether the request may have taken effect without a reply, after it was sent on `sent` connections.
+    fn may_have_happened(&self, sent: u32) -> bool {
+        sent > 0 && !self.ask.only_reads()
+    }
+
+    /// Fails a request that has got no reply: with `error` if it certainly had no effect.
+    fn give_up(self, error: ReplicaError) {
+        let error = if self.may_have_happened(self.sent) { ReplicaError::Unknown } else { error };
+        self.hears.last(Err(error));
+    }
+
+    pub(super) fn take(self, reply: MemberResult) {
+        // An earlier attempt may have taken effect, whatever the reply to the last attempt says.
+        let uncertain = self.may_have_happened(self.sent - 1);
+        self.hears.last(if uncertain { reply.map_err(|_| ReplicaError::Unknown) } else { reply });
+    }
+}
+
+impl AnswerListener {
+    /// Calls the callback with the last reply.
+    fn last(self, reply: MemberResult) {
+        match self {
+            Self::Once(respond) => respond(reply),
+            Self::Each(_, mut hear) => {
+                hear(reply);
+            }
+        }
+    }
+}
+
+impl NetworkTask {
+    /// Sends all waiting requests over this connection.
+    pub(super) fn send_all(&mut self, out: &ConnectionWriter) {
+        let all: Vec<u64> = self.waiting.keys().copied().collect();
+        self.send(out, all);
+    }
+
+    /// Returns since when a large request is under way, if there is one.
+    pub(super) fn uploading_since(&self) -> Option<Instant> {
+        let large = |pending: &&WaitingRequest| pending.sent > 0 && weight(&pending.ask) >= LARGE;
+        self.waiting.values().find(large).map(|pending| pending.asked)
+    }
+
+    /// Whether the client may move to another member: not while a request is under way that must not be
+    /// repeated.
+    pub(super) fn may_move(&self) -> bool {
+        self.waiting.values().all(|pending| pending.sent == 0 || pending.ask.is_repeatable())
+    }
+
+    /// Takes the submitted requests from the inbox. Returns whether the client is still open.
+    pub(super) fn take_asks(&mut self) -> bool {
+        let mut inbox = locked(&self.shared.inbox);
+        let (asks, closed) = (std::mem::take(&mut inbox.asks), inbox.closed);
+        let unwatched = std::mem::take(&mut inbox.unwatched);
+        drop(inbox);
+        for pending in asks {
+            if self.waiting.len() >= WAITING_MAX {
+                pending
+                    .hears
+                    .last(Err(ReplicaError::Overloaded { limit: "the limit of waiting requests".into() }));
+                continue;
+            }
+            if let AnswerListener::Each(number, _) = pending.hears {
+                self.watches.insert(number, self.next);
+            }
+            self.deadlines.insert((pending.deadline, self.next));
+            self.waiting.insert(self.next, pending);
+            self.next += 1;
+        }
+        // Watches are ended after the new requests are taken, because one may be opened and closed in the
+        // same batch.
+        for number in unwatched {
+            let Some(id) = self.watches.remove(&number) else { continue };
+            // The member knows only those watches whose requests were sent.
+            if self.remove(id).is_some_and(|pending| pending.sent > 0) {
+                self.unwanted.push(id);
+            }
+        }
+        !closed
+    }
+
+    pub(super) fn send(&mut self, out: &ConnectionWriter, ids: impl IntoIterator<Item = u64>) {
+        let time = now();
+        // Commands keep their order, and everything else passes them: a lease is renewed between two large
+        // values.
+        let mut commands = Vec::new();
+        // Watches end first, so that they make room for new ones.
+        let unwatch =
+            |id| RequestEnvelope { id: UNAWAITED, timeout: Duration::MAX, ask: MemberRequest::Unwatch(id) };
+        let mut asks: Vec<_> = self.unwanted.drain(..).map(unwatch).collect();
+        let (mut ask_bytes, mut command_bytes) = (0, 0);
+        for id in ids {
+            let Some(pending) = self.waiting.get_mut(&id) else { continue };
+            // A member closes the connection after a request that it does not know, so such a request fails
+            // here. On this error a watcher asks for each batch instead of subscribing.
+            let is_report = matches!(pending.ask, MemberRequest::Report(_));
+            if (pending.is_watch() && out.version < WATCHES) || (is_report && out.version < REPORTS) {
+                if let Some(pending) = self.remove(id) {
+                    pending.hears.last(Err(ReplicaError::Malformed));
+                }
+                continue;
+            }
+            pending.sent += 1;
+            // The end of a session counts as a command, because it must not overtake the commands of the
+            // session.
+            let (priority, queue, bytes) =
+                if matches!(pending.ask, MemberRequest::Command { .. } | MemberRequest::CloseSession(_)) {
+                    (Priority::Bulk, &mut commands, &mut command_bytes)
+                } else {
+                    (Priority::Urgent, &mut asks, &mut ask_bytes)
+                };
+            *bytes += weight(&pending.ask);
+            queue.push(RequestEnvelope { id, timeout: pending.deadline - time, ask: pending.ask.clone() });
+            if *bytes >= FRAME_BYTES {
+                out.write(priority, queue);
+                queue.clear();
+                *bytes = 0;
+            }
+        }
+        out.write(Priority::Urgent, &asks);
+        out.write(Priority::Bulk, &commands);
+    }
+
+    /// Removes the waiting request with this id and returns it.
+    fn remove(&mut self, id: u64) -> Option<WaitingRequest> {
+        let pending = self.waiting.remove(&id)?;
+        self.deadlines.remove(&(pending.deadline, id));
+        if let AnswerListener::Each(number, _) = pending.hears {
+            self.watches.remove(&number);
+        }
+        Some(pending)
+    }
+
+    /// Passes a reply to the request's listener. Returns `false` if the member is stopping: the request then
+    /// stays, to be sent to another member.
+    pub(super) fn answer(&mut self, id: u64, reply: MemberResult) -> bool {
+        // A watch stays in `waiting` for further replies, until an error or its listener ends it.
+        if let Some(WaitingRequest { hears: AnswerListener::Each(_, hear), .. }) = self.waiting.get_mut(&id)
+            && reply.is_ok()
+        {
+            if !hear(reply) {
+                self.remove(id);
+                self.unwanted.push(id);
+            }
+            return true;
+        }
+        let may_repeat = self.waiting.get(&id).is_some_and(|pending| pending.ask.is_repeatable());
+        if matches!(reply, Err(ReplicaError::Stopped(_))) && may_repeat {
+            return false;
+        }
+        if let Some(pending) = self.remove(id) {
+            pending.take(reply);
+        }
+        true
+    }
+
+    /// Fails all waiting requests, because no member was reached or none accepts this client.
+    pub(super) fn give_up_all(&mut self, error: &ReplicaError) {
+        self.deadlines.clear();
+        for pending in std::mem::take(&mut self.waiting).into_values() {
+            pending.give_up(error.clone());
+        }
+    }
+
+    /// Fails the requests that were sent over the ended connection and must not be repeated. Their outcomes
+    /// are unknown.
+    pub(super) fn forget_what_cannot_be_repeated(&mut self) {
+        // A watch may have received events. Only its watcher knows from which revision to continue.
+        let ends = |pending: &WaitingRequest| {
+            pending.sent > 0 && (pending.is_watch() || !pending.ask.is_repeatable())
+        };
+        let gone: Vec<u64> =
+            self.waiting.iter().filter(|(_, pending)| ends(pending)).map(|(id, _)| *id).collect();
+        // Subscriptions end with their connection, so the next member need not be told.
+        self.unwanted.clear();
+        for id in gone {
+            if let Some(pending) = self.remove(id) {
+                pending.give_up(ReplicaError::TimedOut);
+            }
+        }
+    }
+
+    /// Fails the requests whose time is over.
+    pub(super) fn expire(&mut self) {
+        let time = now();
+        while let Some(&(deadline, id)) = self.deadlines.first() {
+            let due = self.waiting.get(&id).is_none_or(|pending| pending.due() <= time);
+            if !due {
+                break;
+            }
+            self.deadlines.remove(&(deadline, id));
+            if let Some(pending) = self.remove(id) {
+                pending.give_up(ReplicaError::TimedOut);
+            }
+        }
+    }
+
+    /// Returns when the next request expires, or `until` if that is earlier.
+    pub(super) fn next_deadline(&self, until: Instant) -> Instant {
+        let first = self.deadlines.first().and_then(|(_, id)| self.waiting.get(id));
+        first.map_or(until, |pending| pending.due().min(until))
+    }
+}
+
+/// Returns the approximate encoded size of a request, in bytes.
+pub(super) fn weight(ask: &MemberRequest) -> usize {
+    64 + match ask {
+        MemberRequest::Command { command, .. } => command.len(),
+        MemberRequest::Query { query, .. } => query.len(),
+        _ => 0,
+    }
+}

@@ -1,0 +1,123 @@
+//! The state that callers share with the client's thread: submitted requests, and the health of the connection.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, Weak};
+
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::Decode;
+use coterie_core::replica::asks::{MemberAnswer, MemberRequest, MemberResult};
+use coterie_core::store;
+use tokio::sync::Notify;
+
+use super::requests::{AnswerListener, WaitingRequest};
+use super::sockets::{ChosenSockets, Sockets};
+use crate::client::transport::ConnectionObserver;
+use crate::rpc::Counters;
+use crate::system::{locked, now};
+
+#[derive(Default)]
+pub(super) struct SharedConnection {
+    pub(super) inbox: Mutex<RequestInbox>,
+    pub(super) wakeup: Notify,
+    pub(super) sockets: Mutex<Sockets>,
+    pub(super) trouble: Mutex<ConnectionTrouble>,
+    pub(super) observer: Mutex<Option<Weak<dyn ConnectionObserver>>>,
+    pub(super) counters: Counters,
+}
+
+/// Why no member answers.
+#[derive(Default)]
+pub(super) struct ConnectionTrouble {
+    pub(super) is_connected: bool,
+    /// By address: why the last attempt to connect failed there.
+    pub(super) unreached: BTreeMap<String, String>,
+    /// Why the connected member knows of no leader, if that is so.
+    pub(super) leaderless: Option<String>,
+    /// The addresses about which a warning was logged already.
+    logged: BTreeSet<String>,
+}
+
+#[derive(Default)]
+pub(super) struct RequestInbox {
+    pub(super) asks: Vec<WaitingRequest>,
+    /// The numbers of the watches that the client has closed.
+    pub(super) unwatched: Vec<u64>,
+    pub(super) closed: bool,
+}
+
+impl SharedConnection {
+    /// Hands a request to the client's thread.
+    pub(super) fn submit(&self, deadline: Instant, ask: MemberRequest, hears: AnswerListener) {
+        let pending = WaitingRequest { deadline, ask, hears, asked: now(), sent: 0 };
+        let mut inbox = locked(&self.inbox);
+        if inbox.closed {
+            drop(inbox);
+            pending.stop();
+            return;
+        }
+        inbox.asks.push(pending);
+        let first = inbox.asks.len() == 1;
+        drop(inbox);
+        // The thread takes the whole inbox, so only the first request need wake it.
+        if first {
+            self.wakeup.notify_one();
+        }
+    }
+
+    /// Sets the sockets to which leases are attached from now on.
+    pub(super) fn publish(&self, chosen: Option<ChosenSockets>) {
+        // The observer asks for the sockets, so it is called without their lock.
+        let has_changed = locked(&self.sockets).choose(chosen);
+        if has_changed {
+            self.notify_observer();
+        }
+    }
+
+    pub(super) fn notify_observer(&self) {
+        if let Some(observer) = self.observer() {
+            observer.changed();
+        }
+    }
+
+    /// Logs a warning for each address at which no member was reached, once per address.
+    pub(super) fn log_unreached(&self) {
+        let ConnectionTrouble { unreached, logged, .. } = &mut *locked(&self.trouble);
+        for (address, why) in unreached.iter().filter(|(address, _)| logged.insert((*address).clone())) {
+            tracing::warn!("no member could be reached at {address} yet: {why}");
+        }
+    }
+
+    /// Whether the cluster has the history that this client has seen. Returns `None` if the reply does not
+    /// say.
+    pub(super) fn judge_history(&self, reply: MemberResult) -> Option<bool> {
+        let Ok(MemberAnswer::Queried(answer)) = reply else { return None };
+        let answer = store::StoreAnswer::from_bytes(answer, store::VERSION).ok()?;
+        Some(self.observer().is_none_or(|heard| heard.knows(answer.revision)))
+    }
+
+    pub(super) fn observer(&self) -> Option<Arc<dyn ConnectionObserver>> {
+        locked(&self.observer).as_ref().and_then(Weak::upgrade)
+    }
+}
+
+impl ConnectionTrouble {
+    /// Notes a new connection, which ends the trouble so far.
+    pub(super) fn connect(&mut self) {
+        self.unreached.clear();
+        (self.is_connected, self.leaderless) = (true, None);
+    }
+
+    /// Describes the trouble for the user, with what can be done about it.
+    pub(super) fn describe(&self) -> Option<String> {
+        if self.is_connected {
+            return self.leaderless.clone();
+        }
+        self.unreached.first_key_value()?;
+        let each: Vec<String> =
+            self.unreached.iter().map(|(address, why)| format!("{address}: {why}")).collect();
+        Some(format!(
+            "no member could be reached ({}); if none runs, start the members with `coterie member`, each with its usual directory and settings",
+            each.join("; ")
+        ))
+    }
+}

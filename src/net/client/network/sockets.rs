@@ -1,0 +1,268 @@
+//! The client's sockets, as its leases see them: to which they are attached, and when each of these has closed.
+
+use std::collections::BTreeMap;
+use std::os::fd::RawFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::base::id::NodeId;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::{Decode, frame};
+use coterie_core::replica::asks::{MemberRequest, RequestEnvelope};
+use coterie_core::replica::cut_off_at;
+use coterie_core::store::LeaseId;
+use tokio::io::AsyncReadExt;
+
+use super::connection::ConnectionWriter;
+use super::dialling::OpenConnection;
+use super::requests::UNAWAITED;
+use super::shared::SharedConnection;
+use crate::client::transport::MemberConnection;
+use crate::rpc::{self, Priority};
+use crate::system::{gone_for, has_received_fin, locked, now};
+
+/// The open sockets of a client, and those that have closed lately.
+#[derive(Default)]
+pub(super) struct Sockets {
+    all: BTreeMap<u64, SocketState>,
+    /// The sockets to which leases are attached from now on.
+    pub(super) current: Option<MemberConnection>,
+    /// Whether the client has asked for a lease.
+    pub(super) has_leases: bool,
+    /// The latest number that a socket or a [`MemberConnection`] has got.
+    number: u64,
+}
+
+struct SocketState {
+    member: NodeId,
+    descriptor: RawFd,
+    out: Arc<ConnectionWriter>,
+    /// When the socket's task last ran while the connection was established.
+    ran: Instant,
+    /// The grace that the member has granted for this connection.
+    grace: Duration,
+    /// When the connection ended, once the client has closed the socket. The descriptor is invalid from then on.
+    closed: Option<Instant>,
+    is_direct: bool,
+    /// Whether the member is known to have closed its end first. Then it never reports the connection against a lease.
+    is_closed_by_member: bool,
+}
+
+/// The sockets to which the client's thread would attach leases.
+#[derive(Clone, Copy)]
+pub(super) struct ChosenSockets {
+    pub(super) socket: u64,
+    pub(super) witness: Option<u64>,
+    /// Whether a witness may be there in a moment, so that leases had better wait.
+    pub(super) awaits_witness: bool,
+}
+
+/// A connection whose socket is among the client's [`Sockets`].
+pub(super) struct TrackedConnection {
+    /// Declared first, so that it is dropped first: the kernel knows when a connection ended only while its socket is open.
+    pub(super) socket: TrackedSocket,
+    pub(super) open: OpenConnection,
+}
+
+/// An entry of [`Sockets`], which counts as closed once this value is dropped.
+pub(super) struct TrackedSocket {
+    pub(super) number: u64,
+    pub(super) out: Arc<ConnectionWriter>,
+    pub(super) shared: Arc<SharedConnection>,
+}
+
+/// How often the client looks whether a socket that it has replaced can be closed.
+pub(super) const LINGER_EVERY: Duration = Duration::from_secs(2);
+/// A task that has not run for so long takes its connection for lost: its last message may have been sent up to one ping
+/// interval before it last ran.
+const STALL_MAX: Duration = Duration::from_secs(rpc::SILENCE_MAX.as_secs() - rpc::PING_EVERY.as_secs());
+/// How exactly the client notes when its tasks last ran.
+const RAN_EVERY: Duration = Duration::from_millis(1);
+
+impl Sockets {
+    /// Notes that the client is about to have a lease. Returns whether it is the first.
+    pub(super) fn expect_leases(&mut self) -> bool {
+        let is_first = !std::mem::replace(&mut self.has_leases, true);
+        // The client's thread chooses again, with a witness.
+        self.current.take_if(|_| is_first);
+        is_first
+    }
+
+    /// Sets the sockets to which leases are attached from now on. Returns whether they have changed.
+    pub(super) fn choose(&mut self, chosen: Option<ChosenSockets>) -> bool {
+        let chosen = chosen.filter(|chosen| !(chosen.awaits_witness && self.has_leases));
+        let sockets = chosen.map(|chosen| (chosen.socket, chosen.witness));
+        if sockets == self.current.map(|current| (current.socket, current.witness)) {
+            return false;
+        }
+        self.number += 1;
+        self.current = sockets.and_then(|(socket, witness)| {
+            Some(MemberConnection {
+                member: self.all.get(&socket)?.member,
+                number: self.number,
+                socket,
+                witness,
+            })
+        });
+        true
+    }
+
+    /// See [`Transport::hold`](crate::client::Transport::hold). The requests go straight to their sockets: sent
+    /// again over another one, they would tie the attachment to a connection that the client does not watch for it.
+    pub(super) fn hold(&self, lease: LeaseId, attachment: u64) -> Option<MemberConnection> {
+        let current = self.current?;
+        let send = |socket: &SocketState, ask| {
+            socket.out.write(
+                Priority::Urgent,
+                &[RequestEnvelope { id: UNAWAITED, timeout: rpc::SILENCE_MAX, ask }],
+            );
+        };
+        let socket = self.all.get(&current.socket)?;
+        if let Some(witness) = current.witness {
+            let witness = self.all.get(&witness)?;
+            send(socket, MemberRequest::HoldHalf { lease, attachment, other: witness.member });
+            send(witness, MemberRequest::HoldHalf { lease, attachment, other: socket.member });
+        } else {
+            send(socket, MemberRequest::Hold { lease, attachment });
+        }
+        Some(current)
+    }
+
+    /// See [`Transport::cut_off_at`](crate::client::Transport::cut_off_at).
+    pub(super) fn cut_off_at(&self, connection: MemberConnection, grace: Duration) -> Option<Instant> {
+        let (time, numbers) = (now(), [connection.socket].into_iter().chain(connection.witness));
+        let closed = |number| {
+            // A socket that is forgotten has closed long ago.
+            let Some(socket) = self.all.get(&number) else { return Some((Instant::ZERO, Duration::ZERO)) };
+            // A grace of zero asks for a loss at once, so the member's grant does not extend it.
+            Some((socket.ended(time)?, if grace.is_zero() { grace } else { grace.max(socket.grace) }))
+        };
+        let end = cut_off_at(numbers.clone().map(closed))?;
+        let mut sockets = numbers.filter_map(|number| self.all.get(&number));
+        Some(if sockets.any(SocketState::has_member_closed) { Instant::NEVER } else { end })
+    }
+
+    /// Notes that all sockets are about to be closed.
+    pub(super) fn close_all(&mut self) {
+        self.all.values_mut().for_each(SocketState::close);
+    }
+}
+
+impl SocketState {
+    /// Returns when the connection ended, if it has. Either the kernel says so, or its task has not run for so long that
+    /// the member has given the connection up.
+    fn ended(&self, time: Instant) -> Option<Instant> {
+        self.closed.or_else(|| {
+            let by_kernel = gone_for(self.descriptor).map(|gone| {
+                // The last packet of an idle connection may be old, but the connection was still established at `ran`.
+                Instant::from_nanos(time.as_nanos().saturating_sub(gone.as_nanos() as u64)).max(self.ran)
+            });
+            by_kernel.into_iter().chain(Some(self.ran + STALL_MAX).filter(|at| *at < time)).min()
+        })
+    }
+
+    /// Whether the member has closed its end first. Behind a proxy, the same packet may mean that the proxy has ended.
+    fn has_member_closed(&self) -> bool {
+        self.is_closed_by_member
+            || self.is_direct && self.closed.is_none() && has_received_fin(self.descriptor)
+    }
+
+    fn close(&mut self) {
+        let time = now();
+        self.is_closed_by_member = self.has_member_closed();
+        self.closed = Some(self.ended(time).unwrap_or(time));
+    }
+}
+
+impl TrackedConnection {
+    pub(super) fn new(open: OpenConnection, shared: &Arc<SharedConnection>) -> Self {
+        let (out, ran) = (Arc::new(ConnectionWriter::new(open.version)), now());
+        let state = SocketState {
+            member: open.hello.id,
+            descriptor: open.socket,
+            out: Arc::clone(&out),
+            ran,
+            grace: Duration::ZERO,
+            closed: None,
+            is_direct: open.is_direct,
+            is_closed_by_member: false,
+        };
+        let mut sockets = locked(&shared.sockets);
+        // No member grants so much grace that an older end could still matter.
+        sockets.all.retain(|_, socket| socket.closed.is_none_or(|at| ran - at < rpc::SILENCE_MAX));
+        sockets.number += 1;
+        let number = sockets.number;
+        sockets.all.insert(number, state);
+        Self { socket: TrackedSocket { number, out, shared: Arc::clone(shared) }, open }
+    }
+
+    /// Closes the connection, and tells the leases.
+    pub(super) fn close(self) {
+        let shared = Arc::clone(&self.socket.shared);
+        drop(self);
+        shared.notify_observer();
+    }
+
+    /// Keeps a connection that the client has left open until no lease is attached to it, because its end would count
+    /// against them. It may have stopped in the middle of a frame, so nothing more is sent, and the member closes it after
+    /// [`rpc::SILENCE_MAX`].
+    pub(super) async fn linger(mut self) {
+        let mut discarded = vec![0; 16 << 10];
+        tokio::select! {
+            () = async { while self.open.receiving.read(&mut discarded).await.is_ok_and(|count| count > 0) {} } => {}
+            () = async {
+                tokio::time::sleep(LINGER_EVERY).await;
+                while self.socket.is_relied_on() {
+                    tokio::time::sleep(LINGER_EVERY).await;
+                }
+            } => {}
+        }
+        self.close();
+    }
+}
+
+impl TrackedSocket {
+    /// Whether a lease is attached to this socket.
+    pub(super) fn is_relied_on(&self) -> bool {
+        self.shared.observer().is_some_and(|observer| observer.relies_on(self.number))
+    }
+
+    /// Notes the grace that the member has granted in a ping.
+    pub(super) fn note_grace(&self, ping: frame::Frame) {
+        if let Ok(granted) = Duration::from_bytes(ping.payload, ping.version)
+            && let Some(socket) = locked(&self.shared.sockets).all.get_mut(&self.number)
+        {
+            socket.grace = granted;
+        }
+    }
+
+    /// Notes that the socket's task runs. Returns `false` if it has not run for so long that the member has ended the
+    /// connection, or is about to.
+    pub(super) fn runs_on_time(&self, time: Instant) -> bool {
+        let mut sockets = locked(&self.shared.sockets);
+        let Some(socket) = sockets.all.get_mut(&self.number) else { return false };
+        // The kernel is asked only now and then, because that costs as much as sending a request.
+        if time - socket.ran < RAN_EVERY {
+            return true;
+        }
+        let is_late = time - socket.ran > STALL_MAX;
+        // `ran` stays behind once the connection has ended, because `ended` takes it for an instant before the end.
+        if !is_late && gone_for(socket.descriptor).is_none() {
+            socket.ran = time;
+        } else {
+            // Now, because the task's next write is answered by a reset, which hides who has closed first.
+            socket.is_closed_by_member = socket.has_member_closed();
+        }
+        !is_late
+    }
+}
+
+impl Drop for TrackedSocket {
+    fn drop(&mut self) {
+        if let Some(socket) = locked(&self.shared.sockets).all.get_mut(&self.number) {
+            socket.close();
+            // The entry outlives the socket, and must not keep what was never sent.
+            socket.out = Arc::new(ConnectionWriter::new(self.out.version));
+        }
+    }
+}

@@ -1,0 +1,213 @@
+//! The witness: a second member, to which a client with leases keeps an idle connection.
+//!
+//! The members end the client's leases early only when both connections have closed. So the client can rely on its leases
+//! while one of them is open, however long it takes to replace the other. When the first one ends, the witness takes the
+//! client's requests: all clients of a dead member dial at once, and no renewal must wait for their handshakes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
+
+use coterie_core::base::id::NodeId;
+use coterie_core::base::time::Instant;
+use coterie_core::replica::asks::{MEMBERS_REQUEST_ID, MemberAnswer, MemberResult, REPLIES};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use super::NetworkTask;
+use super::connection::replies_in;
+use super::dialling::{DialResult, OpenConnection};
+use super::sockets::{ChosenSockets, LINGER_EVERY, TrackedConnection};
+use crate::rpc::{self, FrameReader, HandshakeError};
+use crate::system::{locked, now};
+
+/// The client's witness, or its search for one.
+#[derive(Default)]
+pub(super) struct WitnessSearch {
+    witness: Option<Witness>,
+    /// The members besides the one that takes the client's requests, once that one has named them.
+    others: Option<Vec<NodeId>>,
+    pub(super) dialling: Option<DialResult>,
+    /// Until when leases wait for a witness, once the search has begun.
+    awaited_until: Option<Instant>,
+    /// When the next attempt begins, and the pause before it.
+    dial_at: Instant,
+    pause: Duration,
+}
+
+struct Witness {
+    member: NodeId,
+    socket: u64,
+    /// Set when the client needs another witness: by the client, or by the connection's task.
+    is_retired: Arc<AtomicBool>,
+    /// The connection's task, and the signal on which it returns the connection.
+    keeper: Option<(JoinHandle<Option<TrackedConnection>>, oneshot::Sender<()>)>,
+}
+
+/// How long leases wait for a witness before they are attached to one connection. The other members may be out of the
+/// client's reach for good, and its first lock waits, too.
+const AWAITED_MAX: Duration = Duration::from_millis(250);
+/// The back-off after a search has failed: its initial value and its maximum.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+impl WitnessSearch {
+    /// Begins the search anew, because the client has another member. A witness stays, unless it is that member.
+    pub(super) fn restart(&mut self) {
+        *self = Self { witness: self.witness.take(), ..Self::default() };
+    }
+
+    /// Returns the connection to the witness, for the client's requests, if there is one that is still of use.
+    pub(super) async fn take_over(&mut self) -> Option<TrackedConnection> {
+        let mut witness = self.witness.take().filter(|witness| !witness.is_retired.load(Relaxed))?;
+        let (task, signal) = witness.keeper.take()?;
+        signal.send(()).ok()?;
+        task.await.ok()?
+    }
+
+    /// Notes the members that the member `here` has named.
+    pub(super) fn note_members(&mut self, here: NodeId, reply: &MemberResult) {
+        if let Ok(MemberAnswer::Members { members, .. }) = reply {
+            self.others = Some(members.iter().map(|member| member.id).filter(|id| *id != here).collect());
+        }
+    }
+}
+
+impl Drop for Witness {
+    fn drop(&mut self) {
+        self.is_retired.store(true, Relaxed);
+    }
+}
+
+impl NetworkTask {
+    /// Publishes to which sockets leases are attached, and looks for a witness if one is needed. The client's requests go
+    /// over `socket` to `member` at `address`. Returns when to call this again at the latest.
+    pub(super) fn choose_sockets(
+        &mut self,
+        time: Instant,
+        (socket, member, address): (u64, NodeId, &str),
+        can_witness: bool,
+    ) -> Instant {
+        let search = &mut self.search;
+        let others = search.others.as_ref();
+        let is_possible =
+            can_witness && !self.endpoints.stays && others.is_none_or(|others| !others.is_empty());
+        let is_useless = |witness: &mut Witness| {
+            let is_other =
+                witness.member != member && others.is_none_or(|others| others.contains(&witness.member));
+            !is_possible || !is_other || witness.is_retired.load(Relaxed)
+        };
+        search.witness.take_if(is_useless);
+        let witness = search.witness.as_ref().map(|witness| witness.socket);
+        let is_missing = is_possible && witness.is_none();
+        let mut wake = Instant::NEVER;
+        if is_missing && locked(&self.shared.sockets).has_leases {
+            // While the history is in doubt no lease is attached, so that wait does not count.
+            if self.is_known {
+                wake = *search.awaited_until.get_or_insert(time + AWAITED_MAX.max(self.lag * 2));
+            }
+            wake = if time < wake { wake } else { Instant::NEVER }.min(self.dial_witness(time, address));
+        }
+        let awaits_witness = is_missing && self.search.awaited_until.is_none_or(|until| time < until);
+        // In another history, the ids of the client's leases might be those of other clients.
+        self.shared.publish(self.is_known.then_some(ChosenSockets { socket, witness, awaits_witness }));
+        wake
+    }
+
+    /// Dials the other members if an attempt is due. Returns when the next one is, unless that depends on an answer.
+    fn dial_witness(&mut self, time: Instant, here: &str) -> Instant {
+        let search = &self.search;
+        let Some(others) = search.others.clone().filter(|_| search.dialling.is_none()) else {
+            return Instant::NEVER;
+        };
+        if time < search.dial_at {
+            return search.dial_at;
+        }
+        // The user's addresses count, too: the members' own may be out of this client's reach.
+        let given = self.endpoints.addresses.iter().filter(|address| !self.addresses.contains(address));
+        let mut addresses: Vec<String> =
+            self.addresses.iter().filter(|address| *address != here).cloned().collect();
+        // At random, so that the members share the idle connections.
+        let first = self.random.below(addresses.len().max(1) as u64);
+        addresses.rotate_left(first as usize);
+        addresses.extend(given.filter(|address| *address != here).cloned());
+        let is_wanted = move |line: &OpenConnection| line.can_witness && others.contains(&line.hello.id);
+        self.search.dialling = Some(self.dial_first(&addresses, is_wanted));
+        Instant::NEVER
+    }
+
+    /// Handles the end of an attempt to connect to a witness.
+    pub(super) fn take_witness(&mut self, dialled: Result<OpenConnection, HandshakeError>) {
+        let pause = (self.search.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
+        // Also after a success, because a member may close each connection at once.
+        (self.search.dialling, self.search.dial_at) = (None, now() + pause);
+        match dialled {
+            Ok(line) => {
+                let line = TrackedConnection::new(line, &self.shared);
+                let is_retired = Arc::<AtomicBool>::default();
+                let (member, socket) = (line.open.hello.id, line.socket.number);
+                let (signal, wanted) = oneshot::channel();
+                let keeper = Some((tokio::spawn(keep_open(line, Arc::clone(&is_retired), wanted)), signal));
+                self.search.witness = Some(Witness { member, socket, is_retired, keeper });
+                (self.search.awaited_until, self.search.pause) = (None, Duration::ZERO);
+            }
+            Err(error) => {
+                self.note_slow_dial(&error);
+                (self.search.awaited_until, self.search.pause) = (Some(Instant::ZERO), pause);
+            }
+        }
+    }
+}
+
+/// Keeps the connection to a witness open until it ends, or is retired and no lease is attached to it. Returns
+/// the connection if it is `wanted` before that.
+async fn keep_open(
+    mut line: TrackedConnection,
+    is_retired: Arc<AtomicBool>,
+    wanted: oneshot::Receiver<()>,
+) -> Option<TrackedConnection> {
+    let TrackedConnection { socket, open } = &mut line;
+    let shared = Arc::clone(&socket.shared);
+    let retire = || {
+        is_retired.store(true, Relaxed);
+        shared.wakeup.notify_one();
+    };
+    let pinging = async {
+        let mut was_retired = false;
+        // A lease may be attached up to the moment of the retirement, so one more interval passes after it.
+        while socket.runs_on_time(now()) && (!was_retired || socket.is_relied_on()) {
+            was_retired = is_retired.load(Relaxed);
+            socket.out.ping(None);
+            tokio::time::sleep(LINGER_EVERY).await;
+        }
+    };
+    let reading = async {
+        let mut frames = FrameReader::new(&mut open.receiving, rpc::CLIENT_PAYLOAD_MAX, open.version);
+        while frames.fill(Duration::from_secs(1 << 30), &shared.counters).await.is_ok() {
+            while let Some(frame) = frames.take().ok()? {
+                // Only a member that closes names the members without being asked.
+                if frame.kind == REPLIES
+                    && replies_in(frame)?.iter().any(|reply| reply.id == MEMBERS_REQUEST_ID)
+                {
+                    retire();
+                }
+            }
+        }
+        Some(())
+    };
+    let is_wanted = tokio::select! {
+        // In this order, so that all frames that can be sent or read are done with. Should one be incomplete, the next
+        // checksum fails, and the connection ends like any other.
+        biased;
+        () = socket.out.run(&mut open.sending, open.parts, &shared.counters) => false,
+        () = pinging => false,
+        _ = reading => false,
+        Ok(()) = wanted => true,
+    };
+    if is_wanted {
+        return Some(line);
+    }
+    retire();
+    line.close();
+    None
+}

@@ -1,0 +1,122 @@
+//! The interface through which a client's requests reach a member.
+
+use std::time::Duration;
+
+use coterie_core::base::id::NodeId;
+use coterie_core::base::time::Instant;
+use coterie_core::replica::asks::{MemberRequest, MemberResult};
+use coterie_core::replica::cut_off_at;
+use coterie_core::store::{LeaseId, Revision, StoreAnswer, StoreQuery, WatchQuery};
+
+use super::now;
+use super::turns::{self, WaitingCall};
+
+/// The callback that receives the one reply to a request, on a thread of the transport. It must not block.
+pub type AnswerHandler = Box<dyn FnOnce(MemberResult) + Send>;
+
+/// The callback that receives each reply to a watch, and returns whether it wants another. An error is the
+/// last reply. It is called like a [`AnswerHandler`].
+pub type WatchHandler = Box<dyn FnMut(MemberResult) -> bool + Send>;
+
+/// What leases are attached to: the connection to a member, and perhaps an idle one to a second member, the witness.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MemberConnection {
+    /// The member that takes the requests.
+    pub member: NodeId,
+    /// A number that changes whenever one of the connections does.
+    pub number: u64,
+    /// The transport's number for the socket to that member.
+    pub socket: u64,
+    /// The transport's number for the socket to the witness.
+    pub witness: Option<u64>,
+}
+
+/// Receives the changes of a client's connection.
+pub trait ConnectionObserver: Send + Sync {
+    /// Called when [`Transport::connection`] has changed, or a socket has closed.
+    fn changed(&self);
+
+    /// Returns the latest revision that the client has seen, or 0 if it has seen none. After a connection was
+    /// lost, the transport sends no requests to the cluster until [`ConnectionObserver::knows`] has confirmed
+    /// that its history is the same.
+    fn seen(&self) -> Revision;
+
+    /// Returns whether the cluster, which is at this revision, can have the history that the client has seen.
+    /// If not, the client does not use the cluster any more.
+    fn knows(&self, revision: Revision) -> bool;
+
+    /// Whether a lease is attached to this socket.
+    fn relies_on(&self, socket: u64) -> bool;
+}
+
+/// Carries a client's requests to a member, and changes to another member when necessary.
+pub trait Transport: Send + Sync {
+    /// Submits a request. `respond` is called exactly once, at the latest a little after `timeout`. If the
+    /// connection ends, a request that may be [repeated](MemberRequest::is_repeatable) is sent again over the next one,
+    /// and any other request fails with
+    /// [`ReplicaError::Unknown`](coterie_core::replica::asks::ReplicaError::Unknown). All other errors mean that
+    /// nothing happened, however often the request was sent.
+    fn submit(&self, timeout: Duration, ask: MemberRequest, respond: AnswerHandler);
+
+    /// Watches keys: `hear` receives all replies to this one request until the connection ends. `number`
+    /// identifies the watch, and no other watch may have had it. Returns `false` if this transport supports
+    /// only requests with one reply.
+    fn watch(&self, number: u64, watch: &WatchQuery, hear: WatchHandler) -> bool {
+        let _ = (number, watch, hear);
+        false
+    }
+
+    /// Ends a watch, if it still exists.
+    fn unwatch(&self, number: u64) {
+        let _ = number;
+    }
+
+    /// Answers a query at once, on the caller's thread, if the answer certainly includes all acknowledged
+    /// writes.
+    fn read(&self, _query: &StoreQuery) -> Option<StoreAnswer> {
+        None
+    }
+
+    /// Returns the current connection, if there is one to which leases can be attached.
+    fn connection(&self) -> Option<MemberConnection>;
+
+    /// Returns the member in whose process the client runs.
+    fn home(&self) -> Option<NodeId> {
+        None
+    }
+
+    /// Notes that the client is about to have a lease, for which the transport may need a witness.
+    fn expect_leases(&self) {}
+
+    /// Asks the members to end a lease early when the client closes its current connection, and returns that connection.
+    /// Must be called at most once for each attachment.
+    fn hold(&self, lease: LeaseId, attachment: u64) -> Option<MemberConnection> {
+        self.submit(Duration::from_secs(1), MemberRequest::Hold { lease, attachment }, Box::new(|_| {}));
+        self.connection()
+    }
+
+    /// Returns when the client must stop relying on the leases that it holds by a connection, if that has ended. The
+    /// members have this `grace`. Must not call the observer.
+    fn cut_off_at(&self, connection: MemberConnection, grace: Duration) -> Option<Instant> {
+        cut_off_at([(self.connection() != Some(connection)).then(|| (now(), grace))])
+    }
+
+    /// Returns why no member can be reached, if that is so.
+    fn trouble(&self) -> Option<String> {
+        None
+    }
+
+    /// Sets the observer of this transport's connections. A transport has nothing to report if its connection
+    /// exists from the beginning, and does not end before its client does.
+    fn listen(&self, _heard: std::sync::Weak<dyn ConnectionObserver>) {}
+
+    /// Polls `call` on this thread until it is ready or `until` has come. Returns whether it is ready. The thread may
+    /// do the transport's work meanwhile.
+    fn wait(&self, until: Instant, call: &mut WaitingCall<'_>) -> bool {
+        turns::park(until, call)
+    }
+
+    /// Closes the transport, without blocking. All requests that wait, and all later ones, are still
+    /// answered.
+    fn close(&self);
+}

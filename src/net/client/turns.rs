@@ -1,0 +1,220 @@
+//! Who runs a client's tasks: the client's own thread, or a caller that waits for its reply.
+//!
+//! A caller that leaves its request to another thread pays for two switches between threads, which cost more than
+//! everything else that a client does for a request. So while one thread makes one call after the other, it sends the
+//! requests and receives the replies itself, and the client's thread sleeps. It takes over again when the calls end,
+//! take long, or come from several threads.
+
+use std::sync::{Arc, Mutex, Weak};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::Thread;
+use std::time::Duration;
+
+use coterie_core::base::time::Instant;
+use tokio::runtime::{Handle, Runtime};
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+
+use super::now;
+use crate::system::locked;
+
+/// The longest pause between two calls, and the longest call, after which callers still run the tasks. Nobody attends
+/// to the connection during such a pause, so it must be much shorter than the grace of a lease.
+const PAUSE_MAX: Duration = Duration::from_millis(2);
+/// The number of calls in a row after which callers run the tasks.
+const CALLS_MIN: u32 = 8;
+
+/// Decides who runs the tasks.
+#[derive(Default)]
+pub(super) struct Turns {
+    state: Mutex<TurnState>,
+    /// Tells the client's thread that callers run the tasks from now on.
+    lent: Notify,
+}
+
+#[derive(Default)]
+struct TurnState {
+    /// The client's thread.
+    thread: Option<Thread>,
+    /// Whether callers run the tasks, while the client's thread sleeps.
+    is_lent: bool,
+    /// The number of threads that wait for a reply.
+    callers: usize,
+    /// The number of short calls in a row during which no other thread waited.
+    calls: u32,
+    /// When the last call began or ended.
+    changed: Instant,
+}
+
+impl TurnState {
+    /// Ends the turn of the callers.
+    fn take_back(&mut self) {
+        self.calls = 0;
+        if std::mem::take(&mut self.is_lent)
+            && let Some(thread) = &self.thread
+        {
+            thread.unpark();
+        }
+    }
+}
+
+impl Turns {
+    /// Runs all tasks on this thread until `life` has ended, except while callers run them.
+    pub(super) fn run(&self, runtime: &Runtime, mut life: JoinHandle<()>) {
+        locked(&self.state).thread = Some(std::thread::current());
+        loop {
+            // Only one thread at a time can run the tasks of this runtime, so this one leaves `block_on`
+            // while callers do.
+            let is_over = runtime.block_on(async {
+                tokio::select! {
+                    _ = &mut life => true,
+                    () = self.lent.notified() => false,
+                }
+            });
+            if is_over {
+                return;
+            }
+            self.rest();
+        }
+    }
+
+    /// Sleeps until the tasks need this thread again.
+    fn rest(&self) {
+        loop {
+            let mut state = locked(&self.state);
+            let left = state.changed + PAUSE_MAX - now();
+            // No call has begun or ended for `PAUSE_MAX`, and the connection needs attention.
+            if left.is_zero() {
+                state.take_back();
+            }
+            if !state.is_lent {
+                return;
+            }
+            drop(state);
+            std::thread::park_timeout(left);
+        }
+    }
+
+    /// Notes that a thread begins to wait for a reply. Returns whether it runs the tasks meanwhile.
+    fn enter(&self) -> bool {
+        let time = now();
+        let mut state = locked(&self.state);
+        // A second caller, or one after a pause, ends the series of calls.
+        let follows = state.callers == 0 && time - state.changed <= PAUSE_MAX;
+        state.callers += 1;
+        state.changed = time;
+        if !follows {
+            state.take_back();
+            return false;
+        }
+        state.calls = state.calls.saturating_add(1);
+        let runs = state.calls > CALLS_MIN;
+        // The client's thread is told once for each series. `Notify` keeps the signal if the thread does not
+        // wait yet.
+        if runs && !std::mem::replace(&mut state.is_lent, true) {
+            drop(state);
+            self.lent.notify_one();
+        }
+        runs
+    }
+
+    fn leave(&self) {
+        let time = now();
+        let mut state = locked(&self.state);
+        state.callers -= 1;
+        if time - state.changed > PAUSE_MAX {
+            state.take_back();
+        }
+        state.changed = time;
+    }
+
+    /// Polls `call` on this thread until it is ready or `until` has come. Returns whether it is ready.
+    pub(super) fn wait(&self, runtime: &Weak<Runtime>, until: Instant, call: &mut WaitingCall<'_>) -> bool {
+        let runs = self.enter();
+        // A thread that runs the tasks of another client or of a member cannot run these.
+        let runtime = runtime.upgrade().filter(|_| runs && Handle::try_current().is_err());
+        let is_ready = match runtime {
+            Some(runtime) => runtime.block_on(async {
+                let call = std::future::poll_fn(|context| call(context));
+                tokio::time::timeout(until - now(), call).await.is_ok()
+            }),
+            None => park(until, call),
+        };
+        self.leave();
+        is_ready
+    }
+}
+
+/// A call that a thread waits for. It wakes the thread when there may be a reply.
+pub type WaitingCall<'a> = dyn FnMut(&mut Context<'_>) -> Poll<()> + Send + 'a;
+
+/// Polls `call` until it is ready or `until` has come, and sleeps in between. Returns whether it is ready.
+pub fn park(until: Instant, call: &mut WaitingCall<'_>) -> bool {
+    struct ParkedThread(Thread);
+
+    impl Wake for ParkedThread {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+
+    let waker = Waker::from(Arc::new(ParkedThread(std::thread::current())));
+    let mut context = Context::from_waker(&waker);
+    loop {
+        if call(&mut context).is_ready() {
+            return true;
+        }
+        let left = until - now();
+        if left.is_zero() {
+            return false;
+        }
+        // A wake-up between the poll and this call is not lost: `unpark` makes the next `park` return at
+        // once.
+        std::thread::park_timeout(left);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::Future;
+    use std::pin::Pin;
+    use std::thread::{ThreadId, current};
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[test]
+    fn a_caller_runs_the_tasks_while_it_makes_one_call_after_the_other() {
+        let runtime =
+            Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime"));
+        let (handle, weak) = (runtime.handle().clone(), Arc::downgrade(&runtime));
+        let (end, ended) = oneshot::channel::<()>();
+        let life = runtime.spawn(async move { drop(ended.await) });
+        let turns = Arc::<Turns>::default();
+        let theirs = Arc::clone(&turns);
+        #[expect(clippy::disallowed_methods, reason = "the client's own thread")]
+        let thread = std::thread::spawn(move || theirs.run(&runtime, life));
+        let runs_here = || -> bool {
+            let mut task = handle.spawn(async { current().id() });
+            let mut by: Option<ThreadId> = None;
+            let is_ready = turns.wait(&weak, Instant::NEVER, &mut |context| {
+                Pin::new(&mut task).poll(context).map(|id| by = id.ok())
+            });
+            assert!(is_ready);
+            by == Some(current().id())
+        };
+        assert!(!runs_here(), "the first call");
+        let until = now() + Duration::from_secs(60);
+        while !runs_here() {
+            assert!(now() < until, "no call of a minute");
+        }
+        // The task runs although nobody calls any more.
+        let (sender, heard) = crossbeam_channel::unbounded();
+        handle.spawn(async move { sender.send(current().id()) });
+        let by = heard.recv_timeout(Duration::from_secs(60));
+        assert_eq!(by, Ok(thread.thread().id()));
+        assert!(end.send(()).is_ok());
+        thread.join().expect("the client's thread");
+    }
+}

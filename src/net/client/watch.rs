@@ -1,0 +1,380 @@
+//! Watches: the events of some keys, in batches and without gaps.
+//!
+//! A watch has a position in history, a revision, and asks any member for the events after it. The watch asks
+//! whether or not a caller waits for events. So its position advances while its keys do not change, and
+//! compaction overtakes it only when events that no caller has taken fill [`READY_BYTES_MAX`]. Then the watch
+//! fails, because that part of history is gone.
+
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use coterie_core::base::time::Instant;
+use coterie_core::replica::Consistency;
+use coterie_core::replica::asks::{self, MemberResult};
+use coterie_core::store::{
+    CommandAnswer, KeyEvent, KeyRange, Revision, StoreAnswer, StoreQuery, StoreRefusal, WatchQuery,
+};
+
+use super::calls::ClientInner;
+use super::{Client, ClientFailure, now};
+use crate::system::locked;
+
+/// All events of a watch up to a revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EventBatch {
+    /// The events, in the order of their revisions.
+    pub events: Vec<KeyEvent>,
+    /// The revision from which the watch goes on: all events before it were delivered.
+    pub next: Revision,
+}
+
+/// A watch of a range of keys.
+pub struct Watcher {
+    inner: Arc<ClientInner>,
+    keys: KeyRange,
+    previous: bool,
+    /// The number that identifies the watch in its transport.
+    number: u64,
+    /// Whether to report changes in the queues of locks and elections, too.
+    places: bool,
+    progress: Mutex<WatchState>,
+}
+
+type OnBatch = Box<dyn FnOnce(Result<Option<EventBatch>, ClientFailure>) + Send>;
+type OnBegun = Box<dyn FnOnce(Result<(), ClientFailure>) + Send>;
+
+#[derive(Default)]
+struct WatchState {
+    /// The revision from which the watch goes on. `None`: the one that is current when the watch begins,
+    /// which a member must tell.
+    next: Option<Revision>,
+    asking: bool,
+    /// The callback that waits until the first revision is known.
+    begun: Option<OnBegun>,
+    waiter: Option<BatchWaiter>,
+    /// The events or the error that came while no caller waited.
+    ready: Option<Result<EventBatch, ClientFailure>>,
+    is_closed: bool,
+}
+
+/// A caller that waits for the next batch, and keeps the watch alive until then.
+struct BatchWaiter {
+    done: OnBatch,
+    _watcher: Arc<Watcher>,
+}
+
+/// After this time without events, the watch moves its position forward, so that the members may compact the
+/// history before it.
+const POLL: Duration = Duration::from_secs(10);
+/// Deadlines are rounded up to a multiple of this.
+const GRID: Duration = Duration::from_secs(1);
+
+/// When the events that no caller has taken reach this size in bytes, no more are requested. One answer may
+/// exceed it.
+const READY_BYTES_MAX: usize = 1 << 20;
+
+impl Client {
+    /// Watches keys from revision `from` on, or from now on.
+    pub fn watch(&self, keys: KeyRange, from: Option<Revision>, previous: bool) -> Arc<Watcher> {
+        self.begin_watch(keys, from, previous, false)
+    }
+
+    /// Watches the queue of a lock or an election. Each change of the queue brings events, and so does each
+    /// change of the keys under `name/`.
+    pub fn watch_queue(&self, name: &[u8], from: Option<Revision>) -> Arc<Watcher> {
+        self.begin_watch(KeyRange::prefix([name, b"/"].concat().into()), from, false, true)
+    }
+
+    fn begin_watch(
+        &self,
+        keys: KeyRange,
+        from: Option<Revision>,
+        previous: bool,
+        places: bool,
+    ) -> Arc<Watcher> {
+        let inner = Arc::clone(&self.inner);
+        let number = inner.next_watch();
+        let progress = Mutex::new(WatchState { next: from, ..WatchState::default() });
+        let watcher = Arc::new(Watcher { inner, keys, previous, number, places, progress });
+        watcher.ask_if_idle();
+        watcher
+    }
+}
+
+impl Watcher {
+    /// Returns the client that the watch belongs to.
+    pub fn client(&self) -> Client {
+        Client { inner: Arc::clone(&self.inner) }
+    }
+
+    /// Waits for the next batch. `done` receives `None` when the watch was closed. Only one caller can wait
+    /// at a time.
+    pub fn next(
+        self: &Arc<Self>,
+        done: impl FnOnce(Result<Option<EventBatch>, ClientFailure>) + Send + 'static,
+    ) {
+        let mut progress = locked(&self.progress);
+        if progress.is_closed {
+            drop(progress);
+            done(Ok(None));
+        } else if let Some(ready) = progress.ready.take() {
+            drop(progress);
+            // The watch may have stopped asking for lack of room. After an error, it asks again only when a
+            // caller waits again.
+            if ready.is_ok() {
+                self.ask_if_idle();
+            }
+            done(ready.map(Some));
+        } else if progress.waiter.is_some() {
+            drop(progress);
+            done(Err(ClientFailure::Rejected("another call is already waiting for this watch".to_owned())));
+        } else {
+            progress.waiter = Some(BatchWaiter { done: Box::new(done), _watcher: Arc::clone(self) });
+            drop(progress);
+            self.ask_if_idle();
+        }
+    }
+
+    /// Waits until the first revision of the watch is known: no event after that is missed. Only one caller
+    /// can wait at a time.
+    pub fn begun(&self, done: impl FnOnce(Result<(), ClientFailure>) + Send + 'static) {
+        let mut progress = locked(&self.progress);
+        if progress.next.is_none() && progress.ready.is_none() && !progress.is_closed {
+            progress.begun = Some(Box::new(done));
+        } else {
+            drop(progress);
+            done(Ok(()));
+        }
+    }
+
+    /// Stops waiting for the next batch, which is kept for the next caller. Returns whether a caller waited.
+    pub fn cancel(&self) -> bool {
+        let waiter = locked(&self.progress).waiter.take();
+        waiter.is_some()
+    }
+
+    /// Takes back a batch that did not reach its caller. The next caller receives it, before the events that
+    /// have come since.
+    pub fn put_back(&self, mut batch: EventBatch) {
+        let mut progress = locked(&self.progress);
+        // A kept error is dropped: it comes again when the watch asks next.
+        if let Some(Ok(since)) = progress.ready.take() {
+            batch.events.extend(since.events);
+            batch.next = since.next;
+        }
+        progress.ready = Some(Ok(batch));
+    }
+
+    /// Returns the revision from which a new watch would miss nothing, if it is known.
+    pub fn next_revision(&self) -> Option<Revision> {
+        let progress = locked(&self.progress);
+        match &progress.ready {
+            // The position has passed the events that no caller has taken, but a new watch must deliver them.
+            Some(Ok(batch)) => batch.events.first().map(|event| event.entry.mod_revision),
+            _ => progress.next,
+        }
+    }
+
+    /// Closes the watch. Waiting callers are notified.
+    pub fn close(&self) {
+        let mut progress = locked(&self.progress);
+        progress.is_closed = true;
+        progress.ready = None;
+        let (waiter, begun) = (progress.waiter.take(), progress.begun.take());
+        drop(progress);
+        self.inner.transport.unwatch(self.number);
+        if let Some(begun) = begun {
+            begun(Err(self.inner.stopped()));
+        }
+        if let Some(waiter) = waiter {
+            (waiter.done)(Ok(None));
+        }
+    }
+
+    fn ask_if_idle(self: &Arc<Self>) {
+        let mut progress = locked(&self.progress);
+        // Two requests from the same position would deliver the same events twice.
+        if !progress.asking && progress.has_room() {
+            progress.asking = true;
+            drop(progress);
+            self.ask(true);
+        }
+    }
+
+    /// Asks for events. With `wait`, the member answers when there are events, and then sends each further
+    /// batch unasked if member and transport support subscriptions.
+    fn ask(self: &Arc<Self>, wait: bool) {
+        self.ask_or_subscribe(wait, wait && !self.inner.is_of_first_release());
+    }
+
+    fn ask_or_subscribe(self: &Arc<Self>, wait: bool, subscribe: bool) {
+        let from = locked(&self.progress).next;
+        // Members of the first release always report the queues of locks and elections.
+        let places = self.places || self.inner.is_of_first_release();
+        // The callback holds the watch weakly, so that a watch which was dropped ends with the current
+        // request.
+        let this: Weak<Self> = Arc::downgrade(self);
+        // From a given revision on, each member learns the events sooner or later. The current revision must
+        // come from a quorum or from a leader with a lease.
+        let consistency = if from.is_some() { Consistency::Stale } else { Consistency::Lease };
+        let watch = WatchQuery {
+            keys: self.keys.clone(),
+            from: from.unwrap_or(0),
+            previous: self.previous,
+            wait: wait && from.is_some(),
+            places,
+        };
+        if subscribe && from.is_some() && self.subscribe(&watch) {
+            return;
+        }
+        // Thousands of waiting watches expire together: a look for expired requests costs as much for one as
+        // for all.
+        let deadline =
+            Instant::from_nanos((now() + POLL).as_nanos().next_multiple_of(GRID.as_nanos() as u64));
+        let answered = move |answer: Result<StoreAnswer, ClientFailure>| {
+            let Some(this) = this.upgrade() else { return };
+            // With `places`, the request is one that the first release knows, so its refusal is a real error.
+            if is_unknown(&answer) && !places {
+                this.inner.take_for_first_release();
+                this.ask(wait);
+            } else if let Some(wait) = this.answered(wait, answer) {
+                this.ask(wait);
+            }
+        };
+        self.inner.query(&StoreQuery::Watch(watch), consistency, deadline, Box::new(answered));
+    }
+
+    /// Subscribes to events, which the member then sends as they happen. Returns `false` if the transport
+    /// does not support subscriptions.
+    fn subscribe(self: &Arc<Self>, watch: &WatchQuery) -> bool {
+        let this: Weak<Self> = Arc::downgrade(self);
+        // The events of the pieces of a large answer. They end with the connection, and are then asked for again.
+        let mut pieces = Vec::new();
+        let hear = move |reply: MemberResult| {
+            let Some(this) = this.upgrade() else { return false };
+            let mut answer = this.inner.queried(reply);
+            if let Ok(StoreAnswer { reply: CommandAnswer::Events { events, next }, .. }) = &mut answer
+                && (*next == 0 || !pieces.is_empty())
+            {
+                pieces.append(events);
+                if *next == 0 {
+                    return true;
+                }
+                *events = std::mem::take(&mut pieces);
+            }
+            if is_unknown(&answer) {
+                this.inner.take_for_first_release();
+                this.ask(true);
+                return false;
+            }
+            if matches!(&answer, Err(ClientFailure::Overloaded { limit }) if asks::is_transient(limit)) {
+                // The member may have room in a moment. Plain requests back off and retry; subscriptions do
+                // not.
+                this.ask_or_subscribe(true, false);
+                return false;
+            }
+            let goes_on = answer.is_ok();
+            let more = this.answered(true, answer).is_some();
+            if more && !goes_on {
+                // The connection has ended. The watch goes on over the next one, from its current position.
+                this.ask(true);
+            }
+            more && goes_on
+        };
+        self.inner.transport.watch(self.number, watch, Box::new(hear))
+    }
+
+    /// Handles an answer. Returns `None` if the watch is to stop asking, and otherwise whether its next
+    /// request waits for events or only asks how far history has come.
+    fn answered(self: &Arc<Self>, waited: bool, answer: Result<StoreAnswer, ClientFailure>) -> Option<bool> {
+        let mut progress = locked(&self.progress);
+        // A timeout does not end the wait for the first revision, because the watch asks again.
+        let begun =
+            if matches!(answer, Err(ClientFailure::Unavailable(_))) { None } else { progress.begun.take() };
+        if let Some(begun) = begun {
+            if let Ok(StoreAnswer { reply: CommandAnswer::Events { next, .. }, .. }) = &answer {
+                // The position is set before the callback runs, which may ask for it.
+                progress.next = progress.next.or(Some(*next));
+            }
+            drop(progress);
+            begun(answer.as_ref().map(|_| ()).map_err(Clone::clone));
+            progress = locked(&self.progress);
+        }
+        let result = match answer.map(|answer| answer.reply) {
+            Ok(CommandAnswer::Events { events, next }) => {
+                // An answer from a member that lags behind must not move the position back.
+                let next = progress.next.map_or(next, |before| before.max(next));
+                progress.next = Some(next);
+                if events.is_empty() {
+                    return progress.continue_if_room(true);
+                }
+                Ok(EventBatch { events, next })
+            }
+            Ok(_) => Err(ClientFailure::Internal("the answer to the request for a watch has the wrong type")),
+            // There were no events within the timeout, so the watch asks how far history has come.
+            Err(ClientFailure::Unavailable(_)) => return progress.continue_if_room(!waited),
+            Err(failure) => Err(failure),
+        };
+        let failed = result.is_err();
+        let handed = if let Some(waiter) = progress.waiter.take() {
+            Some((waiter, result))
+        } else {
+            progress.keep(result);
+            None
+        };
+        // After an error the watch stops asking. It goes on when a caller has taken the error, or the batch
+        // before it, and waits again.
+        let then = if failed { None } else { progress.continue_if_room(true) };
+        progress.asking = then.is_some();
+        drop(progress);
+        // The callback runs without the lock, because it may call `next` or `put_back`.
+        if let Some((waiter, result)) = handed {
+            (waiter.done)(result.map(Some));
+        }
+        then
+    }
+}
+
+/// A watch ends when it is dropped.
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        self.inner.transport.unwatch(self.number);
+    }
+}
+
+/// Whether the member does not know the request, because it is of the first release.
+const fn is_unknown(answer: &Result<StoreAnswer, ClientFailure>) -> bool {
+    matches!(answer, Err(ClientFailure::Refused(StoreRefusal::Malformed) | ClientFailure::Rejected(_)))
+}
+
+impl WatchState {
+    /// Returns `wait` if the watch is to go on asking, and `None` if there is no room for more events.
+    fn continue_if_room(&mut self, wait: bool) -> Option<bool> {
+        self.asking = self.has_room();
+        self.asking.then_some(wait)
+    }
+
+    /// Whether there is room for more events.
+    fn has_room(&self) -> bool {
+        let has_room = match &self.ready {
+            None => true,
+            Some(Ok(batch)) => batch.events.iter().map(KeyEvent::weight).sum::<usize>() < READY_BYTES_MAX,
+            Some(Err(_)) => false,
+        };
+        has_room && !self.is_closed
+    }
+
+    /// Keeps a batch or an error for the next caller.
+    fn keep(&mut self, result: Result<EventBatch, ClientFailure>) {
+        match (&mut self.ready, result) {
+            _ if self.is_closed => {}
+            (Some(Ok(before)), Ok(batch)) => {
+                before.events.extend(batch.events);
+                before.next = batch.next;
+            }
+            // This error can be dropped: it comes again once the earlier result was taken.
+            (Some(_), Err(_)) => {}
+            (ready, result) => *ready = Some(result),
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! The file to which a member appends the lines of the audit trail.
+//!
+//! A member that starts applies entries again whose lines the file has already, and one that loads a snapshot never sees
+//! some lines. The numbers of the lines tell both. The file is synced before a snapshot is, so whatever a crash takes from
+//! its end is written again from the write-ahead log.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom, Write as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use coterie_core::store::{AuditHead, AuditLines};
+
+use super::MemberFailure;
+use super::directory::{open_private, sync_parent, try_lock};
+use crate::rpc::OwnedSocket;
+
+pub(super) struct AuditFile {
+    path: PathBuf,
+    file: OwnedSocket<File>,
+    /// The end of the trail after the last line of the file.
+    head: AuditHead,
+    /// The member's directory, and the file in it that has the number of the last line that was written. A new audit file goes
+    /// on from there, because the lines before are in one that was moved away.
+    directory: PathBuf,
+    written: File,
+    begins_after: u64,
+}
+
+/// A line of the file, without its line break, and the offset behind it.
+type LineWithEnd = (Vec<u8>, u64);
+
+impl AuditFile {
+    /// Opens or creates the file, and removes an incomplete line from its end.
+    pub(super) fn open(path: &Path, directory: &Path) -> io::Result<Self> {
+        // The path is opened again after a rotation, when the program may have another working directory.
+        let path = std::path::absolute(path)?;
+        let file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&path)?;
+        if !file.metadata()?.is_file() {
+            return Err(io::Error::other(
+                "it must be an ordinary file, because the member reads where it ends",
+            ));
+        }
+        if !try_lock(&file)? {
+            return Err(io::Error::other("another member writes it: each needs a file of its own"));
+        }
+        sync_parent(&path)?;
+        let written = open_private(&directory.join("audited"))?;
+        let mut number = [0; 8];
+        let is_new = file.metadata()?.len() == 0 && written.read_exact_at(&mut number, 0).is_ok();
+        let begins_after = if is_new { u64::from_le_bytes(number) } else { 0 };
+        let (file, head, directory) = (OwnedSocket::new(file), AuditHead::default(), directory.to_owned());
+        let mut opened = Self { path, file, head, directory, written, begins_after };
+        let (line, end) = opened.last_line(|_| true)?.unwrap_or_default();
+        let mut rest = Vec::new();
+        opened.reader(end)?.read_until(b'\n', &mut rest)?;
+        // After a loss of power, the end of a file may be zeros.
+        let is_torn = rest.iter().zip(br#"{"line":"#).all(|(byte, wanted)| byte == wanted || *byte == 0);
+        // Only what looks like the beginning of a line of the trail is cut off, so a wrong path destroys
+        // nothing.
+        let head = if end == 0 { Some(opened.head) } else { AuditHead::after(&line) };
+        let foreign = || io::Error::other("it does not end with a line of an audit trail: move it away");
+        opened.head = head.filter(|_| is_torn).ok_or_else(foreign)?;
+        opened.file.set_len(end)?;
+        Ok(opened)
+    }
+
+    /// Appends those of the lines that the file does not have yet.
+    pub(super) fn append(&mut self, lines: &AuditLines) -> Result<(), MemberFailure> {
+        self.try_append(lines).map_err(|error| self.failure(&error))
+    }
+
+    pub(super) fn sync(&self) -> Result<(), MemberFailure> {
+        self.file.sync_data().map_err(|error| self.failure(&error))
+    }
+
+    fn failure(&self, error: &io::Error) -> MemberFailure {
+        MemberFailure::storage(&self.path, "cannot take the audit trail", error)
+    }
+
+    fn try_append(&mut self, AuditLines { after, text }: &AuditLines) -> io::Result<()> {
+        // The file may have been moved away, as logrotate does, or emptied.
+        let open = self.file.metadata()?;
+        if !fs::metadata(&self.path).is_ok_and(|named| (named.dev(), named.ino()) == (open.dev(), open.ino()))
+        {
+            self.file.sync_data()?;
+            *self = Self::open(&self.path, &self.directory)?;
+        } else if open.len() == 0 {
+            self.head = AuditHead::default();
+        }
+        let (mut head, mut text, known) = (*after, &text[..], self.head.line.max(self.begins_after));
+        // After a restart, the member applies entries again whose lines were written before.
+        let mut skipped =
+            text.split_inclusive(|byte| *byte == b'\n').take(known.saturating_sub(head.line) as usize);
+        if let Some(first) = skipped.next() {
+            let (bytes, last) =
+                skipped.fold((first.len(), first), |(bytes, _), line| (bytes + line.len(), line));
+            (head, text) = (AuditHead::after(last.trim_ascii_end()).unwrap_or(head), &text[bytes..]);
+        }
+        if head.line < self.begins_after {
+            // All these lines are in a file that was moved away.
+            return Ok(());
+        } else if head.line > self.head.line {
+            // The member has never seen the lines in between, because a snapshot has replaced their entries.
+            self.file.write_all(&head.gap_after(&self.head))?;
+            self.head = head;
+        } else if !self.agrees_with(head)? {
+            return Err(io::Error::other(format!(
+                "its line {} is not that of this cluster. It was changed, or is of another cluster, or of this one \
+                 before it was restored: move it away",
+                head.line
+            )));
+        }
+        self.file.write_all(text)?;
+        let last = text.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
+        self.head = last.and_then(AuditHead::after).unwrap_or(self.head);
+        // Without this number, a new file repeats some lines, which is no reason to stop.
+        let _ = self.written.write_all_at(&self.head.line.to_le_bytes(), 0);
+        Ok(())
+    }
+
+    /// Returns false if the file has another line with the number of `head`.
+    fn agrees_with(&self, head: AuditHead) -> io::Result<bool> {
+        if head.line == self.head.line {
+            return Ok(head == self.head);
+        }
+        let written =
+            self.last_line(|line| AuditHead::after(line).is_none_or(|other| other.line <= head.line))?;
+        let written = written.and_then(|(line, _)| AuditHead::after(&line));
+        Ok(written.is_none_or(|written| written.line != head.line || written == head))
+    }
+
+    /// Returns the last complete line for which `is_early` holds, by bisection: it must hold for all lines before.
+    fn last_line(&self, is_early: impl Fn(&[u8]) -> bool) -> io::Result<Option<LineWithEnd>> {
+        let (mut last, mut low, mut high) = (None, 0, self.file.metadata()?.len());
+        while low < high {
+            let middle = low.midpoint(high);
+            match self.line_from(middle)?.filter(|(line, _)| is_early(line)) {
+                Some((line, end)) => (last, low) = (Some((line, end)), end),
+                None => high = middle,
+            }
+        }
+        Ok(last)
+    }
+
+    /// Returns the first complete line that begins at `offset` or later.
+    fn line_from(&self, offset: u64) -> io::Result<Option<LineWithEnd>> {
+        // Reading from one byte earlier finds a line that begins exactly at `offset`, too.
+        let mut reader = self.reader(offset.saturating_sub(1))?;
+        if offset > 0 {
+            reader.skip_until(b'\n')?;
+        }
+        let mut line = Vec::new();
+        reader.read_until(b'\n', &mut line)?;
+        let end = reader.stream_position()?;
+        Ok((line.pop() == Some(b'\n')).then_some((line, end)))
+    }
+
+    fn reader(&self, offset: u64) -> io::Result<BufReader<&File>> {
+        let mut reader = BufReader::new(&*self.file);
+        reader.seek(SeekFrom::Start(offset))?;
+        Ok(reader)
+    }
+}

@@ -1,0 +1,303 @@
+//! Backup files: written while the cluster is running, or from the directory of a stopped member, and restored into
+//! the directories of new members.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coterie_core::base::id::NodeId;
+use coterie_core::base::protocol::{Application, Effect, Outbox, Protocol};
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wal::{Wal, WalSettings};
+use coterie_core::base::wire::VERSION;
+use coterie_core::raft::{
+    Checkpoint, Entries, HardState, Membership, Position, Raft, RaftEvent, RaftRecord, RaftSettings,
+    Snapshot, SnapshotId, WEIGHT,
+};
+use coterie_core::replica::{Machine, ReplicaEvent, SessionLimits, SnapshotStore};
+use coterie_core::store::{
+    BackupPages, CommandAnswer, KeyRange, OperationResult, ROLES_KEY, RangeQuery, ReadAt, Store, StoreAnswer,
+    StoreLimits, StoreQuery,
+};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::config::cluster_id;
+use super::directory::{DataDirectory, MemberIdentity, create_private, sync_parent};
+use super::{ConfigError, MemberFailure, StartError, snapshots};
+use crate::rpc::{KnownMember, random_bytes};
+
+/// A backup that is being written to a file. The file gets its final name only when it is complete.
+pub struct BackupWriter {
+    path: PathBuf,
+    part: PathBuf,
+    file: File,
+    /// The pages so far; `None` before the first page.
+    backup: Option<BackupPages>,
+    length: u64,
+    /// The keys of the next page.
+    next: KeyRange,
+}
+
+/// The contents of a finished backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SavedBackup {
+    /// The revision of the backup.
+    pub revision: u64,
+    /// The number of keys.
+    pub keys: u64,
+    /// The length of the file, in bytes.
+    pub bytes: u64,
+}
+
+impl BackupWriter {
+    /// Creates a backup. An existing file at `path` is replaced when the backup is finished.
+    pub fn create(path: &Path) -> io::Result<Self> {
+        let mut part = path.as_os_str().to_owned();
+        part.push(".part");
+        let part = PathBuf::from(part);
+        let file = create_private(&part)?;
+        // The roles have a page of their own, because a range of all keys leaves them out. Only who may read everything
+        // may read them, so no backup lacks the keys that its maker could not see.
+        let next = KeyRange::One(Bytes::from_static(ROLES_KEY));
+        Ok(Self { path: path.to_owned(), part, file, backup: None, length: 0, next })
+    }
+
+    /// Returns the query for the next page.
+    pub fn query(&self) -> StoreQuery {
+        // All pages are read at the revision of the first, so the backup is consistent while clients write.
+        let past = self.backup.as_ref().map_or(ReadAt::Now, |backup| ReadAt::At(backup.revision()));
+        StoreQuery::Range(RangeQuery { past, limit: PAGE, ..RangeQuery::of(self.next.clone()) })
+    }
+
+    /// Writes the answer to the last query as a page. Returns whether there are more pages.
+    pub fn take(&mut self, answer: StoreAnswer) -> io::Result<bool> {
+        let CommandAnswer::Done(OperationResult::Range { entries, more, .. }) = answer.reply else {
+            return Err(io::ErrorKind::InvalidData.into());
+        };
+        let backup = self.backup.get_or_insert_with(|| BackupPages::new(answer.revision));
+        if self.length == 0 {
+            // Leaves room for the head, which `finish` writes when the digest and the checksum are known.
+            self.length = backup.head().len() as u64;
+        }
+        let is_first = matches!(self.next, KeyRange::One(_));
+        let last = entries.last().filter(|_| !is_first);
+        // A key with a zero byte appended is the least key after it.
+        self.next =
+            last.map_or(KeyRange::all(), |last| KeyRange::From([&last.key[..], &[0]].concat().into()));
+        let more = more || is_first;
+        let mut bytes = Vec::new();
+        backup.add(entries, &mut bytes);
+        if !more {
+            backup.end(&mut bytes);
+        }
+        self.file.write_all_at(&bytes, self.length)?;
+        self.length += bytes.len() as u64;
+        Ok(more)
+    }
+
+    /// Makes the file durable and gives it its final name.
+    pub fn finish(mut self) -> io::Result<SavedBackup> {
+        let backup = self.backup.take().ok_or(io::ErrorKind::UnexpectedEof)?;
+        self.file.write_all_at(&backup.head(), 0)?;
+        // Synced before the rename, so that a crash never replaces an earlier backup with an incomplete one.
+        self.file.sync_all()?;
+        fs::rename(&self.part, &self.path)?;
+        sync_parent(&self.path)?;
+        Ok(SavedBackup { revision: backup.revision(), keys: backup.keys(), bytes: self.length })
+    }
+}
+
+impl Drop for BackupWriter {
+    fn drop(&mut self) {
+        // A finished backup has its final name already, and this removes nothing.
+        let _ = fs::remove_file(&self.part);
+    }
+}
+
+/// The number of keys that are requested at once. The answer may have fewer.
+const PAGE: u64 = 10_000;
+
+/// The data of a stopped member, read from its directory. When a majority of the members is lost for good, this is
+/// what a new cluster can begin with.
+pub struct StoppedMember {
+    /// The member's name.
+    pub name: String,
+    /// The last entry of the member's log. Of several directories, the one with the greatest position has most.
+    pub last: Position,
+    /// Whether the directory has all acknowledged writes, because no other member votes. Other voters may have
+    /// acknowledged writes that this member has never received.
+    pub is_complete: bool,
+    /// Whether the directory says under which quota its log is applied. That of an earlier release does not, before its
+    /// first snapshot.
+    pub knows_quota: bool,
+    store: Store,
+}
+
+impl StoppedMember {
+    /// Reads the directory of a stopped member. Applies all entries of its log, because those that it does not
+    /// know to be committed may have been acknowledged, too. `quota` is the one with which the member ran, for a directory that does not say.
+    pub fn read(data_dir: &Path, quota: Option<u64>) -> Result<Self, StartError> {
+        let directory = DataDirectory::find(data_dir)?;
+        let unusable = |complaint: &str| MemberFailure::damaged(directory.path(), None, complaint);
+        let identity =
+            directory.read_identity()?.ok_or_else(|| unusable("has no data: its member never ran"))?;
+        let journal = |error| MemberFailure::journal(&directory.wal(), &error);
+        let (_, recovery) =
+            Wal::open(&mut directory.journal_files(), WalSettings::default()).map_err(journal)?;
+        let settings = RaftSettings { cluster: cluster_id(&identity.cluster), ..RaftSettings::default() };
+        // Raft is started only to rebuild its log from the records. Nothing that it wants to send or to write
+        // is carried out.
+        let mut raft = Raft::new(identity.id, settings).map_err(|invalid| unusable(invalid.complaint))?;
+        let mut out = Outbox::new();
+        raft.start(Instant::ZERO, Random::new(0), recovery.decode().map_err(journal)?, &mut out);
+        let (recorded, limits) = (directory.read_initial_quota()?, StoreLimits::default());
+        // A snapshot carries the store's limits.
+        let knows_quota = recorded.is_some() || raft.snapshot().is_some();
+        if knows_quota && quota.is_some() {
+            let complaint = format!("{} has recorded its quota: leave this setting out", data_dir.display());
+            return Err(ConfigError { setting: "quota", complaint }.into());
+        }
+        let store = Store::new(StoreLimits { quota: recorded.or(quota).unwrap_or(limits.quota), ..limits });
+        let mut machine = Machine::open(identity.id, store, SessionLimits::default(), SnapshotStore::new());
+        for effect in out.drain() {
+            match effect {
+                Effect::Notify(RaftEvent::Restore(snapshot)) => {
+                    machine.install(&snapshot, snapshots::load(&directory.snapshots(), &snapshot)?);
+                }
+                Effect::Notify(RaftEvent::Halted(why)) => return Err(unusable(why).into()),
+                _ => {}
+            }
+        }
+        let (applied, last) = (machine.applied().index, raft.last());
+        let mut entries = Entries::new();
+        for run in raft.runs().filter(|run| run.last() > applied) {
+            entries.push(run.slice(applied + 1, run.last()));
+        }
+        machine.hear(ReplicaEvent::Apply { entries, wanted: false });
+        let membership = raft.membership();
+        let is_complete = membership.voters().len() == 1 && membership.is_voter(identity.id);
+        let damage = machine
+            .damage()
+            .or_else(|| (last.index == 0).then_some("its member has never been part of a cluster"));
+        if let Some(damage) = damage {
+            return Err(unusable(&format!("cannot be used: {damage}")).into());
+        }
+        Ok(Self { name: identity.name, last, is_complete, knows_quota, store: machine.into_state() })
+    }
+
+    /// The revision of the store.
+    pub const fn revision(&self) -> u64 {
+        self.store.revision()
+    }
+
+    /// Writes all keys into a backup file.
+    pub fn save(&self, file: &Path) -> io::Result<SavedBackup> {
+        let mut writer = BackupWriter::create(file)?;
+        while writer.take(self.store.query(&writer.query()))? {}
+        writer.finish()
+    }
+}
+
+/// The member for which a backup is restored.
+#[derive(Clone, Debug)]
+pub struct RestoreTarget {
+    /// The member's data directory, which must be empty or must not exist.
+    pub data_dir: PathBuf,
+    /// The name of the cluster.
+    pub cluster: String,
+    /// The member's name.
+    pub name: String,
+    /// The names and addresses of all members that are restored from this backup; empty: this member only.
+    pub peers: BTreeMap<String, String>,
+    /// The quota of the store, in bytes.
+    pub quota: u64,
+}
+
+/// Returns the fingerprint of the backup that a member was restored from; `None` if it began with an empty directory, or
+/// was restored by an earlier release. The ids of those are odd. An even id has the fingerprint in its upper half, so
+/// members compare their backups by the ids in their handshakes.
+pub(super) const fn backup_of(id: NodeId) -> Option<u64> {
+    if id.0 & 1 == 0 { Some(id.0 >> 32) } else { None }
+}
+
+/// Returns a new id for a restored member: see [`backup_of`]. The rest is random, because each directory has its own
+/// votes and log, and so must never be taken for another one that was restored with the same arguments.
+fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFailure> {
+    // Members with other quotas would refuse other writes, and with other peers two could form a cluster each.
+    let settings =
+        member.peers.keys().fold(member.quota, |seed, name| xxh3_64_with_seed(name.as_bytes(), seed));
+    let fingerprint = xxh3_64_with_seed(backup, settings) >> 32;
+    let random = random_bytes().map_err(|error| MemberFailure::Internal { complaint: error.to_string() })?;
+    // At least 2, because 0 is the id in the hello of clients.
+    Ok(NodeId(fingerprint << 32 | u64::from(u32::from_le_bytes(random).max(2) & !1)))
+}
+
+/// Creates the data directory of a member from a backup. The members that are restored from one backup with the
+/// same `peers` form a new cluster when all of them run, as those with empty directories do. Returns the revision at
+/// which they begin.
+pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
+    let wrong = |setting, complaint| ConfigError { setting, complaint };
+    let unreadable = |what: &dyn std::fmt::Display| wrong("file", format!("{}: {what}", file.display()));
+    let RestoreTarget { data_dir, cluster, name, peers, quota } = member;
+    if !peers.is_empty() && !peers.contains_key(name) {
+        return Err(wrong("peers", format!("{name:?} is not among them")).into());
+    }
+    // A restored member is a new one. An old write-ahead log in its directory would bring back the old id and log.
+    // A fresh ext4 volume has `lost+found`.
+    let is_empty = fs::read_dir(data_dir).map_or(true, |mut entries| {
+        entries.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found"))
+    });
+    if !is_empty {
+        let complaint =
+            format!("{} is not empty: a member is restored into a new directory", data_dir.display());
+        return Err(wrong("data_dir", complaint).into());
+    }
+    let backup = Bytes::from(fs::read(file).map_err(|error| unreadable(&error))?);
+    let store = Store::from_backup(&backup, *quota).map_err(|what| unreadable(&what))?;
+    let (id, revision) = (restored_id(&backup, member)?, store.revision());
+    // The ids of the others are not known yet, so the entry after the snapshot names the members. A member that is
+    // added later receives both.
+    let alone = (1, Arc::new(Membership::new([(id, WEIGHT)], [])));
+    let membership = if peers.len() > 1 { (0, Arc::default()) } else { alone.clone() };
+    // The ids of sessions are log indexes. The log begins at the revision, far beyond the old indexes, so
+    // that the sessions of old clients are not given out again.
+    let last = Position { term: 1, index: revision };
+    let bytes = Machine::open(id, store, SessionLimits::default(), SnapshotStore::new()).to_snapshot();
+    let snapshot =
+        Snapshot { id: SnapshotId { last, by: id }, membership: alone, length: bytes.len() as u64 };
+
+    let directory = DataDirectory::open(data_dir, WalSettings::default().segment_bytes)?;
+    // The snapshot must be durable before the write-ahead log's checkpoint, which refers to it.
+    snapshots::save(&directory.snapshots(), &snapshot, &bytes)?;
+    let journal = |error| MemberFailure::journal(&directory.wal(), &error);
+    let mut files = directory.journal_files();
+    let (mut wal, _) = Wal::open(&mut files, WalSettings::default()).map_err(journal)?;
+    let checkpoint = Checkpoint {
+        cluster: cluster_id(cluster),
+        id,
+        hard: HardState { term: last.term, vote: None },
+        snapshot: Some(snapshot),
+        base: last,
+        membership,
+        entries: Entries::default(),
+    };
+    wal.checkpoint_encoded(&RaftRecord::Checkpoint(Box::new(checkpoint))).map_err(journal)?;
+    if let Some(sync) = wal.begin_sync() {
+        wal.end_sync(sync.run(&mut files)).map_err(journal)?;
+    }
+    let identity = MemberIdentity::new(cluster, name, id);
+    let initial = peers.iter().map(|(name, address)| KnownMember {
+        id: NodeId(0),
+        name: name.clone(),
+        address: address.clone(),
+        life: 0,
+    });
+    directory.write_restored(&MemberIdentity { members: initial.collect(), ..identity.clone() })?;
+    directory.write_identity(&identity, VERSION)?;
+    Ok(revision)
+}

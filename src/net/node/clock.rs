@@ -1,0 +1,63 @@
+//! The clock and the alarm of members.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use coterie_core::base::time::Instant;
+use tokio::time::{Instant as Moment, Sleep, sleep_until};
+
+use super::inbox::Inbox;
+pub(super) use crate::system::{now, since_1970};
+
+/// The alarm that wakes a member's thread.
+pub(super) struct ThreadAlarm(Pin<Box<Sleep>>);
+
+impl ThreadAlarm {
+    pub(super) fn new() -> Self {
+        Self(Box::pin(sleep_until(Moment::now())))
+    }
+
+    /// Waits until there is an input or the time is `next`. May return early.
+    pub(super) async fn wait(&mut self, next: Instant, inbox: &Inbox) {
+        // `next` may be `Instant::NEVER`. The wait is cut to about 12 days, because returning early is
+        // allowed.
+        let at = Moment::now() + next.since(now()).min(Duration::from_secs(1 << 20));
+        let Self(sleep) = self;
+        // Waking up too early costs less than setting the timer again each time.
+        if sleep.is_elapsed() || at < sleep.deadline() || at > sleep.deadline() + Duration::from_millis(20) {
+            sleep.as_mut().reset(at);
+        }
+        let mut has_waited = false;
+        let note_wait = poll_fn(|_| {
+            has_waited = true;
+            Poll::<()>::Pending
+        });
+        tokio::select! {
+            biased;
+            () = inbox.news() => {}
+            () = sleep.as_mut() => {}
+            () = note_wait => {}
+        }
+        // A member that always has more to do must still look for events of the network between two rounds.
+        if !has_waited {
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// Lets the tasks run that are ready. Unlike [`tokio::task::yield_now`], this does not look for events of the network,
+/// which takes a system call.
+pub(super) async fn yield_to_ready_tasks() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        // The task goes to the end of the runtime's queue.
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}

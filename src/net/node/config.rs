@@ -1,0 +1,386 @@
+//! The settings of a member, which are checked before anything is started.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, ToSocketAddrs};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use coterie_core::base::wal;
+use coterie_core::base::wire::{VERSION, VERSION_MIN};
+use coterie_core::raft::{self, InvalidSetting, LeaderLease};
+use coterie_core::replica;
+use coterie_core::store;
+use coterie_macros::Settings;
+
+use crate::rpc::{Pem, Secret, SecretTls, Tls};
+
+/// The settings of a member. Python sets them by the names of the fields.
+#[derive(Clone, Debug, Settings)]
+pub struct Config {
+    /// The member's name, unique in its cluster. At most 64 bytes, no control characters.
+    pub name: String,
+    /// The address at which the member listens for peers and clients: `host:port`. Port 0: any free port at
+    /// the first start, and the same port at each later start. Default `127.0.0.1:7433`.
+    pub listen: String,
+    /// The address at which other members reach this one, if it differs from `listen`.
+    pub advertise: Option<String>,
+    /// The names and addresses of all initial members, including this one. They are used only until the
+    /// cluster is formed; later the log determines the members. Empty: the member forms a cluster alone. A
+    /// member that is to be added to an existing cluster lists the members of that cluster.
+    pub peers: BTreeMap<String, String>,
+    /// Whether the member never forms a cluster. Without a log it waits to be added to one, and talks to no peer before
+    /// [`Member::admit_peers`](super::Member::admit_peers).
+    pub joins: bool,
+    /// The directory for the member's write-ahead log and snapshots. Each member needs its own.
+    pub data_dir: PathBuf,
+    /// The file to which the member appends the audit trail.
+    pub audit: Option<PathBuf>,
+    /// The name of the cluster. Default `coterie`.
+    pub cluster: String,
+    /// The secret that members and clients must prove to know.
+    pub secret: SecretSource,
+    /// A secret that alone admits members and clients, over TLS, beside those that the other settings admit. It lets
+    /// a cluster with certificates, or without any protection, move to a secret while it serves.
+    pub next_secret: Option<SecretSource>,
+    /// The certificates for TLS. Without them, a member that does not listen on loopback requires TLS by its secret,
+    /// unless `insecure` is set.
+    pub tls: Option<Certificates>,
+    /// Whether the member may listen without TLS at an address that is not loopback. Everyone who can reach
+    /// the port (and knows the secret, if there is one) has access then.
+    pub insecure: bool,
+    /// Whether the member joins a newly formed cluster as a learner, which does not vote.
+    pub observer: bool,
+    /// How long a follower waits for its leader before it starts an election. Default 300 ms.
+    pub election_timeout: Duration,
+    /// The interval of the leader's heartbeats. `None`: 50 ms or, with leases, a third of a lease.
+    pub heartbeat_interval: Option<Duration>,
+    /// The length of the leader's lease, which lets the leader's process read without asking other members.
+    /// The clocks of the members must not differ in speed by more than 10 %. All members must be given the
+    /// same. `None`: no leases.
+    pub read_lease: Option<Duration>,
+    /// How long a lease of the store lasts after the connection of its holder has ended. Default 30 ms;
+    /// `None`: its time to live.
+    pub grace: Option<Duration>,
+    /// The least time for which a revision of the store can be read. `None`: until a client compacts the
+    /// history. Default 1 h.
+    pub history: Option<Duration>,
+    /// The greatest size of the store, in bytes, which this member sets for the cluster while it leads. `None`: the
+    /// cluster keeps its quota, and a new one has 2 GiB.
+    pub quota: Option<u64>,
+    /// The size of a segment of the write-ahead log, in bytes. Default 64 MiB.
+    pub segment_bytes: u64,
+    /// The number of log entries after which a snapshot is made. Default 100,000.
+    pub snapshot_entries: u64,
+    /// The number of bytes of log after which a snapshot is made, if that comes first. Default 32 MiB.
+    pub snapshot_bytes: usize,
+    /// The greatest size of the log in memory, in bytes. Beyond it, commands are refused. Default 128 MiB.
+    pub log_bytes_max: usize,
+    /// The greatest number of connections from clients. Default 4,096.
+    pub clients_max: usize,
+    /// The greatest number of watches of one client. Default 65,536.
+    pub watches_max: usize,
+    /// The greatest number of leases of one client. Default 65,536.
+    pub leases_max: usize,
+    /// The newest version of the formats that this member sends and writes ([`coterie_core::base::wire::VERSION`]).
+    /// Default: the version of this build. During an upgrade of the members, set the previous version to be
+    /// able to go back: the previous build can then read all data.
+    pub format_version: u16,
+}
+
+/// The source of the secret that the members and clients of a cluster share.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum SecretSource {
+    /// On loopback, a file that the user's members and clients on this machine share (see
+    /// [`secrets`](super::secrets)). On other addresses, no secret: certificates authenticate both ends,
+    /// unless `insecure` is set.
+    #[default]
+    Automatic,
+    /// The secret itself, at least 16 bytes.
+    Bytes(Vec<u8>),
+    /// The contents of this file, without white space at both ends. It is read again for each connection, and may
+    /// name further secrets to accept ([`Secret::from_file`]).
+    File(PathBuf),
+    /// No secret: everyone who can reach the port has access, unless certificates are required.
+    None,
+}
+
+/// The certificates for TLS. Both ends of a connection present theirs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Certificates {
+    /// This member's certificate, followed by the intermediate certificates up to the authority.
+    pub certificate: Pem,
+    /// The private key of the certificate.
+    pub key: Pem,
+    /// The certificate of the authority that must have signed the certificates of the other ends, and perhaps
+    /// its revocation list.
+    pub authority: Pem,
+}
+
+/// An invalid setting. Nothing was started.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{setting}: {complaint}")]
+pub struct ConfigError {
+    /// The name of the setting.
+    pub setting: &'static str,
+    /// What is wrong with it, and what to do.
+    pub complaint: String,
+}
+
+impl From<InvalidSetting> for ConfigError {
+    fn from(InvalidSetting { setting, complaint }: InvalidSetting) -> Self {
+        Self { setting, complaint: complaint.to_owned() }
+    }
+}
+
+/// Settings that were checked, with the values that follow from them.
+#[derive(Clone, Debug)]
+pub(super) struct Checked {
+    pub(super) config: Config,
+    pub(super) replica: replica::ReplicaSettings,
+    pub(super) wal: wal::WalSettings,
+    pub(super) credentials: Credentials,
+}
+
+/// What a member authenticates by.
+#[derive(Clone, Debug)]
+pub(super) struct Credentials {
+    /// The secret of connections in plain text or with certificates.
+    pub(super) secret: Option<Secret>,
+    pub(super) tls: Option<Tls>,
+    pub(super) secret_tls: Option<SecretTls>,
+}
+
+const NAME_BYTES_MAX: usize = 64;
+
+impl Config {
+    /// Returns the default settings for a member with this name and data directory.
+    pub fn new(name: impl Into<String>, data_dir: impl Into<PathBuf>) -> Self {
+        let (raft, replica) = (raft::RaftSettings::default(), replica::ReplicaSettings::default());
+        Self {
+            name: name.into(),
+            listen: "127.0.0.1:7433".to_owned(),
+            advertise: None,
+            peers: BTreeMap::new(),
+            joins: false,
+            data_dir: data_dir.into(),
+            audit: None,
+            cluster: "coterie".to_owned(),
+            secret: SecretSource::Automatic,
+            next_secret: None,
+            tls: None,
+            insecure: false,
+            observer: false,
+            election_timeout: raft.election_timeout,
+            heartbeat_interval: None,
+            read_lease: None,
+            grace: replica.grace,
+            history: replica.history,
+            quota: None,
+            segment_bytes: wal::WalSettings::default().segment_bytes,
+            snapshot_entries: raft.snapshot_log_entries,
+            snapshot_bytes: raft.snapshot_log_bytes,
+            log_bytes_max: raft.log_bytes_max,
+            clients_max: 4096,
+            watches_max: 1 << 16,
+            leases_max: 1 << 16,
+            format_version: VERSION,
+        }
+    }
+
+    /// Checks the settings. Resolves the address to listen at, and reads the secret and the certificates.
+    pub(super) fn check(&self) -> Result<Checked, ConfigError> {
+        check_name("name", &self.name)?;
+        check_name("cluster", &self.cluster)?;
+        for (name, address) in &self.peers {
+            check_name("peers", name)?;
+            check_address("peers", address)?;
+        }
+        if !self.peers.is_empty() && !self.peers.contains_key(&self.name) {
+            return complain("peers", format!("must also contain this member, {:?}", self.name));
+        }
+        if let Some(advertise) = &self.advertise {
+            check_address("advertise", advertise)?;
+        }
+        if self.data_dir.as_os_str().is_empty() {
+            return complain("data_dir", "must name a directory");
+        }
+        let limits = [
+            ("clients_max", self.clients_max),
+            ("watches_max", self.watches_max),
+            ("leases_max", self.leases_max),
+        ];
+        if let Some((setting, _)) = limits.into_iter().find(|(_, limit)| *limit == 0) {
+            return complain(setting, "must be positive");
+        }
+        if !(1 << 16..=1 << 32).contains(&self.segment_bytes) {
+            return complain("segment_bytes", "must be from 64 KiB to 4 GiB");
+        }
+        if !(VERSION_MIN..=VERSION).contains(&self.format_version) {
+            let given = self.format_version;
+            let complaint = format!("this release knows the formats {VERSION_MIN} to {VERSION}, not {given}");
+            return complain("format_version", complaint);
+        }
+        let credentials = self.credentials()?;
+        if self.audit.is_some() && self.format_version < store::CALLERS_FROM {
+            return complain(
+                "audit",
+                format!("needs format {}, but `format_version` is lower", store::CALLERS_FROM),
+            );
+        }
+        let replica = self.replica();
+        replica.check()?;
+        let wal = wal::WalSettings { segment_bytes: self.segment_bytes, version: self.format_version };
+        Ok(Checked { config: self.clone(), replica, wal, credentials })
+    }
+
+    fn credentials(&self) -> Result<Credentials, ConfigError> {
+        let loopback = self.is_on_loopback()?;
+        let tls = self.tls.as_ref().map(Certificates::load).transpose()?;
+        // A member that is alone dials nobody.
+        let dials = self.peers.len() > 1 || self.joins;
+        if let Some(Err(error)) = tls.as_ref().filter(|_| dials).map(Tls::check_dialling) {
+            return complain("tls", error.to_string());
+        }
+        let secret = self.own_secret("secret", &self.secret, loopback && tls.is_none())?;
+        let is_required = !loopback && tls.is_none() && !self.insecure;
+        // Everyone who can reach the port could read and write all data.
+        if is_required && secret.is_none() {
+            return complain(
+                "listen",
+                format!(
+                    "{} is not on loopback: give certificates with `tls`, or a secret of `coterie secret` with \
+                     `secret` or in COTERIE_SECRET; or set `insecure` if everyone who can reach the port may read \
+                     and change all data",
+                    self.listen
+                ),
+            );
+        }
+        // With certificates, a secret is a second condition, and must not be enough.
+        let sufficient = match (&self.next_secret, secret.clone().filter(|_| tls.is_none())) {
+            (None, sufficient) => sufficient,
+            (Some(next), None) => self.own_secret("next_secret", next, false)?,
+            (Some(_), Some(_)) => {
+                let complaint = "this member accepts its secret alone already; to change that secret, put a \
+                                 line `also-accept: SECRET` into its file";
+                return complain("next_secret", complaint);
+            }
+        };
+        let secret_tls = sufficient.map(|secret| SecretTls::new(secret, is_required)).transpose();
+        let secret_tls = secret_tls.or_else(|error| complain("secret", format!("gives no TLS: {error}")))?;
+        Ok(Credentials { secret, tls, secret_tls })
+    }
+
+    fn own_secret(
+        &self,
+        setting: &'static str,
+        source: &SecretSource,
+        loopback: bool,
+    ) -> Result<Option<Secret>, ConfigError> {
+        let secret =
+            source.load(&self.cluster, loopback).map_err(|error| ConfigError { setting, ..error })?;
+        // Members derive the named secrets of users from their own, which therefore cannot be one of them.
+        if let Some(user) = secret.as_ref().and_then(Secret::user) {
+            return complain(
+                setting,
+                format!("is the named secret of {user:?}; members need the cluster's own"),
+            );
+        }
+        Ok(secret)
+    }
+
+    fn replica(&self) -> replica::ReplicaSettings {
+        let lease = self.read_lease.map(|length| LeaderLease { length, drift: length / 10 });
+        // Heartbeats renew the lease. With three in each lease, a single lost one does not let it expire.
+        let heartbeat =
+            self.read_lease.map_or(raft::RaftSettings::default().heartbeat_interval, |length| length / 3);
+        let raft = raft::RaftSettings {
+            cluster: cluster_id(&self.cluster),
+            election_timeout: self.election_timeout,
+            heartbeat_interval: self.heartbeat_interval.unwrap_or(heartbeat),
+            lease,
+            snapshot_log_entries: self.snapshot_entries,
+            snapshot_log_bytes: self.snapshot_bytes,
+            log_bytes_max: self.log_bytes_max,
+            // A member puts the header with the caller before a command, which may have the greatest size
+            // already.
+            entry_bytes_max: raft::RaftSettings::ENTRY_BYTES_MAX + store::CALLER_BYTES_MAX,
+            ..raft::RaftSettings::default()
+        };
+        let semantics = self.format_version.min(store::SEMANTICS);
+        replica::ReplicaSettings {
+            raft,
+            grace: self.grace,
+            history: self.history,
+            semantics,
+            ..replica::ReplicaSettings::default()
+        }
+    }
+
+    fn is_on_loopback(&self) -> Result<bool, ConfigError> {
+        check_address("listen", &self.listen)?;
+        let addresses: Vec<IpAddr> = match self.listen.to_socket_addrs() {
+            Ok(addresses) => addresses.map(|address| address.ip()).collect(),
+            Err(error) => return complain("listen", format!("{}: {error}", self.listen)),
+        };
+        // A name may have several addresses, and the listener may get any of them.
+        Ok(!addresses.is_empty() && addresses.iter().all(IpAddr::is_loopback))
+    }
+}
+
+/// Returns the id of a cluster in write-ahead logs, which is a hash of the cluster's name.
+pub(super) fn cluster_id(name: &str) -> u64 {
+    xxhash_rust::xxh3::xxh3_64(name.as_bytes())
+}
+
+impl SecretSource {
+    /// Returns the secret, if there is one.
+    pub fn load(&self, cluster: &str, loopback: bool) -> Result<Option<Secret>, ConfigError> {
+        let bytes = match self {
+            Self::None => return Ok(None),
+            Self::Automatic if !loopback => return Ok(None),
+            Self::Automatic => super::secrets::of_this_user(cluster)
+                .map_err(|error| ConfigError { setting: "secret", complaint: error.to_string() })?,
+            Self::Bytes(bytes) => bytes.clone(),
+            Self::File(path) => {
+                return Secret::from_file(path)
+                    .map(Some)
+                    .or_else(|error| complain("secret", error.to_string()));
+            }
+        };
+        if bytes.len() < Secret::BYTES_MIN {
+            return complain("secret", format!("must have at least {} bytes", Secret::BYTES_MIN));
+        }
+        Ok(Some(Secret::new(&bytes)))
+    }
+}
+
+impl Certificates {
+    /// Reads the certificates and the key.
+    pub fn load(&self) -> Result<Tls, ConfigError> {
+        Tls::new(&self.certificate, &self.key, &self.authority)
+            .map_err(|error| ConfigError { setting: "tls", complaint: error.to_string() })
+    }
+}
+
+fn check_name(setting: &'static str, name: &str) -> Result<(), ConfigError> {
+    if name.is_empty() || name.len() > NAME_BYTES_MAX || name.chars().any(char::is_control) {
+        return complain(
+            setting,
+            format!("{name:?} must have 1 to {NAME_BYTES_MAX} bytes and no control characters"),
+        );
+    }
+    Ok(())
+}
+
+fn check_address(setting: &'static str, address: &str) -> Result<(), ConfigError> {
+    let port =
+        address.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port.parse::<u16>());
+    if matches!(port, Some(Ok(_))) {
+        return Ok(());
+    }
+    complain(setting, format!("{address:?} must be host:port"))
+}
+
+fn complain<T>(setting: &'static str, complaint: impl Into<String>) -> Result<T, ConfigError> {
+    Err(ConfigError { setting, complaint: complaint.into() })
+}

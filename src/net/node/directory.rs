@@ -1,0 +1,342 @@
+//! The data directory of a member.
+//!
+//! ```text
+//!   LOCK            flock, and the process that holds it
+//!   member          who this is, and where others were last: checksummed, written beside and renamed
+//!   member.json     the same for people and `coterie doctor`; no member reads it back
+//!   restored        like `member`, with the peers that a restore was given: read until they have formed the cluster
+//!   quota           the quota under which the log began, checksummed; earlier releases did not write it
+//!   superseded      why the member must not start: an older cluster has a member of its name, or a copy has run
+//!   wal/            the write-ahead log, which is authoritative
+//!   newest          how far wal/ is durable at least, checksummed; earlier releases did not write it
+//!   snap/           snapshots
+//!   audited         the number of the last line in the audit file, if there is one
+//!   reserve         room for the end, should the disk be full
+//! ```
+
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coterie_core::base::id::NodeId;
+use coterie_core::base::wire::{Decode, Encode, VERSION, VERSION_MIN};
+use coterie_macros::Wire;
+use rustix::fs::{FlockOperation, flock};
+use serde_json::json;
+
+use super::files::WalFiles;
+use super::reserve::Reserve;
+use super::{ConfigError, MemberFailure, StartError};
+use crate::rpc::{KnownMember, OwnedSocket};
+
+/// A locked data directory, which only this process uses.
+#[derive(Debug)]
+pub(super) struct DataDirectory {
+    path: PathBuf,
+    reserve: Arc<Reserve>,
+    /// The open lock file, which holds the lock.
+    _lock: OwnedSocket<File>,
+}
+
+/// The identity file of a member, which the member keeps next to its write-ahead log.
+#[derive(Clone, Debug, PartialEq, Eq, Wire)]
+pub(super) struct MemberIdentity {
+    /// The name of the cluster.
+    pub(super) cluster: String,
+    /// The member's id, as in its write-ahead log.
+    pub(super) id: NodeId,
+    /// The member's name.
+    pub(super) name: String,
+    /// The address at which the member listens.
+    pub(super) listen: String,
+    /// The number of times that the member was started.
+    pub(super) life: u64,
+    /// All members that this member knows.
+    pub(super) members: Vec<KnownMember>,
+}
+
+const DAMAGED: &str = "is damaged; start this member with an empty directory and `--peers` or `--join`";
+const MAGIC: &[u8; 8] = b"coterimb";
+const IDENTITY: &str = "member";
+const RESTORED: &str = "restored";
+const QUOTA: &str = "quota";
+const SUPERSEDED: &str = "superseded";
+
+impl DataDirectory {
+    /// Opens and locks a directory, and reserves disk space in it. Creates the directory if it does not exist.
+    pub(super) fn open(path: &Path, segment_bytes: u64) -> Result<Self, StartError> {
+        let complain = |error: io::Error| ConfigError {
+            setting: "data_dir",
+            complaint: format!("{}: {error}", path.display()),
+        };
+        let new: Vec<&Path> = path.ancestors().take_while(|directory| !directory.exists()).collect();
+        for directory in [path.to_owned(), path.join("wal"), path.join("snap")] {
+            DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(complain)?;
+        }
+        // A new directory whose parent was not synced may be lost in a power failure, with everything in it.
+        for made in new.into_iter().chain([path]) {
+            sync_parent(made).map_err(complain)?;
+        }
+        // The file is emptied only once the lock is held, because until then it names the holder. The system
+        // releases the lock when the process ends, so none is ever stale.
+        let mut lock = OwnedSocket::new(open_private(&path.join("LOCK")).map_err(complain)?);
+        if !try_lock(&lock).map_err(complain)? {
+            let holder = fs::read_to_string(path.join("LOCK")).unwrap_or_default();
+            let process = if holder.trim().is_empty() { "(unknown)" } else { holder.trim() };
+            let complaint = format!("{} is in use by process {process}", path.display());
+            return Err(ConfigError { setting: "data_dir", complaint }.into());
+        }
+        lock.set_len(0)
+            .and_then(|()| lock.write_all(std::process::id().to_string().as_bytes()))
+            .map_err(complain)?;
+        // The program may change its working directory.
+        let path = fs::canonicalize(path).map_err(complain)?;
+        let reserve = Arc::new(Reserve::take(&path, segment_bytes)?);
+        Ok(Self { path, reserve, _lock: lock })
+    }
+
+    /// Opens an existing directory.
+    pub(super) fn find(path: &Path) -> Result<Self, StartError> {
+        if path.join("wal").is_dir() {
+            // The reserve keeps its present size.
+            let reserve = fs::metadata(path.join("reserve")).map_or(0, |reserve| reserve.len());
+            return Self::open(path, reserve.max(1));
+        }
+        let complaint = format!("{} is not the directory of a member", path.display());
+        Err(ConfigError { setting: "data_dir", complaint }.into())
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub(super) fn wal(&self) -> PathBuf {
+        self.path.join("wal")
+    }
+
+    /// Returns access to the files of the write-ahead log.
+    pub(super) fn journal_files(&self) -> WalFiles {
+        WalFiles::new(self.wal(), Arc::clone(&self.reserve))
+    }
+
+    pub(super) fn snapshots(&self) -> PathBuf {
+        self.path.join("snap")
+    }
+
+    /// Returns the reserved disk space.
+    pub(super) const fn reserve(&self) -> &Arc<Reserve> {
+        &self.reserve
+    }
+
+    /// Reads the identity file. Returns `None` if it was never written.
+    pub(super) fn read_identity(&self) -> Result<Option<MemberIdentity>, MemberFailure> {
+        self.read(IDENTITY, decode_identity)
+    }
+
+    /// Returns the initial members of a restored cluster, without their ids.
+    pub(super) fn read_restored(&self) -> Result<Vec<KnownMember>, MemberFailure> {
+        let missing = || {
+            MemberFailure::damaged(self.path.join(RESTORED), None, "is missing: restore this member again")
+        };
+        Ok(self.read(RESTORED, decode_identity)?.ok_or_else(missing)?.members)
+    }
+
+    /// Writes durably what [`DataDirectory::read_restored`] returns.
+    pub(super) fn write_restored(&self, identity: &MemberIdentity) -> Result<(), MemberFailure> {
+        self.replace(RESTORED, &encode_identity(identity, VERSION))
+    }
+
+    /// Writes the identity file durably.
+    pub(super) fn write_identity(
+        &self,
+        identity: &MemberIdentity,
+        version: u16,
+    ) -> Result<(), MemberFailure> {
+        self.replace(IDENTITY, &encode_identity(identity, version))?;
+        self.replace("member.json", identity.to_json(version).as_bytes())
+    }
+
+    /// Reads the quota under which the log began. Returns `None` if it was never written.
+    pub(super) fn read_initial_quota(&self) -> Result<Option<u64>, MemberFailure> {
+        self.read(QUOTA, |bytes| match bytes.split_first_chunk() {
+            Some((quota, checksum)) if *checksum == crc32c::crc32c(quota).to_le_bytes() => {
+                Ok(u64::from_le_bytes(*quota))
+            }
+            _ => Err(DAMAGED.to_owned()),
+        })
+    }
+
+    /// Writes the quota under which the log begins, durably.
+    pub(super) fn write_initial_quota(&self, quota: u64) -> Result<(), MemberFailure> {
+        let quota = quota.to_le_bytes();
+        self.replace(QUOTA, &[&quota[..], &crc32c::crc32c(&quota).to_le_bytes()].concat())
+    }
+
+    /// Writes durably why the member must not start again.
+    pub(super) fn write_superseded(&self, complaint: &str) -> Result<(), MemberFailure> {
+        self.replace(SUPERSEDED, complaint.as_bytes())
+    }
+
+    /// Returns an error if the member must not start again.
+    pub(super) fn check_superseded(&self) -> Result<(), MemberFailure> {
+        let Some(why) = self.read(SUPERSEDED, |bytes| Ok(String::from_utf8_lossy(bytes).into_owned()))?
+        else {
+            return Ok(());
+        };
+        let file = self.path.join(SUPERSEDED);
+        let complaint =
+            format!("{why}. If the data of the others is lost for good, delete {} instead", file.display());
+        Err(MemberFailure::Refused { complaint })
+    }
+
+    /// Reads and decodes a file. Returns `None` if it was never written.
+    fn read<T>(
+        &self,
+        name: &str,
+        decode: fn(&[u8]) -> Result<T, String>,
+    ) -> Result<Option<T>, MemberFailure> {
+        let path = self.path.join(name);
+        match fs::read(&path) {
+            Ok(bytes) => decode(&bytes).map(Some).map_err(|why| MemberFailure::damaged(path, Some(0), why)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(MemberFailure::storage(path, "could not be read", &error)),
+        }
+    }
+
+    fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), MemberFailure> {
+        let (path, beside) = (self.path.join(name), self.path.join(format!("{name}.new")));
+        let written = self.reserve.cover(|| {
+            // The rename replaces the file in one step, so a crash leaves the old or the new one.
+            let mut file = create_private(&beside)?;
+            file.write_all(bytes)?;
+            file.sync_all()?;
+            fs::rename(&beside, &path)?;
+            sync_directory(&self.path)
+        });
+        written.map_err(|error: io::Error| MemberFailure::storage(path, "could not be written", &error))
+    }
+}
+
+fn encode_identity(identity: &MemberIdentity, version: u16) -> Vec<u8> {
+    let body = identity.to_bytes();
+    let mut bytes = MAGIC.to_vec();
+    version.encode(&mut bytes);
+    crc32c::crc32c(&body).encode(&mut bytes);
+    bytes.extend_from_slice(&body);
+    bytes
+}
+
+/// Decodes the identity file, or returns what is wrong with it.
+fn decode_identity(bytes: &[u8]) -> Result<MemberIdentity, String> {
+    let parts = || {
+        let rest = bytes.strip_prefix(MAGIC)?;
+        let (version, rest) = rest.split_first_chunk()?;
+        let (checksum, body) = rest.split_first_chunk()?;
+        let sound = crc32c::crc32c(body) == u32::from_le_bytes(*checksum);
+        sound.then_some((u16::from_le_bytes(*version), body))
+    };
+    let (version, body) = parts().ok_or(DAMAGED)?;
+    if !(VERSION_MIN..=VERSION).contains(&version) {
+        return Err(format!(
+            "is of version {version}, and this build reads {VERSION_MIN} to {VERSION}: start the build that wrote it"
+        ));
+    }
+    MemberIdentity::from_bytes(Bytes::copy_from_slice(body), version).map_err(|_| DAMAGED.to_owned())
+}
+
+impl MemberIdentity {
+    fn to_json(&self, version: u16) -> String {
+        let hexadecimal = |id: u64| format!("{id:016x}");
+        let entry = |known: &KnownMember| json!({"id": hexadecimal(known.id.0), "name": known.name, "address": known.address});
+        let identity = json!({
+            "format": version,
+            "cluster": self.cluster,
+            "cluster_id": hexadecimal(super::config::cluster_id(&self.cluster)),
+            "member_id": hexadecimal(self.id.0),
+            "name": self.name,
+            "listen": self.listen,
+            "members": self.members.iter().map(entry).collect::<Vec<_>>(),
+        });
+        format!("{identity:#}\n")
+    }
+}
+
+/// Creates or empties a file. Only this user can read a new one.
+pub(super) fn create_private(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
+}
+
+/// As [`create_private`], but an existing file keeps its contents, and can be read.
+pub(super) fn open_private(path: &Path) -> io::Result<File> {
+    OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)
+}
+
+/// Syncs a directory, so that the names of its files survive a power failure.
+pub(super) fn sync_directory(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
+    let parent = match path.parent() {
+        Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
+        Some(parent) => parent,
+        None => return Ok(()),
+    };
+    match sync_directory(parent) {
+        // A process that may not read the parent has not created a name in it either.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
+        done => done,
+    }
+}
+
+/// Locks a file until it is closed. Returns false if the lock is held already.
+pub(super) fn try_lock(file: &File) -> io::Result<bool> {
+    match flock(file, FlockOperation::NonBlockingLockExclusive) {
+        Err(rustix::io::Errno::WOULDBLOCK) => Ok(false),
+        result => Ok(result.map(|()| true)?),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_opener_at_a_time_and_what_it_wrote_is_read_back() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = scratch.path().join("new");
+        let directory = DataDirectory::open(&path, 1 << 16).expect("a directory");
+        let Err(StartError::Config(refused)) = DataDirectory::open(&path, 1 << 16) else { panic!("in use") };
+        assert!(refused.complaint.ends_with(&format!("in use by process {}", std::process::id())));
+        assert_eq!(directory.read_identity().expect("readable"), None);
+        let known =
+            KnownMember { id: NodeId(7), name: "b \"c\"\n".to_owned(), address: "h:1".to_owned(), life: 2 };
+        let identity = MemberIdentity {
+            cluster: "ours".to_owned(),
+            id: NodeId(9),
+            name: "a".to_owned(),
+            listen: "127.0.0.1:9".to_owned(),
+            life: 3,
+            members: vec![known.clone(), known],
+        };
+        directory.write_identity(&identity, VERSION).expect("written");
+        assert_eq!(directory.read_identity().expect("readable"), Some(identity));
+        let json = fs::read_to_string(path.join("member.json")).expect("there");
+        let value: serde_json::Value = serde_json::from_str(&json).expect("JSON");
+        assert_eq!(value["members"][1]["name"], "b \"c\"\n");
+        drop(directory);
+        let sound = fs::read(path.join(IDENTITY)).expect("there");
+        let mut later = sound.clone();
+        later[MAGIC.len()] += 1;
+        let complaint = decode_identity(&later).expect_err("of a later version");
+        assert!(complaint.contains("start the build that wrote it"), "{complaint}");
+        let mut damaged = sound;
+        *damaged.last_mut().expect("bytes") ^= 1;
+        fs::write(path.join(IDENTITY), damaged).expect("written");
+        let directory = DataDirectory::open(&path, 1 << 16).expect("free again");
+        assert!(matches!(directory.read_identity(), Err(MemberFailure::Storage { .. })));
+    }
+}

@@ -1,0 +1,688 @@
+//! The driver: passes inputs to the replica and performs the effects that the replica asks for, in order.
+
+mod asks;
+mod callers;
+mod closing;
+mod forming;
+mod outages;
+mod quota;
+mod reads;
+mod report;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, PoisonError, mpsc};
+use std::time::Duration;
+
+use coterie_core::base::executor::{Executor, ExecutorTask};
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::protocol::Application;
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wal::{self, Wal};
+use coterie_core::raft::{Membership, RaftEvent, RaftRecord, RaftRole, Snapshot, SnapshotId};
+use coterie_core::replica::asks::{MemberResult, ReplicaError};
+use coterie_core::replica::{
+    Machine, Replica, ReplicaEvent, ReplicaMessage, ReplicaRequest, SnapshotWriting,
+};
+use coterie_core::store::{Caller, Store};
+use crossbeam_channel::Sender;
+use tokio::net::TcpListener;
+use tokio::task::spawn_local;
+
+use self::callers::HeldRequests;
+use self::closing::ClosingStage;
+use self::outages::OutageWatch;
+use self::quota::QuotaState;
+use self::reads::ReadLanes;
+use self::report::Observations;
+use super::clients::ServedConnection;
+use super::clock::{self, ThreadAlarm};
+use super::directory::{DataDirectory, MemberIdentity};
+use super::failure::REPLACE;
+use super::inbox::{Inbox, MemberInput, RequestSource};
+use super::log::LogLevel;
+use super::network::MemberNetwork;
+use super::requests::{RequestKind, RequestTable};
+use super::shared::{MemberPart, PublishedStatus};
+use super::snapshots::{self, SnapshotJob};
+use super::subscriptions::Subscription;
+use super::{Config, MemberFailure};
+use crate::rpc::{Hello, Priority};
+
+/// The state of a member's thread.
+pub(super) struct Driver {
+    pub(super) config: Config,
+    pub(super) executor: Executor<Replica, Wal>,
+    pub(super) shared: Arc<PublishedStatus>,
+    pub(super) inbox: Arc<Inbox>,
+    pub(super) network: Rc<MemberNetwork>,
+    pub(super) directory: DataDirectory,
+    pub(super) identity: MemberIdentity,
+    pub(super) syncs: mpsc::Sender<wal::SyncPlan>,
+    pub(super) jobs: Sender<SnapshotJob>,
+    /// The number of pieces of this member's own snapshot that wait to be written to disk.
+    pub(super) pieces: Arc<AtomicUsize>,
+    pub(super) work: MemberWork,
+}
+
+/// The parts of the driver's state that begin empty.
+#[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
+pub(super) struct MemberWork {
+    requests: RequestTable,
+    reads: ReadLanes,
+    /// The requests of the watches and the connections that this batch of inputs has ended. They are abandoned
+    /// together, because the search for one takes as long as the search for all.
+    abandoned: Vec<RequestId>,
+    /// The messages to other members from this batch of inputs.
+    messages: Vec<(NodeId, ReplicaMessage)>,
+    /// The connections of clients that have replies from this batch of inputs.
+    replied: Vec<Arc<ServedConnection>>,
+    /// The snapshot that is being written, if any.
+    writing: Option<SnapshotWriting<Store>>,
+    /// The greatest size of the store since memory was last returned to the system, in bytes.
+    largest: u64,
+    /// The snapshot that each member needs but cannot read, because its version is too new for the member.
+    too_new: BTreeMap<NodeId, SnapshotId>,
+    /// The members of other clusters that have connected. Their messages are dropped.
+    foreign: BTreeSet<NodeId>,
+    /// The peers that know this member's name under another id, while this member is empty.
+    mistaken: BTreeSet<NodeId>,
+    /// Whether a peer of this cluster has completed a handshake since the start.
+    has_met_peer: bool,
+    /// The handshakes of the peers, by name, until the cluster is formed.
+    met: BTreeMap<String, Hello>,
+    membership: Arc<Membership>,
+    failure: Option<MemberFailure>,
+    closing: Option<ClosingStage>,
+    /// Whether the member is closing because the disk is full.
+    is_disk_full: bool,
+    killed: bool,
+    syncs: u64,
+    /// The semantics of the store; 0: it has applied nothing yet.
+    semantics: u16,
+    /// Who the callers in this process are.
+    own_caller: Caller,
+    /// The commands that wait until the member knows whether commands name their caller.
+    held: HeldRequests,
+    /// The requests that wait until the member knows the roles and the members.
+    awaiting_roles: HeldRequests,
+    /// Whether the member has caught up with a majority since its start and, with certificates and roles, since it last
+    /// had no leader.
+    has_caught_up: bool,
+    /// The read by which the member learns that it has caught up, while it is pending.
+    roles_probe: Option<RequestId>,
+    outages: OutageWatch,
+    observations: Observations,
+    quota: QuotaState,
+    /// When the new lines of the audit trail are written.
+    audit_at: Option<Instant>,
+    /// The leader that was logged last, with its term.
+    leader: Option<(u64, NodeId)>,
+}
+
+/// The id of all requests that the driver makes itself. Their answers are dropped. [`RequestTable`] never
+/// gives out this id, whose lower half would be the last of 2^32 slots.
+pub(super) const INTERNAL_REQUEST: u64 = u64::MAX;
+/// The size by which the store must have shrunk before memory is returned to the system, in bytes.
+const SHRUNK_MIN: u64 = 16 << 20;
+/// The size of a piece of a snapshot, in bytes. One piece is made between two batches of inputs.
+const PIECE_BYTES: usize = 256 << 10;
+/// The greatest number of pieces that wait to be written to disk.
+const PIECES_MAX: usize = 16;
+/// The time for which lines of the audit trail are collected, so that another thread is not woken for each write.
+const AUDIT_EVERY: Duration = Duration::from_millis(50);
+/// The time for which queued data may still be sent when a member has closed.
+const LINGER: Duration = Duration::from_millis(100);
+
+impl Driver {
+    /// Runs the member until it is closed, is killed or fails.
+    pub(super) async fn run(
+        mut self,
+        listener: TcpListener,
+        random: Random,
+        records: Vec<RaftRecord>,
+    ) -> Result<(), MemberFailure> {
+        let listening = spawn_local(Rc::clone(&self.network).listen(listener));
+        spawn_local(Rc::clone(&self.network).keep_reloading());
+        let mut alarm = ThreadAlarm::new();
+        let mut batch = Vec::new();
+        self.begin(random, records);
+        // No input is taken before this check, so a member that must not serve acknowledges no write.
+        if let Some(failure) = self.look_for_another_cluster().await {
+            self.fail(failure);
+        }
+        while !self.has_ended() {
+            let next = self.executor.next_alarm().min(self.work.reads.next_alarm());
+            let next = self.work.closing.as_ref().map_or(next, |closing| closing.next().min(next));
+            let next = [
+                self.work.held.until,
+                self.work.awaiting_roles.until,
+                self.work.audit_at,
+                self.next_pause_check(),
+            ]
+            .into_iter()
+            .flatten()
+            .fold(next, Instant::min);
+            alarm.wait(next, &self.inbox).await;
+            self.inbox.take(&mut batch);
+            // Read the clock after taking the inputs, so that `now` is not earlier than any of them.
+            let now = clock::now();
+            for input in batch.drain(..) {
+                self.take(now, input);
+            }
+            self.notice_outage(now);
+            // Timers come after the inputs: after a pause of this thread, the leader's heartbeat may be among
+            // them, and makes the election unnecessary.
+            self.executor.expire(now);
+            self.probe_roles(now);
+            self.advance_watches(now);
+            self.run_effects(now);
+            // The entries that were just applied may have settled the roles or the semantics for which requests wait.
+            if self.release_awaiting_roles(now) | self.release_held(now) {
+                self.run_effects(now);
+            }
+            if self.work.audit_at.is_some_and(|at| at <= now) {
+                self.write_audit();
+            }
+            self.write_snapshot();
+            self.check_disk_space(now);
+            self.go_on_closing(now);
+            self.note_round(now);
+            self.publish(now);
+            // Lets the network tasks send what was queued, before the next inputs are taken but after the
+            // lease was published.
+            clock::yield_to_ready_tasks().await;
+            self.start_sync();
+        }
+        self.end();
+        listening.abort();
+        // Leaves time to send the last queued data.
+        let in_order = self.work.failure.is_none() && !self.work.killed;
+        tokio::time::sleep(if in_order { LINGER } else { Duration::ZERO }).await;
+        self.work.failure.map_or(Ok(()), Err)
+    }
+
+    fn begin(&mut self, random: Random, records: Vec<RaftRecord>) {
+        let now = clock::now();
+        self.work.observations.started = now;
+        self.work.own_caller = Caller { name: self.config.name.clone(), is_trusted: true };
+        let (address, directory) = (self.network.address(), self.directory.path().display());
+        self.log(LogLevel::Info, format!("starts at {address}, with the data in {directory}"));
+        self.executor.start(now, random, records);
+        self.begin_quota();
+        self.run_effects(now);
+        self.begin_forming(now);
+        self.publish(now);
+        self.start_sync();
+    }
+
+    fn take(&mut self, now: Instant, input: MemberInput) {
+        if let MemberInput::Message(peer, _) | MemberInput::Heard(peer) = input {
+            self.work.observations.heard.insert(peer, now);
+        }
+        match input {
+            MemberInput::Message(from, _)
+                if self.work.foreign.contains(&from) || self.is_taken_for_another(from) => {}
+            // The sender has checked who its callers are, and only a member is believed.
+            MemberInput::Message(from, ReplicaMessage::Forward { .. } | ReplicaMessage::Transfer { .. })
+                if self.network.has_roles() && self.network.is_removed(from) => {}
+            MemberInput::Message(_, ReplicaMessage::Raft(ref message))
+                if self.replica().raft().is_contradicted_by(message) =>
+            {
+                let (name, directory) = (&self.config.name, self.directory.path().display());
+                let complaint = format!(
+                    "{name:?} has committed writes that the leader lacks, as after `coterie accept-loss` on the others. \
+                     Save them with `coterie backup {directory} FILE --accept-loss`. Then restore that file on all \
+                     members, or {REPLACE}"
+                );
+                self.fail(MemberFailure::Refused { complaint });
+            }
+            MemberInput::Message(from, message) => {
+                self.adopt_initial_quota(from);
+                self.executor.receive(now, from, message);
+            }
+            MemberInput::InitialQuota(peer, bytes) => self.work.quota.note_initial(peer, bytes),
+            MemberInput::Link(peer, link) => {
+                self.executor.link(now, peer, link);
+                self.show_members();
+            }
+            MemberInput::Heard(peer) => self.executor.heard(now, peer),
+            MemberInput::PeerGrace(member, grace) => self.ask([ReplicaRequest::Grace { member, grace }]),
+            MemberInput::ClientGrace(client, grace) => client.grant(grace),
+            MemberInput::Met(agreement) => self.handle_handshake(now, agreement),
+            MemberInput::KnownMembers(peer, members) => self.learn(peer, members),
+            MemberInput::Refused(refusal) => self.be_refused(refusal),
+            MemberInput::Synced(outcome) => self.synced(now, outcome),
+            MemberInput::Ask(asker, timeout, ask) => self.take_ask(now, asker, timeout, ask),
+            MemberInput::Change(asker, change) => match change.and_then(|it| self.check_majority(now, it)) {
+                Ok(change) => self.request(now, asker, ReplicaRequest::Raft(change)),
+                Err(why) => self.reply(asker, Err(ReplicaError::Refused(why.into()))),
+            },
+            MemberInput::Snapshots(Ok(request)) => self.ask([ReplicaRequest::Raft(request)]),
+            MemberInput::Snapshots(Err(failure)) => self.fail(failure),
+            MemberInput::TooNew(snapshot, to) => self.rewrite_snapshot(snapshot, to),
+            MemberInput::Gone { connection, is_by_client } => self.lose_client(now, connection, is_by_client),
+            MemberInput::Partition(peer) => self.network.cut(&peer),
+            MemberInput::Heal => self.network.heal(),
+            MemberInput::Close => self.begin_closing(now),
+            MemberInput::Kill => self.work.killed = true,
+        }
+    }
+
+    /// Performs all effects that the replica asks for. The write-ahead log is synced at once, unless there are messages to send
+    /// first.
+    fn run_effects(&mut self, now: Instant) {
+        if !self.work.abandoned.is_empty() {
+            let ended = std::mem::take(&mut self.work.abandoned);
+            self.ask([ReplicaRequest::Abandon(ended)]);
+        }
+        self.perform_all(now);
+        let until = ReadLanes::end_of_slice(now);
+        while self.work.failure.is_none() && self.serve_reads(until) {
+            self.perform_all(now);
+            if until <= clock::now() {
+                break;
+            }
+        }
+        if self.work.reads.has_work() {
+            // The rest follows in the next round, also if no input comes.
+            self.inbox.wake();
+        }
+        // Each message takes a system call. So clients come first, because they wait for their replies; then the other
+        // members, which have yet to sync what they receive; and the own write-ahead log last.
+        for connection in self.work.replied.drain(..) {
+            connection.send_replies();
+        }
+        // With messages, `run` starts the sync after it has yielded to the tasks that send them.
+        if self.work.messages.is_empty() {
+            self.start_sync();
+        }
+        for (to, message) in self.work.messages.drain(..) {
+            let priority = if message.may_pass() { Priority::Urgent } else { Priority::Bulk };
+            self.network.send(to, priority, &message);
+        }
+    }
+
+    fn perform_all(&mut self, now: Instant) {
+        while self.work.failure.is_none() {
+            match self.executor.next(now) {
+                Ok(Some(task)) => self.perform(task),
+                Ok(None) => break,
+                Err(error) => self.fail(MemberFailure::journal(&self.directory.wal(), &error)),
+            }
+        }
+        self.queue_woken_watches();
+    }
+
+    /// Starts a sync of the write-ahead log, if it holds new records and no other sync is running.
+    fn start_sync(&mut self) {
+        if let Some(sync) = self.executor.journal.begin_sync() {
+            // The write-ahead log's thread ends early only after it has reported its error, so this result can be
+            // ignored.
+            let _ = self.syncs.send(sync);
+            self.work.observations.syncing = Some(clock::now());
+        }
+    }
+
+    fn perform(&mut self, task: ExecutorTask<Replica>) {
+        match task {
+            ExecutorTask::Send(to, message) => self.work.messages.push((to, message)),
+            ExecutorTask::Answer(RequestId(INTERNAL_REQUEST), _) => {}
+            ExecutorTask::Answer(id, answer) => {
+                self.closing_hears(id);
+                if self.work.roles_probe.take_if(|probe| *probe == id).is_some() && answer.is_ok() {
+                    self.note_caught_up();
+                }
+                if let Some((asker, kind, began)) = self.work.requests.get(id) {
+                    if kind == RequestKind::Grant {
+                        self.count_lease(asker, &answer);
+                    }
+                    self.work.observations.note_answer(kind, began);
+                }
+                if let Some(asker) = self.work.requests.take(id) {
+                    self.reply(asker, answer);
+                }
+            }
+            ExecutorTask::Notify(event) => self.notify(event),
+        }
+    }
+
+    /// Makes requests on behalf of the member itself. The replica handles them after the present effects.
+    fn ask(&mut self, requests: impl IntoIterator<Item = ReplicaRequest>) {
+        for request in requests {
+            if let ReplicaRequest::WorksBy(semantics) = request {
+                // A peer of an earlier release would execute the following commands differently.
+                self.network.require(semantics);
+                self.work.semantics = semantics;
+            }
+            self.executor.request_later(RequestId(INTERNAL_REQUEST), request);
+        }
+    }
+
+    fn synced(&mut self, now: Instant, outcome: Result<(), wal::FileError>) {
+        match self.executor.journal.end_sync(outcome) {
+            Ok(_) => {
+                self.work.syncs += 1;
+                self.work.observations.note_sync(now);
+                // The promises that have waited for this sync leave with the effects of this batch.
+                self.executor.synced();
+            }
+            Err(error) => self.fail(MemberFailure::journal(&self.directory.wal(), &error)),
+        }
+    }
+
+    const fn replica(&self) -> &Replica {
+        &self.executor.protocol
+    }
+
+    fn reply(&mut self, asker: RequestSource, reply: MemberResult) {
+        let mut reply = self.report_denial(&asker, reply);
+        if let Some(connection) = asker.connection() {
+            reply = connection.fit(reply);
+        }
+        match asker {
+            RequestSource::Local(respond) => respond(reply),
+            RequestSource::Client(connection, id) => {
+                if connection.reply(id, reply) {
+                    // Only the first reply enters the connection, and all replies of the batch leave
+                    // together.
+                    self.work.replied.push(connection);
+                }
+            }
+            // More replies follow, unless this one ends the watch.
+            RequestSource::Watcher(connection, number, mut subscription) => {
+                let goes_on = subscription.hear(&reply);
+                // That request is answered, so an `Unwatch` has nothing to abandon until `watch` makes the
+                // next.
+                connection.watches(number, None);
+                // Whatever their size, because the replies of a watch must keep their order.
+                if connection.tell(Priority::Bulk, number, reply) {
+                    self.work.replied.push(Arc::clone(&connection));
+                }
+                if goes_on && !self.has_ended() {
+                    self.watch(&connection, number, subscription);
+                }
+            }
+            RequestSource::Nobody => {}
+        }
+    }
+
+    /// Asks the store for the next events of a watch.
+    fn watch(&mut self, connection: &Arc<ServedConnection>, number: u64, subscription: Box<Subscription>) {
+        let request = subscription.request(&connection.caller);
+        let id = self.work.requests.add(RequestSource::Watcher(Arc::clone(connection), number, subscription));
+        connection.watches(number, Some(id));
+        self.executor.request_later(id, request);
+    }
+
+    fn log(&self, level: LogLevel, text: String) {
+        self.network.log.write(level, text);
+    }
+
+    /// Records why the member cannot go on. The driver performs no more effects after this.
+    fn fail(&mut self, failure: MemberFailure) {
+        self.log(LogLevel::Error, format!("stops: {failure}"));
+        // The first failure is kept, because later ones may be its consequences.
+        self.work.failure.get_or_insert(failure);
+    }
+
+    const fn has_ended(&self) -> bool {
+        self.work.failure.is_some()
+            || self.work.killed
+            || matches!(self.work.closing, Some(ClosingStage::Over))
+    }
+
+    /// Answers all waiting requests when the member ends. The requests in progress are answered with
+    /// [`ReplicaError::Unknown`], because they may have taken effect or may still do so.
+    fn end(&mut self) {
+        // Other threads can still reach the store after the member has ended, and must not read it under the
+        // lease.
+        self.shared.lease.publish(None, 0);
+        if self.work.killed || self.work.failure.is_some() {
+            self.network.reset();
+        }
+        for asker in self.work.requests.drain() {
+            // A killed process answers no client, but a caller in this process would wait forever.
+            if matches!(asker, RequestSource::Local(_)) || !self.work.killed {
+                self.reply(asker, Err(ReplicaError::Unknown));
+            }
+        }
+        if !self.work.killed {
+            self.write_audit();
+        }
+        // The replica has never seen the held and the queued requests, so they certainly had no effect.
+        let held = std::mem::take(&mut self.work.held).requests.into_iter();
+        let held = held.chain(std::mem::take(&mut self.work.awaiting_roles).requests);
+        let held = held.map(|(asker, _, ask)| MemberInput::Ask(asker, Duration::ZERO, ask));
+        for input in held.chain(self.inbox.close()) {
+            if let MemberInput::Ask(asker, ..) | MemberInput::Change(asker, ..) = input {
+                let why = self.work.failure.as_ref().map_or("closed".to_owned(), ToString::to_string);
+                self.reply(asker, Err(ReplicaError::Stopped(why.into())));
+            }
+        }
+        for connection in self.work.replied.drain(..) {
+            connection.send_replies();
+        }
+        self.network.close();
+    }
+}
+
+/// The application: the store and its snapshots.
+impl Driver {
+    fn notify(&mut self, event: ReplicaEvent) {
+        let event = match event {
+            ReplicaEvent::Raft(event) => event,
+            ReplicaEvent::Query { token, query } => return self.take_query(token, query),
+            event => return self.pass_to_store(event),
+        };
+        match event {
+            RaftEvent::Restore(snapshot) => {
+                // The write-ahead log names one snapshot. All other files are left over from earlier runs.
+                if let Err(failure) = snapshots::tidy(&self.directory.snapshots(), Some(snapshot.id)) {
+                    self.fail(failure);
+                }
+                self.install(&snapshot);
+            }
+            RaftEvent::Install(snapshot) => self.install(&snapshot),
+            RaftEvent::MakeSnapshot => self.begin_snapshot(),
+            RaftEvent::Read { snapshot, offset, length, to } => {
+                // The receiver may run an earlier release and cannot read later versions.
+                let version = self.network.version_of_all([to]);
+                self.send_snapshot_job(SnapshotJob::Read { id: snapshot, offset, length, to, version });
+            }
+            RaftEvent::Write { snapshot, offset, data } => {
+                let (id, length) = (snapshot.id, snapshot.length);
+                self.send_snapshot_job(SnapshotJob::Write { id, length, offset, data });
+            }
+            RaftEvent::Discard(snapshot) => self.send_snapshot_job(SnapshotJob::Discard(snapshot)),
+            RaftEvent::Role { role, term, leader } => {
+                if leader.is_none() {
+                    self.doubt_membership();
+                }
+                self.log_election(role, term, leader);
+            }
+            RaftEvent::Membership(index, membership) => {
+                self.network.set_members(&membership);
+                self.work.membership = membership;
+                let names: Vec<String> = self.work.membership.each().map(|id| self.name_of(id)).collect();
+                let text = format!("the members are {}, since entry {index}", names.join(", "));
+                self.log(LogLevel::Info, text);
+                self.shared.update(|status| status.awaited.clear());
+                self.write_identity();
+                self.review_met_peers();
+            }
+            RaftEvent::Halted(why) => {
+                let complaint = format!("cannot be used: {why}; {REPLACE}");
+                self.fail(MemberFailure::damaged(self.directory.path(), None, complaint));
+            }
+            RaftEvent::Committed(_) => self.pass_to_store(ReplicaEvent::Raft(event)),
+        }
+    }
+
+    fn pass_to_store(&mut self, event: ReplicaEvent) {
+        let asked = self.with_machine(|machine| machine.hear(event));
+        self.ask(asked);
+        self.follow_store();
+    }
+
+    fn log_election(&mut self, role: RaftRole, term: u64, leader: Option<NodeId>) {
+        let before = std::mem::replace(&mut self.work.leader, leader.map(|leader| (term, leader)));
+        let text = match (leader, before) {
+            (Some(_), _) if before == self.work.leader => return,
+            (Some(_), _) if role == RaftRole::Leader => {
+                format!("was elected the leader of term {term}")
+            }
+            (Some(leader), _) => format!("follows the leader {} in term {term}", self.name_of(leader)),
+            (None, _) if role == RaftRole::Candidate => format!("asks for votes in term {term}"),
+            (None, Some((_, leader))) if leader == self.replica().id() => {
+                "is no longer the leader".to_owned()
+            }
+            (None, Some((_, leader))) => format!("no longer follows the leader {}", self.name_of(leader)),
+            (None, None) => return,
+        };
+        self.log(LogLevel::Info, text);
+    }
+
+    /// Passes the new lines of the audit trail to the thread that writes them.
+    fn write_audit(&mut self) {
+        if self.work.audit_at.take().is_some() {
+            let lines = self.with_machine(|machine| machine.state_mut().take_audit_lines());
+            self.send_snapshot_job(SnapshotJob::Audit(lines));
+        }
+    }
+
+    /// Does what follows from changes of the store, for the network, the audit file and the memory.
+    fn follow_store(&mut self) {
+        let (bytes, has_roles, has_lines) = self.with_machine(|machine| {
+            let store = machine.state();
+            (store.bytes(), store.has_roles(), store.has_audit_lines())
+        });
+        self.network.set_roles(has_roles);
+        self.follow_quota();
+        if has_lines && self.work.audit_at.is_none() {
+            self.work.audit_at = Some(clock::now() + AUDIT_EVERY);
+        }
+        // Memory is returned to the system once the store has shrunk by a quarter, after a deletion or a compaction.
+        self.work.largest = self.work.largest.max(bytes);
+        if self.work.largest - bytes > SHRUNK_MIN.max(self.work.largest / 4) {
+            self.work.largest = bytes;
+            self.send_snapshot_job(SnapshotJob::TrimMemory);
+        }
+    }
+
+    /// Returns a member's name; if it is not known, the id as `coterie status` shows it.
+    fn name_of(&self, id: NodeId) -> String {
+        self.network.find(id).map_or_else(|| format!("{:016x}", id.0), |known| known.name)
+    }
+
+    fn with_machine<R>(&self, work: impl FnOnce(&mut Machine<Store>) -> R) -> R {
+        work(&mut self.shared.machine.write().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn install(&mut self, snapshot: &Snapshot) {
+        let bytes = match snapshots::load(&self.directory.snapshots(), snapshot) {
+            Ok(bytes) => bytes,
+            Err(failure) => return self.fail(failure),
+        };
+        // The file gets the lines so far before the snapshot replaces the store.
+        self.write_audit();
+        let asked = self.with_machine(|machine| machine.install(snapshot, bytes));
+        self.ask(asked);
+        self.follow_store();
+        // The audit file records at once that it lacks the lines that the snapshot has skipped.
+        self.work.audit_at = self.config.audit.as_ref().map(|_| Instant::ZERO);
+        self.log(LogLevel::Info, format!("has loaded a snapshot up to entry {}", snapshot.id.last.index));
+    }
+
+    fn send_snapshot_job(&self, job: SnapshotJob) {
+        // The thread for snapshots ends early only after it has reported its error, so this result can be
+        // ignored.
+        let _ = self.jobs.send(job);
+    }
+
+    /// Begins a snapshot, in a version that every member can read, because any of them may need it.
+    fn begin_snapshot(&mut self) {
+        // A second snapshot would wait behind the first and replace it at once.
+        if self.work.writing.is_none() && self.pieces.load(Relaxed) == 0 {
+            // The lines go to the thread before the snapshot does, so they are durable when it is complete. A
+            // restart does not apply the entries in a snapshot again.
+            self.write_audit();
+            let version = self.network.version_of_all(self.work.membership.each());
+            let writing = self.with_machine(|machine| machine.begin_snapshot(version));
+            self.work.writing = Some(writing);
+        }
+    }
+
+    /// Notes that a member needs a snapshot whose version it cannot read, because it was added later or has
+    /// gone back to an earlier build. The member waits for a new snapshot, which the replica asks for if entries
+    /// were applied since the last one.
+    fn rewrite_snapshot(&mut self, snapshot: SnapshotId, to: NodeId) {
+        // The replica may try again; warn once for each member and snapshot.
+        if self.work.too_new.insert(to, snapshot) != Some(snapshot) {
+            let peer = self.name_of(to);
+            let text = format!(
+                "a snapshot was not sent, because {peer} has an older version: upgrade it, or wait for a new \
+                 snapshot after the next write"
+            );
+            self.log(LogLevel::Warning, text);
+        }
+    }
+
+    /// Writes the next piece of a snapshot, between two batches of inputs.
+    fn write_snapshot(&mut self) {
+        // Waits for a slow disk; otherwise the whole state would queue up in memory.
+        if self.pieces.load(Relaxed) >= PIECES_MAX {
+            return;
+        }
+        let Some(mut writing) = self.work.writing.take() else { return };
+        // The last item of a piece may reach beyond `PIECE_BYTES`.
+        let mut data = Vec::with_capacity(PIECE_BYTES + 4096);
+        let more = self.with_machine(|machine| machine.write_snapshot(&mut writing, PIECE_BYTES, &mut data));
+        let id = writing.id();
+        if more {
+            self.pieces.fetch_add(1, Relaxed);
+            self.send_snapshot_job(SnapshotJob::Append { id, data, last: false });
+            self.work.writing = Some(writing);
+            // The next piece follows in the next round, also if no input comes.
+            self.inbox.wake();
+            return;
+        }
+        // A snapshot from another member may have replaced the state that was being written.
+        let whole = writing.is_whole();
+        self.with_machine(|machine| machine.end_snapshot(writing));
+        self.pieces.fetch_add(usize::from(whole), Relaxed);
+        self.send_snapshot_job(if whole {
+            SnapshotJob::Append { id, data, last: true }
+        } else {
+            SnapshotJob::Discard(id)
+        });
+        // Most of the log's memory is free now.
+        self.send_snapshot_job(SnapshotJob::TrimMemory);
+    }
+}
+
+/// Publishing the member's status to other threads.
+impl Driver {
+    fn publish(&self, now: Instant) {
+        let raft = self.replica().raft();
+        // The lease allows reads only once an entry of the present term is applied, and with it all entries
+        // that earlier terms have acknowledged.
+        let lease = raft.readable_until().map(|until| (raft.term(), until.as_nanos()));
+        debug_assert!(lease.is_none_or(|(_, until)| until > 0) && now > Instant::ZERO);
+        // The lease has atomics of its own, so that reads under it do not take the lock of the status.
+        self.shared.lease.publish(lease, raft.commit());
+        self.shared.update(|status| {
+            let member = &mut status.member;
+            (member.role, member.term, member.leader) = (raft.role(), raft.term(), raft.leader());
+            (member.last, member.commit) = (raft.last().index, raft.commit());
+            member.applied = self.replica().applied();
+            member.pending = self.replica().pending() as u64;
+            let votes = self.work.membership.is_voter(self.replica().id());
+            status.part = MemberPart::of(raft.role(), votes, !self.work.membership.is_empty());
+            status.syncs = self.work.syncs;
+        });
+    }
+}

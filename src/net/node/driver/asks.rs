@@ -1,0 +1,353 @@
+//! Handles the requests of clients.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::base::id::NodeId;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::Decode;
+use coterie_core::raft::{MembershipChange, RaftError, RaftRequest, RaftRole};
+use coterie_core::replica::asks::{
+    LEASES_LIMIT, MemberAnswer, MemberChange, MemberInfo, MemberRequest, MemberResult, ReplicaError,
+    WATCHES_LIMIT,
+};
+use coterie_core::replica::{ReplicaMessage, ReplicaRequest};
+use coterie_core::store::{self, CommandAnswer, StoreAnswer, StoreCommand};
+use tokio::time::timeout;
+
+use super::Driver;
+use crate::node::backup::backup_of;
+use crate::node::clients::ServedConnection;
+use crate::node::inbox::{MemberInput, RequestSource};
+use crate::node::log::LogLevel;
+use crate::node::network::{AgreedConnection, MemberNetwork};
+use crate::node::requests::RequestKind;
+use crate::node::subscriptions::Subscription;
+use crate::rpc::CertificateOwner;
+
+/// The number of election timeouts after which a silent voter no longer counts toward the majority after a change.
+const SILENT_TIMEOUTS: u32 = 3;
+
+impl Driver {
+    pub(super) fn take_ask(
+        &mut self,
+        now: Instant,
+        asker: RequestSource,
+        timeout: Duration,
+        mut ask: MemberRequest,
+    ) {
+        let deadline = now + timeout;
+        // Clients of earlier releases name their member as the home of a lease, although they do not die with it.
+        if let (MemberRequest::Command { command, .. }, Some(_)) = (&mut ask, asker.connection()) {
+            StoreCommand::clear_home(command);
+        }
+        if let MemberRequest::Unwatch(watch) = ask
+            && let RequestSource::Client(connection, _) = &asker
+        {
+            self.work.abandoned.extend(connection.watches(watch, None));
+        }
+        if self.must_await_roles(&asker, &ask) {
+            return self.await_roles(asker, deadline, ask);
+        }
+        if let Some(denial) = self.deny(&asker, &ask) {
+            return self.reply(asker, Err(denial));
+        }
+        // A closing member still gives these answers: its clients need them to find the leader.
+        if let Some(answer) = self.answer_at_once(&asker, &ask) {
+            return self.reply(asker, Ok(answer));
+        }
+        if self.work.is_disk_full || self.work.closing.as_ref().is_some_and(|closing| !closing.serves()) {
+            return self.reply(asker, Err(ReplicaError::Stopped("the member is closing".into())));
+        }
+        if self.must_hold(&ask) {
+            return self.hold(asker, deadline, ask);
+        }
+        if let MemberRequest::Transfer(to) = ask
+            && let Some(outcome) = self.forward_transfer(to)
+        {
+            return self.reply(asker, Err(outcome));
+        }
+        let kind = RequestKind::of(&ask);
+        if let Some(limit) = self.limit_reached(&asker, kind) {
+            let text = format!(
+                "refused a request of {}, which has reached {limit}",
+                self.caller_of(&asker).described()
+            );
+            self.network.log.once(LogLevel::Warning, text);
+            return self.reply(asker, Err(ReplicaError::Overloaded { limit: limit.into() }));
+        }
+        match ask.into_request(deadline) {
+            Ok(mut request) => match self.add_header(&asker, &mut request) {
+                Ok(()) => {
+                    if let Some(connection) = asker.connection().filter(|_| kind == RequestKind::Grant) {
+                        connection.lease_count().requested += 1;
+                    }
+                    let id = self.work.requests.add_timed(asker, kind, now);
+                    self.executor.request(now, id, request);
+                }
+                Err(error) => self.reply(asker, Err(error)),
+            },
+            Err(MemberRequest::Change(changes)) => self.find_members(now, asker, deadline, changes),
+            Err(MemberRequest::Watch { watch }) => match (asker, Subscription::read(watch)) {
+                (RequestSource::Client(connection, number), Some(watch)) => {
+                    connection.begin_watch();
+                    self.watch(&connection, number, Box::new(watch));
+                }
+                (asker, _) => self.reply(asker, Err(ReplicaError::Malformed)),
+            },
+            Err(_) => self.reply(asker, Err(ReplicaError::Malformed)),
+        }
+    }
+
+    pub(super) fn request(&mut self, now: Instant, asker: RequestSource, request: ReplicaRequest) {
+        let id = self.work.requests.add(asker);
+        self.executor.request(now, id, request);
+    }
+
+    /// Forwards a transfer, if another member leads and understands that. Returns the reply, after which the client
+    /// looks who leads.
+    fn forward_transfer(&mut self, to: NodeId) -> Option<ReplicaError> {
+        let raft = self.replica().raft();
+        let leader = raft.leader().filter(|leader| ![to, raft.id()].contains(leader))?;
+        if !self.network.takes_transfers(leader) {
+            return None;
+        }
+        if raft.membership().weight(to).is_none_or(|weight| weight == 0) {
+            return Some(RaftError::NoTarget { to }.into());
+        }
+        let message = ReplicaMessage::Transfer { term: raft.term(), to };
+        self.work.messages.push((leader, message));
+        Some(ReplicaError::Unknown)
+    }
+
+    /// Returns the limit of a client that a request would exceed.
+    fn limit_reached(&self, asker: &RequestSource, kind: RequestKind) -> Option<&'static str> {
+        let connection = asker.connection()?;
+        match kind {
+            RequestKind::Watch if connection.watch_count() >= self.config.watches_max => Some(WATCHES_LIMIT),
+            RequestKind::Grant
+                if !connection.lease_count().is_below(self.config.leases_max, self.replica()) =>
+            {
+                Some(LEASES_LIMIT)
+            }
+            _ => None,
+        }
+    }
+
+    /// Notes the reply to a command that asks for a new lease.
+    pub(super) fn count_lease(&self, asker: &RequestSource, reply: &MemberResult) {
+        let Some(connection) = asker.connection() else { return };
+        let mut count = connection.lease_count();
+        count.requested -= 1;
+        if let Ok(MemberAnswer::Result { result, .. }) = reply
+            && let Ok(answer) = StoreAnswer::from_bytes(result.clone(), store::VERSION)
+            && let CommandAnswer::Granted { lease, attachment } = answer.reply
+        {
+            count.add(lease, attachment, self.replica());
+        }
+    }
+
+    /// Returns the answer to a request that does not need the replica.
+    fn answer_at_once(&self, asker: &RequestSource, ask: &MemberRequest) -> Option<MemberAnswer> {
+        Some(match ask {
+            MemberRequest::Status => MemberAnswer::Status(self.replica().status(&self.config.name)),
+            MemberRequest::Members => self.members(),
+            MemberRequest::Report(first) => MemberAnswer::Report(self.report(self.caller_of(asker), *first)),
+            MemberRequest::Hold { lease, attachment } => {
+                self.watch_holder(asker, (*lease, *attachment), None)
+            }
+            MemberRequest::HoldHalf { lease, attachment, other } => {
+                self.watch_holder(asker, (*lease, *attachment), Some(*other))
+            }
+            MemberRequest::Unwatch(_) => MemberAnswer::Done,
+            _ => return None,
+        })
+    }
+
+    /// Notes by which connection a lease is held.
+    fn watch_holder(
+        &self,
+        asker: &RequestSource,
+        lease: (store::LeaseId, u64),
+        other: Option<NodeId>,
+    ) -> MemberAnswer {
+        // A caller inside this process ends together with the member, so its connection needs no watching.
+        if let RequestSource::Client(connection, _) = asker {
+            connection.hold(lease, other, self.replica());
+        }
+        MemberAnswer::Done
+    }
+
+    /// Returns the members and their leader, as far as this member knows.
+    pub(super) fn members(&self) -> MemberAnswer {
+        let raft = self.replica().raft();
+        MemberAnswer::Members { term: raft.term(), leader: raft.leader(), members: self.member_infos() }
+    }
+
+    pub(super) fn member_infos(&self) -> Vec<MemberInfo> {
+        let membership = &self.work.membership;
+        // A promotion counts once it is complete. Until then the former voters need a majority of their own, so nobody
+        // must conclude that one of them can be stopped.
+        let is_promoted = |id| !membership.is_joint() || membership.outgoing().contains(&id);
+        let info = |id| {
+            let (name, address) =
+                self.network.find(id).map(|known| (known.name, known.address)).unwrap_or_default();
+            MemberInfo { id, name, address, vote: membership.weight(id).filter(|_| is_promoted(id)) }
+        };
+        membership.members().into_iter().map(info).collect()
+    }
+
+    /// Connects to new members to learn their ids. The result returns as a [`MemberInput::Change`].
+    fn find_members(
+        &mut self,
+        now: Instant,
+        asker: RequestSource,
+        deadline: Instant,
+        changes: Vec<MemberChange>,
+    ) {
+        let raft = self.replica().raft();
+        // Only the leader can make the change, so no other member dials the new one.
+        if raft.role() != RaftRole::Leader {
+            let error = ReplicaError::NotLeader { term: raft.term(), leader: raft.leader() };
+            return self.reply(asker, Err(error));
+        }
+        let caller = self.caller_of(&asker).described();
+        for change in &changes {
+            let what = match change {
+                MemberChange::Add { name, address } => format!("add {name} ({address})"),
+                MemberChange::Promote { id, .. } => format!("promote {}", self.name_of(*id)),
+                MemberChange::Demote(id) => format!("demote {}", self.name_of(*id)),
+                MemberChange::Remove(id) => format!("remove {}", self.name_of(*id)),
+            };
+            self.network.log.once(LogLevel::Info, format!("{caller} asks to {what}"));
+        }
+        // A handshake may take seconds, for which the driver must not wait.
+        let (network, inbox) = (Rc::clone(&self.network), Arc::clone(&self.inbox));
+        tokio::task::spawn_local(async move {
+            let resolved = timeout(deadline.since(now), find_all(&network, changes)).await;
+            let resolved = resolved.unwrap_or_else(|_| Err("the new member does not answer".to_owned()));
+            inbox.push(MemberInput::Change(
+                asker,
+                resolved.map(|changes| RaftRequest::Change { changes, deadline }),
+            ));
+        });
+    }
+
+    /// Refuses to take a vote away if the voters that this leader has heard from lately would be no majority of the rest.
+    /// The cluster could not even undo such a change.
+    pub(super) fn check_majority(&self, now: Instant, request: RaftRequest) -> Result<RaftRequest, String> {
+        let raft = self.replica().raft();
+        let RaftRequest::Change { changes, .. } = &request else { return Ok(request) };
+        // Raft refuses an invalid change, and any change on a follower.
+        let (Ok(joint), RaftRole::Leader) = (raft.membership().begin(changes), raft.role()) else {
+            return Ok(request);
+        };
+        let (next, connected) = (joint.leave(), self.network.connected());
+        let is_heard = |id: &NodeId| {
+            let heard = self.work.observations.heard.get(id).filter(|_| connected.contains(id));
+            *id == raft.id()
+                || heard.is_some_and(|at| now.since(*at) / SILENT_TIMEOUTS < self.config.election_timeout)
+        };
+        let silent: Vec<String> =
+            next.each_voter().filter(|id| !is_heard(id)).map(|id| self.name_of(id)).collect();
+        let voters = next.voters().len();
+        if 2 * silent.len() < voters || raft.membership().each_voter().all(|id| next.is_voter(id)) {
+            return Ok(request);
+        }
+        let (up, silent) = (voters - silent.len(), silent.join(" and "));
+        Err(format!(
+            "the cluster would lose its majority: only {up} of the {voters} remaining voters would answer, because the \
+             leader does not hear from {silent}. First start or remove {silent}"
+        ))
+    }
+
+    /// Handles the end of a client's connection: abandons its requests and, if the client has closed it, reports that
+    /// to its leases, so that they may end.
+    pub(super) fn lose_client(
+        &mut self,
+        now: Instant,
+        connection: Arc<ServedConnection>,
+        is_by_client: bool,
+    ) {
+        let theirs =
+            |asker: &RequestSource| asker.connection().is_some_and(|whose| Arc::ptr_eq(whose, &connection));
+        for held in [&mut self.work.held, &mut self.work.awaiting_roles] {
+            held.requests.retain(|(asker, ..)| !theirs(asker));
+        }
+        self.work.abandoned.extend(self.work.requests.of(theirs));
+        if !is_by_client {
+            return;
+        }
+        // The leader waits for the usual grace after the report, so only the rest of this client's grace is
+        // spent here. `take_grace` forgets it, so the second `Gone` reports the leases at once.
+        let wait = connection.take_grace().saturating_sub(self.config.grace.unwrap_or_default());
+        if !wait.is_zero() {
+            let inbox = Arc::clone(&self.inbox);
+            tokio::task::spawn_local(async move {
+                tokio::time::sleep(wait).await;
+                inbox.push(MemberInput::Gone { connection, is_by_client });
+            });
+            return;
+        }
+        for (other, leases) in connection.take_holds() {
+            if let Some(other) = other {
+                let leases = leases.iter().collect();
+                self.request(now, RequestSource::Nobody, ReplicaRequest::HalfClosed { other, leases });
+            } else {
+                for (lease, attachment) in leases.iter() {
+                    self.request(now, RequestSource::Nobody, ReplicaRequest::Detached { lease, attachment });
+                }
+            }
+        }
+    }
+}
+
+async fn find_all(
+    network: &Rc<MemberNetwork>,
+    changes: Vec<MemberChange>,
+) -> Result<Vec<MembershipChange>, String> {
+    let mut resolved = Vec::with_capacity(changes.len());
+    for change in changes {
+        resolved.push(match change {
+            MemberChange::Add { name, address } => {
+                MembershipChange::AddLearner(find(network, &name, &address).await?)
+            }
+            MemberChange::Promote { id, weight } => MembershipChange::AddVoter(id, weight),
+            MemberChange::Demote(id) => MembershipChange::Demote(id),
+            MemberChange::Remove(id) => MembershipChange::Remove(id),
+        });
+    }
+    Ok(resolved)
+}
+
+/// Returns the id of the member that listens at `address`, if it has the expected name.
+async fn find(network: &Rc<MemberNetwork>, name: &str, address: &str) -> Result<NodeId, String> {
+    let AgreedConnection { agreement, certificate, .. } =
+        network.introduce(address).await.map_err(|error| format!("{address}: {error}"))?;
+    let hello = agreement.hello;
+    if hello.name != name {
+        return Err(format!("{address} is {:?} and not {name:?}", hello.name));
+    }
+    // Its log begins behind a snapshot, which the leader would take for a part of its own log.
+    if !hello.formed && backup_of(hello.id).is_some() {
+        return Err(format!(
+            "{name:?} has a restored directory, which begins a new cluster: start it with an empty one"
+        ));
+    }
+    // Roles would no longer limit the clients that have this certificate.
+    if let Some(CertificateOwner::Named(certified)) =
+        certificate.as_ref().map(|certificate| &certificate.owner)
+        && network.has_roles()
+        && certified != name
+        && !network.is_of_a_member(certificate.as_ref())
+    {
+        return Err(format!(
+            "roles are on, and the certificate of {name:?} has the name {certified:?}: give it one with its own name, or \
+             that of the other members"
+        ));
+    }
+    // The log will name only the id. The address is needed to send the log to the new member.
+    network.learn(hello.members.into_iter().filter(|known| known.id == hello.id));
+    Ok(hello.id)
+}

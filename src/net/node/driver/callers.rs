@@ -1,0 +1,295 @@
+//! Names the caller of each request to the store, checks the requests that the store does not see, and reports what the
+//! roles deny.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use coterie_core::base::time::Instant;
+use coterie_core::raft::RaftSettings;
+use coterie_core::replica::asks::{MemberAnswer, MemberRequest, MemberResult, ReplicaError};
+use coterie_core::replica::{Consistency, HEADER_BYTES, ReplicaRequest};
+use coterie_core::store::{CALLERS_FROM, Caller, Right, StoreAnswer};
+
+use super::Driver;
+use crate::node::clock;
+use crate::node::inbox::RequestSource;
+use crate::node::log::LogLevel;
+
+/// Requests that wait until the member knows enough to handle them, each with its deadline.
+#[derive(Default)]
+pub(super) struct HeldRequests {
+    pub(super) requests: VecDeque<(RequestSource, Instant, MemberRequest)>,
+    bytes: usize,
+    /// No deadline is earlier.
+    pub(super) until: Option<Instant>,
+}
+
+const HELD_BYTES_MAX: usize = 64 << 20;
+/// The greatest number of bytes of a key that an error shows.
+const SHOWN_MAX: usize = 200;
+
+impl HeldRequests {
+    /// Adds a request. Returns its source if there is no room.
+    fn push(&mut self, asker: RequestSource, deadline: Instant, ask: MemberRequest) -> Option<RequestSource> {
+        if self.bytes > HELD_BYTES_MAX {
+            return Some(asker);
+        }
+        // Each request counts a little, so that the number of requests without a command is bounded, too.
+        self.bytes += 64 + if let MemberRequest::Command { command, .. } = &ask { command.len() } else { 0 };
+        self.until = Some(self.until.map_or(deadline, |until| until.min(deadline)));
+        self.requests.push_back((asker, deadline, ask));
+        None
+    }
+}
+
+/// Returns whether the answer to a request depends on who asks. Every user may ask about the members' health.
+const fn needs_rights(ask: &MemberRequest) -> bool {
+    !matches!(
+        ask,
+        MemberRequest::Status
+            | MemberRequest::Members
+            | MemberRequest::Report(u64::MAX)
+            | MemberRequest::Unwatch(_)
+    )
+}
+
+impl Driver {
+    pub(super) fn caller_of<'a>(&'a self, asker: &'a RequestSource) -> &'a Caller {
+        match asker {
+            RequestSource::Client(connection, _) | RequestSource::Watcher(connection, ..) => {
+                &connection.caller
+            }
+            RequestSource::Local(_) | RequestSource::Nobody => &self.work.own_caller,
+        }
+    }
+
+    /// Returns the error for a request that the roles deny, among those that the store does not see.
+    pub(super) fn deny(&self, asker: &RequestSource, ask: &MemberRequest) -> Option<ReplicaError> {
+        // Its connection is about to be closed, but requests may have come or waited before that.
+        if let Some(certificate) =
+            asker.connection().and_then(|connection| connection.peer_certificate.as_ref())
+            && self.network.has_roles()
+            && needs_rights(ask)
+            && !self.network.is_of_a_member(Some(certificate))
+        {
+            let text = format!("the certificate of {:?} is no longer that of a member", certificate.name());
+            return Some(ReplicaError::Unauthorized(text));
+        }
+        // Roles do not limit a caller who authenticates as members do: it could append anything as a member.
+        let caller = Some(self.caller_of(asker)).filter(|caller| !caller.is_trusted)?;
+        let (right, is_allowed) = match *ask {
+            MemberRequest::Lease { lease, .. }
+            | MemberRequest::Hold { lease, .. }
+            | MemberRequest::HoldHalf { lease, .. }
+            | MemberRequest::Detached { lease, .. } => {
+                (Right::Lease, self.with_machine(|machine| machine.state().may_use_lease(caller, lease)))
+            }
+            MemberRequest::Change(_) | MemberRequest::Transfer(_) => {
+                (Right::Administer, self.may_administer(caller))
+            }
+            _ => return None,
+        };
+        (!is_allowed).then(|| self.denial(caller, right, b""))
+    }
+
+    pub(super) fn may_administer(&self, caller: &Caller) -> bool {
+        self.with_machine(|machine| machine.state().may_administer(caller))
+    }
+
+    /// Turns the answer by which the store denies a request into an error.
+    #[inline]
+    pub(super) fn report_denial(&self, asker: &RequestSource, reply: MemberResult) -> MemberResult {
+        if let Ok(MemberAnswer::Result { result, .. } | MemberAnswer::Queried(result)) = &reply
+            && let Some((right, key)) = StoreAnswer::denial(result)
+        {
+            return Err(self.denial(self.caller_of(asker), right, &key));
+        }
+        reply
+    }
+
+    fn denial(&self, caller: &Caller, right: Right, key: &[u8]) -> ReplicaError {
+        let key = String::from_utf8_lossy(&key[..key.len().min(SHOWN_MAX)]);
+        let word = right.word();
+        let grant = format!("an administrator can allow it with `coterie roles grant NAME --{word}");
+        let what = match right {
+            Right::Lease => "use a lease that another user has created".to_owned(),
+            Right::Administer => format!("administer the cluster: {grant}`"),
+            _ if key.is_empty() && right == Right::Lock => format!("lock anything: {grant} PREFIX`"),
+            _ if key.is_empty() => format!("{word} all keys: {grant} PREFIX`"),
+            _ => format!("{word} {key:?}: {grant} PREFIX`"),
+        };
+        let text = format!("{} may not {what}", caller.described());
+        self.network.log.once(LogLevel::Warning, format!("refused a request, because {text}"));
+        ReplicaError::Unauthorized(text)
+    }
+
+    /// Puts the header that names the caller before a command or a query.
+    #[inline]
+    pub(super) fn add_header(
+        &self,
+        asker: &RequestSource,
+        request: &mut ReplicaRequest,
+    ) -> Result<(), ReplicaError> {
+        let caller = self.caller_of(asker);
+        match request {
+            // Only members write the header. With one of its own, a client could claim any name.
+            ReplicaRequest::Command { command, .. } if Caller::is_in(command) => {
+                return Err(ReplicaError::Malformed);
+            }
+            ReplicaRequest::Command { command, session, .. } => {
+                // The replica's own limit has room for the header, which must not count for the client.
+                let bytes = command.len() + if session.is_some() { HEADER_BYTES } else { 2 };
+                let limit = RaftSettings::ENTRY_BYTES_MAX;
+                if bytes > limit {
+                    return Err(ReplicaError::TooLarge { bytes: bytes as u64, limit: limit as u64 });
+                }
+                // Under earlier semantics, some member may not understand the header.
+                if self.work.semantics >= CALLERS_FROM {
+                    *command = caller.with_header(command, clock::since_1970().as_millis() as u64);
+                }
+            }
+            // A query is not written to the log, so only the limits of the roles need its caller, and no
+            // time.
+            ReplicaRequest::Query { query, consistency, .. } if !caller.is_trusted => {
+                *query = caller.with_header(query, 0);
+                // A stale store has stale roles.
+                if *consistency == Consistency::Stale {
+                    *consistency = Consistency::Lease;
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Returns whether a request must wait. A member that has not applied its log yet does not know the semantics, and
+    /// in a new cluster they are about to change. The command would lose its caller, and with that its rights.
+    #[inline]
+    pub(super) fn must_hold(&self, ask: &MemberRequest) -> bool {
+        let is_ordered = matches!(
+            ask,
+            MemberRequest::Command { .. } | MemberRequest::CloseSession(_) | MemberRequest::Change(_)
+        );
+        // A request also waits behind those that are held already, so that none passes an earlier one.
+        is_ordered && (!self.work.held.requests.is_empty() || !self.knows_semantics() || self.awaits_quota())
+    }
+
+    fn knows_semantics(&self) -> bool {
+        if self.work.semantics >= CALLERS_FROM || self.config.format_version < CALLERS_FROM {
+            return true;
+        }
+        // An applied entry of the present term means that all entries of earlier terms are applied. The
+        // semantics then stay as they are for as long as some member speaks an earlier version.
+        let term = self.with_machine(|machine| machine.applied().term);
+        let is_current = term > 0 && term == self.replica().raft().term();
+        is_current && self.network.version_of_all(self.work.membership.each()) < CALLERS_FROM
+    }
+
+    pub(super) fn hold(&mut self, asker: RequestSource, deadline: Instant, ask: MemberRequest) {
+        if let Some(asker) = self.work.held.push(asker, deadline, ask) {
+            self.reply(asker, Err(ReplicaError::Overloaded { limit: "pending_bytes_max".into() }));
+        }
+    }
+
+    /// Goes on with the requests that were held, or ends those whose time is over. Returns whether there is anything to do.
+    pub(super) fn release_held(&mut self, now: Instant) -> bool {
+        let Some(until) = self.work.held.until else { return false };
+        let is_known = self.knows_semantics() && !self.awaits_quota();
+        if !is_known && now < until {
+            return false;
+        }
+        let held = std::mem::take(&mut self.work.held);
+        self.retake(now, held, is_known);
+        true
+    }
+
+    /// Returns whether a request must wait until the member knows the roles: it may have started from a snapshot that
+    /// is older than they are. Commands are checked in the order of the log, and queries wait for a majority anyway.
+    #[inline]
+    pub(super) fn must_await_roles(&self, asker: &RequestSource, ask: &MemberRequest) -> bool {
+        // The member whose certificate this is may have been removed while this one was away.
+        if !self.work.has_caught_up
+            && asker.connection().is_some_and(|connection| connection.peer_certificate.is_some())
+        {
+            return needs_rights(ask) && !self.work.membership.is_empty();
+        }
+        if self.network.knows_roles() || self.caller_of(asker).is_trusted {
+            return false;
+        }
+        match ask {
+            // Without the log, a report is open to all users whatever the roles say, and the doctor needs it most
+            // when there is no majority. A member that belongs to no cluster yet has logged no keys.
+            MemberRequest::Report(first_record) => {
+                *first_record < u64::MAX && !self.work.membership.is_empty()
+            }
+            MemberRequest::Lease { .. }
+            | MemberRequest::Hold { .. }
+            | MemberRequest::HoldHalf { .. }
+            | MemberRequest::Detached { .. }
+            | MemberRequest::Change(_)
+            | MemberRequest::Transfer(_) => true,
+            _ => false,
+        }
+    }
+
+    pub(super) fn await_roles(&mut self, asker: RequestSource, deadline: Instant, ask: MemberRequest) {
+        if let Some(asker) = self.work.awaiting_roles.push(asker, deadline, ask) {
+            self.reply(asker, Err(ReplicaError::Overloaded { limit: "pending_bytes_max".into() }));
+        }
+    }
+
+    /// As [`Driver::release_held`], for the requests that wait for the roles.
+    pub(super) fn release_awaiting_roles(&mut self, now: Instant) -> bool {
+        let is_known = self.work.has_caught_up;
+        if self.work.awaiting_roles.until.is_none_or(|until| !is_known && now < until) {
+            return false;
+        }
+        let held = std::mem::take(&mut self.work.awaiting_roles);
+        self.retake(now, held, is_known);
+        true
+    }
+
+    /// Takes requests that have waited once more. Those that still cannot be handled wait on, until their deadline.
+    fn retake(&mut self, now: Instant, held: HeldRequests, is_known: bool) {
+        for (asker, deadline, ask) in held.requests {
+            if is_known || now < deadline {
+                self.take_ask(now, asker, deadline.since(now), ask);
+            } else {
+                self.reply(asker, Err(ReplicaError::TimedOut));
+            }
+        }
+    }
+
+    /// Notes that this member has no leader, and may miss the removal of a member from now on.
+    pub(super) fn doubt_membership(&mut self) {
+        if self.config.tls.is_some() && self.network.has_roles() {
+            self.work.has_caught_up = false;
+            // A read that is under way may be confirmed by the leader from before.
+            self.work.roles_probe = None;
+        }
+    }
+
+    pub(super) fn note_caught_up(&mut self) {
+        self.work.has_caught_up = true;
+        if !self.network.knows_roles() {
+            self.network.confirm_roles();
+        }
+    }
+
+    /// Begins a linearizable read, unless the member has caught up. Whatever it returns, the store is current after it.
+    pub(super) fn probe_roles(&mut self, now: Instant) {
+        if !self.work.has_caught_up
+            && self.work.roles_probe.is_none()
+            && self.replica().raft().leader().is_some()
+        {
+            let id = self.work.requests.add(RequestSource::Nobody);
+            let (query, consistency) = (Bytes::new(), Consistency::Linearizable);
+            self.executor.request(
+                now,
+                id,
+                ReplicaRequest::Query { query, consistency, deadline: Instant::NEVER },
+            );
+            self.work.roles_probe = Some(id);
+        }
+    }
+}

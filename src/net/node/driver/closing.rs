@@ -1,0 +1,170 @@
+//! Closes a member in order: transfers its leadership, lets its clients move to the leader, makes its write-ahead log
+//! durable, and then ends its connections.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::base::id::RequestId;
+use coterie_core::base::time::Instant;
+use coterie_core::raft::{self, RaftRole};
+use coterie_core::replica::ReplicaRequest;
+use coterie_core::replica::asks::{MEMBERS_REQUEST_ID, ReplicaError};
+
+use super::Driver;
+use crate::node::MemberFailure;
+use crate::node::clients::ServedConnection;
+use crate::node::inbox::RequestSource;
+use crate::node::log::LogLevel;
+use crate::rpc::Priority;
+
+/// The stages of closing a member.
+#[derive(Debug)]
+pub(super) enum ClosingStage {
+    /// The leadership is being transferred to another member.
+    HandingOver { request: RequestId, until: Instant },
+    /// The clients move to the leader, and attach their leases there: after the end of a connection, the
+    /// members would soon end its leases. The clients are told again at `again`. `left` of them still hold leases by
+    /// their connections to this member. `round` counts how often they were looked at.
+    MovingClients { until: Instant, again: Instant, left: usize, round: usize },
+    /// The write-ahead log is being made durable.
+    Flushing { until: Instant },
+    /// The member has closed.
+    Over,
+}
+
+const HAND_OVER_MAX: Duration = Duration::from_millis(800);
+/// How long the member waits for the next client to move. On a busy machine, all together may take longer.
+const MOVE_MAX: Duration = Duration::from_secs(2);
+const MOVE_EVERY: Duration = Duration::from_millis(20);
+/// How many clients with leases, and how many others, are told to move at a time. A thousand that connect, attach and
+/// subscribe at once would keep the new leader from its other work.
+const MOVED_AT_ONCE: usize = 16;
+const FLUSH_MAX: Duration = Duration::from_millis(800);
+
+impl ClosingStage {
+    fn moving_clients(now: Instant) -> Self {
+        Self::MovingClients { until: now + MOVE_MAX, again: now, left: usize::MAX, round: 0 }
+    }
+
+    /// Whether the member still takes requests.
+    pub(super) const fn serves(&self) -> bool {
+        matches!(self, Self::HandingOver { .. } | Self::MovingClients { .. })
+    }
+
+    /// Returns the time at which this stage goes on at the latest.
+    pub(super) const fn next(&self) -> Instant {
+        match self {
+            Self::HandingOver { until, .. } | Self::Flushing { until } => *until,
+            Self::MovingClients { again, .. } => *again,
+            Self::Over => Instant::ZERO,
+        }
+    }
+}
+
+impl Driver {
+    pub(super) fn begin_closing(&mut self, now: Instant) {
+        if self.work.closing.is_some() {
+            return;
+        }
+        self.log(LogLevel::Info, "closes".to_owned());
+        let own = self.replica().id();
+        let connected = self.network.connected();
+        let leads = self.replica().raft().role() == RaftRole::Leader;
+        // The voter with the longest log has least to catch up on before it can be elected.
+        let heir = self.work.membership.voters().iter().map(|(id, _)| *id);
+        let heir = heir
+            .filter(|id| *id != own && connected.contains(id))
+            .max_by_key(|id| self.replica().raft().matched(*id));
+        self.work.closing = Some(match heir.filter(|_| leads) {
+            Some(to) => {
+                let request = self.work.requests.add(RequestSource::Nobody);
+                self.executor.request(now, request, ReplicaRequest::Raft(raft::RaftRequest::Transfer { to }));
+                self.run_effects(now);
+                ClosingStage::HandingOver { request, until: now + HAND_OVER_MAX }
+            }
+            None => ClosingStage::moving_clients(now),
+        });
+    }
+
+    /// Begins to close the member if the disk is full. The reserve that was freed then has room for the
+    /// requests in progress and for the transfer of the leadership.
+    pub(super) fn check_disk_space(&mut self, now: Instant) {
+        if self.work.closing.is_none() && self.directory.reserve().is_given_up() {
+            self.log(LogLevel::Error, "the disk is full: handing over, then stopping".to_owned());
+            self.work.is_disk_full = true;
+            self.begin_closing(now);
+        }
+    }
+
+    /// Ends the stage `HandingOver` when the replica has answered its request `id`.
+    pub(super) fn closing_hears(&mut self, id: RequestId) {
+        if let Some(ClosingStage::HandingOver { request, until }) = &mut self.work.closing
+            && *request == id
+        {
+            // Whether the transfer has succeeded or not, there is nothing more to wait for.
+            *until = Instant::ZERO;
+        }
+    }
+
+    pub(super) fn go_on_closing(&mut self, now: Instant) {
+        match self.work.closing {
+            Some(ClosingStage::HandingOver { until, .. }) if until <= now => {
+                self.work.closing = Some(ClosingStage::moving_clients(now));
+                self.go_on_closing(now);
+            }
+            Some(ClosingStage::MovingClients { until, again, left: before, round }) if again <= now => {
+                let left = self.move_clients(round);
+                // As long as clients keep moving, the time limit begins again.
+                let until = if left < before { now + MOVE_MAX } else { until };
+                if now < until && left > 0 {
+                    let again = now + MOVE_EVERY;
+                    self.work.closing =
+                        Some(ClosingStage::MovingClients { until, again, left, round: round + 1 });
+                    return;
+                }
+                // These requests may still take effect through the other members.
+                for asker in self.work.requests.drain() {
+                    self.reply(asker, Err(ReplicaError::Unknown));
+                }
+                self.work.closing = Some(ClosingStage::Flushing { until: now + FLUSH_MAX });
+                self.go_on_closing(now);
+            }
+            Some(ClosingStage::Flushing { until })
+                if self.executor.journal.durable() == self.executor.journal.appended() || until <= now =>
+            {
+                self.work.closing = Some(ClosingStage::Over);
+                if self.work.is_disk_full {
+                    self.fail(MemberFailure::crowded(self.directory.path()));
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Tells some clients which member leads, so that they move there. Returns how many clients still hold a lease by
+    /// their connection to this member, and may yet move.
+    fn move_clients(&self, round: usize) -> usize {
+        let clients = self.network.clients();
+        let replica = self.replica();
+        let stays =
+            |client: &&Arc<ServedConnection>| client.holds_any(|lease, at| replica.is_attached(lease, at));
+        let (holders, others): (Vec<_>, Vec<_>) = clients.iter().partition(stays);
+        let left = holders.len();
+        // A member that reaches no peer knows no place to which its clients could move.
+        if left == 0 || self.network.connected().is_empty() {
+            return 0;
+        }
+        // During the election there is no other leader to name yet; a later round tells the clients.
+        if replica.raft().leader().is_some_and(|leader| leader != replica.id()) {
+            for group in [holders, others] {
+                // In turns, so that clients that do not move hold up no others.
+                let first = (round * MOVED_AT_ONCE).checked_rem(group.len()).unwrap_or_default();
+                for client in group[first..].iter().chain(&group[..first]).take(MOVED_AT_ONCE) {
+                    client.tell(Priority::Urgent, MEMBERS_REQUEST_ID, Ok(self.members()));
+                    client.send_replies();
+                }
+            }
+        }
+        left
+    }
+}

@@ -1,0 +1,359 @@
+//! Forms the cluster, and learns the names and addresses of its members.
+//!
+//! An empty member forms a cluster only if all its peers are empty, too. If one has a cluster, the member only publishes
+//! that ([`NodeStatus::has_met_cluster`](crate::node::NodeStatus::has_met_cluster)), and a client adds it.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::time::Instant;
+use coterie_core::raft::{Membership, RaftRequest, WEIGHT};
+use coterie_core::replica::ReplicaRequest;
+use coterie_core::store::{CALLERS_FROM, SEMANTICS};
+use tokio::time::timeout;
+
+use super::{Driver, INTERNAL_REQUEST};
+use crate::node::MemberFailure;
+use crate::node::backup::backup_of;
+use crate::node::inbox::RequestSource;
+use crate::node::log::LogLevel;
+use crate::rpc::{Agreement, HandshakeRefusal, Hello, KnownMember};
+
+/// The time within which a peer that may have a cluster of its own must complete the handshake.
+const GREETING: Duration = Duration::from_millis(500);
+
+impl Driver {
+    /// Connects to the peers in the settings, until the log determines the members.
+    pub(super) fn begin_forming(&mut self, now: Instant) {
+        if self.work.membership.is_empty() && !self.config.joins {
+            if let Err(failure) = self.adopt_restored_peers() {
+                return self.fail(failure);
+            }
+            for (name, address) in self.config.peers.clone() {
+                self.network.dial(&name, &address, None);
+            }
+            self.check_own_address();
+            self.form(now);
+            self.show_awaited();
+        }
+    }
+
+    /// Returns the fingerprint of the backup that this member was restored from, if it was.
+    fn backup(&self) -> Option<u64> {
+        backup_of(self.replica().id())
+    }
+
+    /// Makes the peers of a restore the initial members. The settings only correct their addresses.
+    fn adopt_restored_peers(&mut self) -> Result<(), MemberFailure> {
+        if self.backup().is_some() {
+            let mut initial = self.directory.read_restored()?;
+            for peer in &mut initial {
+                if let Some(address) = self.config.peers.get(&peer.name) {
+                    peer.address.clone_from(address);
+                }
+            }
+            self.config.peers =
+                initial.iter().map(|peer| (peer.name.clone(), peer.address.clone())).collect();
+            self.network.expect_peers(initial);
+        }
+        Ok(())
+    }
+
+    /// Warns if the other members look for this one at a port where it does not listen.
+    fn check_own_address(&self) {
+        let (name, own) = (&self.config.name, self.network.address());
+        let port = |address: &str| address.rsplit_once(':').map(|(_, port)| port.to_owned());
+        if let Some(given) = self.config.peers.get(name).filter(|given| port(given) != port(&own)) {
+            let text = format!("is reached at {own}, but `peers` says {given}: the other members look there");
+            self.log(LogLevel::Warning, text);
+        }
+    }
+
+    /// Publishes for which initial members this one waits, and logs them.
+    fn show_awaited(&self) {
+        let formed = !self.work.membership.is_empty();
+        let waits = |name: &String| !formed && *name != self.config.name && !self.work.met.contains_key(name);
+        let awaited = self.config.peers.iter().filter(|(name, _)| waits(name));
+        let awaited: Vec<String> = awaited.map(|(name, address)| format!("{name} ({address})")).collect();
+        if !awaited.is_empty() {
+            let list = awaited.join(" and ");
+            let mut text = format!("waits for {list}: at the first start all members must run");
+            if self.backup().is_some() {
+                // A majority is not enough. A member that is restored a second time has forgotten its votes, and could form
+                // a second cluster with one that has not started yet.
+                text += ". To go on without them, restore the others again with only themselves in --peers";
+            }
+            self.log(LogLevel::Info, text);
+        }
+        self.shared.update(|status| status.awaited = awaited);
+    }
+
+    /// Returns a failure if one of the peers in the settings has a cluster of its own, and so has this
+    /// member. A member that is first started without `peers` forms a cluster alone, and so may each of the
+    /// peers that it is given later. This member must not serve then, because the others would not receive
+    /// its writes.
+    pub(super) async fn look_for_another_cluster(&self) -> Option<MemberFailure> {
+        let is_alone = self.work.membership.members().len() == 1;
+        let known = self.network.known();
+        let strangers = self.config.peers.iter().filter(|(name, _)| {
+            is_alone && **name != self.config.name && known.iter().all(|known| known.name != **name)
+        });
+        // All are asked at once, so that peers that do not answer delay the start by `GREETING` only once.
+        let mut asking = tokio::task::JoinSet::new();
+        for (name, address) in strangers {
+            let (network, name, address) = (Rc::clone(&self.network), name.clone(), address.clone());
+            asking.spawn_local(async move {
+                let shown = timeout(GREETING, network.introduce(&address)).await;
+                shown.ok()?.ok().map(|connection| (name, address, connection.agreement.hello))
+            });
+        }
+        while let Some(shown) = asking.join_next().await {
+            if let Ok(Some((name, address, hello))) = shown
+                && self.is_of_another_cluster(&hello)
+            {
+                let (own, directory) = (&self.config.name, self.directory.path().display());
+                let complaint = format!(
+                    "{own:?} is a cluster of its own since it was first started without `peers`, and so is \
+                     {name:?} at {address}. Choose the cluster whose data to keep, start each other member \
+                     with an empty directory (this member's is {directory}), and add it there: \
+                     `client.members.add(name, address)`"
+                );
+                return Some(MemberFailure::Refused { complaint });
+            }
+        }
+        None
+    }
+
+    /// Returns whether this member and a peer belong to different clusters: both have one, and neither knows
+    /// the other. Or this member has a backup, which the log of the peer's cluster does not continue.
+    fn is_of_another_cluster(&self, hello: &Hello) -> bool {
+        let own = self.replica().id();
+        if self.work.membership.is_empty() && hello.formed && self.backup().is_some() {
+            return !hello
+                .members
+                .iter()
+                .any(|known| known.id != own && backup_of(known.id) == self.backup());
+        }
+        let is_formed = !self.work.membership.is_empty() && hello.formed;
+        is_formed
+            && !self.work.membership.contains(hello.id)
+            && hello.members.iter().all(|known| known.id != own)
+            && self.network.find(hello.id).is_none()
+    }
+
+    /// Handles the completed handshake with a peer.
+    pub(super) fn handle_handshake(&mut self, now: Instant, Agreement { hello, version, .. }: Agreement) {
+        if self.is_of_another_cluster(&hello) {
+            return self.meet_another_cluster(&hello);
+        }
+        // The peer may have been added to this cluster since its last handshake.
+        self.work.foreign.remove(&hello.id);
+        if !std::mem::replace(&mut self.work.has_met_peer, true) && !self.work.membership.is_empty() {
+            self.write_identity();
+        }
+        if self.work.membership.is_empty() && hello.formed {
+            let own = self.replica().id();
+            if hello.members.iter().any(|known| known.name == self.config.name && known.id != own) {
+                self.work.mistaken.insert(hello.id);
+            }
+            self.note_cluster();
+            self.shared.update(|status| status.met_address = Some(hello.address.clone()));
+        }
+        if self.work.membership.is_empty() && !hello.formed && backup_of(hello.id) != self.backup() {
+            let text = format!(
+                "cannot form a cluster with {}, which begins with other data: restore all members from the same backup, \
+                 with the same --at, --above, --quota and --peers",
+                hello.name
+            );
+            self.network.log.once(LogLevel::Error, text);
+        }
+        if self.config.audit.is_some() && version < CALLERS_FROM {
+            let text = format!("writes no audit trail until {} uses format {CALLERS_FROM}", hello.name);
+            self.network.log.once(LogLevel::Warning, text);
+        }
+        // The leader proposes the new semantics once the replica has seen that all members know them.
+        let known = ReplicaRequest::Met { member: hello.id, semantics: version.min(SEMANTICS) };
+        self.executor.request(now, RequestId(INTERNAL_REQUEST), known);
+        // Clusters are told apart by the ids that they know. So a cluster and an empty member, which may yet form another
+        // one, learn nothing from each other until it is added.
+        if hello.formed || self.work.membership.is_empty() || self.work.membership.contains(hello.id) {
+            self.learn(hello.id, hello.members.clone());
+        }
+        let is_new_peer = hello.formed && !self.config.peers.contains_key(&hello.name);
+        if self.work.membership.is_empty() && (self.config.joins || is_new_peer) {
+            // Answers go over a connection that this member has dialled, and no log names the leader yet.
+            self.network.dial(&hello.name, &hello.address, None);
+        }
+        if self.work.membership.is_empty() && !self.config.joins {
+            let is_news = self.work.met.insert(hello.name.clone(), hello).is_none();
+            self.form(now);
+            if is_news {
+                self.show_awaited();
+            }
+        }
+    }
+
+    /// Publishes that a peer of this empty member has a cluster.
+    fn note_cluster(&self) {
+        self.shared.update(|status| status.has_met_cluster = true);
+    }
+
+    /// Returns whether the messages of a peer are meant for an earlier member of this name. The peer refuses this member's
+    /// connection for as long as that one is in its cluster.
+    pub(super) fn is_taken_for_another(&self, peer: NodeId) -> bool {
+        self.work.membership.is_empty()
+            && self.work.mistaken.contains(&peer)
+            && !self.network.connected().contains(&peer)
+    }
+
+    /// Drops the messages of a peer of another cluster, which could depose the leader. Stops this member if that cluster is
+    /// the older one, because both would grant the same locks.
+    fn meet_another_cluster(&mut self, Hello { id, name, address, members, .. }: &Hello) {
+        self.work.foreign.insert(*id);
+        let text = format!("{name} ({address}) belongs to a cluster that does not include this member");
+        self.network.log.once(LogLevel::Error, text);
+        let (own, directory) = (&self.config.name, self.directory.path().display());
+        // Members form a cluster without asking those that they do not list.
+        let is_older = members.iter().any(|known| known.name == *own)
+            && self.work.membership.each().all(|member| self.name_of(member) != *name);
+        // A restore replaces an older cluster on purpose.
+        if is_older && self.network.known().iter().all(|known| backup_of(known.id).is_none()) {
+            self.stop_for_good(format!(
+                "{own:?} has formed a new cluster in {directory}, but {name:?} at {address} belongs to an older cluster \
+                 with a member of that name. Save what was written since with `coterie backup {directory} FILE \
+                 --accept-loss`. Then start {own:?} with an empty directory and `--join coterie://{address}`"
+            ));
+        }
+    }
+
+    /// Judges the peers that this member has met while it was empty, if it now belongs to a cluster.
+    pub(super) fn review_met_peers(&mut self) {
+        if self.work.membership.contains(self.replica().id()) {
+            for hello in std::mem::take(&mut self.work.met).values() {
+                if self.is_of_another_cluster(hello) {
+                    self.meet_another_cluster(hello);
+                }
+            }
+        }
+    }
+
+    /// Stops this member and its later starts, each of which would serve until a peer has reached it.
+    fn stop_for_good(&mut self, complaint: String) {
+        if let Err(failure) = self.directory.write_superseded(&complaint) {
+            self.fail(failure);
+        }
+        self.fail(MemberFailure::Refused { complaint });
+    }
+
+    /// Adds the members that a peer knows to the address book. Stops this member if another copy of its directory
+    /// has run since this one did.
+    pub(super) fn learn(&mut self, peer: NodeId, members: Vec<KnownMember>) {
+        if self.work.foreign.contains(&peer) || self.is_taken_for_another(peer) {
+            return;
+        }
+        let (own, life, address) = (self.replica().id(), self.identity.life, self.network.address());
+        let (name, directory) = (&self.config.name, self.directory.path().display());
+        // The earlier starts of this directory have lower numbers.
+        let latest = members.iter().find(|it| it.id == own && it.life >= life);
+        if let Some(copy) = latest.filter(|it| it.address != address) {
+            return self.stop_for_good(format!(
+                "a copy of {directory} was started at {}, and has taken the place of {name:?}. Keep that one, or stop \
+                 it and start {name:?} here with an empty directory",
+                copy.address
+            ));
+        }
+        if latest.is_some_and(|it| it.life > life) {
+            return self.stop_for_good(format!(
+                "{directory} is an older copy of the directory of {name:?}, and may lack its votes and writes: the other \
+                 members know of a later start. Start {name:?} with its newest directory, or with an empty one"
+            ));
+        }
+        if self.network.learn(members) {
+            self.write_identity();
+        }
+    }
+
+    /// Forms the cluster if this member's name sorts first, all other members are known and begin with the same data,
+    /// and none of them has a cluster already.
+    fn form(&mut self, now: Instant) {
+        // All members sort the same names, so only one of them forms the cluster. Without `peers`, this
+        // member forms it alone.
+        let first = self.config.peers.keys().next();
+        let others = || self.config.peers.keys().filter(|name| **name != self.config.name);
+        // If one of them has a cluster already, forming another would give two with the same members.
+        let is_ready = |hello: &Hello| !hello.formed && backup_of(hello.id) == self.backup();
+        let all_met = others().all(|name| self.work.met.get(name).is_some_and(is_ready));
+        // A peer beyond the settings may have one, too, if the cluster has grown.
+        let has_met_cluster = self.work.met.values().any(|hello| hello.formed);
+        if first.is_some_and(|first| *first != self.config.name) || !all_met || has_met_cluster {
+            return;
+        }
+        let own = (self.replica().id(), self.config.observer);
+        let met = others().filter_map(|name| self.work.met.get(name));
+        let all: Vec<_> = std::iter::once(own).chain(met.map(|hello| (hello.id, hello.observes))).collect();
+        let voters = all.iter().filter(|(_, observes)| !observes).map(|(id, _)| (*id, WEIGHT));
+        let learners = all.iter().filter(|(_, observes)| *observes).map(|(id, _)| *id);
+        let membership = Membership::new(voters, learners);
+        if membership.voters().is_empty() {
+            let complaint = "all members are observers; at least one must be a voter".to_owned();
+            return self.fail(MemberFailure::Refused { complaint });
+        }
+        self.log(LogLevel::Info, "forms the cluster".to_owned());
+        self.request(now, RequestSource::Nobody, ReplicaRequest::Raft(RaftRequest::Bootstrap(membership)));
+        // No other member can lead yet, so there is no reason to wait for an election timeout.
+        self.request(now, RequestSource::Nobody, ReplicaRequest::Raft(RaftRequest::Campaign));
+        self.run_effects(now);
+    }
+
+    /// Handles a peer's refusal of this member's connection.
+    pub(super) fn be_refused(&mut self, refusal: HandshakeRefusal) {
+        // A member that has the cluster's log goes on, because the peer may have an older log. So does one that
+        // joins: the peer has not heard yet that its namesake was removed.
+        if let HandshakeRefusal::NameTaken { name, id } = refusal
+            && self.work.membership.is_empty()
+            && !self.config.joins
+        {
+            if self.backup().is_none() {
+                return self.note_cluster();
+            }
+            let complaint = format!(
+                "{name:?} is a member of the cluster already, with the id {:016x}, and {} holds a restored backup \
+                 instead of its data. If you are restoring the whole cluster, another member still runs on its directory \
+                 from before: stop and restore that one, and start this one again. Otherwise, start this member with its \
+                 own data, or with an empty directory",
+                id.0,
+                self.directory.path().display()
+            );
+            self.fail(MemberFailure::Refused { complaint });
+        }
+    }
+
+    /// Writes the members and their addresses to the identity file, if they have changed.
+    pub(super) fn write_identity(&mut self) {
+        let mut members = self.network.known();
+        members.sort_by(|one, other| one.name.cmp(&other.name));
+        // Until a peer knows the new address, the next start must look for a running original at the former one.
+        if !self.work.has_met_peer
+            && members.len() > 1
+            && let Some(former) = self.identity.members.iter().find(|known| known.id == self.identity.id)
+            && let Some(own) = members.iter_mut().find(|known| known.id == former.id)
+        {
+            own.clone_from(former);
+        }
+        // The file is synced on this thread, which is acceptable only because the members rarely change.
+        if self.identity.members != members {
+            self.identity.members = members;
+            if let Err(failure) = self.directory.write_identity(&self.identity, self.config.format_version) {
+                self.fail(failure);
+            }
+        }
+        self.show_members();
+    }
+
+    /// Publishes the members and the connected peers to other threads.
+    pub(super) fn show_members(&self) {
+        let (infos, connected) = (self.member_infos(), self.network.connected());
+        self.shared.update(|status| (status.members, status.connected) = (infos, connected));
+    }
+}

@@ -1,0 +1,57 @@
+//! Notices the end of an outage, in which no client could renew a lease: this member was suspended, or the cluster had no
+//! leader for longer than an election takes.
+
+use coterie_core::base::time::Instant;
+
+use super::Driver;
+
+/// What the driver remembers from one round to the next.
+#[derive(Default)]
+pub(super) struct OutageWatch {
+    /// When the last round began, if there were leases after it.
+    last_round: Option<Instant>,
+    leader: KnownLeader,
+}
+
+/// Whether this member knew of a leader in the last round.
+#[derive(Clone, Copy, Default)]
+enum KnownLeader {
+    #[default]
+    NoneSinceStart,
+    NoneSince(Instant),
+    Present,
+}
+
+impl Driver {
+    /// Returns when the next round must begin, so that a longer time between two rounds means a pause.
+    pub(super) fn next_pause_check(&self) -> Option<Instant> {
+        self.work.outages.last_round.map(|at| at + self.config.election_timeout / 2)
+    }
+
+    /// Looks for the end of an outage. Must come before the timers of a round, which would end the leases.
+    pub(super) fn notice_outage(&mut self, now: Instant) {
+        // Other members would replace a leader that pauses for so long, which gives all leases their full time, too.
+        let limit = self.config.election_timeout;
+        let OutageWatch { last_round, leader } = self.work.outages;
+        let has_paused = last_round.is_some_and(|at| now.since(at) > limit);
+        let has_leader = self.replica().raft().leader().is_some();
+        let was_leaderless = match leader {
+            KnownLeader::NoneSinceStart => true,
+            KnownLeader::NoneSince(since) => now.since(since) > limit,
+            KnownLeader::Present => false,
+        };
+        if has_paused || (has_leader && was_leaderless) {
+            self.executor.protocol.resume_leases(now);
+        }
+        self.work.outages.leader = match leader {
+            _ if has_leader => KnownLeader::Present,
+            KnownLeader::Present => KnownLeader::NoneSince(now),
+            unchanged => unchanged,
+        };
+    }
+
+    /// Notes the end of the round that began at `now`.
+    pub(super) fn note_round(&mut self, now: Instant) {
+        self.work.outages.last_round = self.replica().has_leases().then_some(now);
+    }
+}

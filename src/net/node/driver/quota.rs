@@ -1,0 +1,90 @@
+//! The quota, which is replicated state: a member's setting takes effect only through an entry of the log.
+//!
+//! Commands before the first such entry, which clusters of earlier formats have written, are applied under the *initial*
+//! quota. The directory records it, and a new member takes it over from the peer that sends it the log.
+
+use std::collections::BTreeMap;
+
+use coterie_core::base::id::NodeId;
+use coterie_core::raft::RaftRole;
+use coterie_core::replica::{ReplicaRequest, StateMachine};
+use coterie_core::store::LOGGED_QUOTA_FROM;
+
+use super::Driver;
+use crate::node::log::LogLevel;
+
+/// What a member knows of the quota.
+#[derive(Default)]
+pub(super) struct QuotaState {
+    /// The quota of the store, in bytes.
+    present: u64,
+    /// Whether the member has logged that its setting differs from `present`.
+    has_warned: bool,
+    /// The quota under which the log of each peer began.
+    initial: BTreeMap<NodeId, u64>,
+}
+
+impl QuotaState {
+    pub(super) fn note_initial(&mut self, peer: NodeId, bytes: u64) {
+        self.initial.insert(peer, bytes);
+    }
+}
+
+impl Driver {
+    /// Announces the quota of the store before anything is applied, which is the initial one.
+    pub(super) fn begin_quota(&mut self) {
+        self.follow_quota();
+        self.network.share_initial_quota(self.work.quota.present);
+    }
+
+    /// Takes over the initial quota of a peer whose message may bring this member's first entries.
+    #[inline]
+    pub(super) fn adopt_initial_quota(&mut self, peer: NodeId) {
+        if self.replica().raft().last().index == 0
+            && let Some(&bytes) = self.work.quota.initial.get(&peer)
+            && bytes != self.work.quota.present
+        {
+            // It is durable before the entries are, so that a restart applies them in the same way.
+            if let Err(failure) = self.directory.write_initial_quota(bytes) {
+                return self.fail(failure);
+            }
+            self.with_machine(|machine| machine.state_mut().set_quota(bytes));
+            self.begin_quota();
+        }
+    }
+
+    /// Tells the replica of a new quota, and warns if this member's setting has no effect.
+    pub(super) fn follow_quota(&mut self) {
+        let (present, term) =
+            self.with_machine(|machine| (machine.state().limits().quota, machine.applied().term));
+        let (before, wanted) = (self.work.quota.present, self.config.quota.unwrap_or(present));
+        if present != before {
+            (self.work.quota.present, self.work.quota.has_warned) = (present, false);
+            self.ask([ReplicaRequest::Quota { present, wanted }]);
+            if before > 0 {
+                self.log(LogLevel::Info, format!("the quota is {present} bytes"));
+            }
+        }
+        // Entries of earlier terms may bring quotas that are long gone.
+        let is_current = term > 0 && term == self.replica().raft().term();
+        if wanted != present && is_current && !self.work.quota.has_warned && !self.awaits_quota() {
+            self.work.quota.has_warned = true;
+            let text = format!(
+                "has the setting `quota` {wanted}, but the cluster's quota is {present} bytes. The leader's setting \
+                 counts, once all members use format {LOGGED_QUOTA_FROM}: give all members the same"
+            );
+            self.log(LogLevel::Warning, text);
+        }
+    }
+
+    /// Returns whether this member may be about to set another quota. Commands wait for that, so that the first ones
+    /// after a restart do not meet the old quota.
+    #[inline]
+    pub(super) fn awaits_quota(&self) -> bool {
+        let raft = self.replica().raft();
+        self.config.quota.is_some_and(|wanted| wanted != self.work.quota.present)
+            && (raft.role() == RaftRole::Leader || raft.leader().is_none())
+            && (self.work.semantics >= LOGGED_QUOTA_FROM
+                || self.network.version_of_all(self.work.membership.each()) >= LOGGED_QUOTA_FROM)
+    }
+}

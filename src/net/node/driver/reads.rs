@@ -1,0 +1,291 @@
+//! Shares the member's time and memory among the queries and watches of its clients.
+//!
+//! A query that may be answered, and a watch that has events, first wait in a lane of their connection. The lanes take
+//! turns for a slice of time after each batch of inputs, and a lane is passed over while its client has many bytes to
+//! read. So an answer is built only when it can be sent, and what waits costs a few bytes. A later answer is as good as
+//! an earlier one: the store only moves forward while the caller waits.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::base::protocol::Application;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::Encode;
+use coterie_core::replica::asks::MemberAnswer;
+use coterie_core::replica::{ReplicaEvent, ReplicaRequest, RequestToken};
+use coterie_core::store::{CommandAnswer, KeyEvent, Revision, StoreAnswer};
+
+use super::Driver;
+use crate::node::clients::{LARGE, ServedConnection};
+use crate::node::clock;
+use crate::node::inbox::RequestSource;
+use crate::rpc::Priority;
+
+/// The least time for reads after a batch of inputs. They get as much as the batch has taken, so that writes cannot
+/// starve them.
+const SLICE_MIN: Duration = Duration::from_millis(2);
+/// No query is answered while this many bytes wait for its client. Watches pause at half of it, so that they leave room
+/// for the client's other calls.
+const BACKLOG_MAX: usize = 8 << 20;
+/// How often lanes without room are looked at. Nothing signals that queued bytes have left.
+const ROOM_EVERY: Duration = Duration::from_millis(1);
+/// Answers are handed to their connections, which count them, after this many bytes.
+const PASS_BYTES: usize = 256 << 10;
+/// The size of the pieces in which the events of a large revision are sent.
+const PIECE_BYTES: usize = 4 << 20;
+/// How often watches without events learn the present revision.
+const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+/// They learn it in steps, because a thousand clients that wake up together delay everything else on their machine.
+const PROGRESS_STEP: Duration = Duration::from_millis(50);
+/// The greatest number of steps, all of which fit into [`PROGRESS_EVERY`], and the least number of watches in one.
+const PROGRESS_STEPS_MAX: usize = 80;
+const PROGRESS_WATCHES_MIN: usize = 128;
+
+/// The queries and watches that wait for their turn.
+#[derive(Default)]
+pub(super) struct ReadLanes {
+    lanes: BTreeMap<LaneKey, ReadLane>,
+    /// The keys of all lanes, in the order of their turns.
+    turns: VecDeque<LaneKey>,
+    /// The last large answer. Equal answers share its memory, as when many clients watch one key.
+    latest_large: Bytes,
+    progress_at: Instant,
+    /// The watches that are yet to advance, for each step, and when the next step is due.
+    lagging: Vec<Vec<(LaneKey, RequestToken)>>,
+    step_at: Instant,
+}
+
+/// The address of a connection (0: callers in this process), and whether the lane is that of its watches.
+type LaneKey = (usize, bool);
+
+struct ReadLane {
+    connection: Option<Arc<ServedConnection>>,
+    jobs: VecDeque<(RequestToken, ReadJob)>,
+}
+
+enum ReadJob {
+    Query(Bytes),
+    /// Answer a watch if it has events.
+    Events,
+    /// Answer a watch if it has none.
+    Progress,
+    /// Send the next piece of an answer.
+    Pieces(Box<UnsentEvents>),
+}
+
+struct UnsentEvents {
+    revision: Revision,
+    events: VecDeque<KeyEvent>,
+    next: Revision,
+}
+
+impl ReadLane {
+    fn has_room(&self, (_, is_of_watches): LaneKey) -> bool {
+        let limit = if is_of_watches { BACKLOG_MAX / 2 } else { BACKLOG_MAX };
+        self.connection.as_ref().is_none_or(|connection| connection.backlog() < limit)
+    }
+}
+
+impl ReadLanes {
+    /// Returns when there is something to do next.
+    pub(super) fn next_alarm(&self) -> Instant {
+        if !self.lanes.is_empty() {
+            return clock::now() + ROOM_EVERY;
+        }
+        if self.lagging.is_empty() { self.progress_at } else { self.step_at }
+    }
+
+    /// Returns whether a lane could go on at once.
+    pub(super) fn has_work(&self) -> bool {
+        self.lanes.iter().any(|(key, lane)| lane.has_room(*key))
+    }
+
+    /// Returns until when reads may run after a batch of inputs that began at `began`.
+    pub(super) fn end_of_slice(began: Instant) -> Instant {
+        let now = clock::now();
+        now + now.since(began).max(SLICE_MIN)
+    }
+
+    fn share(&mut self, answer: Bytes) -> Bytes {
+        if answer.len() < LARGE {
+            return answer;
+        }
+        if self.latest_large != answer {
+            self.latest_large = answer;
+        }
+        self.latest_large.clone()
+    }
+}
+
+impl Driver {
+    /// Takes a query that the replica has cleared to be answered.
+    pub(super) fn take_query(&mut self, token: RequestToken, query: Bytes) {
+        // A subscription only registers with the store, which searches nothing before the watch has its turn.
+        if matches!(self.source_of(token), Some(RequestSource::Watcher(..))) {
+            self.pass_to_store(ReplicaEvent::Query { token, query });
+        } else {
+            self.queue_read(token, ReadJob::Query(query));
+        }
+    }
+
+    /// Lets the watches without events advance, if that is due. After a reconnection they then have little to catch up on.
+    pub(super) fn advance_watches(&mut self, now: Instant) {
+        if self.work.reads.lagging.is_empty() && self.work.reads.progress_at <= now {
+            self.work.reads.progress_at = now + PROGRESS_EVERY;
+            self.work.reads.lagging = self.lagging_in_steps();
+        }
+        let reads = &mut self.work.reads;
+        if reads.step_at <= now
+            && let Some(mut step) = reads.lagging.pop()
+        {
+            reads.step_at = now + PROGRESS_STEP;
+            // A lane that is still there may have the jobs of the last time, and must not grow without bound.
+            step.retain(|(lane, _)| !reads.lanes.contains_key(lane));
+            for (_, token) in step {
+                self.queue_read(token, ReadJob::Progress);
+            }
+        }
+    }
+
+    /// Returns the watches that are behind the present revision. Those of a connection stay together, and share a frame.
+    fn lagging_in_steps(&self) -> Vec<Vec<(LaneKey, RequestToken)>> {
+        let with_lane = |token| match self.source_of(token)? {
+            RequestSource::Watcher(connection, ..) => Some(((Arc::as_ptr(connection).addr(), true), token)),
+            _ => None,
+        };
+        let tokens = self.with_machine(|machine| machine.state().lagging_watches());
+        let mut watches: Vec<_> = tokens.into_iter().filter_map(with_lane).collect();
+        watches.sort_by_key(|(lane, _)| *lane);
+        let size = watches.len().div_ceil(PROGRESS_STEPS_MAX).max(PROGRESS_WATCHES_MIN);
+        watches.chunks(size).map(<[_]>::to_vec).collect()
+    }
+
+    /// Puts the watches that may have events into their lanes.
+    pub(super) fn queue_woken_watches(&mut self) {
+        for token in self.with_machine(|machine| machine.state_mut().take_woken_watches()) {
+            self.queue_read(token, ReadJob::Events);
+        }
+    }
+
+    /// Gives the lanes turns until `until`, or until the answers should go to their connections. Returns whether any
+    /// lane has had one.
+    pub(super) fn serve_reads(&mut self, until: Instant) -> bool {
+        let (mut bytes, mut passed_over, mut has_served) = (0, 0, false);
+        while passed_over < self.work.reads.turns.len()
+            && bytes < PASS_BYTES
+            && !(has_served && until <= clock::now())
+        {
+            let reads = &mut self.work.reads;
+            let Some(key) = reads.turns.pop_front() else { break };
+            let lane = reads.lanes.get_mut(&key).filter(|lane| lane.has_room(key));
+            if let Some((token, job)) = lane.and_then(|lane| lane.jobs.pop_front()) {
+                bytes += self.run_read(key, token, job);
+                (passed_over, has_served) = (0, true);
+            } else {
+                passed_over += 1;
+            }
+            let reads = &mut self.work.reads;
+            if reads.lanes.get(&key).is_some_and(|lane| !lane.jobs.is_empty()) {
+                reads.turns.push_back(key);
+            } else {
+                reads.lanes.remove(&key);
+            }
+        }
+        if self.work.reads.lanes.is_empty() {
+            self.work.reads.latest_large = Bytes::new();
+        }
+        has_served
+    }
+
+    /// Returns who waits for the answer to a query, if anybody still does.
+    fn source_of(&self, token: RequestToken) -> Option<&RequestSource> {
+        self.work.requests.get(self.replica().request_of(token)?).map(|(source, ..)| source)
+    }
+
+    fn queue_read(&mut self, token: RequestToken, job: ReadJob) {
+        let connection = self.source_of(token).and_then(RequestSource::connection).cloned();
+        let address = connection.as_ref().map_or(0, |connection| Arc::as_ptr(connection).addr());
+        let key = (address, !matches!(job, ReadJob::Query(_)));
+        let ReadLanes { lanes, turns, .. } = &mut self.work.reads;
+        let lane = lanes.entry(key).or_insert_with(|| {
+            turns.push_back(key);
+            ReadLane { connection, jobs: VecDeque::new() }
+        });
+        lane.jobs.push_back((token, job));
+    }
+
+    /// Does a job. Returns the size of its answer.
+    fn run_read(&mut self, lane: LaneKey, token: RequestToken, job: ReadJob) -> usize {
+        let Some(source) = self.source_of(token) else { return 0 };
+        let takes_pieces =
+            matches!(source, RequestSource::Watcher(connection, ..) if connection.reads_large_replies);
+        let answer = match job {
+            ReadJob::Query(query) => return self.run_query(token, query),
+            ReadJob::Pieces(unsent) => return self.send_piece(lane, token, unsent),
+            ReadJob::Events => self.with_machine(|machine| machine.state_mut().answer_watch(token)),
+            ReadJob::Progress => self.with_machine(|machine| machine.state_mut().advance_watch(token)),
+        };
+        match answer {
+            // The events of a revision come in one answer, and one deletion may concern the whole store.
+            Some(StoreAnswer { revision, reply: CommandAnswer::Events { events, next } })
+                if takes_pieces && events.iter().map(KeyEvent::weight).sum::<usize>() > 2 * PIECE_BYTES =>
+            {
+                self.send_piece(lane, token, Box::new(UnsentEvents { revision, events: events.into(), next }))
+            }
+            Some(answer) => self.answer_query(token, answer.to_bytes()),
+            None => 0,
+        }
+    }
+
+    fn run_query(&mut self, token: RequestToken, query: Bytes) -> usize {
+        let mut bytes = 0;
+        for request in self.with_machine(|machine| machine.hear(ReplicaEvent::Query { token, query })) {
+            match request {
+                ReplicaRequest::Queried { token, result } => bytes += self.answer_query(token, result),
+                request => self.ask([request]),
+            }
+        }
+        bytes
+    }
+
+    fn answer_query(&mut self, token: RequestToken, answer: Bytes) -> usize {
+        let result = self.work.reads.share(answer);
+        let bytes = result.len();
+        self.ask([ReplicaRequest::Queried { token, result }]);
+        bytes
+    }
+
+    /// Sends the next piece of a watch's answer. The last one answers the watch's request.
+    fn send_piece(&mut self, lane: LaneKey, token: RequestToken, mut unsent: Box<UnsentEvents>) -> usize {
+        let (mut events, mut weight) = (Vec::new(), 0);
+        while weight < PIECE_BYTES
+            && let Some(event) = unsent.events.pop_front()
+        {
+            weight += event.weight();
+            events.push(event);
+        }
+        let next = if unsent.events.is_empty() { unsent.next } else { 0 };
+        let piece = StoreAnswer { revision: unsent.revision, reply: CommandAnswer::Events { events, next } }
+            .to_bytes();
+        if unsent.events.is_empty() {
+            return self.answer_query(token, piece);
+        }
+        if let Some(RequestSource::Watcher(connection, number, _)) = self.source_of(token) {
+            let (connection, number) = (Arc::clone(connection), *number);
+            if connection.tell(
+                Priority::Bulk,
+                number,
+                Ok(MemberAnswer::Queried(self.work.reads.share(piece))),
+            ) {
+                self.work.replied.push(connection);
+            }
+        }
+        // First in its lane, so that a connection has only one such answer in memory.
+        if let Some(lane) = self.work.reads.lanes.get_mut(&lane) {
+            lane.jobs.push_front((token, ReadJob::Pieces(unsent)));
+        }
+        weight
+    }
+}

@@ -1,0 +1,175 @@
+//! What a member tells `coterie doctor`, `coterie logs` and the metrics about itself.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use coterie_core::base::id::NodeId;
+use coterie_core::base::time::Instant;
+use coterie_core::store::{Caller, write_json_text};
+use rustix::io::Errno;
+use serde::Serialize;
+use serde_json::value::RawValue;
+use serde_json::{Value, json};
+
+use super::Driver;
+use crate::node::clock;
+use crate::node::latency::{BUCKET_BOUNDS, LatencyHistogram};
+use crate::node::open_files::soft_limit;
+use crate::node::requests::RequestKind;
+
+/// What a member has observed of its disk, its peers and its requests.
+#[derive(Default)]
+pub(super) struct Observations {
+    pub(super) started: Instant,
+    /// When the running sync of the write-ahead log began.
+    pub(super) syncing: Option<Instant>,
+    /// When the last syncs ended, and how long they took.
+    syncs: VecDeque<(Instant, Duration)>,
+    /// When each peer was heard last.
+    pub(super) heard: BTreeMap<NodeId, Instant>,
+    reads: LatencyHistogram,
+    writes: LatencyHistogram,
+}
+
+/// The number of syncs in a row that must be slow: any disk is slow once in a while.
+const SYNCS_KEPT: usize = 3;
+/// The time after which syncs say nothing about the disk any more.
+const SYNCS_COUNT_FOR: Duration = Duration::from_secs(600);
+
+impl Observations {
+    pub(super) fn note_sync(&mut self, now: Instant) {
+        let Some(began) = self.syncing.take() else { return };
+        if self.syncs.len() == SYNCS_KEPT {
+            self.syncs.pop_front();
+        }
+        self.syncs.push_back((now, now.since(began)));
+    }
+
+    /// Records the latency of a request, unless it is one that may wait for other clients.
+    pub(super) fn note_answer(&mut self, kind: RequestKind, began: Instant) {
+        let histogram = match kind {
+            RequestKind::Read => &mut self.reads,
+            RequestKind::Write | RequestKind::Grant => &mut self.writes,
+            RequestKind::Watch | RequestKind::Other => return,
+        };
+        histogram.record(clock::now().since(began));
+    }
+
+    fn latency(&self) -> Value {
+        let shown = |it: &LatencyHistogram| json!({"counts": it.counts, "sum": it.sum.as_secs_f64()});
+        let bounds = BUCKET_BOUNDS.map(|micros| micros as f64 / 1e6);
+        json!({"bounds": bounds, "read": shown(&self.reads), "write": shown(&self.writes)})
+    }
+
+    /// Returns the time of the fastest of the last syncs.
+    fn sync_time(&self, now: Instant) -> Option<Duration> {
+        let is_known = self.syncs.len() == SYNCS_KEPT && now < self.syncs[0].0 + SYNCS_COUNT_FOR;
+        self.syncs.iter().map(|(_, took)| *took).min().filter(|_| is_known)
+    }
+}
+
+impl Driver {
+    /// Returns an object of JSON. It has the records of the log from number `first` on, unless the caller may not read them:
+    /// they name keys and users.
+    pub(super) fn report(&self, caller: &Caller, first: u64) -> String {
+        let (now, seen, config) = (clock::now(), &self.work.observations, &self.config);
+        let age = |then: Instant| now.since(then).as_secs_f64();
+        let (own, time) = (self.replica().id(), clock::since_1970().as_secs_f64());
+        let peer = |id: NodeId| {
+            let (version, trouble) = self.network.state_of(id);
+            json!({
+                "id": id.0,
+                "connected": self.network.connected().contains(&id),
+                "silent_for": age(seen.heard.get(&id).copied().unwrap_or(seen.started)),
+                "format": version.map(|(version, _)| version),
+                "format_for": version.map(|(_, since)| age(since)),
+                "trouble": trouble,
+            })
+        };
+        // Records have the time of the monotonic clock. Their time of day follows from their age.
+        let records = self.network.log.since(first).into_iter();
+        let records = records.map(|it| (it.number, time - age(it.time), it.level, it.text));
+        let administers = self.may_administer(caller);
+        let (bytes, quota, semantics, watches) = self.with_machine(|machine| {
+            let store = machine.state();
+            (store.bytes(), store.limits().quota, store.semantics(), store.watches())
+        });
+        let fields = json!({
+            "id": own.0,
+            "name": config.name,
+            "start": self.identity.life,
+            "process": std::process::id(),
+            "time": time,
+            "format": config.format_version,
+            "semantics": semantics,
+            "disk_free": free_bytes(self.directory.path()),
+            // The next file of the write-ahead log, and the next snapshot.
+            "disk_needed": config.segment_bytes + bytes,
+            "sync_seconds": seen.sync_time(now).map(|took| took.as_secs_f64()),
+            "syncing_for": seen.syncing.map(age),
+            "files": open_files(),
+            "files_max": soft_limit(),
+            "resident_bytes": resident_bytes(),
+            "connections": self.network.clients().len(),
+            "watches": watches,
+            "latency": seen.latency(),
+            "quota": quota,
+            "quota_setting": config.quota,
+            "read_lease": config.read_lease.map(|lease| lease.as_secs_f64()),
+            "election_timeout": config.election_timeout.as_secs_f64(),
+            "certificate_trouble": self.network.certificate_trouble(),
+            "secret_trouble": self.network.secret_trouble(),
+            "peers": self.work.membership.each().filter(|id| *id != own).map(peer).collect::<Vec<_>>(),
+            "refusal": self.network.refusal(),
+            "awaited": self.shared.status().awaited,
+            "caller": caller.name,
+            "caller_is_trusted": caller.is_trusted,
+            "records": administers.then(|| records.collect::<Vec<_>>()),
+        });
+        with_directory(&fields, self.directory.path())
+    }
+}
+
+/// Returns the text of a report. A `Value` cannot hold its directory: bytes that are no UTF-8 become lone surrogates,
+/// from which Python restores the path.
+fn with_directory(fields: &Value, directory: &Path) -> String {
+    #[derive(Serialize)]
+    struct Report<'a> {
+        folder: &'a RawValue,
+        #[serde(flatten)]
+        fields: &'a Value,
+    }
+    let mut path = Vec::new();
+    write_json_text(directory.as_os_str().as_bytes(), &mut path);
+    let folder = serde_json::from_slice(&path).expect("a string of JSON");
+    serde_json::to_string(&Report { folder, fields }).expect("the fields are an object")
+}
+
+/// Returns the space that this user may still fill on the disk of a directory.
+fn free_bytes(directory: &Path) -> Option<u64> {
+    rustix::fs::statvfs(directory).ok().map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
+/// Returns the resident memory of the process; `None` on systems other than Linux.
+fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    Some(line.trim().strip_suffix(" kB")?.parse::<u64>().ok()? << 10)
+}
+
+/// Returns how many descriptors the process has open.
+fn open_files() -> Option<u64> {
+    match std::fs::read_dir("/dev/fd") {
+        Ok(open) => Some(open.count() as u64),
+        // Counting them takes one more.
+        Err(error) => (Errno::from_io_error(&error) == Some(Errno::MFILE)).then(soft_limit),
+    }
+}
+
+#[test]
+fn a_report_names_a_directory_that_is_no_utf_8() {
+    let directory = Path::new(std::ffi::OsStr::from_bytes(b"/a\xff\""));
+    assert_eq!(with_directory(&json!({"id": 7}), directory), r#"{"folder":"/a\udcff\"","id":7}"#);
+}

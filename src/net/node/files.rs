@@ -1,0 +1,355 @@
+//! The write-ahead log's directory on a real disk.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coterie_core::base::wal::{DirectoryAccess, FileAction, FileError, FileErrorReason, HighWater};
+use crossbeam_channel::Sender;
+#[cfg(target_os = "linux")]
+use rustix::{
+    fs::{FallocateFlags, SeekFrom, fallocate},
+    io::Errno,
+};
+
+use super::directory::{open_private, sync_directory, sync_parent};
+use super::reserve::Reserve;
+use super::snapshots::SnapshotJob;
+use crate::rpc::OwnedSocket;
+
+/// Access to the files of the write-ahead log.
+#[derive(Debug)]
+pub(super) struct WalFiles {
+    path: PathBuf,
+    /// The files that are open for writing, usually one or two.
+    open: BTreeMap<String, OpenSegment>,
+    /// The thread that removes files, so that the write-ahead log does not wait for it.
+    remover: Option<Sender<SnapshotJob>>,
+    reserve: Arc<Reserve>,
+    /// The file of the high-water mark, once it was written.
+    high_water: Option<OwnedSocket<File>>,
+}
+
+/// A file that is open for writing.
+#[derive(Debug)]
+struct OpenSegment {
+    file: OwnedSocket<File>,
+    /// The offset from which on nothing was ever written.
+    unwritten: u64,
+}
+
+/// How many zeros are written behind a small batch that reaches unwritten space.
+const ZEROS_BYTES: u64 = 256 << 10;
+/// The size up to which a batch is small, in bytes. For larger ones, writing all space twice costs more than it saves.
+const SMALL_BYTES: usize = 64 << 10;
+/// The greatest number of open files. Older ones are closed, and opened again when they are needed.
+const OPEN_MAX: usize = 4;
+/// The file of the high-water mark. It lies beside the directory, so that it stays when the segments are deleted.
+const HIGH_WATER: &str = "newest";
+
+impl WalFiles {
+    pub(super) const fn new(path: PathBuf, reserve: Arc<Reserve>) -> Self {
+        Self { path, open: BTreeMap::new(), remover: None, reserve, high_water: None }
+    }
+
+    /// Lets the thread that runs these jobs remove files from now on.
+    pub(super) fn removes_by(&mut self, jobs: Sender<SnapshotJob>) {
+        self.remover = Some(jobs);
+    }
+
+    fn segment(&mut self, name: &str) -> io::Result<&mut OpenSegment> {
+        if !self.open.contains_key(name) {
+            let file = OpenOptions::new().read(true).write(true).open(self.path.join(name))?;
+            self.keep(name, file)?;
+        }
+        self.open.get_mut(name).ok_or_else(|| ErrorKind::NotFound.into())
+    }
+
+    fn keep(&mut self, name: &str, file: File) -> io::Result<()> {
+        if self.open.len() >= OPEN_MAX {
+            // The names sort by age, so this is the oldest segment.
+            self.open.pop_first();
+        }
+        let unwritten = written(&file)?;
+        self.open.insert(name.to_owned(), OpenSegment { file: OwnedSocket::new(file), unwritten });
+        Ok(())
+    }
+}
+
+impl OpenSegment {
+    /// Writes bytes, and behind a small batch zeros. That changes no contents, because unwritten space reads as zeros.
+    /// But the first sync of a block must also record that the block is in use, which takes further writes to the disk.
+    /// With the zeros, one sync does that for many batches.
+    fn write(&mut self, offset: u64, bytes: &[u8], reserve: &Reserve) -> io::Result<()> {
+        let end = offset + bytes.len() as u64;
+        let is_new_space = end > self.unwritten;
+        self.unwritten = self.unwritten.max(end);
+        reserve.cover(|| self.file.write_all_at(bytes, offset))?;
+        if is_new_space && bytes.len() <= SMALL_BYTES && !reserve.is_given_up() {
+            // The length must stay, because recovery draws conclusions from it.
+            let count = self.file.metadata()?.len().saturating_sub(end).min(ZEROS_BYTES);
+            self.unwritten = end + count;
+            return match self.file.write_all_at(&vec![0; count as usize], end) {
+                Err(error) if is_full(&error) => Ok(()),
+                outcome => outcome,
+            };
+        }
+        Ok(())
+    }
+}
+
+impl DirectoryAccess for WalFiles {
+    fn list(&mut self) -> Result<Vec<String>, FileError> {
+        let list = || {
+            let mut names = Vec::new();
+            for entry in fs::read_dir(&self.path)? {
+                // The write-ahead log has no file whose name is not valid UTF-8.
+                names.extend(entry?.file_name().into_string());
+            }
+            Ok(names)
+        };
+        list().map_err(|error| refused(FileAction::List, "", &error))
+    }
+
+    fn read(&mut self, file: &str) -> Result<Bytes, FileError> {
+        let read = || {
+            let opened = File::open(self.path.join(file))?;
+            let mut bytes = vec![0; usize::try_from(written(&opened)?).map_err(|_| ErrorKind::FileTooLarge)?];
+            opened.read_exact_at(&mut bytes, 0)?;
+            Ok(Bytes::from(bytes))
+        };
+        read().map_err(|error: io::Error| refused(FileAction::Read, file, &error))
+    }
+
+    fn length(&mut self, file: &str) -> Result<u64, FileError> {
+        let metadata = fs::metadata(self.path.join(file));
+        metadata.map(|metadata| metadata.len()).map_err(|error| refused(FileAction::Read, file, &error))
+    }
+
+    fn create(&mut self, file: &str, room: u64) -> Result<(), FileError> {
+        let path = self.path.join(file);
+        let created = self.reserve.cover(|| {
+            let created =
+                OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
+            // Once the reserve is in use, no space is allocated ahead: the rest is only enough for what is
+            // really written.
+            let allocated = if self.reserve.is_given_up() { Ok(false) } else { allocate(&created, room) };
+            let made = allocated.and_then(|done| if done { Ok(()) } else { created.set_len(room) });
+            if let Err(error) = made {
+                // `cover` may run this again, and `create_new` would fail on the file of the first attempt.
+                fs::remove_file(&path)?;
+                return Err(error);
+            }
+            Ok(created)
+        });
+        let kept = created.and_then(|created| self.keep(file, created));
+        kept.map_err(|error| refused(FileAction::Create, file, &error))
+    }
+
+    fn write(&mut self, file: &str, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
+        let reserve = Arc::clone(&self.reserve);
+        let written = self.segment(file).and_then(|segment| segment.write(offset, bytes, &reserve));
+        written.map_err(|error| refused(FileAction::Write, file, &error))
+    }
+
+    fn sync(&mut self, file: &str) -> Result<(), FileError> {
+        // The reserve does not cover this: a sync that has failed must not be repeated.
+        let synced = self.segment(file).and_then(|segment| segment.file.sync_data());
+        synced.map_err(|error| refused(FileAction::Sync, file, &error))
+    }
+
+    fn sync_directory(&mut self) -> Result<(), FileError> {
+        sync_directory(&self.path).map_err(|error| refused(FileAction::SyncDirectory, "", &error))
+    }
+
+    fn remove(&mut self, file: &str) -> Result<(), FileError> {
+        self.open.remove(file);
+        let path = self.path.join(file);
+        let Some(remover) = &self.remover else {
+            return fs::remove_file(path).map_err(|error| refused(FileAction::Remove, file, &error));
+        };
+        // The thread for snapshots ends early only after it has reported its error, so this result can be
+        // ignored.
+        let _ = remover.send(SnapshotJob::Remove(path));
+        Ok(())
+    }
+
+    fn high_water(&mut self) -> Result<HighWater, FileError> {
+        let bytes = match fs::read(self.path.with_file_name(HIGH_WATER)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            read => read.map_err(|error| refused_high_water(FileAction::Read, &error))?,
+        };
+        let word = |at: usize| bytes.get(at..)?.first_chunk().copied().map(u64::from_le_bytes);
+        let mark = word(0).zip(word(8)).map(|(segment, end)| HighWater { segment, end });
+        Ok(mark.filter(|mark| bytes.starts_with(&encode_high_water(*mark))).unwrap_or_default())
+    }
+
+    fn set_high_water(&mut self, mark: HighWater, syncs: bool) -> Result<(), FileError> {
+        let mut set = || {
+            let path = || self.path.with_file_name(HIGH_WATER);
+            let file = match &mut self.high_water {
+                Some(file) => file,
+                unopened => unopened.insert(OwnedSocket::new(self.reserve.cover(|| open_private(&path()))?)),
+            };
+            self.reserve.cover(|| file.write_all_at(&encode_high_water(mark), 0))?;
+            if syncs { file.sync_data().and_then(|()| sync_parent(&path())) } else { Ok(()) }
+        };
+        set().map_err(|error| refused_high_water(FileAction::Mark, &error))
+    }
+}
+
+/// Returns the segment, the offset and their checksum.
+fn encode_high_water(mark: HighWater) -> Vec<u8> {
+    let words = [mark.segment.to_le_bytes(), mark.end.to_le_bytes()].concat();
+    [&words[..], &crc32c::crc32c(&words).to_le_bytes()].concat()
+}
+
+fn refused_high_water(action: FileAction, error: &io::Error) -> FileError {
+    refused(action, &format!("../{HIGH_WATER}"), error)
+}
+
+/// Allocates disk space for a file, which reads as zeros and counts towards the file's length. Returns false
+/// if the file system cannot do this: the length is then unchanged, and the file grows as it is written.
+#[cfg(target_os = "linux")]
+pub(super) fn allocate(file: &File, room: u64) -> io::Result<bool> {
+    i64::try_from(room).map_err(|_| ErrorKind::FileTooLarge)?;
+    match rustix::io::retry_on_intr(|| fallocate(file, FallocateFlags::empty(), 0, room)) {
+        Ok(()) => Ok(true),
+        Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns the offset up to which a file was written. Allocated space beyond it reads as zeros and need not
+/// be read.
+#[cfg(target_os = "linux")]
+fn written(file: &File) -> io::Result<u64> {
+    // Nothing depends on the file's position, because files are read and written at offsets.
+    Ok(end_of_data(file.metadata()?.len(), |to| rustix::fs::seek(file, to)))
+}
+
+/// Returns the end of the last data in a file. Only the error `ENXIO` means that there is no more data. After
+/// any other error or an implausible answer, the whole file counts as data.
+#[cfg(target_os = "linux")]
+fn end_of_data(length: u64, seek: impl Fn(SeekFrom) -> Result<u64, Errno>) -> u64 {
+    let mut end = 0;
+    while end < length {
+        match seek(SeekFrom::Data(end)) {
+            Ok(data) if data >= end => match seek(SeekFrom::Hole(data)) {
+                // A file system without holes reports a hole at the end of the file.
+                Ok(hole) if hole > data => end = hole,
+                _ => return length,
+            },
+            Err(Errno::NXIO) => return end,
+            _ => return length,
+        }
+    }
+    length
+}
+
+#[cfg(not(target_os = "linux"))]
+fn written(file: &File) -> io::Result<u64> {
+    Ok(file.metadata()?.len())
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(super) fn allocate(_file: &File, _room: u64) -> io::Result<bool> {
+    Ok(false)
+}
+
+pub(super) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}
+
+fn refused(action: FileAction, file: &str, error: &io::Error) -> FileError {
+    let reason =
+        if is_full(error) { FileErrorReason::Full } else { FileErrorReason::Failed(error.to_string()) };
+    FileError { action, file: file.to_owned(), reason }
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::base::wal::{Wal, WalSettings};
+
+    use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn only_one_error_means_that_there_is_no_more_data() {
+        let fails = |code| move |_| Err(code);
+        assert_eq!(end_of_data(100, fails(Errno::NXIO)), 0);
+        for code in [Errno::INVAL, Errno::IO, Errno::NOSYS, Errno::BADF] {
+            assert_eq!(end_of_data(100, fails(code)), 100, "{code}");
+        }
+        let holes = |to| match to {
+            SeekFrom::Data(0) => Ok(8),
+            SeekFrom::Hole(8) => Ok(40),
+            _ => Err(Errno::NXIO),
+        };
+        assert_eq!(end_of_data(100, holes), 40);
+        let senseless = |_| Ok(0);
+        assert_eq!(end_of_data(100, senseless), 100);
+    }
+
+    #[test]
+    fn the_zeros_behind_a_small_batch_change_neither_other_bytes_nor_the_length() {
+        const ROOM: usize = 600_000;
+        let scratch = tempfile::tempdir().expect("a directory");
+        let reserve = Arc::new(Reserve::take(scratch.path(), 1 << 16).expect("room"));
+        let open = || WalFiles::new(scratch.path().to_owned(), Arc::clone(&reserve));
+        open().create("file", ROOM as u64).expect("room");
+        let (mut files, mut expected) = (open(), vec![0; ROOM]);
+        // Recovery writes before the end of the data, too, in a file that it has just opened.
+        for (offset, reopens) in
+            [(9000, false), (0, true), (400_000, false), (300_000, false), (ROOM - 9, true)]
+        {
+            if reopens {
+                files = open();
+            }
+            files.write("file", offset as u64, b"batch").expect("written");
+            expected[offset..][..5].copy_from_slice(b"batch");
+            assert!(fs::read(scratch.path().join("file")).expect("there") == expected, "after {offset}");
+        }
+    }
+
+    #[test]
+    fn a_journal_on_disk_is_read_back_and_a_torn_end_is_cut_off() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = scratch.path().join("wal");
+        fs::create_dir_all(&path).expect("a directory");
+        let settings = WalSettings { segment_bytes: 1 << 16, ..WalSettings::default() };
+        let reserve = Arc::new(Reserve::take(scratch.path(), 1 << 16).expect("room"));
+        let mut files = WalFiles::new(path.clone(), Arc::clone(&reserve));
+        let (mut wal, recovery) = Wal::open(&mut files, settings).expect("a write-ahead log");
+        assert!(recovery.records.is_empty());
+        for number in 0..40u8 {
+            wal.append(&[number; 4000]).expect("room");
+            let sync = wal.begin_sync().expect("something to do");
+            wal.end_sync(sync.run(&mut files)).expect("done");
+        }
+        assert!(files.list().expect("names").len() > 2, "several segments");
+        drop((wal, files));
+        let newest = WalFiles::new(path.clone(), Arc::clone(&reserve))
+            .list()
+            .expect("names")
+            .into_iter()
+            .max()
+            .expect("one");
+        // The remains of a batch that a crash has cut off.
+        let mut files = WalFiles::new(path.clone(), reserve);
+        let (wal, recovery) = Wal::open(&mut files, settings).expect("a write-ahead log");
+        assert_eq!(recovery.records.len(), 40);
+        assert_eq!(recovery.records[39].bytes, [39; 4000][..]);
+        drop(wal);
+        let end =
+            fs::read(path.join(&newest)).expect("there").iter().rposition(|byte| *byte != 0).expect("bytes");
+        files.write(&newest, (end as u64 + 9).next_multiple_of(8), b"half a batch").expect("written");
+        let (_, recovery) = Wal::open(&mut files, settings).expect("repaired");
+        assert_eq!(recovery.records.len(), 40);
+        assert!(recovery.repaired.is_some());
+    }
+}

@@ -1,0 +1,146 @@
+//! The queue of inputs to a member's thread.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use coterie_core::base::id::NodeId;
+use coterie_core::base::protocol::PeerLink;
+use coterie_core::base::wal::FileError;
+use coterie_core::raft::{RaftRequest, SnapshotId};
+use coterie_core::replica::ReplicaMessage;
+use coterie_core::replica::asks::{MemberRequest, MemberResult};
+use tokio::sync::Notify;
+
+use super::MemberFailure;
+use super::clients::ServedConnection;
+use super::subscriptions::Subscription;
+use crate::rpc::{Agreement, HandshakeRefusal, KnownMember};
+use crate::system::locked;
+
+/// Receives the reply to a request from this process. Called on the member's thread, so it must not block.
+pub(super) type AnswerCallback = Box<dyn FnOnce(MemberResult) + Send>;
+
+/// The source of a request, which receives the reply.
+pub(super) enum RequestSource {
+    /// A caller in this process.
+    Local(AnswerCallback),
+    /// A connected client, with the client's id for the request.
+    Client(Arc<ServedConnection>, u64),
+    /// A connected client that has subscribed to a watch, with the client's id for the watch.
+    Watcher(Arc<ServedConnection>, u64, Box<Subscription>),
+    /// The member itself, which ignores the reply.
+    Nobody,
+}
+
+impl RequestSource {
+    /// Returns the connection of a client.
+    pub(super) const fn connection(&self) -> Option<&Arc<ServedConnection>> {
+        match self {
+            Self::Client(connection, _) | Self::Watcher(connection, ..) => Some(connection),
+            Self::Local(_) | Self::Nobody => None,
+        }
+    }
+}
+
+/// The inputs to the member's thread.
+pub(super) enum MemberInput {
+    /// A message from another member.
+    Message(NodeId, ReplicaMessage),
+    /// A connection to a peer was made or has ended.
+    Link(NodeId, PeerLink),
+    /// A peer has sent a ping, or a part of a large message.
+    Heard(NodeId),
+    /// The clients of a peer need this time to connect again.
+    PeerGrace(NodeId, Duration),
+    /// A peer's log began under this quota.
+    InitialQuota(NodeId, u64),
+    /// A client needs this time to connect again.
+    ClientGrace(Arc<ServedConnection>, Duration),
+    /// The handshake with a peer is complete.
+    Met(Agreement),
+    /// A peer has sent its directory of members.
+    KnownMembers(NodeId, Vec<KnownMember>),
+    /// A peer has refused this member's connection.
+    Refused(HandshakeRefusal),
+    /// A sync of the write-ahead log is done or has failed.
+    Synced(Result<(), FileError>),
+    /// A request of a client.
+    Ask(RequestSource, Duration, MemberRequest),
+    /// The request to change the membership, with the ids of new members, or why the ids could not be found.
+    Change(RequestSource, Result<RaftRequest, String>),
+    /// A job of the thread for snapshots is done or has failed.
+    Snapshots(Result<RaftRequest, MemberFailure>),
+    /// A member needs this snapshot but cannot read its version.
+    TooNew(SnapshotId, NodeId),
+    /// A client's connection has ended: because the client's end has closed it, or for a reason that says nothing about
+    /// the client's life.
+    Gone { connection: Arc<ServedConnection>, is_by_client: bool },
+    /// For tests: drop all messages to and from the peer with this name.
+    Partition(String),
+    /// For tests: end all partitions.
+    Heal,
+    /// Close the member in order.
+    Close,
+    /// End the member at once, as if its process were killed.
+    Kill,
+}
+
+/// A queue that any thread may fill.
+#[derive(Default)]
+pub(super) struct Inbox {
+    queue: Mutex<InboxQueue>,
+    news: Notify,
+}
+
+#[derive(Default)]
+struct InboxQueue {
+    inputs: Vec<MemberInput>,
+    closed: bool,
+}
+
+impl Inbox {
+    pub(super) fn push(&self, input: MemberInput) {
+        // Inputs that come after the member has ended can be dropped.
+        let _ = self.offer(input);
+    }
+
+    /// Adds an input. Returns it as an error if the member has ended.
+    pub(super) fn offer(&self, input: MemberInput) -> Result<(), MemberInput> {
+        let mut queue = locked(&self.queue);
+        if queue.closed {
+            return Err(input);
+        }
+        queue.inputs.push(input);
+        let first = queue.inputs.len() == 1;
+        drop(queue);
+        // Only the first input in an empty queue wakes the member's thread; it takes all later ones as well.
+        if first {
+            self.news.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Moves all inputs to `into`, which must be empty.
+    pub(super) fn take(&self, into: &mut Vec<MemberInput>) {
+        // The two vectors take turns, so that neither is allocated again.
+        std::mem::swap(&mut locked(&self.queue).inputs, into);
+    }
+
+    /// Closes the queue and returns the remaining inputs.
+    pub(super) fn close(&self) -> Vec<MemberInput> {
+        let mut queue = locked(&self.queue);
+        queue.closed = true;
+        std::mem::take(&mut queue.inputs)
+    }
+
+    /// Waits until there may be an input, or [`Inbox::wake`] was called.
+    pub(super) async fn news(&self) {
+        // `Notify` keeps one permit, so an input that has come before this call is not missed.
+        self.news.notified().await;
+    }
+
+    /// Makes [`Inbox::news`] return even if there is no input.
+    pub(super) fn wake(&self) {
+        self.news.notify_one();
+    }
+}

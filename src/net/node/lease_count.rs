@@ -1,0 +1,39 @@
+//! Counts the leases of a client, for its limit.
+
+use coterie_core::base::time::Instant;
+use coterie_core::replica::{ConnectionLeases, Replica};
+use coterie_core::store::LeaseId;
+
+use super::clock;
+
+/// The leases that a client has created, or holds, by one connection.
+#[derive(Default)]
+pub(super) struct LeaseCount {
+    leases: ConnectionLeases,
+    /// The number of the client's commands for new leases that are not answered yet.
+    pub(super) requested: usize,
+    /// Ended leases are not searched for before this time.
+    recount_at: Instant,
+}
+
+/// A client that keeps asking at its limit costs the member at most this fraction of its time.
+const RECOUNT_SHARE: u32 = 20;
+
+impl LeaseCount {
+    pub(super) fn add(&mut self, lease: LeaseId, attachment: u64, replica: &Replica) {
+        self.leases.insert(lease, attachment, |lease, attachment| replica.is_outdated(lease, attachment));
+    }
+
+    /// Returns whether the client has fewer than `limit` leases.
+    pub(super) fn is_below(&mut self, limit: usize, replica: &Replica) -> bool {
+        if self.leases.count() + self.requested >= limit {
+            let began = clock::now();
+            // A few leases are counted in no time, and a pause of this thread must not delay the next count.
+            if self.recount_at <= began || self.leases.count() <= 1024 {
+                self.leases.drop_outdated(|lease, attachment| replica.is_outdated(lease, attachment));
+                self.recount_at = began + clock::now().since(began) * RECOUNT_SHARE;
+            }
+        }
+        self.leases.count() + self.requested < limit
+    }
+}

@@ -1,0 +1,92 @@
+//! The log of a member: its last records stay in memory for `coterie logs`, and all go to the program's own log.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use coterie_core::base::time::Instant;
+
+use super::clock;
+
+/// How urgent a record is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum LogLevel {
+    Debug,
+    Info,
+    Warning,
+    Error,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct MemberRecord {
+    /// Counts from 0 at each start of the member.
+    pub(super) number: u64,
+    /// Not the time of day, which may be set later.
+    pub(super) time: Instant,
+    pub(super) level: LogLevel,
+    pub(super) text: String,
+}
+
+pub(super) struct MemberLog {
+    member: String,
+    /// By level, so that many connections of clients do not displace an election.
+    records: RefCell<[VecDeque<MemberRecord>; 4]>,
+    next: Cell<u64>,
+    /// When each text of [`MemberLog::once`] was logged last.
+    recent: RefCell<BTreeMap<String, Instant>>,
+}
+
+/// The number of records of each level that are kept, and of texts that are known as recent.
+const RECORDS_MAX: usize = 1000;
+/// The time for which a recent text is not logged again.
+const QUIET: Duration = Duration::from_secs(60);
+
+impl MemberLog {
+    pub(super) fn new(member: String) -> Self {
+        Self { member, records: RefCell::default(), next: Cell::new(0), recent: RefCell::default() }
+    }
+
+    pub(super) fn write(&self, level: LogLevel, text: String) {
+        // Texts have names that others have chosen, which must not begin lines or steer a terminal.
+        let text =
+            if text.contains(char::is_control) { text.replace(char::is_control, "\u{fffd}") } else { text };
+        let member = &self.member;
+        match level {
+            LogLevel::Debug => tracing::debug!(target: "coterie::node", "{member}: {text}"),
+            LogLevel::Info => tracing::info!(target: "coterie::node", "{member}: {text}"),
+            LogLevel::Warning => tracing::warn!(target: "coterie::node", "{member}: {text}"),
+            LogLevel::Error => tracing::error!(target: "coterie::node", "{member}: {text}"),
+        }
+        let records = &mut self.records.borrow_mut()[level as usize];
+        if records.len() == RECORDS_MAX {
+            records.pop_front();
+        }
+        let number = self.next.replace(self.next.get() + 1);
+        records.push_back(MemberRecord { number, time: clock::now(), level, text });
+    }
+
+    /// Logs what happens again with each attempt, at most once a minute.
+    pub(super) fn once(&self, level: LogLevel, text: String) {
+        let (mut recent, now) = (self.recent.borrow_mut(), clock::now());
+        if recent.get(&text).is_some_and(|logged| now < *logged + QUIET) {
+            return;
+        }
+        // Texts contain addresses and names from outside, so their number needs a bound. After it, some are
+        // logged again early.
+        if recent.len() == RECORDS_MAX {
+            recent.clear();
+        }
+        recent.insert(text.clone(), now);
+        self.write(level, text);
+    }
+
+    /// Returns the records from the one with this number on, in order.
+    pub(super) fn since(&self, first: u64) -> Vec<MemberRecord> {
+        let records = self.records.borrow();
+        let mut newer: Vec<_> =
+            records.iter().flatten().filter(|record| record.number >= first).cloned().collect();
+        newer.sort_by_key(|record| record.number);
+        newer
+    }
+}

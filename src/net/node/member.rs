@@ -1,0 +1,492 @@
+//! The handle of a running member.
+
+use std::net::{SocketAddr, TcpListener as StdListener};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use coterie_core::base::executor::Executor;
+use coterie_core::base::id::NodeId;
+use coterie_core::base::random::Random;
+use coterie_core::base::wal::Wal;
+use coterie_core::raft::RaftRecord;
+use coterie_core::replica::asks::{MemberRequest, MemberResult, MemberStatus, ReplicaError};
+use coterie_core::replica::{Machine, Replica, SessionLimits, SnapshotStore};
+use coterie_core::store::{Store, StoreLimits};
+
+use super::audit_file::AuditFile;
+use super::config::{Checked, cluster_id};
+use super::directory::{DataDirectory, MemberIdentity};
+use super::driver::{Driver, MemberWork};
+use super::failure::REPLACE;
+use super::files::WalFiles;
+use super::inbox::{Inbox, MemberInput, RequestSource};
+use super::network::MemberNetwork;
+use super::shared::{NodeStatus, PublishedStatus};
+use super::threads::{panicked, run_journal, run_tasks, spawn};
+use super::{Config, ConfigError, MemberFailure, open_files, snapshots};
+use crate::rpc::{ConnectionParty, Hello, KnownMember, forks, random_bytes};
+use crate::system::locked;
+
+/// A running member. Dropping it closes the member.
+pub struct Member {
+    inbox: Arc<Inbox>,
+    shared: Arc<PublishedStatus>,
+    end: Arc<MemberEnd>,
+    id: NodeId,
+    name: String,
+    address: SocketAddr,
+    /// The number of forks when the member was started. In a forked child process the number differs, and the
+    /// member does not exist.
+    forks: u64,
+    threads: Mutex<Vec<JoinHandle<()>>>,
+}
+
+/// Why a member was not started. No thread is left running, and no data was changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StartError {
+    /// A setting is wrong.
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    /// The disk failed, or its data is damaged.
+    #[error(transparent)]
+    Failure(#[from] MemberFailure),
+}
+
+/// The end of a member, on which other threads can wait.
+#[derive(Default)]
+struct MemberEnd {
+    /// `None` while the member is running.
+    how: Mutex<Option<Result<(), MemberFailure>>>,
+    known: Condvar,
+}
+
+/// Discards the part of a member's write-ahead log that comes after the first damage. The member forgets what it has
+/// promised in that part. Returns the file and the offset at which it was cut off, or `None` if nothing is
+/// damaged.
+pub fn accept_loss(data_dir: &Path) -> Result<Option<(PathBuf, u64)>, StartError> {
+    let directory = DataDirectory::find(data_dir)?;
+    let journal = |error| MemberFailure::journal(&directory.wal(), &error);
+    let lost = Wal::accept_loss(&mut directory.journal_files()).map_err(journal)?;
+    Ok(lost.map(|torn| (directory.wal().join(torn.segment), torn.offset)))
+}
+
+impl Member {
+    /// Checks the settings, opens the directory, reads the write-ahead log, listens, and starts the member's threads. A member of a
+    /// cluster that is not formed yet waits for the others.
+    pub fn start(config: &Config) -> Result<Self, StartError> {
+        let checked = config.check()?;
+        open_files::raise_limit(config.clients_max);
+        // The directory is locked before anything in it is read, and before the port is taken.
+        let directory = DataDirectory::open(&config.data_dir, config.segment_bytes)?;
+        directory.check_superseded()?;
+        let mut opened = OpenedDirectory::open(&directory, &checked)?;
+        let listener = opened.listen(&checked.config)?;
+        let address = listener.local_addr().map_err(|error| unusable(&checked.config.listen, &error))?;
+        opened.identity.listen = address.to_string();
+        // The number of this start is durable before any peer hears it. Peers tell the newer of two addresses
+        // by it, so it must not be used twice.
+        directory.write_identity(&opened.identity, checked.config.format_version)?;
+        let quota = opened.settle_initial_quota(&directory, &checked.config)?;
+        Self::spawn(checked, directory, (opened, quota), listener, address)
+    }
+
+    fn spawn(
+        checked: Checked,
+        directory: DataDirectory,
+        (opened, quota): (OpenedDirectory, u64),
+        listener: StdListener,
+        address: SocketAddr,
+    ) -> Result<Self, StartError> {
+        let OpenedDirectory { mut files, wal, records, identity, mut random, audit } = opened;
+        let Checked { config, replica, credentials, .. } = checked;
+        let (id, name) = (identity.id, config.name.clone());
+        let executor = Executor::new(id, Replica::new(id, replica).map_err(ConfigError::from)?, wal);
+        let limits = StoreLimits { quota, ..StoreLimits::default() };
+        let mut store = Store::new(limits);
+        store.pace_watches();
+        if audit.is_some() {
+            store.keep_audit_lines();
+        }
+        let machine = Machine::open(id, store, SessionLimits::default(), SnapshotStore::new());
+        let shared = Arc::new(PublishedStatus::new(machine, first_status(&config, id, &address)));
+        let inbox = Arc::new(Inbox::default());
+        let end = Arc::new(MemberEnd::default());
+        // Unlike crossbeam's receiver, this one does not spin before it sleeps, while the member's thread needs the core.
+        let (syncs, to_sync) = std::sync::mpsc::channel();
+        let (jobs, to_do) = crossbeam_channel::unbounded();
+        files.removes_by(jobs.clone());
+        let own = first_hello(&config, &identity, &address);
+
+        let mut threads = Vec::new();
+        let (snap, reserve) = (directory.snapshots(), Arc::clone(directory.reserve()));
+        threads.push(spawn(&name, "journal", {
+            let inbox = Arc::clone(&inbox);
+            move || run_journal(files, &to_sync, &inbox)
+        })?);
+        let pieces = Arc::new(AtomicUsize::new(0));
+        threads.push(spawn(&name, "snapshots", {
+            let (inbox, pieces) = (Arc::clone(&inbox), Arc::clone(&pieces));
+            move || snapshots::run(snap, (reserve, audit), &to_do, &pieces, &inbox)
+        })?);
+        let handles = (Arc::clone(&inbox), Arc::clone(&shared));
+        // The network uses `Rc`, so it and the driver are built on the member's thread.
+        let life = move |listener| {
+            let network = MemberNetwork::new(own, &config, credentials, handles.clone(), random.split());
+            let ((inbox, shared), work) = (handles, MemberWork::default());
+            let driver = Driver {
+                config,
+                executor,
+                shared,
+                inbox,
+                network,
+                directory,
+                identity,
+                syncs,
+                jobs,
+                pieces,
+                work,
+            };
+            driver.run(listener, random, records)
+        };
+        threads.push(spawn(&name, "member", {
+            let (inbox, end) = (Arc::clone(&inbox), Arc::clone(&end));
+            move || {
+                let lived = catch_unwind(AssertUnwindSafe(|| run_tasks(listener, life)));
+                let outcome = lived.unwrap_or_else(|panic| Err(panicked(&*panic)));
+                // After a panic, the driver has not answered the requests that were still queued.
+                for input in inbox.close() {
+                    refuse(input, outcome.as_ref().err());
+                }
+                *end.lock() = Some(outcome);
+                end.known.notify_all();
+            }
+        })?);
+        Ok(Self { inbox, shared, end, id, name, address, forks: forks(), threads: Mutex::new(threads) })
+    }
+
+    /// Returns the member's id.
+    pub const fn id(&self) -> NodeId {
+        self.id
+    }
+
+    /// Returns the member's name.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns the address at which the member listens.
+    pub const fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Sends a request to the member. `respond` receives the reply exactly once: on the member's thread,
+    /// which it must not block, or, if the member has ended, before this function returns.
+    pub fn submit(
+        &self,
+        timeout: Duration,
+        ask: MemberRequest,
+        respond: impl FnOnce(MemberResult) + Send + 'static,
+    ) {
+        if self.is_of_the_parent() {
+            respond(Err(ReplicaError::Stopped("the member belongs to the parent process".into())));
+            return;
+        }
+        let asked = MemberInput::Ask(RequestSource::Local(Box::new(respond)), timeout, ask);
+        if let Err(input) = self.inbox.offer(asked) {
+            refuse(input, self.failure().as_ref());
+        }
+    }
+
+    /// Reads the store on the caller's thread if this member is the leader and holds a lease. The read sees
+    /// all writes that were acknowledged before. Returns `None` without a lease; use [`Member::submit`] then.
+    /// Entries are not applied while `read` runs, so it should be short.
+    pub fn lease_read<R>(&self, read: impl FnOnce(&Store) -> R) -> Option<R> {
+        if self.is_of_the_parent() { None } else { self.shared.lease_read(read) }
+    }
+
+    /// Returns the member's present status.
+    pub fn status(&self) -> NodeStatus {
+        self.shared.status()
+    }
+
+    /// Returns why the member has failed, if it has.
+    pub fn failure(&self) -> Option<MemberFailure> {
+        if self.is_of_the_parent() { None } else { self.end.lock().clone()?.err() }
+    }
+
+    /// Returns whether the member has ended.
+    pub fn has_ended(&self) -> bool {
+        self.is_of_the_parent() || self.end.lock().is_some()
+    }
+
+    /// Waits until the member has ended, at most for `timeout`. Returns whether it has ended.
+    pub fn wait(&self, timeout: Duration) -> bool {
+        if self.is_of_the_parent() {
+            return true;
+        }
+        let waited = self.end.known.wait_timeout_while(self.end.lock(), timeout, |how| how.is_none());
+        waited.unwrap_or_else(PoisonError::into_inner).0.is_some()
+    }
+
+    /// Closes the member in order: transfers its leadership to another member, makes its write-ahead log durable and
+    /// sends the remaining replies. Each stage has a time limit, but the member waits for as long as its
+    /// clients keep moving to the leader. Returns when the member's threads have ended.
+    pub fn close(&self) {
+        self.stop(MemberInput::Close);
+    }
+
+    /// Ends the member as if its process were killed: nothing more is written, sent or answered, and
+    /// connections are reset.
+    pub fn kill(&self) {
+        self.stop(MemberInput::Kill);
+    }
+
+    /// Lets peers connect to a member that [joins](Config::joins). Call it when the cluster has no other member of
+    /// this name: until then, peers would send to this member what is meant for that one.
+    pub fn admit_peers(&self) {
+        self.shared.admits_peers.store(true, SeqCst);
+    }
+
+    /// For tests: drops all messages to and from the peer `peer` silently. The peer itself is not affected.
+    pub fn partition(&self, peer: &str) {
+        self.push(MemberInput::Partition(peer.to_owned()));
+    }
+
+    /// For tests: undoes [`Member::partition`], for all peers.
+    pub fn heal(&self) {
+        self.push(MemberInput::Heal);
+    }
+
+    fn push(&self, input: MemberInput) {
+        if !self.is_of_the_parent() {
+            self.inbox.push(input);
+        }
+    }
+
+    fn stop(&self, how: MemberInput) {
+        if self.is_of_the_parent() {
+            return;
+        }
+        // Set from here, so that no new connection is accepted while the input waits in the queue.
+        self.shared.stopping.store(true, SeqCst);
+        self.inbox.push(how);
+        let threads = std::mem::take(&mut *locked(&self.threads));
+        for thread in threads {
+            // A panic of the thread is recorded as the member's failure already.
+            let _ = thread.join();
+        }
+    }
+
+    fn is_of_the_parent(&self) -> bool {
+        self.forks != forks()
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        if self.is_of_the_parent() {
+            // The threads exist only in the parent process and cannot be joined here.
+            let threads = self.threads.get_mut().unwrap_or_else(PoisonError::into_inner);
+            threads.drain(..).for_each(std::mem::forget);
+        } else {
+            self.close();
+        }
+    }
+}
+
+impl std::fmt::Debug for Member {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Member").field("name", &self.name).field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+impl MemberEnd {
+    fn lock(&self) -> MutexGuard<'_, Option<Result<(), MemberFailure>>> {
+        locked(&self.how)
+    }
+}
+
+/// The state that a starting member has read from its directory.
+struct OpenedDirectory {
+    files: WalFiles,
+    wal: Wal,
+    records: Vec<RaftRecord>,
+    identity: MemberIdentity,
+    random: Random,
+    audit: Option<AuditFile>,
+}
+
+impl OpenedDirectory {
+    fn open(directory: &DataDirectory, checked: &Checked) -> Result<Self, StartError> {
+        let config = &checked.config;
+        let identity = directory.read_identity()?;
+        if let Some(identity) = &identity {
+            identity.check(config)?;
+        }
+        let open_audit = |path: &PathBuf| {
+            let complain =
+                |error| ConfigError { setting: "audit", complaint: format!("{}: {error}", path.display()) };
+            AuditFile::open(path, directory.path()).map_err(complain)
+        };
+        let audit = config.audit.as_ref().map(open_audit).transpose()?;
+        let journal = |error| MemberFailure::journal(&directory.wal(), &error);
+        let mut files = directory.journal_files();
+        let (mut wal, recovery) = Wal::open(&mut files, checked.wal).map_err(journal)?;
+        let mut records: Vec<RaftRecord> = recovery.decode().map_err(journal)?;
+        let seed =
+            random_bytes().map_err(|error| MemberFailure::Internal { complaint: error.to_string() })?;
+        let mut random = Random::new(u64::from_le_bytes(seed));
+        let id = match (identity_in(&records), &identity) {
+            (Some((cluster, _)), _) if cluster != cluster_id(&config.cluster) => {
+                let complaint = format!(
+                    "the directory {} belongs to another cluster, not to {:?}",
+                    directory.path().display(),
+                    config.cluster
+                );
+                return Err(ConfigError { setting: "cluster", complaint }.into());
+            }
+            // The write-ahead log decides, because a crash at the first start may have come before the identity file
+            // was written.
+            (Some((_, id)), _) => id,
+            // The identity file is written after the first record of the write-ahead log. So that log was lost,
+            // and with it the votes and entries that this member has promised to keep.
+            (None, Some(_)) => {
+                let complaint =
+                    format!("has no write-ahead log any more, though the member had one: {REPLACE}");
+                return Err(MemberFailure::damaged(directory.wal(), None, complaint).into());
+            }
+            (None, None) => {
+                // The id is made durable before any other member learns it. A member that forgot its id would
+                // come back under a new one. It is odd, so that it is never 0, the id in the hello of
+                // clients.
+                let id = NodeId(random.word() | 1);
+                let record = RaftRecord::Identity { cluster: cluster_id(&config.cluster), id };
+                wal.append_encoded(&record).map_err(journal)?;
+                if let Some(sync) = wal.begin_sync() {
+                    wal.end_sync(sync.run(&mut files)).map_err(journal)?;
+                }
+                records.push(record);
+                id
+            }
+        };
+        if let Some(torn) = &recovery.repaired {
+            tracing::info!(
+                member = config.name,
+                segment = torn.segment,
+                offset = torn.offset,
+                "removed an incomplete write from the end of the write-ahead log"
+            );
+        }
+        let before = identity.unwrap_or_else(|| MemberIdentity::new(&config.cluster, &config.name, id));
+        let identity = MemberIdentity { id, life: before.life + 1, ..before };
+        // If the write-ahead log names a snapshot, the driver tidies the directory when it restores that one.
+        if !records.iter().any(
+            |record| matches!(record, RaftRecord::Checkpoint(checkpoint) if checkpoint.snapshot.is_some()),
+        ) {
+            snapshots::tidy(&directory.snapshots(), None)?;
+        }
+        Ok(Self { files, wal, records, identity, random, audit })
+    }
+
+    /// Returns the quota under which the log began, and must be applied again. The setting counts only if there is no log
+    /// yet, or if an earlier release has written it, and is recorded then.
+    fn settle_initial_quota(&self, directory: &DataDirectory, config: &Config) -> Result<u64, MemberFailure> {
+        let has_log = self
+            .records
+            .iter()
+            .any(|record| matches!(record, RaftRecord::Append(_) | RaftRecord::Checkpoint(_)));
+        if let Some(quota) = directory.read_initial_quota()?.filter(|_| has_log) {
+            return Ok(quota);
+        }
+        let quota = config.quota.unwrap_or_else(|| StoreLimits::default().quota);
+        directory.write_initial_quota(quota)?;
+        Ok(quota)
+    }
+
+    /// Listens at the address in the settings. If their port is 0, uses the port of the first start.
+    fn listen(&self, config: &Config) -> Result<StdListener, ConfigError> {
+        let address = match (config.listen.rsplit_once(':'), self.identity.listen.rsplit_once(':')) {
+            (Some((host, "0")), Some((_, port))) => format!("{host}:{port}"),
+            _ => config.listen.clone(),
+        };
+        let listener = StdListener::bind(&address).map_err(|error| unusable(&address, &error))?;
+        // All clients of a leader that ends come at once, and one that finds the backlog full waits for a second.
+        // On a socket that listens already, this only changes the backlog.
+        let _ = rustix::net::listen(&listener, config.clients_max.clamp(128, 65_535) as i32);
+        // Tokio requires this of a listener that it takes over.
+        listener.set_nonblocking(true).map_err(|error| unusable(&address, &error))?;
+        Ok(listener)
+    }
+}
+
+impl MemberIdentity {
+    pub(super) fn new(cluster: &str, name: &str, id: NodeId) -> Self {
+        let (cluster, name) = (cluster.to_owned(), name.to_owned());
+        Self { cluster, id, name, listen: String::new(), life: 0, members: Vec::new() }
+    }
+
+    pub(super) fn check(&self, config: &Config) -> Result<(), ConfigError> {
+        let of = config.data_dir.display();
+        if self.cluster != config.cluster {
+            let complaint = format!(
+                "the directory {of} belongs to the cluster {:?}, not to {:?}",
+                self.cluster, config.cluster
+            );
+            return Err(ConfigError { setting: "cluster", complaint });
+        }
+        if self.name != config.name {
+            let complaint =
+                format!("the directory {of} belongs to the member {:?}, not to {:?}", self.name, config.name);
+            return Err(ConfigError { setting: "name", complaint });
+        }
+        Ok(())
+    }
+}
+
+/// Returns the cluster and the member to which a write-ahead log belongs.
+fn identity_in(records: &[RaftRecord]) -> Option<(u64, NodeId)> {
+    records.iter().find_map(|record| match record {
+        RaftRecord::Identity { cluster, id } => Some((*cluster, *id)),
+        RaftRecord::Checkpoint(checkpoint) => Some((checkpoint.cluster, checkpoint.id)),
+        _ => None,
+    })
+}
+
+fn first_hello(config: &Config, identity: &MemberIdentity, address: &SocketAddr) -> Hello {
+    let (id, name, address) = (identity.id, config.name.clone(), advertised(config, address));
+    let itself = KnownMember { id, name: name.clone(), address: address.clone(), life: identity.life };
+    let members = identity.members.iter().filter(|known| known.id != id).cloned().chain([itself]).collect();
+    let (cluster, observes) = (config.cluster.clone(), config.observer);
+    Hello { party: ConnectionParty::Peer, cluster, id, name, address, formed: false, observes, members }
+}
+
+fn first_status(config: &Config, id: NodeId, address: &SocketAddr) -> NodeStatus {
+    let (cluster, name) = (cluster_id(&config.cluster), config.name.clone());
+    let member = MemberStatus { cluster, id, name, ..MemberStatus::default() };
+    NodeStatus { member, address: advertised(config, address), revision: 1, ..NodeStatus::default() }
+}
+
+/// Returns the address that other members use. A member that listens on all interfaces has the address that
+/// its `peers` give for it, unless `advertise` is set.
+fn advertised(config: &Config, address: &SocketAddr) -> String {
+    let named = config.peers.get(&config.name).filter(|_| address.ip().is_unspecified());
+    config.advertise.as_ref().or(named).cloned().unwrap_or_else(|| address.to_string())
+}
+
+fn unusable(address: &str, error: &std::io::Error) -> ConfigError {
+    ConfigError { setting: "listen", complaint: format!("{address}: {error}") }
+}
+
+/// Answers a request that the ended member will not handle.
+fn refuse(input: MemberInput, failure: Option<&MemberFailure>) {
+    if let MemberInput::Ask(RequestSource::Local(respond), ..)
+    | MemberInput::Change(RequestSource::Local(respond), ..) = input
+    {
+        let why = failure.map_or_else(|| "the member has ended".to_owned(), ToString::to_string);
+        respond(Err(ReplicaError::Stopped(why.into())));
+    }
+}

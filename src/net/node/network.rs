@@ -1,0 +1,888 @@
+//! The network of a member: peers that this member dials, peers and clients that have dialled it, and
+//! connections that are not authenticated yet.
+//!
+//! All of it runs on the member's thread.
+
+mod trust;
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::os::fd::{AsRawFd, RawFd};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
+use coterie_core::base::id::NodeId;
+use coterie_core::base::protocol::PeerLink;
+use coterie_core::base::random::Random;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::frame::{self, Frame};
+use coterie_core::base::wire::{Encode, Malformed, VERSION_MIN};
+use coterie_core::raft::Membership;
+use coterie_core::replica::ReplicaMessage;
+use coterie_core::store::LOGGED_QUOTA_FROM;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Notify;
+use tokio::task::AbortHandle;
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+
+use self::trust::MemberTrust;
+use super::Config;
+use super::clients::{self, ServedConnection};
+use super::config::Credentials;
+use super::inbox::{Inbox, MemberInput};
+use super::log::{LogLevel, MemberLog};
+use super::open_files::{ConnectionRoom, room_for};
+use super::shared::PublishedStatus;
+use crate::rpc::{
+    ADDRESS_BOOK, Agreement, ConnectionParty, Counters, FrameReader, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX,
+    HandshakeError, HandshakeRefusal, Hello, INITIAL_QUOTA, KnownMember, MESSAGE, MarkedDescriptor,
+    NetworkStream, OutgoingBytes, PEER_PAYLOAD_MAX, PING, PING_EVERY, PresentedCertificate, Priority,
+    Protection, Receiving, SILENCE_MAX, Secret, SecretTls, Sending, StreamEnd, Tls, accept, dial_in, ping,
+    prepare,
+};
+use crate::system::reset_on_close;
+
+/// All connections of a member.
+pub(super) struct MemberNetwork {
+    pub(super) log: MemberLog,
+    trust: MemberTrust,
+    own: RefCell<Hello>,
+    /// The newest protocol version that this member speaks.
+    version: u16,
+    /// The version that was agreed on with each member in their last handshake, and since when it is that one.
+    versions: RefCell<BTreeMap<NodeId, (u16, Instant)>>,
+    /// The oldest version that a peer may speak. The semantics of the log raise it.
+    version_min: Cell<u16>,
+    secret: Option<Secret>,
+    tls: Option<Tls>,
+    secret_tls: Option<SecretTls>,
+    joins: bool,
+    inbox: Arc<Inbox>,
+    shared: Arc<PublishedStatus>,
+    /// The known members with their names and addresses, by id. This member is always among them.
+    address_book: RefCell<BTreeMap<NodeId, KnownMember>>,
+    /// The addresses in the settings, by name. They are tried in turn with those of the address book, because all
+    /// members may have moved while none of them ran.
+    given: BTreeMap<String, String>,
+    /// The members that the log names.
+    members: RefCell<Arc<Membership>>,
+    /// The peers that this member dials, by name.
+    peers: RefCell<BTreeMap<String, Rc<DialledPeer>>>,
+    by_id: RefCell<BTreeMap<NodeId, Rc<DialledPeer>>>,
+    /// For each peer, the signal that ends the latest connection that it has dialled.
+    incoming: RefCell<BTreeMap<NodeId, Rc<Notify>>>,
+    handshakes: Cell<usize>,
+    clients: RefCell<BTreeMap<u64, Arc<ServedConnection>>>,
+    clients_max: usize,
+    next_client: Cell<u64>,
+    sockets: Rc<RefCell<BTreeSet<RawFd>>>,
+    random: RefCell<Random>,
+    /// The quota under which this member's log began.
+    initial_quota: Cell<u64>,
+}
+
+/// A peer to which this member keeps a connection. It is dialled again when the connection ends.
+struct DialledPeer {
+    name: String,
+    address: RefCell<String>,
+    id: Cell<Option<NodeId>>,
+    out: OutgoingBytes,
+    up: Cell<bool>,
+    /// Why the last attempt to connect has failed.
+    trouble: RefCell<Option<String>>,
+    /// Whether that was because the settings of the two members do not fit.
+    refuses: Cell<bool>,
+    /// The version that was agreed on for this connection.
+    version: Cell<u16>,
+    /// See [`Agreement::can_witness`].
+    can_witness: Cell<bool>,
+    /// Whether a test has cut the peer off: messages in both directions are dropped silently.
+    cut: Cell<bool>,
+    /// Ends the pause before the next attempt to dial, or the connection to an earlier start of the peer.
+    redial: Notify,
+    task: Cell<Option<AbortHandle>>,
+}
+
+/// A connection whose handshake is complete.
+pub(super) struct AgreedConnection {
+    /// Declared first, so that it is dropped first: the registration must end before the descriptor is closed
+    /// and may be reused for another socket.
+    _socket: KnownSocket,
+    receiving: Receiving,
+    sending: Sending,
+    pub(super) agreement: Agreement,
+    /// The certificate of the other end; `None` without TLS.
+    pub(super) certificate: Option<PresentedCertificate>,
+    /// Whether a secret alone has authenticated the other end, over TLS.
+    is_secret_tls: bool,
+}
+
+impl AgreedConnection {
+    fn new(socket: KnownSocket, stream: NetworkStream, agreement: Agreement) -> Self {
+        let certificate = stream.certificate();
+        let is_secret_tls = matches!(stream, NetworkStream::SecretTls(_));
+        let (receiving, sending) = stream.split();
+        Self { _socket: socket, receiving, sending, agreement, certificate, is_secret_tls }
+    }
+}
+
+/// The greatest number of bytes that wait to be sent to a peer. Messages beyond it are dropped, and Raft
+/// sends them again.
+const PEER_BYTES_MAX: usize = 64 << 20;
+/// The back-off before a peer that did not answer is dialled again: the first and the longest pause.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// The registration of a socket, which ends when this value is dropped.
+struct KnownSocket {
+    sockets: Rc<RefCell<BTreeSet<RawFd>>>,
+    descriptor: RawFd,
+    _mark: MarkedDescriptor,
+}
+
+impl Drop for KnownSocket {
+    fn drop(&mut self) {
+        self.sockets.borrow_mut().remove(&self.descriptor);
+    }
+}
+
+/// Returns a refusal as a member's log has it: without advice for clients, and with ids as `coterie status` shows them.
+fn for_operators(refusal: &HandshakeRefusal) -> String {
+    match refusal {
+        HandshakeRefusal::Secret => "the secret differs; give all members the same one".to_owned(),
+        HandshakeRefusal::NameTaken { name, id } => {
+            format!("another member, with id {:016x}, has the name {name} already", id.0)
+        }
+        _ => refusal.to_string(),
+    }
+}
+
+impl MemberNetwork {
+    pub(super) fn new(
+        own: Hello,
+        config: &Config,
+        Credentials { secret, tls, secret_tls }: Credentials,
+        (inbox, shared): (Arc<Inbox>, Arc<PublishedStatus>),
+        random: Random,
+    ) -> Rc<Self> {
+        let address_book = own.members.iter().map(|known| (known.id, known.clone())).collect();
+        Rc::new(Self {
+            log: MemberLog::new(own.name.clone()),
+            trust: MemberTrust::default(),
+            own: RefCell::new(own),
+            version: config.format_version,
+            versions: RefCell::default(),
+            version_min: Cell::new(VERSION_MIN),
+            secret,
+            tls,
+            secret_tls,
+            joins: config.joins,
+            inbox,
+            shared,
+            address_book: RefCell::new(address_book),
+            given: config.peers.clone(),
+            members: RefCell::default(),
+            peers: RefCell::default(),
+            by_id: RefCell::default(),
+            incoming: RefCell::default(),
+            handshakes: Cell::new(0),
+            clients: RefCell::default(),
+            clients_max: config.clients_max,
+            next_client: Cell::new(0),
+            sockets: Rc::default(),
+            random: RefCell::new(random),
+            initial_quota: Cell::default(),
+        })
+    }
+
+    /// Sends a message to a peer. The message is dropped if the peer is not connected, and Raft sends it
+    /// again.
+    pub(super) fn send(&self, to: NodeId, priority: Priority, message: &ReplicaMessage) {
+        let by_id = self.by_id.borrow();
+        let Some(peer) = by_id.get(&to).filter(|peer| peer.up.get() && !peer.cut.get()) else { return };
+        // A peer closes the connection after a message that it does not know.
+        if matches!(message, ReplicaMessage::HalfClosed(_)) && !peer.can_witness.get() {
+            return;
+        }
+        let sent = peer.out.push(priority, |out| {
+            frame::write_in(peer.version.get(), MESSAGE, 0, out, |payload| message.encode(payload));
+        });
+        if !sent {
+            Counters::count(&self.shared.counters.dropped);
+        }
+    }
+
+    /// Returns whether a peer is connected and knows [`ReplicaMessage::Transfer`].
+    pub(super) fn takes_transfers(&self, peer: NodeId) -> bool {
+        self.by_id.borrow().get(&peer).is_some_and(|peer| peer.up.get() && peer.can_witness.get())
+    }
+
+    /// Returns the newest version that this member and all the given members can read. A member that has not
+    /// connected since this member started may know only the oldest supported version.
+    pub(super) fn version_of_all(&self, members: impl IntoIterator<Item = NodeId>) -> u16 {
+        let own = self.own.borrow().id;
+        let versions = self.versions.borrow();
+        let others = members.into_iter().filter(|id| *id != own);
+        let spoken = others.map(|id| versions.get(&id).map_or(VERSION_MIN, |(version, _)| *version));
+        spoken.min().unwrap_or(self.version).min(self.version)
+    }
+
+    /// Records the version that was agreed on with a member.
+    fn note_version(&self, agreement: &Agreement) {
+        let Agreement { hello, version, .. } = agreement;
+        let mut versions = self.versions.borrow_mut();
+        if versions.get(&hello.id).is_none_or(|(before, _)| before != version) {
+            versions.insert(hello.id, (*version, super::clock::now()));
+            if *version < self.version {
+                let (peer, own) = (&hello.name, self.version);
+                self.log.write(
+                    LogLevel::Info,
+                    format!("{peer} uses format {version}, and this member format {own}"),
+                );
+            }
+        }
+    }
+
+    /// Returns the version that a member speaks, with the time since when, and why it cannot be dialled.
+    pub(super) fn state_of(&self, id: NodeId) -> (Option<(u16, Instant)>, Option<String>) {
+        let peer = self.find(id).and_then(|known| self.peers.borrow().get(&known.name).cloned());
+        (self.versions.borrow().get(&id).copied(), peer.and_then(|peer| peer.trouble.borrow().clone()))
+    }
+
+    /// Returns which peer refuses this member and why, if one does.
+    pub(super) fn refusal(&self) -> Option<String> {
+        let peers = self.peers.borrow();
+        let peer = peers.values().find(|peer| peer.refuses.get())?;
+        Some(format!("cannot connect to {}: {}", peer.name, peer.trouble.borrow().as_ref()?))
+    }
+
+    /// Returns the peers to which this member has a connection.
+    pub(super) fn connected(&self) -> Vec<NodeId> {
+        let by_id = self.by_id.borrow();
+        by_id.iter().filter(|(_, peer)| peer.up.get()).map(|(id, _)| *id).collect()
+    }
+
+    /// Returns all known members.
+    pub(super) fn known(&self) -> Vec<KnownMember> {
+        self.address_book.borrow().values().cloned().collect()
+    }
+
+    /// Returns the name and the address of a member, if they are known.
+    pub(super) fn find(&self, id: NodeId) -> Option<KnownMember> {
+        self.address_book.borrow().get(&id).cloned()
+    }
+
+    /// For tests: drops all messages to and from a peer silently.
+    pub(super) fn cut(&self, name: &str) {
+        if let Some(peer) = self.peers.borrow().get(name) {
+            peer.cut.set(true);
+        }
+    }
+
+    /// For tests: stops dropping messages, for all peers.
+    pub(super) fn heal(&self) {
+        self.peers.borrow().values().for_each(|peer| peer.cut.set(false));
+    }
+
+    fn is_cut(&self, id: NodeId) -> bool {
+        self.by_id.borrow().get(&id).is_some_and(|peer| peer.cut.get())
+    }
+
+    /// Sets the members that the log determines, and connects to them.
+    pub(super) fn set_members(self: &Rc<Self>, members: &Arc<Membership>) {
+        self.own.borrow_mut().formed = true;
+        let before = self.members.replace(Arc::clone(members));
+        self.trust.removed.borrow_mut().extend(before.each().filter(|id| !members.contains(*id)));
+        self.trust.changed.notify_waiters();
+        self.dial_members();
+    }
+
+    /// Adds members to the address book, or updates them. Returns whether a name or an address was new.
+    pub(super) fn learn(self: &Rc<Self>, announced: impl IntoIterator<Item = KnownMember>) -> bool {
+        let mut news = false;
+        for known in announced {
+            let own = known.id == self.own.borrow().id;
+            let before = self.find(known.id);
+            // Peers pass on old entries, too. One replaces the known entry only if it is from a later start
+            // of its member.
+            let newer = before.as_ref().is_none_or(|before| before.life < known.life);
+            // This member knows its own address better than any peer.
+            if newer && !own && !known.address.is_empty() {
+                // A restart alone is no news, because the driver waits for the disk to store news.
+                news |= before.is_none_or(|it| it.address != known.address || it.name != known.name);
+                if let Some(peer) = self.by_id.borrow().get(&known.id) {
+                    peer.redial.notify_one();
+                }
+                self.address_book.borrow_mut().insert(known.id, known);
+            }
+        }
+        let members = self.known();
+        if news {
+            // Only news is passed on, so the exchange ends when all members know the same.
+            self.tell_peers(|version, out| {
+                frame::write_in(version, ADDRESS_BOOK, 0, out, |payload| members.encode(payload));
+            });
+            self.dial_members();
+        }
+        self.own.borrow_mut().members = members;
+        news
+    }
+
+    /// Returns whether a peer has started again since it sent this hello.
+    fn has_restarted(&self, hello: &Hello) -> bool {
+        let then = hello.members.iter().find(|known| known.id == hello.id);
+        then.zip(self.find(hello.id)).is_some_and(|(then, now)| then.life < now.life)
+    }
+
+    /// Sends an urgent frame to every connected peer. `write` gets the version that was agreed on with the
+    /// peer.
+    fn tell_peers(&self, write: impl Fn(u16, &mut Vec<u8>)) {
+        for peer in self.peers.borrow().values().filter(|peer| peer.up.get()) {
+            peer.out.push(Priority::Urgent, |out| write(peer.version.get(), out));
+        }
+    }
+
+    /// Keeps connections to exactly the members in the log, as far as their addresses are known.
+    fn dial_members(self: &Rc<Self>) {
+        let members = Arc::clone(&self.members.borrow());
+        // Until the cluster is formed, the peers in the settings stay.
+        if members.is_empty() {
+            return;
+        }
+        let wanted: Vec<KnownMember> = members.each().filter_map(|id| self.find(id)).collect();
+        let names: BTreeSet<&str> = wanted.iter().map(|known| known.name.as_str()).collect();
+        let is_member = members.contains(self.own.borrow().id);
+        self.peers.borrow_mut().retain(|name, peer| {
+            // A member that was removed from the cluster keeps its last known peers, because it receives no
+            // more changes of the membership.
+            let keep = !is_member || names.contains(name.as_str());
+            if !keep && let Some(task) = peer.task.take() {
+                task.abort();
+            }
+            keep
+        });
+        for known in wanted {
+            self.dial(&known.name, &known.address, Some(known.id));
+        }
+        let peers = self.peers.borrow();
+        // Rebuilt as a whole, so that the ids of removed or replaced members lead nowhere.
+        let known = peers.values().filter_map(|peer| Some((peer.id.get()?, Rc::clone(peer))));
+        *self.by_id.borrow_mut() = known.collect();
+    }
+
+    /// Keeps a connection to a peer from now on.
+    pub(super) fn dial(self: &Rc<Self>, name: &str, address: &str, id: Option<NodeId>) {
+        if name == self.own.borrow().name {
+            return;
+        }
+        if let Some(peer) = self.peers.borrow().get(name) {
+            if *peer.address.borrow() != address {
+                address.clone_into(&mut peer.address.borrow_mut());
+                // The task may be in a pause between two attempts at the old address.
+                peer.redial.notify_one();
+            }
+            // A connected peer has said who it is. A member that catches up reads of its predecessors in the log.
+            if let Some(id) = id.filter(|_| !peer.up.get()) {
+                peer.id.set(Some(id));
+            }
+            return;
+        }
+        let peer = Rc::new(DialledPeer {
+            name: name.to_owned(),
+            address: RefCell::new(address.to_owned()),
+            id: Cell::new(id),
+            out: OutgoingBytes::new(PEER_BYTES_MAX),
+            up: Cell::new(false),
+            trouble: RefCell::default(),
+            refuses: Cell::new(false),
+            version: Cell::new(VERSION_MIN),
+            can_witness: Cell::new(false),
+            cut: Cell::new(false),
+            redial: Notify::new(),
+            task: Cell::new(None),
+        });
+        self.peers.borrow_mut().insert(name.to_owned(), Rc::clone(&peer));
+        let task = tokio::task::spawn_local(Rc::clone(self).keep_dialling(Rc::clone(&peer)));
+        peer.task.set(Some(task.abort_handle()));
+    }
+
+    async fn keep_dialling(self: Rc<Self>, peer: Rc<DialledPeer>) {
+        let mut pause = PAUSE_MIN;
+        let mut refused = false;
+        let mut is_given = false;
+        // The address and the hello of the last connection, if no proxy was between its ends.
+        let mut direct: Option<(String, Hello)> = None;
+        loop {
+            // Every other attempt goes to the address in the settings: see `given`.
+            let given = self.given.get(&peer.name).filter(|_| is_given).cloned();
+            let address = given.unwrap_or_else(|| peer.address.borrow().clone());
+            is_given = !is_given;
+            let outcome = self.introduce(&address).await;
+            peer.refuses.set(outcome.as_ref().is_err_and(HandshakeError::is_lasting));
+            match outcome {
+                Ok(connection) if connection.agreement.hello.name == peer.name => {
+                    (pause, refused, is_given) = (PAUSE_MIN, false, false);
+                    let Agreement { is_direct, hello, .. } = &connection.agreement;
+                    direct = is_direct.then(|| (address, hello.clone()));
+                    peer.trouble.take();
+                    self.send_to_peer(&peer, connection).await;
+                    if peer.out.is_closed() {
+                        return; // this member ends
+                    }
+                }
+                Ok(AgreedConnection { agreement, .. }) => {
+                    let why = format!("the member {:?} answers there", agreement.hello.name);
+                    self.note_trouble(&peer, LogLevel::Warning, &address, &why);
+                }
+                Err(HandshakeError::Network(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                    // The peer's process has ended only if it was that process that listened there, and not a
+                    // proxy. Either report lets the others elect a leader without waiting for a timeout.
+                    let ended = direct.take_if(|(at, hello)| *at == address && !self.has_restarted(hello));
+                    if let Some((_, hello)) = ended {
+                        self.inbox.push(MemberInput::Link(hello.id, PeerLink::Refused));
+                    } else if let Some(id) = peer.id.get().filter(|_| !refused) {
+                        self.inbox.push(MemberInput::Link(id, PeerLink::Down));
+                    }
+                    refused = true;
+                    self.note_trouble(&peer, LogLevel::Info, &address, &"nothing listens there");
+                }
+                // The peer will be back, or is dialled again in vain: no reason to worry the user.
+                Err(HandshakeError::ByPeer(HandshakeRefusal::Stopping)) => {}
+                Err(HandshakeError::ByPeer(refusal)) => {
+                    let why = format!("it refuses: {}", for_operators(&refusal));
+                    self.note_trouble(&peer, LogLevel::Warning, &address, &why);
+                    self.inbox.push(MemberInput::Refused(refusal));
+                }
+                Err(HandshakeError::Here(refusal)) => {
+                    let why = format!("this end refused the connection: {}", for_operators(&refusal));
+                    self.note_trouble(&peer, LogLevel::Info, &address, &why);
+                }
+                Err(error) => self.note_trouble(&peer, LogLevel::Info, &address, &error),
+            }
+            // The pause is drawn from 50 to 150 % of its length, so that members do not dial in step.
+            let drawn = self.random.borrow_mut().below(pause.as_nanos() as u64);
+            let wait = pause / 2 + Duration::from_nanos(drawn);
+            let _ = timeout(wait, peer.redial.notified()).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+
+    /// Notes why a peer cannot be dialled, and logs it unless the last attempt has failed for the same reason.
+    fn note_trouble(&self, peer: &DialledPeer, level: LogLevel, address: &str, why: &dyn std::fmt::Display) {
+        let why = why.to_string();
+        if peer.trouble.replace(Some(why.clone())).as_ref() != Some(&why) {
+            self.log.once(level, format!("cannot connect to {} ({address}): {why}", peer.name));
+        }
+    }
+
+    /// Connects to a peer's address and completes the handshake.
+    pub(super) async fn introduce(&self, address: &str) -> Result<AgreedConnection, HandshakeError> {
+        // Loads changed certificates here, where the outcome is logged; `Tls` would do it silently.
+        self.reload_credentials();
+        let by_secret = self.secret_tls.as_ref().map(|it| (Protection::Secret(&it.secret), it.is_required));
+        let fallback = by_secret.map(|(protection, _)| protection);
+        let (first, fallback) = match (by_secret, &self.tls) {
+            (Some((protection, true)), _) => (protection, None),
+            (_, Some(tls)) => (Protection::Certificates(tls, self.secret.as_ref()), fallback),
+            (_, None) => (Protection::Plain(self.secret.as_ref()), fallback),
+        };
+        first.dial_or(fallback, |protection, secret| self.introduce_with(address, protection, secret)).await
+    }
+
+    async fn introduce_with(
+        &self,
+        address: &str,
+        protection: Protection<'_>,
+        secret: Option<Secret>,
+    ) -> Result<AgreedConnection, HandshakeError> {
+        let connected = timeout(HANDSHAKE_TIMEOUT, protection.connect(address)).await;
+        let mut stream = connected.map_err(|_| HandshakeError::TooSlow)??;
+        let socket = self.register(stream.tcp());
+        // A copy, because other tasks change the hello while this one waits.
+        let own = self.own.borrow().clone();
+        let agreement = dial_in(&mut stream, &own, self.version, secret.as_ref()).await?;
+        self.note_version(&agreement);
+        if agreement.version < self.version_min.get() {
+            // The peer would execute commands differently. `refusal_for` does the same for the other
+            // direction.
+            return Err(HandshakeError::Here(self.too_old()));
+        }
+        Ok(AgreedConnection::new(socket, stream, agreement))
+    }
+
+    /// Sends to a peer until the connection ends.
+    async fn send_to_peer(&self, peer: &Rc<DialledPeer>, mut connection: AgreedConnection) {
+        let agreement = connection.agreement;
+        let (id, version, parts) = (agreement.hello.id, agreement.version, agreement.parts());
+        let certificate = connection.certificate.as_ref();
+        self.trust
+            .dialled
+            .borrow_mut()
+            .extend(certificate.map(|certificate| (id, certificate.owner.clone())));
+        peer.id.set(Some(id));
+        // The queued messages belong to the last connection, and may be encoded in another version.
+        peer.out.clear();
+        peer.version.set(version);
+        peer.can_witness.set(agreement.can_witness);
+        peer.out.push(Priority::Urgent, |out| self.write_initial_quota(version, out));
+        peer.up.set(true);
+        self.by_id.borrow_mut().insert(id, Rc::clone(peer));
+        Counters::count(&self.shared.counters.connected);
+        self.log.write(LogLevel::Info, format!("connected to {}", peer.name));
+        // `Met` comes before `Up`, so that the driver knows the peer when the replica begins to send to it.
+        self.inbox.push(MemberInput::Met(agreement.clone()));
+        self.inbox.push(MemberInput::Link(id, PeerLink::Up));
+        tokio::select! {
+            _ = peer.out.run(&mut connection.sending, parts, &self.shared.counters) => {}
+            () = self.await_end(&mut connection.receiving, version) => {}
+            () = self.await_restart(peer, &agreement.hello) => {}
+            () = self.keep_pinging(&peer.out, version) => {}
+            () = self.dismissal(certificate, || false) => {}
+        }
+        peer.up.set(false);
+        if !peer.out.is_closed() {
+            self.log.write(LogLevel::Info, format!("lost the connection to {}", peer.name));
+        }
+        self.inbox.push(MemberInput::Link(id, PeerLink::Down));
+    }
+
+    /// Waits until a later start of a connected peer is known. The connection to a paused process does not end by itself.
+    async fn await_restart(&self, peer: &DialledPeer, hello: &Hello) {
+        loop {
+            peer.redial.notified().await;
+            if self.has_restarted(hello) {
+                return;
+            }
+        }
+    }
+
+    /// Sends a ping at regular intervals, so that the peer does not take the connection for dead.
+    async fn keep_pinging(&self, out: &OutgoingBytes, version: u16) {
+        let mut ticks = interval(PING_EVERY);
+        // After a pause of this thread, one ping is enough.
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            // Members of release 0.4.0 grant their clients a longer grace only if all peers report one. This member's
+            // clients need none from the leader: their leases do not end with this member.
+            out.push(Priority::Urgent, |out| ping(version, Some(Duration::ZERO), out));
+        }
+    }
+
+    /// Tells the peers, now and at the start of each connection, under which quota this member's log began.
+    pub(super) fn share_initial_quota(&self, bytes: u64) {
+        self.initial_quota.set(bytes);
+        self.tell_peers(|version, out| self.write_initial_quota(version, out));
+    }
+
+    fn write_initial_quota(&self, version: u16, out: &mut Vec<u8>) {
+        if version >= LOGGED_QUOTA_FROM {
+            frame::write_in(version, INITIAL_QUOTA, 0, out, |payload| {
+                self.initial_quota.get().encode(payload);
+            });
+        }
+    }
+
+    /// Waits until a connection ends that this member has dialled. The peer sends nothing on it.
+    async fn await_end(&self, receiving: &mut Receiving, version: u16) {
+        let mut frames = FrameReader::new(receiving, 0, version);
+        // Silence is normal here, so the timeout is endless. TCP notices a lost peer by the data that this
+        // member sends.
+        while frames.fill(Duration::from_secs(1 << 30), &self.shared.counters).await.is_ok() {
+            if !matches!(frames.take(), Ok(None)) {
+                return;
+            }
+        }
+    }
+
+    /// Accepts connections, and serves each in a task of its own.
+    pub(super) async fn listen(self: Rc<Self>, listener: TcpListener) {
+        loop {
+            match listener.accept().await {
+                // Anybody can begin a handshake, so their number is bounded, as is the time of each.
+                Ok((stream, _))
+                    if self.handshakes.get() >= HANDSHAKES_MAX
+                        || room_for(&stream) == ConnectionRoom::Nobody =>
+                {
+                    Counters::count(&self.shared.counters.too_many);
+                    drop(stream);
+                }
+                Ok((stream, from)) => {
+                    Counters::count(&self.shared.counters.accepted);
+                    tokio::task::spawn_local(Rc::clone(&self).serve(stream, from));
+                }
+                // For example, the process has no free descriptors. The open connections are not affected.
+                Err(error) => {
+                    self.log.once(LogLevel::Warning, format!("cannot accept connections: {error}"));
+                    // The connection still waits in the backlog, so without a pause this would be a busy
+                    // loop.
+                    sleep(Duration::from_millis(50)).await;
+                }
+            }
+        }
+    }
+
+    async fn serve(self: Rc<Self>, stream: TcpStream, from: SocketAddr) {
+        self.handshakes.update(|count| count + 1);
+        let outcome = self.shake_hands(stream).await;
+        self.handshakes.update(|count| count - 1);
+        match outcome {
+            Ok(connection) => match connection.agreement.hello.party {
+                ConnectionParty::Peer => self.receive_from_peer(connection).await,
+                ConnectionParty::Client => self.serve_client(connection, from).await,
+            },
+            Err(refused) => {
+                self.count(&refused);
+                let level = match refused {
+                    // Checks of the port and clients that have found another member end in this way.
+                    HandshakeError::Network(error) if error.kind() != io::ErrorKind::InvalidData => return,
+                    HandshakeError::Here(HandshakeRefusal::Stopping) => return,
+                    // Any program that finds the port causes these; the others point to a wrong setting.
+                    HandshakeError::TooSlow | HandshakeError::Garbage(_) => LogLevel::Info,
+                    _ => LogLevel::Warning,
+                };
+                let why = match refused {
+                    HandshakeError::Here(HandshakeRefusal::Secret) => {
+                        "its secret is not that of the cluster".to_owned()
+                    }
+                    HandshakeError::Here(refusal) => for_operators(&refusal),
+                    HandshakeError::Network(_) => format!("TLS has failed: {refused}"),
+                    _ => refused.to_string(),
+                };
+                // The text leaves out the port, which differs for each attempt, so that `once` recognizes it.
+                self.log.once(level, format!("refused a connection from {}, because {why}", from.ip()));
+            }
+        }
+    }
+
+    async fn shake_hands(&self, stream: TcpStream) -> Result<AgreedConnection, HandshakeError> {
+        let (socket, room) = (self.register(&stream), room_for(&stream));
+        prepare(&stream)?;
+        // As in `introduce`, for the log.
+        self.reload_credentials();
+        let encrypting = async {
+            match (&self.secret_tls, &self.tls) {
+                (Some(secret_tls), tls) => secret_tls.accept(stream, tls.as_ref()).await,
+                (None, Some(tls)) => Ok(NetworkStream::Tls(Box::new(tls.accept(stream).await?))),
+                (None, None) => Ok(NetworkStream::Plain(stream)),
+            }
+        };
+        let mut stream =
+            timeout(HANDSHAKE_TIMEOUT, encrypting).await.map_err(|_| HandshakeError::TooSlow)??;
+        // Rebound so that it is dropped before the stream: the registration must end before the descriptor is
+        // closed and may be reused for another socket.
+        let socket = socket;
+        let own = self.own.borrow().clone();
+        let secret = match (&stream, &self.secret_tls) {
+            (NetworkStream::SecretTls(_), Some(secret_tls)) => Some(&secret_tls.secret),
+            _ => self.secret.as_ref(),
+        };
+        let may_be_member = self.may_be_peer(stream.certificate().as_ref());
+        let judge = |hello: &Hello, version| {
+            let is_impostor = hello.party == ConnectionParty::Peer && !may_be_member;
+            is_impostor
+                .then_some(HandshakeRefusal::NoMember)
+                .or_else(|| self.refusal_for(hello, version, room))
+        };
+        let agreement = accept(HANDSHAKE_TIMEOUT, &mut stream, &own, self.version, secret, judge).await?;
+        Ok(AgreedConnection::new(socket, stream, agreement))
+    }
+
+    /// Returns the refusal for a peer of an earlier release, which would execute commands differently.
+    fn too_old(&self) -> HandshakeRefusal {
+        HandshakeRefusal::Version { min: self.version_min.get(), max: self.version }
+    }
+
+    /// Refuses peers that speak an earlier version than this from now on.
+    pub(super) fn require(&self, version: u16) {
+        self.version_min.set(version);
+    }
+
+    /// Returns why a connection that has passed authentication is refused, or `None` if it is accepted.
+    fn refusal_for(&self, hello: &Hello, version: u16, room: ConnectionRoom) -> Option<HandshakeRefusal> {
+        if self.shared.stopping.load(SeqCst) {
+            return Some(HandshakeRefusal::Stopping);
+        }
+        match hello.party {
+            ConnectionParty::Client => {
+                let is_full =
+                    self.clients.borrow().len() >= self.clients_max || room != ConnectionRoom::Anybody;
+                is_full.then_some(HandshakeRefusal::Full)
+            }
+            // Peers take this refusal quietly, and dial again.
+            ConnectionParty::Peer
+                if self.joins
+                    && self.members.borrow().is_empty()
+                    && !self.shared.admits_peers.load(SeqCst) =>
+            {
+                Some(HandshakeRefusal::Stopping)
+            }
+            ConnectionParty::Peer if version < self.version_min.get() => Some(self.too_old()),
+            ConnectionParty::Peer => {
+                let members = self.members.borrow();
+                let address_book = self.address_book.borrow();
+                // A member that has lost its data comes back with its old name and a new id. It has forgotten
+                // its votes and its log, and must not take the place of the old member.
+                let namesake = address_book.values().find(|known| {
+                    known.name == hello.name && known.id != hello.id && members.contains(known.id)
+                });
+                // A member that has not read of its own addition yet knows only earlier members.
+                let namesake = namesake.filter(|_| members.contains(self.own.borrow().id));
+                namesake.map(|known| HandshakeRefusal::NameTaken { name: hello.name.clone(), id: known.id })
+            }
+        }
+    }
+
+    fn count(&self, refused: &HandshakeError) {
+        let counters = &self.shared.counters;
+        let counter = match refused {
+            HandshakeError::TooSlow => &counters.too_slow,
+            HandshakeError::Garbage(_) | HandshakeError::Encrypted | HandshakeError::NoCertificate => {
+                &counters.garbage
+            }
+            HandshakeError::Here(HandshakeRefusal::OtherCluster) => &counters.other_clusters,
+            HandshakeError::Here(HandshakeRefusal::Version { .. }) => &counters.other_versions,
+            HandshakeError::Here(HandshakeRefusal::NameTaken { .. }) => &counters.names_taken,
+            HandshakeError::Here(HandshakeRefusal::Full | HandshakeRefusal::Stopping) => &counters.too_many,
+            HandshakeError::Here(HandshakeRefusal::Secret | HandshakeRefusal::NoMember)
+            | HandshakeError::ByPeer(_) => &counters.strangers,
+            // The other end has no certificate from this cluster's authority.
+            HandshakeError::Network(error) if error.kind() == io::ErrorKind::InvalidData => {
+                &counters.strangers
+            }
+            HandshakeError::Network(_) => &counters.half_open,
+        };
+        Counters::count(counter);
+    }
+
+    /// Receives the messages of a peer until its connection ends.
+    async fn receive_from_peer(&self, mut connection: AgreedConnection) {
+        let agreement = connection.agreement;
+        self.note_version(&agreement);
+        let (id, version) = (agreement.hello.id, agreement.version);
+        // The peer is running, so this member can dial it without a further pause.
+        if let Some(peer) = self.peers.borrow().get(&agreement.hello.name).filter(|peer| !peer.up.get()) {
+            peer.redial.notify_one();
+        }
+        self.inbox.push(MemberInput::Met(agreement));
+        let mut frames = FrameReader::new(&mut connection.receiving, PEER_PAYLOAD_MAX, version);
+        // A peer that looks for another member at this address sends nothing, and goes on using its earlier connection.
+        if let Err(end) = frames.fill(SILENCE_MAX, &self.shared.counters).await {
+            return end.count(&self.shared.counters);
+        }
+        let replaced = Rc::new(Notify::new());
+        // The peer's earlier connection may be dead without this member having seen its end.
+        if let Some(before) = self.incoming.borrow_mut().insert(id, Rc::clone(&replaced)) {
+            before.notify_one();
+        }
+        tokio::select! {
+            () = replaced.notified() => {}
+            () = self.dismissal_of_peer(connection.certificate.as_ref()) => {}
+            Err(end) = self.take_frames(id, frames) => end.count(&self.shared.counters),
+        }
+        let mut latest = self.incoming.borrow_mut();
+        // The end of a connection that was replaced says nothing about the peer.
+        if latest.get(&id).is_some_and(|latest| Rc::ptr_eq(latest, &replaced)) {
+            latest.remove(&id);
+            self.inbox.push(MemberInput::Link(id, PeerLink::Down));
+        }
+    }
+
+    async fn take_frames(
+        &self,
+        from: NodeId,
+        mut frames: FrameReader<&mut Receiving>,
+    ) -> Result<Infallible, StreamEnd> {
+        loop {
+            while let Some(frame) = frames.take()? {
+                if !self.is_cut(from) {
+                    self.take_frame(from, frame)?;
+                }
+            }
+            frames.fill(SILENCE_MAX, &self.shared.counters).await?;
+            if frames.makes_progress(super::clock::now()) {
+                self.acknowledge_progress(from);
+            }
+        }
+    }
+
+    /// Lets this member and the peer know that the other is alive, while a large message arrives from the peer.
+    fn acknowledge_progress(&self, from: NodeId) {
+        let by_id = self.by_id.borrow();
+        let Some(peer) = by_id.get(&from).filter(|peer| !peer.cut.get()) else { return };
+        // The peer's heartbeats may wait behind the large message, or the peer for the answer to it.
+        self.inbox.push(MemberInput::Heard(from));
+        if peer.up.get() {
+            peer.out.push(Priority::Urgent, |out| ping(peer.version.get(), None, out));
+        }
+    }
+
+    /// Handles a frame from a peer.
+    fn take_frame(&self, from: NodeId, frame: Frame) -> Result<(), Malformed> {
+        match frame.kind {
+            MESSAGE => self.inbox.push(MemberInput::Message(from, frame.decode()?)),
+            ADDRESS_BOOK => self.inbox.push(MemberInput::KnownMembers(from, frame.decode()?)),
+            INITIAL_QUOTA => self.inbox.push(MemberInput::InitialQuota(from, frame.decode()?)),
+            PING => {
+                self.inbox.push(MemberInput::Heard(from));
+                // A ping may be empty: those of earlier releases are, and those that acknowledge progress.
+                if let Ok(grace) = frame.decode() {
+                    self.inbox.push(MemberInput::PeerGrace(from, grace));
+                }
+            }
+            _ => return Err(frame.reader().malformed("a kind of frame that peers send")),
+        }
+        Ok(())
+    }
+
+    async fn serve_client(&self, mut connection: AgreedConnection, from: SocketAddr) {
+        let caller = self.identify(&connection);
+        let client = format!("{} at {from}", caller.described());
+        self.log.write(LogLevel::Debug, format!("{client} has connected"));
+        let own = self.tls.as_ref().map(Tls::owner);
+        let peer_certificate = connection.certificate.clone();
+        let peer_certificate =
+            peer_certificate.filter(|it| caller.is_trusted && own.as_ref() != Some(&it.owner));
+        let served = Arc::new(ServedConnection::new(&connection.agreement, caller, peer_certificate));
+        let number = self.next_client.replace(self.next_client.get() + 1);
+        self.clients.borrow_mut().insert(number, Arc::clone(&served));
+        let halves = (&mut connection.receiving, &mut connection.sending);
+        let dismissal = self.dismissal_of_client(connection.certificate.as_ref(), &served.caller);
+        clients::serve(Arc::clone(&served), halves, dismissal, &self.inbox, &self.shared.counters).await;
+        self.clients.borrow_mut().remove(&number);
+        self.log.write(LogLevel::Debug, format!("{client} has left"));
+    }
+
+    /// Returns the connections of all clients.
+    pub(super) fn clients(&self) -> Vec<Arc<ServedConnection>> {
+        self.clients.borrow().values().cloned().collect()
+    }
+
+    /// Closes every connection. Queued data is still sent, if there is time.
+    pub(super) fn close(&self) {
+        self.clients.borrow().values().for_each(|connection| connection.close());
+        self.peers.borrow().values().for_each(|peer| peer.out.close());
+    }
+
+    /// Makes every connection end with a TCP reset, as the connections of a killed process with unread data
+    /// do.
+    pub(super) fn reset(&self) {
+        self.sockets.borrow().iter().copied().for_each(reset_on_close);
+    }
+
+    /// Returns the address at which other members reach this one.
+    pub(super) fn address(&self) -> String {
+        self.own.borrow().address.clone()
+    }
+
+    fn register(&self, stream: &TcpStream) -> KnownSocket {
+        let descriptor = stream.as_raw_fd();
+        self.sockets.borrow_mut().insert(descriptor);
+        KnownSocket { sockets: Rc::clone(&self.sockets), descriptor, _mark: MarkedDescriptor::of(stream) }
+    }
+}

@@ -1,0 +1,232 @@
+//! Who the other end of a connection is, and when an open connection must end because that has changed.
+//!
+//! The watches and pending requests of a connection carry its caller. Making the client reconnect is simpler
+//! than updating each of them.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use coterie_core::base::id::NodeId;
+use coterie_core::store::Caller;
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use super::{AgreedConnection, MemberNetwork};
+use crate::node::log::LogLevel;
+use crate::rpc::{CertificateOwner, ConnectionParty, KnownMember, PresentedCertificate, Secret, Tls};
+
+/// What a member knows about the certificates of members, and about the roles.
+#[derive(Default)]
+pub(super) struct MemberTrust {
+    /// Whether roles are on, as far as this member has applied its log.
+    has_roles: Cell<bool>,
+    /// Whether this member has, since its start, caught up with a majority. Until then roles may be on.
+    knows_roles: Cell<bool>,
+    /// The owners of the certificates of the members that this one has dialled.
+    pub(super) dialled: RefCell<BTreeMap<NodeId, CertificateOwner>>,
+    /// Former members. They stay in the address book, as do members that were added while this one was away.
+    pub(super) removed: RefCell<BTreeSet<NodeId>>,
+    /// The initial members of a restored cluster, whose roles are on before it is formed.
+    expected: RefCell<Vec<KnownMember>>,
+    /// Signals that open connections must be checked again.
+    pub(super) changed: Notify,
+}
+
+/// How often the files of the certificates are checked for a new revocation list.
+const RELOAD_EVERY: Duration = Duration::from_secs(1);
+/// How long a removed member stays connected: a leader must still commit its own removal.
+const REMOVED_LINGER: Duration = Duration::from_secs(1);
+
+impl MemberNetwork {
+    pub(in crate::node) fn has_roles(&self) -> bool {
+        self.trust.has_roles.get()
+    }
+
+    pub(in crate::node) fn knows_roles(&self) -> bool {
+        self.trust.knows_roles.get()
+    }
+
+    /// Lets these members connect until the cluster is formed.
+    pub(in crate::node) fn expect_peers(&self, initial: Vec<KnownMember>) {
+        self.trust.expected.replace(initial);
+    }
+
+    /// Notes whether roles are on.
+    pub(in crate::node) fn set_roles(&self, are_on: bool) {
+        if self.trust.has_roles.replace(are_on) != are_on {
+            self.log.write(LogLevel::Info, format!("roles are {}", if are_on { "on" } else { "off" }));
+            self.trust.changed.notify_waiters();
+        }
+    }
+
+    /// Notes that this member has applied all entries that were committed when it started.
+    pub(in crate::node) fn confirm_roles(&self) {
+        self.trust.knows_roles.set(true);
+        // Its membership is current now, so all others in the address book are former members.
+        let members = self.members.borrow();
+        self.trust
+            .removed
+            .borrow_mut()
+            .extend(self.address_book.borrow().keys().filter(|id| !members.contains(**id)));
+        self.trust.changed.notify_waiters();
+    }
+
+    /// Returns whether a peer was a member, and is none any more.
+    pub(in crate::node) fn is_removed(&self, id: NodeId) -> bool {
+        self.trust.removed.borrow().contains(&id) && !self.members.borrow().contains(id)
+    }
+
+    /// Returns whether a certificate is one that members have; true without TLS. A member's certificate need not
+    /// have the member's name, and members may share one.
+    pub(in crate::node) fn is_of_a_member(&self, certificate: Option<&PresentedCertificate>) -> bool {
+        let (dialled, address_book) = (self.trust.dialled.borrow(), self.address_book.borrow());
+        certificate.zip(self.tls.as_ref()).is_none_or(|(certificate, tls)| {
+            let has_it = |id| {
+                dialled.get(&id) == Some(&certificate.owner)
+                    || address_book.get(&id).is_some_and(|known| known.name == certificate.name())
+            };
+            certificate.owner == tls.owner() || self.members.borrow().each().any(has_it)
+        })
+    }
+
+    /// Returns whether the owner of a certificate may connect as a member.
+    pub(super) fn may_be_peer(&self, certificate: Option<&PresentedCertificate>) -> bool {
+        // A member that belongs to no cluster yet has nothing to protect.
+        let may_have_roles = self.has_roles() || !(self.knows_roles() || self.members.borrow().is_empty());
+        let Some(certificate) = certificate.filter(|_| may_have_roles) else { return true };
+        let dialled = self.trust.dialled.borrow();
+        // The leader may have been added while this member was away, which then knows it only from the other members.
+        let has_it = |known: &KnownMember| match (dialled.get(&known.id), &certificate.owner) {
+            (Some(owner), _) if *owner == certificate.owner => true,
+            (_, CertificateOwner::Named(name)) => *name == known.name,
+            (owner, CertificateOwner::Unnamed(_)) => {
+                owner.is_none() && certificate.is_valid_at(&known.address)
+            }
+        };
+        self.is_of_a_member(Some(certificate))
+            || self.address_book.borrow().values().any(|known| !self.is_removed(known.id) && has_it(known))
+            || (self.members.borrow().is_empty() && self.trust.expected.borrow().iter().any(has_it))
+            // If all others were replaced meanwhile, only the settings can name them.
+            || (!self.knows_roles() && self.given.contains_key(certificate.name()))
+    }
+
+    /// Returns who a client is.
+    pub(super) fn identify(&self, connection: &AgreedConnection) -> Caller {
+        let (certificate, hello) = (connection.certificate.as_ref(), &connection.agreement.hello);
+        let is_of_a_member = self.is_of_a_member(certificate);
+        let name = certificate.map_or("", PresentedCertificate::name);
+        match hello.user().filter(|_| self.secret.is_some() || connection.is_secret_tls) {
+            // A client's own certificate comes first: with the cluster's secret, it could make any named one.
+            Some(user) if is_of_a_member || name.is_empty() => {
+                Caller { name: user.to_owned(), is_trusted: false }
+            }
+            _ => Caller { name: name.to_owned(), is_trusted: is_of_a_member },
+        }
+    }
+
+    /// Waits until a client's connection must end. It gets the rights that it has now when it connects again.
+    pub(super) async fn dismissal_of_client(
+        &self,
+        certificate: Option<&PresentedCertificate>,
+        caller: &Caller,
+    ) {
+        self.dismissal(certificate, || {
+            caller.is_trusted && self.has_roles() && !self.is_of_a_member(certificate)
+        })
+        .await;
+    }
+
+    /// Waits until a connection that a peer has dialled must end.
+    pub(super) async fn dismissal_of_peer(&self, certificate: Option<&PresentedCertificate>) {
+        let is_stranger = || self.has_roles() && !self.may_be_peer(certificate);
+        let removal = async {
+            loop {
+                while !is_stranger() {
+                    self.trust.changed.notified().await;
+                }
+                sleep(REMOVED_LINGER).await;
+                if is_stranger() {
+                    return;
+                }
+            }
+        };
+        tokio::select! {
+            () = removal => {}
+            () = self.dismissal(certificate, || false) => {}
+        }
+    }
+
+    /// Waits until a certificate is revoked, or `has_lost_trust`. Waits forever without TLS.
+    pub(super) async fn dismissal(
+        &self,
+        certificate: Option<&PresentedCertificate>,
+        has_lost_trust: impl Fn() -> bool,
+    ) {
+        let Some((certificate, tls)) = certificate.zip(self.tls.as_ref()) else {
+            return std::future::pending().await;
+        };
+        // The first files have no later list than the handshake had. Others may have come during the handshake.
+        let mut checked = 0;
+        let why = loop {
+            let generation = tls.generation();
+            if std::mem::replace(&mut checked, generation) != generation && tls.is_revoked(certificate) {
+                break "is revoked";
+            }
+            if has_lost_trust() {
+                break "is no longer that of a member";
+            }
+            self.trust.changed.notified().await;
+        };
+        let name = certificate.name();
+        self.log.once(
+            LogLevel::Warning,
+            format!("closed a connection, because the certificate of {name:?} {why}"),
+        );
+    }
+
+    /// Loads changed certificates also while nobody connects, so that a revocation reaches open connections.
+    pub(in crate::node) async fn keep_reloading(self: Rc<Self>) {
+        let mut announced = 0;
+        while let Some(generation) = self.tls.as_ref().map(Tls::generation) {
+            if std::mem::replace(&mut announced, generation) != generation {
+                self.trust.changed.notify_waiters();
+            }
+            sleep(RELOAD_EVERY).await;
+            self.certificate_trouble();
+        }
+    }
+
+    /// Loads the secret and the certificates if their files have changed, and logs why they cannot be used.
+    pub(super) fn reload_credentials(&self) {
+        self.certificate_trouble();
+        self.secret_trouble();
+    }
+
+    /// Reads the file of the secret again. Returns why it cannot be used.
+    pub(in crate::node) fn secret_trouble(&self) -> Option<String> {
+        let reload = |secret: &Secret| secret.reload(ConnectionParty::Peer).err();
+        // Without certificates, both are the same secret if there are two.
+        let next = self.secret_tls.as_ref().filter(|_| self.tls.is_some() || self.secret.is_none());
+        let error = self.secret.as_ref().and_then(reload).or(next.and_then(|it| reload(&it.secret)))?;
+        self.log.once(LogLevel::Warning, format!("keeps its earlier secret: {error}"));
+        Some(error.to_string())
+    }
+
+    /// Loads the files of the certificates if they have changed. Returns why they cannot be used.
+    pub(in crate::node) fn certificate_trouble(&self) -> Option<String> {
+        let tls = self.tls.as_ref()?;
+        let reloaded = tls.reload();
+        match &reloaded {
+            Ok(true) => self.log.write(LogLevel::Info, "uses new certificates".to_owned()),
+            Ok(false) => {}
+            Err(error) => {
+                self.log.once(LogLevel::Warning, format!("keeps its earlier certificates: {error}"));
+            }
+        }
+        // A member that is alone dials nobody.
+        let dialling = tls.check_dialling().err().filter(|_| self.members.borrow().each().count() > 1);
+        reloaded.err().or(dialling).map(|error| error.to_string())
+    }
+}

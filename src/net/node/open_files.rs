@@ -1,0 +1,50 @@
+//! The process's limit of open files, of which connections must leave some to the write-ahead log and the snapshots.
+//!
+//! The kernel gives out the lowest free descriptor. So while no connection keeps one of the highest, files find those
+//! free, and nothing needs to be counted: not even what other members and the program itself have opened.
+
+use std::os::fd::AsRawFd;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+/// The number of descriptors that clients leave free, but at most a quarter of the limit. Peers and handshakes may take
+/// half of them.
+const RESERVE: u64 = 64;
+/// The number of descriptors that the process should have besides those of clients.
+const SPARE: u64 = 1024;
+
+/// For whom a new connection may be kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ConnectionRoom {
+    Anybody,
+    PeersOnly,
+    Nobody,
+}
+
+/// Returns for whom a connection that was just accepted may be kept.
+pub(super) fn room_for(connection: &impl AsRawFd) -> ConnectionRoom {
+    let limit = soft_limit();
+    let (left, reserve) = (limit.saturating_sub(connection.as_raw_fd() as u64), RESERVE.min(limit / 4));
+    if left > reserve {
+        ConnectionRoom::Anybody
+    } else if left > reserve / 2 {
+        ConnectionRoom::PeersOnly
+    } else {
+        ConnectionRoom::Nobody
+    }
+}
+
+/// Raises the soft limit so that it has room for this many clients, as far as the hard limit allows.
+pub(super) fn raise_limit(clients: usize) {
+    let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+    let wanted = (clients as u64).saturating_add(SPARE).min(maximum.unwrap_or(u64::MAX));
+    if current.is_some_and(|current| wanted > current) {
+        // If this fails, the member refuses clients earlier.
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum });
+    }
+}
+
+/// Returns how many descriptors the process may have.
+pub(super) fn soft_limit() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}

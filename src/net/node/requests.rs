@@ -1,0 +1,129 @@
+//! The pending requests and their sources.
+
+use coterie_core::base::id::RequestId;
+use coterie_core::base::time::Instant;
+use coterie_core::replica::asks::MemberRequest;
+use coterie_core::store::{StoreCommand, StoreQuery};
+
+use super::inbox::RequestSource;
+
+/// What a request does, as far as the member's statistics and limits tell requests apart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum RequestKind {
+    /// A query that is answered without waiting for events.
+    Read,
+    /// A command that is answered when it is applied.
+    Write,
+    /// A command that creates a lease.
+    Grant,
+    /// A subscription, or a query for events.
+    Watch,
+    #[default]
+    Other,
+}
+
+impl RequestKind {
+    pub(super) fn of(request: &MemberRequest) -> Self {
+        match request {
+            MemberRequest::Command { command, .. } if StoreCommand::is_grant(command) => Self::Grant,
+            MemberRequest::Command { command, .. } if !StoreCommand::is_acquire(command) => Self::Write,
+            MemberRequest::Query { query, .. } if !StoreQuery::is_watch(query) => Self::Read,
+            MemberRequest::Query { .. } | MemberRequest::Watch { .. } => Self::Watch,
+            _ => Self::Other,
+        }
+    }
+}
+
+/// The source of each pending request, by the id of the request. An id is never reused.
+#[derive(Default)]
+pub(super) struct RequestTable {
+    slots: Vec<RequestSlot>,
+    free: Vec<u32>,
+}
+
+#[derive(Default)]
+struct RequestSlot {
+    /// The number of times that the slot was used before: the upper half of the request's id.
+    generation: u32,
+    asker: Option<RequestSource>,
+    kind: RequestKind,
+    began: Instant,
+}
+
+impl RequestTable {
+    pub(super) fn add(&mut self, asker: RequestSource) -> RequestId {
+        self.add_timed(asker, RequestKind::Other, Instant::ZERO)
+    }
+
+    pub(super) fn add_timed(&mut self, asker: RequestSource, kind: RequestKind, began: Instant) -> RequestId {
+        let index = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(RequestSlot::default());
+            self.slots.len() as u32 - 1
+        });
+        let slot = &mut self.slots[index as usize];
+        (slot.asker, slot.kind, slot.began) = (Some(asker), kind, began);
+        RequestId(u64::from(slot.generation) << 32 | u64::from(index))
+    }
+
+    /// Returns the source and the kind of a pending request, and when it began.
+    pub(super) fn get(&self, id: RequestId) -> Option<(&RequestSource, RequestKind, Instant)> {
+        let slot =
+            self.slots.get(id.0 as u32 as usize).filter(|slot| u64::from(slot.generation) == id.0 >> 32)?;
+        Some((slot.asker.as_ref()?, slot.kind, slot.began))
+    }
+
+    pub(super) fn take(&mut self, id: RequestId) -> Option<RequestSource> {
+        let index = id.0 as u32;
+        let slot = self.slots.get_mut(index as usize)?;
+        // The request was taken already, and its slot may belong to another one.
+        if u64::from(slot.generation) != id.0 >> 32 {
+            return None;
+        }
+        let asker = slot.asker.take()?;
+        // A slot is retired when its generations are used up, so that no id is reused.
+        if let Some(next) = slot.generation.checked_add(1) {
+            slot.generation = next;
+            self.free.push(index);
+        }
+        Some(asker)
+    }
+
+    /// Returns the ids of the pending requests whose source matches `whose`.
+    pub(super) fn of(&self, whose: impl Fn(&RequestSource) -> bool) -> Vec<RequestId> {
+        let each = self.slots.iter().enumerate();
+        let theirs = each.filter(|(_, slot)| slot.asker.as_ref().is_some_and(&whose));
+        theirs.map(|(index, slot)| RequestId(u64::from(slot.generation) << 32 | index as u64)).collect()
+    }
+
+    /// Removes all requests and returns their sources.
+    pub(super) fn drain(&mut self) -> Vec<RequestSource> {
+        // The slots are not freed, so a late answer of the replica cannot reach a later request.
+        self.slots.iter_mut().filter_map(|slot| slot.asker.take()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_number_is_whose_it_was_once() {
+        let mut requests = RequestTable::default();
+        let (one, two) = (requests.add(RequestSource::Nobody), requests.add(RequestSource::Nobody));
+        assert_ne!(one, two);
+        assert!(requests.take(one).is_some());
+        assert!(requests.take(one).is_none());
+        let three = requests.add(RequestSource::Nobody);
+        assert_ne!(three, one, "the slot is the same, the number is not");
+        assert!(requests.take(one).is_none());
+        assert_eq!(requests.of(|_| true), [three, two]);
+    }
+
+    #[test]
+    fn no_request_gets_the_id_whose_answers_are_dropped() {
+        use crate::node::driver::INTERNAL_REQUEST;
+        let slot = RequestSlot { generation: (INTERNAL_REQUEST >> 32) as u32, ..RequestSlot::default() };
+        let mut requests = RequestTable { slots: vec![slot], free: vec![0] };
+        assert_ne!(requests.add(RequestSource::Nobody), RequestId(INTERNAL_REQUEST));
+    }
+}

@@ -1,0 +1,160 @@
+//! Reserved disk space. When the disk is full, it lets a member finish the writes that it has begun, vote,
+//! and transfer its leadership before it stops.
+//!
+//! The member does not stay on as a mere voter, because the operator might then not notice the full disk.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use coterie_core::base::random::Random;
+
+use super::MemberFailure;
+use super::directory::open_private;
+use super::files::{allocate, is_full};
+use crate::system::locked;
+
+/// A file that occupies the reserved space until the space is needed.
+#[derive(Debug)]
+pub(super) struct Reserve {
+    path: PathBuf,
+    given_up: Mutex<bool>,
+}
+
+/// The greatest size of the reserve, in bytes. A member writes far less than this while it hands over.
+const BYTES_MAX: u64 = 16 << 20;
+
+impl Reserve {
+    /// Reserves space in a directory: the size of a segment of the write-ahead log, but 16 MiB at most. Uses the file of
+    /// an earlier run if there is one.
+    pub(super) fn take(directory: &Path, segment_bytes: u64) -> Result<Self, MemberFailure> {
+        let path = directory.join("reserve");
+        let bytes = segment_bytes.min(BYTES_MAX);
+        if let Err(error) = take(&path, bytes) {
+            // A partial reserve would only take the last free space.
+            let _ = fs::remove_file(&path);
+            let complaint = format!("could not be given {bytes} bytes, which a member needs to start");
+            return Err(MemberFailure::storage(path, &complaint, &error));
+        }
+        Ok(Self { path, given_up: Mutex::new(false) })
+    }
+
+    /// Runs `work`, which may need disk space. If the disk is full, frees the reserve and runs `work` a
+    /// second time, so `work` must be repeatable. (A full disk is reported before anything is synced, and a
+    /// sync is never repeated.)
+    pub(super) fn cover<T>(&self, mut work: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        match work() {
+            Err(error) if is_full(&error) => {
+                self.give_up();
+                work()
+            }
+            done => done,
+        }
+    }
+
+    /// Returns whether the disk was full, so that the reserve was freed.
+    pub(super) fn is_given_up(&self) -> bool {
+        *locked(&self.given_up)
+    }
+
+    /// Frees the reserve. When several threads call this, each returns after the space is free.
+    fn give_up(&self) {
+        let mut given_up = locked(&self.given_up);
+        if !*given_up {
+            *given_up = true;
+            if let Err(error) = fs::remove_file(&self.path) {
+                tracing::warn!(%error, "the reserve could not be given up");
+            }
+        }
+    }
+}
+
+fn take(path: &Path, bytes: u64) -> io::Result<()> {
+    let file = open_private(path)?;
+    if holds(&file, bytes)? {
+        return Ok(());
+    }
+    // An earlier run may have left a file of another size, or one with holes.
+    file.set_len(0)?;
+    if !(allocate(&file, bytes)? && holds(&file, bytes)?) {
+        fill(&file, bytes)?;
+    }
+    file.sync_all()
+}
+
+/// Returns whether the file occupies at least `bytes` on the disk. Some file systems (ZFS) report success for
+/// a reservation without reserving the space.
+fn holds(file: &File, bytes: u64) -> io::Result<bool> {
+    let there = file.metadata()?;
+    Ok(there.len() == bytes && there.blocks() * BLOCK >= bytes)
+}
+
+/// The unit of [`MetadataExt::blocks`].
+const BLOCK: u64 = 512;
+
+/// Reserves the space by writing random data, because file systems with compression do not store zeros.
+fn fill(file: &File, bytes: u64) -> io::Result<()> {
+    let mut random = Random::new(bytes);
+    let mut noise = vec![0; 1 << 16];
+    for offset in (0..bytes).step_by(noise.len()) {
+        for word in noise.chunks_exact_mut(size_of::<u64>()) {
+            word.copy_from_slice(&random.word().to_le_bytes());
+        }
+        let length = noise.len().min(usize::try_from(bytes - offset).map_err(|_| ErrorKind::FileTooLarge)?);
+        file.write_all_at(&noise[..length], offset)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn it_is_given_up_once_and_what_found_no_room_is_done_again() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = scratch.path();
+        let reserve = Reserve::take(path, 1 << 20).expect("room");
+        let held = fs::metadata(path.join("reserve")).expect("there").len();
+        assert_eq!(held, 1 << 20);
+        assert_eq!(reserve.cover(|| Ok(7)).expect("nothing is wrong"), 7);
+        let other = reserve.cover(|| Err::<(), _>(ErrorKind::PermissionDenied.into()));
+        assert_eq!(other.expect_err("not for want of room").kind(), ErrorKind::PermissionDenied);
+        assert!(!reserve.is_given_up());
+        let full = || io::Error::from(ErrorKind::StorageFull);
+        let mut tries = 0;
+        let result = reserve.cover(|| {
+            tries += 1;
+            if path.join("reserve").exists() { Err(full()) } else { Ok(tries) }
+        });
+        assert_eq!(result.expect("room that was kept back"), 2);
+        assert!(reserve.is_given_up());
+        let mut tries = 0;
+        let refused = reserve.cover(|| {
+            tries += 1;
+            Err::<(), _>(full())
+        });
+        assert_eq!((refused.expect_err("there is no more").kind(), tries), (ErrorKind::StorageFull, 2));
+        // The next start reserves the space again.
+        assert!(!Reserve::take(path, 1 << 20).expect("room").is_given_up());
+    }
+
+    #[test]
+    fn it_holds_as_much_as_it_says_and_not_what_an_earlier_life_wanted() {
+        let scratch = tempfile::tempdir().expect("a directory");
+        let path = scratch.path();
+        for segment_bytes in [1 << 20, 1 << 16, 1 << 32] {
+            Reserve::take(path, segment_bytes).expect("room");
+            let held = fs::metadata(path.join("reserve")).expect("there").len();
+            assert_eq!(held, segment_bytes.min(BYTES_MAX));
+        }
+        // The state of the file on a file system that reserves nothing.
+        let file = File::options().write(true).open(path.join("reserve")).expect("there");
+        file.set_len(0).expect("cut");
+        file.set_len(1 << 20).expect("a hole");
+        Reserve::take(path, 1 << 20).expect("room");
+        assert!(fs::metadata(path.join("reserve")).expect("there").blocks() * BLOCK >= 1 << 20);
+    }
+}

@@ -1,0 +1,135 @@
+//! The secret that a user's members and clients share on one machine.
+//!
+//! On loopback, every user of the machine can reach a member's port. To let in only processes of its own
+//! user, a member requires a secret from a file that only this user can read: `coterie/NAME.secret` for the
+//! cluster NAME, below `$XDG_STATE_HOME` or else `~/.local/state`. The first process that needs the file
+//! creates it. The file is not in a member's `data_dir`, because members have different ones and clients have
+//! none.
+
+use std::env;
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use crate::rpc::random_bytes;
+
+const BYTES: usize = 32;
+
+/// Why the secret of a user is not available.
+#[derive(Debug, thiserror::Error)]
+pub enum SecretError {
+    /// The user's directory for the secret cannot be determined.
+    #[error("neither XDG_STATE_HOME nor HOME is set, so there is no directory for the secret; give `secret`")]
+    Homeless,
+    /// Other users can read or write the file.
+    #[error("{} can be read by other users; remove it, or set its mode to 0600", .0.display())]
+    Exposed(PathBuf),
+    /// The file cannot be created or read.
+    #[error("{}: {error}; give `secret`", path.display())]
+    Unusable {
+        /// The file.
+        path: PathBuf,
+        /// The error that the system has returned.
+        error: io::Error,
+    },
+}
+
+/// Returns this user's secret for a cluster. Creates it if there is none.
+pub fn of_this_user(cluster: &str) -> Result<Vec<u8>, SecretError> {
+    let file = file_of(cluster)?;
+    in_file(&file).map_err(|error| match error.kind() {
+        io::ErrorKind::PermissionDenied if file.exists() => SecretError::Exposed(file.clone()),
+        _ => SecretError::Unusable { path: file.clone(), error },
+    })
+}
+
+/// Returns the path of the file with the secret of `cluster`.
+pub fn file_of(cluster: &str) -> Result<PathBuf, SecretError> {
+    let set = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    // The XDG base directory specification says "All paths set in these environment variables must be
+    // absolute", so a relative path is ignored.
+    let state = set("XDG_STATE_HOME")
+        .filter(|path| path.is_absolute())
+        .or_else(|| set("HOME").map(|home| home.join(".local/state")));
+    // The cluster's name may have characters that are not allowed in a file name.
+    let plain = cluster.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    let plain = plain && !cluster.starts_with('.');
+    let name = if plain { cluster.to_owned() } else { format!("={}", hexadecimal(cluster.as_bytes())) };
+    Ok(state.ok_or(SecretError::Homeless)?.join("coterie").join(format!("{name}.secret")))
+}
+
+/// Returns the secret in a file. Creates the file if it does not exist.
+pub fn in_file(path: &Path) -> io::Result<Vec<u8>> {
+    match read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        result => return result,
+    }
+    if let Some(directory) = path.parent() {
+        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    }
+    // The secret is written to another file, which is then linked to the path. So no process ever reads half
+    // of it, and if two processes create it at once, both use the same secret.
+    // Its name is random, because several threads of one process may be here at once.
+    let beside = path.with_extension(format!("{}.new", hexadecimal(&random_bytes::<8>()?)));
+    let mut file: File = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
+    file.write_all(hexadecimal(&random_bytes::<BYTES>()?).as_bytes())?;
+    file.sync_all()?;
+    // Unlike a rename, a link fails if the path exists, and so never replaces a secret that is in use.
+    let linked = fs::hard_link(&beside, path);
+    let _ = fs::remove_file(&beside);
+    match linked {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        _ => read(path),
+    }
+}
+
+fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
+}
+
+fn read(path: &Path) -> io::Result<Vec<u8>> {
+    let exposed = fs::metadata(path)?.mode() & 0o077 != 0;
+    if exposed {
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+    Ok(fs::read(path)?.trim_ascii().to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    #[test]
+    fn all_who_come_find_the_same_and_nobody_else_can_read_it() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("coterie").join("ours.secret");
+        let made = in_file(&path).expect("a secret");
+        assert_eq!(made.len(), 2 * BYTES);
+        assert_eq!(in_file(&path).expect("the same"), made);
+        assert_eq!(fs::metadata(&path).expect("there").mode() & 0o777, 0o600);
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).expect("allowed");
+        assert_eq!(in_file(&path).expect_err("exposed").kind(), io::ErrorKind::PermissionDenied);
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "the threads must race")]
+    fn threads_that_create_it_at_once_find_the_same() {
+        let directory = tempfile::tempdir().expect("a directory");
+        for round in 0..20 {
+            let (path, together) =
+                (directory.path().join(format!("new/{round}.secret")), std::sync::Barrier::new(4));
+            let create = || {
+                together.wait();
+                in_file(&path).expect("a secret")
+            };
+            std::thread::scope(|scope| {
+                let secrets =
+                    [(); 4].map(|()| scope.spawn(create)).map(|thread| thread.join().expect("no error"));
+                assert!(secrets.iter().all(|secret| secret.len() == 2 * BYTES && *secret == secrets[0]));
+            });
+        }
+    }
+}

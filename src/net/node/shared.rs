@@ -1,0 +1,164 @@
+//! The state of a member that other threads can read: its store, its lease and its status.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::{Mutex, PoisonError, RwLock};
+
+use coterie_core::base::id::NodeId;
+use coterie_core::raft::{Index, RaftRole, Term};
+use coterie_core::replica::Machine;
+use coterie_core::replica::asks::{MemberInfo, MemberStatus};
+use coterie_core::store::{Revision, Store};
+
+use super::clock;
+use crate::rpc::{Counters, Statistics};
+use crate::system::locked;
+
+/// The role of a member, in one word.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum MemberPart {
+    /// The member waits until the cluster is formed, or until it is added to a cluster.
+    #[default]
+    Waiting,
+    /// The member receives the log but does not vote.
+    Learner,
+    /// The member follows a leader, or waits for one.
+    Follower,
+    /// The member is a candidate in an election.
+    Candidate,
+    /// The member leads its cluster.
+    Leader,
+}
+
+/// The member's status, as other threads see it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NodeStatus {
+    /// The status that is reported to clients.
+    pub member: MemberStatus,
+    /// The member's role.
+    pub part: MemberPart,
+    /// The address at which the member listens.
+    pub address: String,
+    /// The members of the cluster.
+    pub members: Vec<MemberInfo>,
+    /// The names and addresses of the initial members for which this one waits, until the cluster is formed.
+    pub awaited: Vec<String>,
+    /// Whether this member, while it was empty, has met a peer that has a cluster. It forms none then, and must be added.
+    pub has_met_cluster: bool,
+    /// The address of the last such peer. It may be none of those in the settings.
+    pub met_address: Option<String>,
+    /// The members to which this member has a connection.
+    pub connected: Vec<NodeId>,
+    /// The revision of the member's store.
+    pub revision: Revision,
+    /// The number of syncs of the write-ahead log since the member was started.
+    pub syncs: u64,
+    /// The statistics of the network: connections, bytes and refusals.
+    pub network: Statistics,
+}
+
+/// The state that the member's thread publishes to other threads.
+pub(super) struct PublishedStatus {
+    pub(super) machine: RwLock<Machine<Store>>,
+    pub(super) lease: PublishedLease,
+    pub(super) counters: Counters,
+    status: Mutex<NodeStatus>,
+    /// Set when the member is about to end: all new connections are refused.
+    pub(super) stopping: AtomicBool,
+    /// Set when peers may connect to a member that joins.
+    pub(super) admits_peers: AtomicBool,
+}
+
+/// The leader's lease: until it expires, this member's store may be read without asking other members.
+#[derive(Default)]
+pub(super) struct PublishedLease {
+    /// The term in which this member is the leader; 0: there is no lease.
+    term: AtomicU64,
+    until: AtomicU64,
+    /// The index that must be applied so that a read sees all acknowledged writes.
+    read_index: AtomicU64,
+}
+
+impl PublishedLease {
+    /// Updates the lease. The member's thread calls this before the network sends any message that depends on
+    /// the new state.
+    pub(super) fn publish(&self, lease: Option<(Term, u64)>, commit: Index) {
+        // The index comes first: a reader that sees the new lease also sees the index that belongs to it. All
+        // accesses are `SeqCst`, so that the order of these three values holds for readers.
+        self.read_index.store(commit, SeqCst);
+        match lease {
+            Some((term, until)) => {
+                // Clear the term first, so that no reader combines the old term with the new expiry.
+                if self.term.load(SeqCst) != term {
+                    self.term.store(0, SeqCst);
+                }
+                self.until.store(until, SeqCst);
+                self.term.store(term, SeqCst);
+            }
+            None => self.term.store(0, SeqCst),
+        }
+    }
+}
+
+impl PublishedStatus {
+    pub(super) fn new(machine: Machine<Store>, status: NodeStatus) -> Self {
+        Self {
+            machine: RwLock::new(machine),
+            lease: PublishedLease::default(),
+            counters: Counters::default(),
+            status: Mutex::new(status),
+            stopping: AtomicBool::new(false),
+            admits_peers: AtomicBool::new(false),
+        }
+    }
+
+    /// Reads the store if the lease was valid during the whole read.
+    ///
+    /// The lease must be valid from before the store is locked until after the read, and in one term. Then no
+    /// other member was the leader meanwhile, and every acknowledged write is in the store. (A lease that
+    /// ends and begins again in another term is a different lease.)
+    pub(super) fn lease_read<R>(&self, read: impl FnOnce(&Store) -> R) -> Option<R> {
+        let term = self.lease.term.load(SeqCst);
+        if term == 0 || self.lease.until.load(SeqCst) <= clock::now().as_nanos() {
+            return None;
+        }
+        let read_index = self.lease.read_index.load(SeqCst);
+        let machine = self.machine.read().unwrap_or_else(PoisonError::into_inner);
+        if machine.applied().index < read_index {
+            return None;
+        }
+        let value = read(machine.state());
+        drop(machine);
+        // The thread may have been paused for any length of time, so the lease is checked again after the read. The
+        // term is loaded last: if it is still the same, the expiry belongs to it.
+        let until = self.lease.until.load(SeqCst);
+        let now = clock::now().as_nanos();
+        (now < until && self.lease.term.load(SeqCst) == term).then_some(value)
+    }
+
+    pub(super) fn status(&self) -> NodeStatus {
+        let mut status = locked(&self.status).clone();
+        status.network = self.counters.read();
+        // The store is locked while it loads a snapshot, but the status must not wait for that.
+        if let Ok(machine) = self.machine.try_read() {
+            status.revision = machine.state().revision();
+            locked(&self.status).revision = status.revision;
+        }
+        status
+    }
+
+    pub(super) fn update(&self, change: impl FnOnce(&mut NodeStatus)) {
+        change(&mut locked(&self.status));
+    }
+}
+
+impl MemberPart {
+    pub(super) const fn of(role: RaftRole, votes: bool, formed: bool) -> Self {
+        match role {
+            _ if !formed => Self::Waiting,
+            RaftRole::Leader => Self::Leader,
+            RaftRole::PreCandidate | RaftRole::Candidate => Self::Candidate,
+            RaftRole::Follower if votes => Self::Follower,
+            RaftRole::Follower => Self::Learner,
+        }
+    }
+}

@@ -1,0 +1,263 @@
+//! Snapshot files, which a thread of their own reads and writes.
+//!
+//! A complete snapshot has the extension `.snap`, an incomplete one `.part`; the name consists of the last
+//! log position and the member that made the snapshot. To complete a snapshot, its file is synced and
+//! renamed, and the directory is synced, before the replica is told. Incomplete files are removed when the
+//! member starts.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use bytes::Bytes;
+use coterie_core::base::id::NodeId;
+use coterie_core::raft::{RaftRequest, Snapshot, SnapshotId};
+use coterie_core::store::AuditLines;
+use crossbeam_channel::Receiver;
+
+use super::MemberFailure;
+use super::audit_file::AuditFile;
+use super::directory::{create_private, sync_directory};
+use super::inbox::{Inbox, MemberInput};
+use super::reserve::Reserve;
+use crate::rpc::OwnedSocket;
+use crate::system::trim_memory;
+
+/// A job of the thread for snapshots.
+#[derive(Debug)]
+pub(super) enum SnapshotJob {
+    /// Writes a part of a snapshot that arrives from another member.
+    Write { id: SnapshotId, length: u64, offset: u64, data: Bytes },
+    /// Appends a part to this member's own snapshot.
+    Append { id: SnapshotId, data: Vec<u8>, last: bool },
+    /// Reads a range for another member, which can read versions up to `version`.
+    Read { id: SnapshotId, offset: u64, length: u64, to: NodeId, version: u16 },
+    /// Deletes a snapshot that is not needed any more.
+    Discard(SnapshotId),
+    /// Deletes a file of the write-ahead log that is not needed any more. This is done here because the deletion of a
+    /// large file takes milliseconds and would delay the write-ahead log.
+    Remove(PathBuf),
+    /// Returns free memory to the system. This is done here because it takes milliseconds, too.
+    TrimMemory,
+    /// Appends to the audit file. This is done here because the file must be synced before a snapshot is complete.
+    Audit(AuditLines),
+}
+
+/// Runs the jobs in order until the member closes their channel. `pieces` counts the parts of this member's
+/// own snapshot that wait to be written.
+pub(super) fn run(
+    path: PathBuf,
+    (reserve, audit): (Arc<Reserve>, Option<AuditFile>),
+    jobs: &Receiver<SnapshotJob>,
+    pieces: &AtomicUsize,
+    inbox: &Inbox,
+) {
+    let mut snapshots = SnapshotFiles { path, reserve, audit, parts: BTreeMap::new() };
+    for job in jobs {
+        let piece = matches!(job, SnapshotJob::Append { .. });
+        let result = snapshots.take(job, inbox);
+        if piece {
+            // Before the result of the last piece is reported, because the replica may then ask for the next snapshot,
+            // which the driver begins only if no piece waits.
+            pieces.fetch_sub(1, Relaxed);
+        }
+        match result {
+            // Wakes the driver, which may wait to add the next part.
+            Ok(None) if piece => inbox.wake(),
+            Ok(None) => {}
+            Ok(Some(request)) => inbox.push(MemberInput::Snapshots(Ok(request))),
+            Err(failure) => return inbox.push(MemberInput::Snapshots(Err(failure))),
+        }
+    }
+    // The member has ended. After a failure, its next start writes the lines again.
+    let _ = snapshots.audit.as_ref().map(AuditFile::sync);
+}
+
+/// Returns a whole snapshot, or `None` if there is none with this id and length.
+pub(super) fn load(path: &Path, snapshot: &Snapshot) -> Result<Option<Bytes>, MemberFailure> {
+    let file = path.join(name(snapshot.id, FINISHED));
+    match fs::read(&file) {
+        Ok(bytes) if bytes.len() as u64 == snapshot.length => Ok(Some(bytes.into())),
+        Ok(_) => Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(MemberFailure::storage(file, "could not be read", &error)),
+    }
+}
+
+/// Writes a whole snapshot, for a member that is not running yet.
+pub(super) fn save(path: &Path, snapshot: &Snapshot, bytes: &[u8]) -> Result<(), MemberFailure> {
+    let file = path.join(name(snapshot.id, FINISHED));
+    let saved = (|| {
+        fs::write(&file, bytes)?;
+        File::open(&file)?.sync_all()?;
+        sync_directory(path)
+    })();
+    saved.map_err(|error: io::Error| MemberFailure::storage(file, "could not be written", &error))
+}
+
+/// Removes the files of earlier runs: all snapshots but `kept`, and all incomplete ones.
+pub(super) fn tidy(path: &Path, kept: Option<SnapshotId>) -> Result<(), MemberFailure> {
+    let kept = kept.map(|id| name(id, FINISHED));
+    let tidied = (|| {
+        for entry in fs::read_dir(path)? {
+            let entry = entry?;
+            let file = entry.file_name();
+            // Files that somebody else has put there stay.
+            let ours =
+                Path::new(&file).extension().is_some_and(|ending| ending == FINISHED || ending == PART);
+            if ours && kept.as_ref().is_none_or(|kept| file != kept.as_str()) {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
+    })();
+    tidied.map_err(|error: io::Error| MemberFailure::storage(path, "could not be cleaned up", &error))
+}
+
+/// The size of the parts in which an incomplete snapshot is synced, in bytes. Each sync may take 10 ms, however
+/// small the part is, and writers wait when the log reaches its limit before the snapshot is complete.
+const SYNC_BYTES: u64 = 2 << 20;
+
+const FINISHED: &str = "snap";
+const PART: &str = "part";
+
+fn name(id: SnapshotId, ending: &str) -> String {
+    format!("{:016x}-{:016x}-{:016x}.{ending}", id.last.index, id.last.term, id.by.0)
+}
+
+struct SnapshotFiles {
+    path: PathBuf,
+    reserve: Arc<Reserve>,
+    audit: Option<AuditFile>,
+    /// The incomplete snapshots, with the number of bytes that each has so far.
+    parts: BTreeMap<SnapshotId, (OwnedSocket<File>, u64)>,
+}
+
+impl SnapshotFiles {
+    /// Does a job. Returns the request that reports its result to the replica, if there is one.
+    fn take(&mut self, job: SnapshotJob, inbox: &Inbox) -> Result<Option<RaftRequest>, MemberFailure> {
+        match (&job, &mut self.audit) {
+            (SnapshotJob::Audit(lines), Some(audit)) => audit.append(lines)?,
+            // Once the snapshot is complete, its entries are not applied again, and lost lines could not be
+            // written again.
+            (SnapshotJob::Append { last: true, .. }, Some(audit)) => audit.sync()?,
+            _ => {}
+        }
+        let (path, complaint) = match &job {
+            SnapshotJob::Write { id, .. }
+            | SnapshotJob::Append { id, .. }
+            | SnapshotJob::Read { id, .. }
+            | SnapshotJob::Discard(id) => (self.path.join(name(*id, FINISHED)), "could not be written"),
+            SnapshotJob::Remove(path) => (path.clone(), "could not be removed"),
+            SnapshotJob::TrimMemory | SnapshotJob::Audit(_) => (self.path.clone(), "could not be used"),
+        };
+        self.perform(job, inbox).map_err(|error| MemberFailure::storage(path, complaint, &error))
+    }
+
+    fn perform(&mut self, job: SnapshotJob, inbox: &Inbox) -> io::Result<Option<RaftRequest>> {
+        match job {
+            SnapshotJob::Write { id, length, offset, data } => {
+                let there = self.write(id, length, offset, &data)?;
+                return Ok(Some(RaftRequest::Written { snapshot: id, offset: there }));
+            }
+            SnapshotJob::Append { id, data, last } => {
+                let length = self.append(id, &data)?;
+                if last {
+                    self.finish(id)?;
+                    return Ok(Some(RaftRequest::Snapshotted { last: id.last.index, length }));
+                }
+            }
+            SnapshotJob::Read { id, offset, length, to, version } => {
+                let data = match self.read(id, offset, length) {
+                    Ok((written, _)) if written > version => {
+                        inbox.push(MemberInput::TooNew(id, to));
+                        None
+                    }
+                    // The snapshot may have been discarded meanwhile, so an error does not stop the member.
+                    read => read.ok().map(|(_, data)| data),
+                };
+                return Ok(Some(RaftRequest::Chunk { snapshot: id, offset, to, data }));
+            }
+            SnapshotJob::Discard(id) => {
+                self.parts.remove(&id);
+                for ending in [FINISHED, PART] {
+                    match fs::remove_file(self.path.join(name(id, ending))) {
+                        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                        _ => {}
+                    }
+                }
+            }
+            SnapshotJob::Remove(path) => fs::remove_file(path)?,
+            SnapshotJob::TrimMemory => trim_memory(),
+            SnapshotJob::Audit(_) => {}
+        }
+        Ok(None)
+    }
+
+    /// Writes a part and returns the number of bytes that are there from the start of the snapshot. A part that
+    /// leaves a gap, exceeds the end or repeats earlier bytes adds nothing.
+    fn write(&mut self, id: SnapshotId, whole: u64, offset: u64, data: &[u8]) -> io::Result<u64> {
+        // The leader sends a part again if the answer to the last one was lost.
+        if fs::metadata(self.path.join(name(id, FINISHED))).is_ok_and(|finished| finished.len() == whole) {
+            return Ok(whole);
+        }
+        let (_, there) = self.part(id)?;
+        let (mut there, end) = (*there, offset.saturating_add(data.len() as u64));
+        if offset <= there && there < end && end <= whole {
+            // A part may overlap what is there; only its new end is appended.
+            there = self.append(id, &data[(there - offset) as usize..])?;
+        }
+        if there == whole {
+            self.finish(id)?;
+        }
+        Ok(there)
+    }
+
+    /// Appends to an incomplete snapshot and returns its length. Before the snapshot is complete, no sync is needed,
+    /// because a start removes the file; but a single sync of the whole file would delay the write-ahead log's syncs for as
+    /// long as it takes.
+    fn append(&mut self, id: SnapshotId, data: &[u8]) -> io::Result<u64> {
+        let reserve = Arc::clone(&self.reserve);
+        let (file, length) = self.part(id)?;
+        reserve.cover(|| file.write_all_at(data, *length))?;
+        let synced = *length / SYNC_BYTES;
+        *length += data.len() as u64;
+        if *length / SYNC_BYTES > synced {
+            file.sync_data()?;
+        }
+        Ok(*length)
+    }
+
+    fn part(&mut self, id: SnapshotId) -> io::Result<&mut (OwnedSocket<File>, u64)> {
+        if !self.parts.contains_key(&id) {
+            let path = self.path.join(name(id, PART));
+            let file = self.reserve.cover(|| create_private(&path))?;
+            self.parts.insert(id, (OwnedSocket::new(file), 0));
+        }
+        self.parts.get_mut(&id).ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+
+    fn finish(&mut self, id: SnapshotId) -> io::Result<()> {
+        let Some((file, _)) = self.parts.remove(&id) else { return Ok(()) };
+        // The contents are durable before the name is, so a file with the final name is always complete.
+        file.sync_all()?;
+        fs::rename(self.path.join(name(id, PART)), self.path.join(name(id, FINISHED)))?;
+        sync_directory(&self.path)
+    }
+
+    /// Returns the version of a snapshot, which its first bytes contain, and a range of its bytes.
+    fn read(&self, id: SnapshotId, offset: u64, length: u64) -> io::Result<(u16, Bytes)> {
+        let file = File::open(self.path.join(name(id, FINISHED)))?;
+        let mut version = [0; size_of::<u16>()];
+        file.read_exact_at(&mut version, 0)?;
+        let whole = file.metadata()?.len();
+        let length = length.min(whole.checked_sub(offset).ok_or(io::ErrorKind::UnexpectedEof)?);
+        let mut bytes = vec![0; length as usize];
+        file.read_exact_at(&mut bytes, offset)?;
+        Ok((u16::from_le_bytes(version), bytes.into()))
+    }
+}

@@ -1,0 +1,48 @@
+//! Subscriptions to watches: each time that events have come, the member sends them to the client and asks
+//! its store for the next ones.
+
+use bytes::Bytes;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::{Decode, Encode};
+use coterie_core::replica::asks::{MemberAnswer, MemberResult};
+use coterie_core::replica::{Consistency, ReplicaRequest};
+use coterie_core::store::{self, Caller, StoreQuery, WatchQuery};
+
+/// A watch that a client has subscribed to.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Subscription {
+    watch: WatchQuery,
+    /// Whether the store has answered once.
+    has_begun: bool,
+}
+
+impl Subscription {
+    /// Decodes a watch query and returns a subscription that begins at its revision. Returns `None` for
+    /// malformed bytes.
+    pub(super) fn read(watch: Bytes) -> Option<Self> {
+        WatchQuery::from_bytes(watch, store::VERSION).ok().map(|watch| Self { watch, has_begun: false })
+    }
+
+    /// Returns the next request to the replica. A stale read is enough, because the revision in the query
+    /// ensures that no event is repeated or left out. But a restricted user's first request waits until the
+    /// store is current, so that a member that lags behind or has just started does not go by old roles.
+    pub(super) fn request(&self, caller: &Caller) -> ReplicaRequest {
+        let query = StoreQuery::Watch(WatchQuery { wait: true, ..self.watch.clone() }).to_bytes();
+        let query = if caller.is_trusted { query } else { caller.with_header(&query, 0) };
+        let consistency =
+            if caller.is_trusted || self.has_begun { Consistency::Stale } else { Consistency::Lease };
+        ReplicaRequest::Query { query, consistency, deadline: Instant::NEVER }
+    }
+
+    /// Handles the answer to the last request. Returns whether the subscription goes on.
+    pub(super) fn hear(&mut self, reply: &MemberResult) -> bool {
+        let Ok(MemberAnswer::Queried(answer)) = reply else { return false };
+        match store::StoreAnswer::from_bytes(answer.clone(), store::VERSION).map(|answer| answer.reply) {
+            Ok(store::CommandAnswer::Events { next, .. }) => {
+                (self.watch.from, self.has_begun) = (next, true);
+                true
+            }
+            _ => false,
+        }
+    }
+}

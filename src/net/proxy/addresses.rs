@@ -1,0 +1,130 @@
+//! The addresses behind a balancer's backends. To the rest of the proxy, each address of a host name is a backend.
+//!
+//! The balancer chooses a name, and then one of its addresses is chosen here: by the request's key if the balancer uses
+//! keys, and otherwise the least busy one. Slot `2 n` is the balancer's slot `n`, and slot `2 n + 1` is the address `n`.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use coterie_core::balance::{BackendIndex, RequestOutcome};
+use tokio::net::lookup_host;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use super::endpoints::{authority, within};
+use super::{Chooser, locked};
+
+/// A backend's slot and its address.
+pub(super) type Choice = (BackendIndex, Arc<str>);
+
+pub(super) struct Addresses {
+    pub(super) chooser: Arc<dyn Chooser>,
+    hosts: Mutex<Vec<Host>>,
+}
+
+/// One address of a name.
+struct Host {
+    /// The balancer's slot and backend.
+    name: Choice,
+    /// The name with this address, as in `web:80@10.0.0.1`.
+    address: Arc<str>,
+    /// Whether the name still has this address. Otherwise the entry is reused after its last request.
+    is_listed: bool,
+    open: u32,
+    /// Greater for the address that was chosen later.
+    turn: u64,
+}
+
+impl Host {
+    fn belongs_to(&self, name: &Arc<str>) -> bool {
+        self.is_listed && Arc::ptr_eq(&self.name.1, name)
+    }
+}
+
+/// Returns the value of the proxy's own cookie for a backend. All proxies agree on it.
+pub(super) fn session_id(address: &str) -> u64 {
+    xxh3_64(address.as_bytes())
+}
+
+impl Addresses {
+    pub(super) fn new(chooser: Arc<dyn Chooser>) -> Self {
+        Self { chooser, hosts: Mutex::default() }
+    }
+
+    /// As [`Chooser::pick`]. A name stands for itself until it has been looked up.
+    pub(super) fn pick(&self, key: &str, exclude: &[BackendIndex], ejected: bool) -> Result<Choice, String> {
+        let mut hosts = locked(&self.hosts);
+        let mut excluded: Vec<_> =
+            exclude.iter().filter(|slot| *slot % 2 == 0).map(|slot| slot / 2).collect();
+        let is_allowed = |index: usize| !exclude.contains(&(2 * index as BackendIndex + 1));
+        for host in exclude.iter().filter(|slot| *slot % 2 == 1).map(|slot| &hosts[*slot as usize / 2]) {
+            let is_left =
+                |(index, other): (usize, &Host)| other.belongs_to(&host.name.1) && is_allowed(index);
+            if host.is_listed && !hosts.iter().enumerate().any(is_left) {
+                excluded.push(host.name.0);
+            }
+        }
+        let (slot, name) = self.chooser.pick(key, &excluded, ejected)?;
+        let turn = hosts.iter().map(|host| host.turn).max().unwrap_or(0) + 1;
+        let own =
+            hosts.iter_mut().enumerate().filter(|(index, host)| host.belongs_to(&name) && is_allowed(*index));
+        let chosen = if self.chooser.uses_keys() {
+            // Rendezvous hashing: a key moves only from an address that leaves, or to one that comes.
+            own.min_by_key(|(_, host)| xxh3_64_with_seed(key.as_bytes(), session_id(&host.address)))
+        } else {
+            own.min_by_key(|(_, host)| (host.open, host.turn))
+        };
+        let Some((index, host)) = chosen else { return Ok((2 * slot, name)) };
+        (host.open, host.turn) = (host.open + 1, turn);
+        Ok((2 * index as BackendIndex + 1, Arc::clone(&host.address)))
+    }
+
+    pub(super) fn done(&self, slot: BackendIndex, outcome: RequestOutcome) {
+        let mut own = slot / 2;
+        if slot % 2 == 1 {
+            let host = &mut locked(&self.hosts)[own as usize];
+            (host.open, own) = (host.open - 1, host.name.0);
+        }
+        self.chooser.done(own, outcome);
+    }
+
+    /// Returns the backends in service, and forgets the addresses of names that were removed.
+    pub(super) fn all(&self) -> Vec<Choice> {
+        let (names, mut hosts) = (self.chooser.addresses(), locked(&self.hosts));
+        for host in hosts.iter_mut() {
+            host.is_listed = names.iter().any(|(_, name)| host.belongs_to(name));
+        }
+        let listed = (0..).zip(hosts.iter()).filter(|(_, host)| host.is_listed);
+        let mut all: Vec<_> =
+            listed.map(|(index, host)| (2 * index + 1, Arc::clone(&host.address))).collect();
+        let others = names.into_iter().filter(|(_, name)| !hosts.iter().any(|host| host.belongs_to(name)));
+        all.extend(others.map(|(slot, address)| (2 * slot, address)));
+        all
+    }
+
+    /// Looks up the name in a slot of the balancer. After an error, its last addresses stay.
+    pub(super) async fn look_up(&self, (slot, name): &Choice, limit: Duration) -> io::Result<()> {
+        let found = within(limit, "the name was not resolved in time", lookup_host(authority(name))).await?;
+        let pinned = |address: SocketAddr| format!("{}@{}", name.trim_end_matches('/'), address.ip());
+        let found: Vec<String> = found.map(pinned).collect();
+        if found.is_empty() {
+            return Err(io::Error::other("the name has no address"));
+        }
+        let mut hosts = locked(&self.hosts);
+        for host in hosts.iter_mut().filter(|host| host.belongs_to(name)) {
+            host.is_listed = found.iter().any(|address| **address == *host.address);
+        }
+        for address in found {
+            if !hosts.iter().any(|host| host.belongs_to(name) && *host.address == *address) {
+                let name = (*slot, Arc::clone(name));
+                let new = Host { name, address: address.into(), is_listed: true, open: 0, turn: 0 };
+                match hosts.iter_mut().find(|host| !host.is_listed && host.open == 0) {
+                    Some(unused) => *unused = new,
+                    None => hosts.push(new),
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,596 @@
+//! The backends of one balancer: which one a request gets, and which are unhealthy.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use coterie_core::balance::{BackendIndex, RequestOutcome, cell};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::addresses::{Addresses, Choice, session_id};
+use super::endpoints::{Backend, Dialer, Greeting, is_blameless, is_name};
+use super::stream::Stream;
+use super::{Failure, HealthCheck, Throttle, Upstream, locked};
+
+/// How often a backend that is down is checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a backend gets no requests that has accepted one and then said nothing. Its system accepts connections for it,
+/// so these say nothing about it.
+const HUNG_PAUSE: Duration = Duration::from_secs(10);
+/// How often a name is looked up. The system's resolver does not tell how long an answer holds.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
+/// What a request adds to the budget for repeated requests, and what one of those costs: one in five may be repeated.
+const INCOME: i64 = 1;
+const COST: i64 = 5;
+const BUDGET_MAX: i64 = 500;
+
+/// Why a backend is avoided. Several may apply at once, and each ends by itself.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Doubt {
+    /// It has let a request time out, which may be the fault of the request.
+    Hung,
+    /// It refuses connections, or fails the health check.
+    Down,
+    /// It has never passed the health check, and so gets no request at all.
+    New,
+}
+
+/// The avoided backends, with their addresses.
+type Doubts = BTreeMap<(BackendIndex, Doubt), Arc<str>>;
+
+/// Why there is no backend now.
+struct NoChoice {
+    reason: String,
+    /// Whether there might be one when a request or a first health check has ended.
+    is_busy: bool,
+}
+
+pub(super) struct Backends {
+    addresses: Addresses,
+    check: Option<HealthCheck>,
+    dialer: Arc<Dialer>,
+    lookup_due: Mutex<Instant>,
+    lookup_warnings: Throttle,
+    is_checking: AtomicBool,
+    /// Set when no route has these backends any more. It takes the requests that have no backend yet.
+    successor: OnceLock<Arc<Self>>,
+    /// The backends that have been used, by slot.
+    table: Mutex<Vec<Option<Arc<Backend>>>>,
+    doubts: Mutex<Doubts>,
+    /// The number of these, so that most requests need not look.
+    doubt_count: AtomicUsize,
+    /// The number of open requests of each backend. Counted only if there is a limit.
+    busy: Mutex<Vec<u32>>,
+    /// Told when a request has ended, for those that wait for a backend.
+    freed: Notify,
+    budget: AtomicI64,
+}
+
+/// What a request needs of a connection to a backend.
+pub(super) struct BackendDemand<'a> {
+    /// The key for balancers that use one.
+    pub(super) key: &'a str,
+    /// The backend that the proxy's own cookie names, by its [`session_id`].
+    pub(super) pinned: Option<u64>,
+    pub(super) greeting: Greeting<'a>,
+    /// How long the connection may have been idle.
+    pub(super) age_max: Duration,
+    /// The backends that have failed this request.
+    pub(super) failed: Vec<BackendIndex>,
+}
+
+impl Backends {
+    pub(super) fn new(Upstream { chooser, check }: Upstream, dialer: &Arc<Dialer>) -> Arc<Self> {
+        Arc::new(Self {
+            addresses: Addresses::new(chooser),
+            check,
+            lookup_due: Mutex::new(Instant::now()),
+            lookup_warnings: Throttle::default(),
+            is_checking: AtomicBool::new(false),
+            successor: OnceLock::new(),
+            dialer: Arc::clone(dialer),
+            table: Mutex::default(),
+            doubts: Mutex::default(),
+            doubt_count: AtomicUsize::new(0),
+            busy: Mutex::default(),
+            freed: Notify::new(),
+            budget: AtomicI64::new(BUDGET_MAX / 2),
+        })
+    }
+
+    /// Returns whether these are the backends of an upstream, so that a new route can keep what is known about them.
+    pub(super) fn are(&self, upstream: &Upstream) -> bool {
+        self.addresses.chooser.identity() == upstream.chooser.identity() && self.check == upstream.check
+    }
+
+    pub(super) fn retire(&self, successor: &Arc<Self>) {
+        self.successor.get_or_init(|| Arc::clone(successor));
+        self.freed.notify_waiters();
+    }
+
+    /// Has the names looked up in the next round.
+    pub(super) fn expire_lookups(&self) {
+        *locked(&self.lookup_due) = Instant::now();
+    }
+
+    /// Returns whether the backend that the proxy's cookie names is in service, and not down.
+    pub(super) fn keeps_session(&self, id: u64) -> bool {
+        self.addresses
+            .all()
+            .iter()
+            .any(|(slot, address)| session_id(address) == id && !self.has(*slot, Doubt::Down))
+    }
+
+    /// Chooses a backend for a request, and connects to it or takes an idle connection. While the request waits for a
+    /// backend, `has_left` is asked whether its client is gone.
+    pub(super) async fn connect(
+        self: &Arc<Self>,
+        demand: &mut BackendDemand<'_>,
+        mut has_left: impl FnMut(&mut Context<'_>) -> bool,
+    ) -> Result<(OpenRequest<'_>, Stream), Failure> {
+        // The cap keeps a long quiet time from saving up for a flood of repeated requests.
+        if self.budget.load(Ordering::Relaxed) < BUDGET_MAX {
+            self.budget.fetch_add(INCOME, Ordering::Relaxed);
+        }
+        let (mut this, mut errors) = (self, Vec::new());
+        loop {
+            while let Some(successor) = this.successor.get() {
+                this = successor;
+                demand.failed.clear(); // these are slots of another balancer
+            }
+            let choice = match this.choose(demand) {
+                Ok(choice) => Ok(choice),
+                // The rare paths are boxed, so that they do not add to the memory of each connection.
+                Err(NoChoice { is_busy: true, .. }) => Box::pin(this.queue(demand, &mut has_left)).await,
+                Err(NoChoice { reason, .. }) => Err(Failure::new(503, reason)),
+            };
+            if choice.is_err() && this.successor.get().is_some() {
+                continue;
+            }
+            let (slot, address) = choice.map_err(|failure| {
+                if errors.is_empty() || failure.is_gone() {
+                    failure
+                } else {
+                    Failure::new(502, errors.join("; "))
+                }
+            })?;
+            let (backend, is_on_probation) = this.backend(slot, address);
+            let mut open = OpenRequest {
+                backends: this,
+                slot,
+                backend,
+                began: Instant::now(),
+                latency: None,
+                is_open: true,
+                is_reused: false,
+            };
+            // The balancer has chosen a backend that the proxy did not know yet. The next choice avoids it.
+            if is_on_probation {
+                open.excuse();
+                continue;
+            }
+            let idle = open.backend.next_idle(open.began, demand.age_max);
+            open.is_reused = idle.is_some();
+            let connection = match idle {
+                Some(connection) => Ok(connection),
+                None if is_name(open.address()) => {
+                    let Err(error) = Box::pin(this.probe(slot, &open.backend)).await else {
+                        open.excuse();
+                        continue; // the next choice is one of its addresses
+                    };
+                    Err(error)
+                }
+                None => Box::pin(open.backend.connect(&this.dialer, demand.greeting)).await,
+            };
+            match connection {
+                Ok(stream) => return Ok((open, stream)),
+                Err(error) if is_blameless(&error) => {
+                    open.excuse();
+                    return Err(Failure::new(503, format!("cannot connect to {}: {error}", open.address())));
+                }
+                // Nothing was sent, so any request may go to the next backend, without cost to the budget.
+                Err(error) => {
+                    open.end(RequestOutcome::Failed);
+                    this.avoid(slot, &open.backend, &error, Doubt::Down);
+                    errors.push(format!("{}: {error}", open.address()));
+                    demand.failed.push(slot);
+                }
+            }
+        }
+    }
+
+    /// Returns whether one more request may be sent twice. Without a limit, an overloaded service would get even more
+    /// requests.
+    pub(super) fn may_repeat(&self) -> bool {
+        let pay = |budget| (budget >= COST).then_some(budget - COST);
+        self.budget.fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay).is_ok()
+    }
+
+    /// Starts the health checks and lookups that are due, forgets removed backends, and closes old connections.
+    pub(super) fn maintain(self: &Arc<Self>) {
+        if self.check.is_some() && !self.is_checking.swap(true, Ordering::Relaxed) {
+            tokio::spawn(Arc::clone(self).check_all());
+        }
+        let (mut due, now) = (locked(&self.lookup_due), Instant::now());
+        if *due <= now {
+            *due = now + LOOKUP_INTERVAL;
+            for name in self.addresses.chooser.addresses().into_iter().filter(|(_, address)| is_name(address))
+            {
+                let backends = Arc::clone(self);
+                tokio::spawn(async move {
+                    if let Err(error) = backends.addresses.look_up(&name, LOOKUP_INTERVAL).await
+                        && backends.lookup_warnings.allows()
+                    {
+                        tracing::warn!(target: "coterie::proxy", "cannot look up {}, so its last addresses stay: {error}", name.1);
+                    }
+                });
+            }
+        }
+        let in_service: BTreeMap<_, _> = self.addresses.all().into_iter().collect();
+        for (slot, entry) in (0..).zip(locked(&self.table).iter_mut()) {
+            match entry {
+                Some(backend) if is_same(in_service.get(&slot), &backend.address) => backend.tidy(),
+                _ => *entry = None,
+            }
+        }
+        // The slot of a removed backend may go to another one, which must not be avoided in its place.
+        self.update_doubts(|doubts| {
+            doubts.retain(|(slot, _), address| is_same(in_service.get(slot), address));
+        });
+        // A backend may have been added, or have come back, which ends no request.
+        self.freed.notify_waiters();
+    }
+
+    /// Checks all backends, except those that are new or down, which have their own tasks.
+    async fn check_all(self: Arc<Self>) {
+        let mut checks = JoinSet::new(); // at once, so that one that hangs holds up no other
+        for (slot, address) in self.addresses.all() {
+            let (backends, (backend, _)) = (Arc::clone(&self), self.backend(slot, address));
+            if self.has(slot, Doubt::Down) || self.has(slot, Doubt::New) {
+                continue;
+            }
+            checks.spawn(async move {
+                match backends.probe(slot, &backend).await {
+                    Ok(()) => backend.failed_checks.store(0, Ordering::Relaxed),
+                    Err(error) if !is_blameless(&error) => {
+                        let failures = backend.failed_checks.fetch_add(1, Ordering::Relaxed) + 1;
+                        if backends.check.as_ref().is_some_and(|check| failures >= check.failures) {
+                            backends.avoid(slot, &backend, &error, Doubt::Down);
+                        }
+                    }
+                    Err(_) => {}
+                }
+            });
+        }
+        checks.join_all().await;
+        self.is_checking.store(false, Ordering::Relaxed);
+    }
+
+    /// Checks a backend. A name passes when it has addresses, which then take its place.
+    async fn probe(&self, slot: BackendIndex, backend: &Backend) -> io::Result<()> {
+        if !is_name(&backend.address) {
+            return backend.check(&self.dialer, self.check.as_ref()).await;
+        }
+        let name = (slot / 2, Arc::clone(&backend.address));
+        self.addresses.look_up(&name, self.dialer.settings.connect_timeout).await
+    }
+
+    /// Returns a backend, and whether this call has put it on probation: a new backend is avoided until it has passed the
+    /// health check, if there is one.
+    fn backend(self: &Arc<Self>, slot: BackendIndex, address: Arc<str>) -> (Arc<Backend>, bool) {
+        let backend = match cell(&mut locked(&self.table), slot) {
+            // The slot of a removed backend may have gone to another one.
+            Some(backend) if Arc::ptr_eq(&backend.address, &address) => return (Arc::clone(backend), false),
+            entry => Arc::clone(entry.insert(Arc::new(Backend::new(address)))),
+        };
+        let is_on_probation = self.check.is_some() && self.doubt(slot, &backend.address, Doubt::New);
+        if is_on_probation {
+            tokio::spawn(Arc::clone(self).readmit(slot, Arc::clone(&backend), false));
+        }
+        (backend, is_on_probation)
+    }
+
+    /// Chooses a backend that has not failed this request, and has room for it.
+    fn choose(&self, demand: &BackendDemand<'_>) -> Result<Choice, NoChoice> {
+        let (BackendDemand { key, failed, .. }, limit) = (demand, self.dialer.settings.requests_max);
+        let mut avoided = failed.clone();
+        if let Some(limit) = limit {
+            let busy = locked(&self.busy);
+            let full =
+                (0..).zip(busy.iter()).filter(|(slot, open)| **open >= limit && !failed.contains(slot));
+            avoided.extend(full.map(|(slot, _)| slot));
+        }
+        let full = &avoided[failed.len()..];
+        let choice = match self.choose_pinned(demand, full) {
+            Some(choice) => choice,
+            None if self.doubt_count.load(Ordering::Relaxed) == 0 => {
+                self.addresses.pick(key, &avoided, false)
+            }
+            None => self.choose_in_doubt(key, failed, full),
+        };
+        if let (Ok((slot, _)), Some(_)) = (&choice, limit) {
+            *cell(&mut locked(&self.busy), *slot) += 1;
+        }
+        choice.map_err(|reason| {
+            let awaits_check = self.with(Doubt::New).iter().any(|slot| !self.has(*slot, Doubt::Down));
+            NoChoice { reason, is_busy: awaits_check || !full.is_empty() }
+        })
+    }
+
+    /// Chooses the backend that the proxy's cookie names, or has the request wait for it. `None` if it is down or gone.
+    fn choose_pinned(
+        &self,
+        demand: &BackendDemand<'_>,
+        full: &[BackendIndex],
+    ) -> Option<Result<Choice, String>> {
+        let id = demand.pinned?;
+        let (own, others): (Vec<_>, Vec<_>) =
+            self.addresses.all().into_iter().partition(|(_, address)| session_id(address) == id);
+        let slot = own.first()?.0;
+        if demand.failed.contains(&slot) || self.has(slot, Doubt::Down) {
+            return None;
+        }
+        if full.contains(&slot) || self.has(slot, Doubt::New) {
+            return Some(Err("the backend of the session is busy".to_owned()));
+        }
+        let others: Vec<_> = others.into_iter().map(|(slot, _)| slot).collect();
+        self.addresses.pick(demand.key, &others, false).ok().map(Ok)
+    }
+
+    /// Chooses from the best class that has a backend, even if the request has to wait for room there: healthy ones, hung
+    /// ones, ejected ones that pass the health check, and last those that are down.
+    fn choose_in_doubt(
+        &self,
+        key: &str,
+        failed: &[BackendIndex],
+        full: &[BackendIndex],
+    ) -> Result<Choice, String> {
+        let [hung, down, new] = [Doubt::Hung, Doubt::Down, Doubt::New].map(|doubt| self.with(doubt));
+        let pick = |also: &[BackendIndex], ejected| {
+            self.addresses.pick(key, &[failed, full, &new[..], also].concat(), ejected)
+        };
+        // A key waits for the first check of its own backend. Otherwise its session would move twice.
+        if self.addresses.chooser.uses_keys()
+            && new.iter().any(|slot| !down.contains(slot))
+            && let Ok(own) = self.addresses.pick(key, &[failed, full, &down[..], &hung[..]].concat(), false)
+        {
+            if !new.contains(&own.0) {
+                return Ok(own);
+            }
+            self.addresses.done(own.0, RequestOutcome::Abandoned(Duration::ZERO));
+            return Err("the backend of the session awaits its first health check".to_owned());
+        }
+        let mut choice = pick(&[&down[..], &hung[..]].concat(), false);
+        if choice.is_ok() || full.iter().any(|slot| !down.contains(slot) && !hung.contains(slot)) {
+            return choice;
+        }
+        if !hung.is_empty() {
+            choice = pick(&down, false);
+        }
+        if choice.is_err() && self.check.is_some() && !down.is_empty() {
+            choice = pick(&down, true);
+        }
+        // A backend that passes the check may have failed this request. An error is then better than the response of
+        // a backend that says that it is not ready.
+        let are_down = |slots: &[BackendIndex]| slots.iter().all(|slot| down.contains(slot));
+        if choice.is_err() && are_down(full) && (self.check.is_none() || are_down(failed)) {
+            // It may be back already, which is better than a certain failure.
+            choice = pick(&[], false);
+        }
+        choice.map_err(|reason| {
+            if new.is_empty() { reason } else { "no backend has passed the health check".to_owned() }
+        })
+    }
+
+    fn has(&self, slot: BackendIndex, doubt: Doubt) -> bool {
+        locked(&self.doubts).contains_key(&(slot, doubt))
+    }
+
+    fn with(&self, doubt: Doubt) -> Vec<BackendIndex> {
+        locked(&self.doubts).keys().filter(|key| key.1 == doubt).map(|key| key.0).collect()
+    }
+
+    /// Waits until a backend has room for a request.
+    async fn queue(
+        &self,
+        demand: &BackendDemand<'_>,
+        has_left: &mut impl FnMut(&mut Context<'_>) -> bool,
+    ) -> Result<Choice, Failure> {
+        // One deadline for all rounds: another request may take the place that this one was woken for.
+        let until = Instant::now() + self.dialer.settings.queue_timeout;
+        loop {
+            let mut freed = pin!(timeout_at(until, self.freed.notified()));
+            if self.successor.get().is_some() {
+                return Err(Failure::new(503, "the route was replaced"));
+            }
+            match self.choose(demand) {
+                Ok(choice) => return Ok(choice),
+                Err(NoChoice { is_busy: false, reason }) => return Err(Failure::new(503, reason)),
+                Err(_) => {}
+            }
+            poll_fn(|context| {
+                if has_left(context) {
+                    return Poll::Ready(Err(Failure::gone()));
+                }
+                freed.as_mut().poll(context).map_err(|_| {
+                    Failure::new(503, "all backends are busy, or await their first health check")
+                })
+            })
+            .await?;
+        }
+    }
+
+    fn free(&self, slot: BackendIndex) {
+        if self.dialer.settings.requests_max.is_some() {
+            if let Some(open) = locked(&self.busy).get_mut(slot as usize) {
+                *open = open.saturating_sub(1);
+            }
+            self.freed.notify_one();
+        }
+    }
+
+    /// Keeps requests away from a backend: from a hung one for a while, and from one that is down until it passes a check.
+    fn avoid(self: &Arc<Self>, slot: BackendIndex, backend: &Arc<Backend>, error: &io::Error, doubt: Doubt) {
+        let address = Arc::clone(&backend.address);
+        // The failure of a removed backend says nothing about the next one in its slot.
+        let is_current =
+            is_same(cell(&mut locked(&self.table), slot).as_ref().map(|known| &known.address), &address);
+        if !(is_current && self.doubt(slot, &address, doubt)) {
+            return;
+        }
+        let backends = Arc::clone(self);
+        if doubt == Doubt::Down {
+            self.expire_lookups(); // its name may have moved
+            tracing::warn!(
+                target: "coterie::proxy",
+                "{address} is unhealthy ({error}); until it recovers, it gets requests only if no backend is healthy"
+            );
+            tokio::spawn(backends.readmit(slot, Arc::clone(backend), true));
+        } else {
+            tracing::warn!(
+                target: "coterie::proxy",
+                "{address} has let a request time out; for {HUNG_PAUSE:?} it gets requests only if no other backend is healthy"
+            );
+            tokio::spawn(async move {
+                sleep(HUNG_PAUSE).await;
+                backends.clear(slot, &address, doubt);
+            });
+        }
+    }
+
+    /// Records a doubt. Returns false if it is recorded already, and so has a task that ends it.
+    fn doubt(&self, slot: BackendIndex, address: &Arc<str>, doubt: Doubt) -> bool {
+        // A slot may have got another backend, so the address counts, too.
+        self.update_doubts(|doubts| {
+            !is_same(doubts.insert((slot, doubt), Arc::clone(address)).as_ref(), address)
+        })
+    }
+
+    fn clear(&self, slot: BackendIndex, address: &Arc<str>, doubt: Doubt) {
+        self.update_doubts(|doubts| {
+            // The entry may be that of a later backend in the same slot, which has its own task.
+            if is_same(doubts.get(&(slot, doubt)), address) {
+                doubts.remove(&(slot, doubt));
+            }
+        });
+        self.freed.notify_waiters();
+    }
+
+    fn update_doubts<T>(&self, update: impl FnOnce(&mut Doubts) -> T) -> T {
+        let mut doubts = locked(&self.doubts);
+        let result = update(&mut doubts);
+        self.doubt_count.store(doubts.len(), Ordering::Relaxed);
+        result
+    }
+
+    /// Checks a backend until it may have requests: a new one after its first success, others after several in a row.
+    async fn readmit(self: Arc<Self>, slot: BackendIndex, backend: Arc<Backend>, mut has_failed: bool) {
+        let needed = self.check.as_ref().filter(|_| has_failed).map_or(1, |check| check.successes);
+        let (address, mut successes) = (&backend.address, 0);
+        // The task also ends when the backend was removed, which may never answer again.
+        while successes < needed
+            && self.successor.get().is_none()
+            && self.addresses.all().iter().any(|(_, other)| Arc::ptr_eq(other, address))
+        {
+            if has_failed {
+                sleep(CHECK_INTERVAL).await;
+            }
+            match self.probe(slot, &backend).await {
+                Ok(()) => successes += 1,
+                Err(error) if is_blameless(&error) => sleep(CHECK_INTERVAL).await,
+                Err(_) if has_failed => successes = 0,
+                Err(error) => {
+                    tracing::warn!(target: "coterie::proxy", "{address} is unhealthy ({error}); it gets no requests until it passes");
+                    has_failed = true;
+                    self.doubt(slot, address, Doubt::Down);
+                    self.freed.notify_waiters();
+                }
+            }
+        }
+        if has_failed && successes == needed {
+            tracing::info!(target: "coterie::proxy", "{address} is healthy again");
+        }
+        backend.failed_checks.store(0, Ordering::Relaxed);
+        self.clear(slot, address, Doubt::Down);
+        self.clear(slot, address, Doubt::New);
+    }
+}
+
+/// Returns whether two addresses belong to the same backend. One that was removed and added again is another backend, with
+/// an equal address in another allocation: see [`super::Chooser`].
+fn is_same(known: Option<&Arc<str>>, address: &Arc<str>) -> bool {
+    known.is_some_and(|known| Arc::ptr_eq(known, address))
+}
+
+/// A request that a backend has. If it is dropped, the balancer learns that nobody knows how it ended.
+pub(super) struct OpenRequest<'a> {
+    backends: &'a Arc<Backends>,
+    slot: BackendIndex,
+    backend: Arc<Backend>,
+    began: Instant,
+    /// How long the backend took to begin its answer.
+    latency: Option<Duration>,
+    is_open: bool,
+    /// Whether the connection has served other requests before.
+    pub(super) is_reused: bool,
+}
+
+impl OpenRequest<'_> {
+    pub(super) fn address(&self) -> &Arc<str> {
+        &self.backend.address
+    }
+
+    /// Leaves the time so far out of the latency, because the client was still sending.
+    pub(super) fn restart_clock(&mut self) {
+        self.began = Instant::now();
+    }
+
+    /// Leaves the time from now on out of the latency: a long stream is not a slow answer.
+    pub(super) fn stop_clock(&mut self) {
+        self.latency = Some(self.began.elapsed());
+    }
+
+    /// Keeps the connection for the next request to the same backend.
+    pub(super) fn keep(&self, stream: Stream) {
+        self.backend.keep(stream);
+    }
+
+    /// Ends a request that the backend has accepted and not answered, and keeps it from going there again. After a
+    /// timeout, other requests stay away for a while, too.
+    pub(super) fn fail(&mut self, error: &io::Error, demand: &mut BackendDemand<'_>) {
+        self.end(RequestOutcome::Failed);
+        demand.failed.push(self.slot);
+        if error.kind() == io::ErrorKind::TimedOut {
+            self.backends.avoid(self.slot, &self.backend, error, Doubt::Hung);
+        }
+    }
+
+    /// Ends a request whose failure is not the backend's: it counts neither as a failure nor as a slow answer.
+    pub(super) fn excuse(&mut self) {
+        self.latency.get_or_insert(Duration::ZERO);
+        self.end(RequestOutcome::Abandoned);
+    }
+
+    pub(super) fn end(&mut self, outcome: fn(Duration) -> RequestOutcome) {
+        // `drop` calls this, too, and the balancer must learn of each request only once.
+        if std::mem::replace(&mut self.is_open, false) {
+            self.backends.free(self.slot);
+            self.backends
+                .addresses
+                .done(self.slot, outcome(self.latency.unwrap_or_else(|| self.began.elapsed())));
+        }
+    }
+}
+
+impl Drop for OpenRequest<'_> {
+    fn drop(&mut self) {
+        self.end(RequestOutcome::Abandoned);
+    }
+}

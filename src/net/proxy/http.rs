@@ -1,0 +1,681 @@
+//! A client's connection: requests in, responses out, each through the backend that the balancer chooses.
+//!
+//! Only a backend's own failures count against it. Whoever the proxy was waiting for when the time ran out is to blame. A
+//! backend that gives up is excused while the client owes it bytes, or after the client has stalled its response.
+
+use std::future::poll_fn;
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use coterie_core::balance::RequestOutcome;
+use tokio::io::AsyncWriteExt;
+use tokio::time::{Instant, timeout};
+
+use super::access::{AccessRecord, Progress};
+use super::addresses::session_id;
+use super::admission::IDLE_MIN;
+use super::backends::{BackendDemand, Backends, OpenRequest};
+use super::body::{Body, Recoding};
+use super::endpoints::{FRESH, Greeting, IDLE_MAX};
+use super::flow::{Alarm, Flow, FlowError, fill, tunnel};
+use super::head::{self, HEAD_MAX, Peer, RequestHead, ResponseHead};
+use super::routes::cookies;
+use super::spool::Spool;
+use super::stream::{LARGE, SMALL, Stream, StreamBuffer};
+use super::{Counted, Failure, ProxyState};
+
+/// How long a client may go on sending after its last response, and how long it may pause meanwhile: as in nginx.
+const LINGER: Duration = Duration::from_secs(30);
+const LINGER_PAUSE: Duration = Duration::from_secs(5);
+/// How often a request is retried after a backend has accepted it and not answered. The request itself may be the cause,
+/// and must not bring down all backends in turn.
+const RETRIES_MAX: u8 = 2;
+const RETRIES_AFTER_TIMEOUT: u8 = 1;
+/// How many bytes of the first line of a request stand in the access log.
+const LOGGED_MAX: usize = 8 * 1024;
+
+struct Conversation<'a> {
+    client: Stream,
+    peer: Peer,
+    state: &'a ProxyState,
+    /// What the client has sent and no backend has got yet.
+    input: StreamBuffer,
+    alarm: Alarm,
+    /// The client of the current request, if the peer is a trusted proxy.
+    origin: Option<String>,
+    is_head: bool,
+    /// The first line of the request, and when it came, if there is an access log.
+    line: Vec<u8>,
+    began: Instant,
+    /// Whether a request has begun that is not in the access log yet.
+    is_unlogged: bool,
+    progress: Progress,
+    /// Held until the first request has arrived.
+    newcomer: Option<Counted<'a>>,
+}
+
+impl Drop for Conversation<'_> {
+    /// Logs the request that is cut because the proxy closes.
+    fn drop(&mut self) {
+        if self.is_unlogged {
+            let Progress { status, bytes, head_bytes, backend } = std::mem::take(&mut self.progress);
+            self.log(status, bytes.saturating_sub(head_bytes), backend.as_deref().unwrap_or_default());
+        }
+    }
+}
+
+/// What happens to a client's connection after a request.
+#[derive(PartialEq, Eq)]
+enum Next {
+    Request,
+    Close,
+    /// The client may still be sending. If its connection were closed at once, its system could drop the response.
+    Linger,
+    /// The response is incomplete, so TLS gets no regular end.
+    Drop,
+}
+
+/// A request as a backend gets it.
+struct Upload {
+    /// The head, and the part of the body that is in memory.
+    message: StreamBuffer,
+    /// What the client has still to send.
+    body: Body,
+    spool: Option<Arc<Spool>>,
+}
+
+/// A request that is on its way to a backend.
+struct Attempt<'a> {
+    open: OpenRequest<'a>,
+    backend: Stream,
+    up: Flow,
+    /// What has arrived of the response.
+    reply: StreamBuffer,
+}
+
+/// Why there is no response.
+enum Silence {
+    Client(Failure),
+    Backend(io::Error),
+    /// The response makes no sense.
+    Malformed(&'static str),
+}
+
+/// Who has cut a response.
+enum Cut {
+    Client,
+    Backend(&'static str),
+}
+
+/// Serves a client until it closes its connection, or must not send more.
+pub(super) async fn serve(client: Stream, peer: Peer, state: &ProxyState, newcomer: Counted<'_>) {
+    let (alarm, began) = (Alarm::new(state.settings().timeout), Instant::now());
+    let (input, line) = (StreamBuffer::default(), Vec::new());
+    let mut conversation = Conversation {
+        client,
+        peer,
+        state,
+        input,
+        alarm,
+        origin: None,
+        is_head: false,
+        line,
+        began,
+        is_unlogged: false,
+        progress: Progress::default(),
+        newcomer: Some(newcomer),
+    };
+    let mut next = Next::Request;
+    while next == Next::Request {
+        next = match conversation.exchange().await {
+            Ok(next) => next,
+            Err(failure) => Box::pin(conversation.refuse(failure)).await,
+        };
+        conversation.newcomer = None;
+        conversation.alarm.restart();
+    }
+    if next == Next::Linger || next == Next::Close && conversation.client.is_secure() {
+        let _ = Box::pin(timeout(LINGER, conversation.close(next == Next::Linger))).await;
+    }
+}
+
+impl Conversation<'_> {
+    /// Has the next request answered.
+    async fn exchange(&mut self) -> Result<Next, Failure> {
+        self.origin = None;
+        let request = self.next_request().await;
+        self.is_head = self.input.starts_with(b"HEAD ");
+        if self.state.log.is_some() {
+            self.line = self
+                .input
+                .iter()
+                .take(LOGGED_MAX)
+                .take_while(|byte| !b"\r\n".contains(byte))
+                .copied()
+                .collect();
+        }
+        let Some(request) = request? else { return Ok(Next::Close) };
+        if self.peer.is_encrypted() && !self.client.is_secure() {
+            return Err(Failure::new(400, "this port expects HTTPS, but the request is plain HTTP"));
+        }
+        let (state, head) = (self.state, &self.input[..request.length]);
+        let _open = state.begin_request();
+        (self.newcomer, self.is_unlogged, self.progress) = (None, true, Progress::default());
+        let route = state.route_for(Some((&request, head)));
+        // Browsers send the cookies of longer paths first, and the proxy's own has the shortest.
+        let pinned = route
+            .cookie
+            .as_deref()
+            .and_then(|name| u64::from_str_radix(&cookies(head, name).last()?, 16).ok());
+        if self.peer.is_trusted() {
+            self.origin = state.settings().trusted_proxies.as_ref().and_then(|proxies| proxies.client(head));
+        }
+        let key = state.settings().stickiness.as_ref().and_then(|stickiness| stickiness.key(head));
+        let key = key
+            .as_deref()
+            .or(self.origin.as_deref())
+            .map_or_else(|| Arc::clone(self.peer.address()), Arc::from);
+        let upload = if self.collects(&request) {
+            Box::pin(self.collect(&request)).await?
+        } else {
+            self.stream(&request)?
+        };
+        let (mut response, mut attempt) = self.ask(&request, upload, &route.backends, (&key, pinned)).await?;
+        if let Some(name) = &route.cookie
+            && let id = session_id(attempt.open.address())
+            && !pinned.is_some_and(|own| own == id || route.backends.keeps_session(own))
+        {
+            let secure = if self.peer.is_encrypted() { "; Secure" } else { "" };
+            let field = format!("Set-Cookie: {name}={id:016x}; Path=/; HttpOnly; SameSite=Lax{secure}\r\n");
+            response.insert(&field, &mut attempt.reply);
+        }
+        if response.status == 101 {
+            return Ok(Box::pin(self.switch_protocols(&response, attempt)).await);
+        }
+        self.pass_back(&request, &response, attempt).await
+    }
+
+    /// Reads the head of the next request; `None` if there is none.
+    async fn next_request(&mut self) -> Result<Option<RequestHead>, Failure> {
+        let mut has_begun = false;
+        loop {
+            // Some clients end a body with a line end too many.
+            let blank = self.input.chunks_exact(2).take_while(|pair| pair == b"\r\n").count();
+            self.input.drain(..2 * blank);
+            if !self.input.is_empty() {
+                let is_first = !std::mem::replace(&mut has_begun, true);
+                if is_first && self.state.log.is_some() {
+                    self.began = Instant::now();
+                }
+                let head = head::request(&self.input)
+                    .map_err(|refusal| Failure::new(refusal.status, refusal.reason))?;
+                if head.is_some() {
+                    return Ok(head);
+                }
+                // Only once, so a client cannot keep the connection by sending its head byte by byte.
+                if is_first {
+                    self.alarm.restart();
+                }
+            }
+            let read = poll_fn(|context| match self.client.poll_fill(&mut self.input, SMALL, context) {
+                Poll::Ready(read) => Poll::Ready(Some(read)),
+                Poll::Pending if self.input.is_empty() => {
+                    self.alarm.poll_pause(IDLE_MIN, context).map(|()| None)
+                }
+                Poll::Pending => self.alarm.poll(context).map(|error| Some(Err(error))),
+            });
+            let read = match read.await {
+                Some(read) => read,
+                // Only now the connection counts as idle, so that a busy one pays nothing for the list of these.
+                None => Box::pin(self.idle()).await,
+            };
+            match read {
+                Ok(1..) => {}
+                Err(error) if error.kind() == io::ErrorKind::TimedOut && !self.input.is_empty() => {
+                    return Err(Failure::new(408, "the head of the request did not arrive in time"));
+                }
+                _ => return Ok(None),
+            }
+        }
+    }
+
+    /// Waits for the first bytes of a request. Reads none if a new client needs the place of this connection.
+    async fn idle(&mut self) -> io::Result<usize> {
+        let state = self.state;
+        tokio::select! {
+            biased;
+            read = fill(&mut self.client, &mut self.input, SMALL, &mut self.alarm) => read,
+            () = state.admission.evicted() => Ok(0),
+        }
+    }
+
+    /// Returns whether the whole body is read before a backend gets the request.
+    fn collects(&self, request: &RequestHead) -> bool {
+        // With its body at hand, an idempotent request can be sent again.
+        let is_small = matches!(request.body, Body::Known(length) if length <= LARGE as u64);
+        !request.body.is_over()
+            && (self.state.settings().buffer_max.is_some()
+                || request.is_idempotent && is_small && !request.expects)
+    }
+
+    /// Takes a request from the input, with as much of its body as has arrived.
+    fn stream(&mut self, request: &RequestHead) -> Result<Upload, Failure> {
+        let (mut message, mut body) = (StreamBuffer::new(SMALL), request.body.clone());
+        let end = request.length + body.take(&self.input[request.length..]).map_err(|_| malformed_body())?;
+        request.pass_on(&self.input, &self.peer, None, &mut message);
+        message.extend_from_slice(&self.input[request.length..end]);
+        self.input.drain(..end);
+        Ok(Upload { message, body, spool: None })
+    }
+
+    /// Takes a request from the input, and reads its whole body. The backend gets it with a length.
+    async fn collect(&mut self, request: &RequestHead) -> Result<Upload, Failure> {
+        let limit = self.state.settings().buffer_max.unwrap_or(u64::MAX);
+        let too_large = || Failure::new(413, format!("the body has more than {limit} bytes"));
+        if matches!(request.body, Body::Known(length) if length > limit) {
+            return Err(too_large());
+        }
+        let head = StreamBuffer::copy_of(&self.input[..request.length]);
+        self.input.drain(..request.length);
+        if request.expects && self.input.is_empty() {
+            self.send(b"HTTP/1.1 100 Continue\r\n\r\n").await?;
+        }
+        let (mut body, mut spool) = (request.body.clone(), Spool::default());
+        loop {
+            let (taken, data) = body.decode(&mut self.input).map_err(|_| malformed_body())?;
+            if spool.length() + data as u64 > limit {
+                return Err(too_large());
+            }
+            spool
+                .append(&self.input[..data])
+                .map_err(|error| Failure::new(500, format!("cannot store a body: {error}")))?;
+            self.input.drain(..taken);
+            if body.is_over() {
+                break;
+            }
+            self.alarm.restart();
+            match fill(&mut self.client, &mut self.input, LARGE, &mut self.alarm).await {
+                Ok(1..) => {}
+                Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(late_body()),
+                _ => return Err(Failure::gone()),
+            }
+        }
+        let mut message = StreamBuffer::new(SMALL);
+        request.pass_on(&head, &self.peer, Some(spool.length()), &mut message);
+        let is_in_memory = spool.in_memory().map(|bytes| message.extend_from_slice(bytes)).is_some();
+        Ok(Upload { message, body, spool: (!is_in_memory).then(|| Arc::new(spool)) })
+    }
+
+    /// Sends a request to a backend, and to others if that is safe, until one begins its response.
+    async fn ask<'b>(
+        &mut self,
+        request: &RequestHead,
+        upload: Upload,
+        backends: &'b Arc<Backends>,
+        (key, pinned): (&str, Option<u64>),
+    ) -> Result<(ResponseHead, Attempt<'b>), Failure> {
+        // Of a body that is passed on as it arrives, nothing is kept.
+        let is_whole = upload.body.is_over();
+        let repeats = is_whole && request.is_idempotent;
+        let age_max = if repeats { IDLE_MAX } else { FRESH };
+        let mut demand = BackendDemand { key, pinned, greeting: Greeting::HTTP, age_max, failed: Vec::new() };
+        let (mut last, mut retries) = (None, RETRIES_MAX);
+        loop {
+            let connected = backends.connect(&mut demand, |context| is_whole && self.has_left(context)).await;
+            // The failure of the backend that had the request says more than that no other one is left.
+            let (open, backend) =
+                connected.map_err(|failure| last.take().filter(|_| !failure.is_gone()).unwrap_or(failure))?;
+            self.progress.backend = self.state.log.as_ref().map(|_| Arc::clone(open.address()));
+            let mut up = Flow::new(StreamBuffer::copy_of(&upload.message), upload.body.clone());
+            if let Some(spool) = &upload.spool {
+                up = up.spooled(Arc::clone(spool));
+            }
+            let mut attempt = Attempt { open, backend, up, reply: StreamBuffer::default() };
+            // The time in the queue is not the backend's.
+            self.alarm.restart();
+            let silence = match self.response(request, &mut attempt).await {
+                Ok(response) => return Ok((response, attempt)),
+                Err(silence) => silence,
+            };
+            let Attempt { open, up, reply, .. } = &mut attempt;
+            let error = match silence {
+                Silence::Client(failure) => {
+                    // If the client has left after its whole request, the backend took at least that long.
+                    if !up.has_received_all() {
+                        open.excuse();
+                    }
+                    return Err(failure.at(open.address()));
+                }
+                Silence::Malformed(reason) => {
+                    open.end(RequestOutcome::Failed);
+                    return Err(Failure::new(502, format!("{}: {reason}", open.address())).at(open.address()));
+                }
+                Silence::Backend(error) => error,
+            };
+            let is_late = error.kind() == io::ErrorKind::TimedOut;
+            let failure =
+                Failure::new(if is_late { 504 } else { 502 }, format!("{}: {error}", open.address()));
+            let failure = failure.at(open.address());
+            // Closing an idle connection is the backend's right, so it counts neither as its failure nor against the
+            // budget. A new connection tells more.
+            let is_stale = open.is_reused && !is_late && reply.is_empty();
+            if is_stale || up.is_starved() {
+                open.excuse();
+                demand.age_max = Duration::ZERO;
+            } else {
+                open.fail(&error, &mut demand);
+            }
+            // Sent once more only if that changes nothing, and only as long as few requests need it.
+            if !(repeats && (is_stale || retries > 0 && backends.may_repeat())) {
+                return Err(failure);
+            }
+            if is_late {
+                retries = retries.min(RETRIES_AFTER_TIMEOUT);
+            }
+            retries -= u8::from(!is_stale);
+            self.state.counters.repeated.fetch_add(u64::from(!is_stale), Ordering::Relaxed);
+            last = Some(failure);
+        }
+    }
+
+    /// Sends a request, and waits for the head of its final response.
+    async fn response(
+        &mut self,
+        request: &RequestHead,
+        attempt: &mut Attempt<'_>,
+    ) -> Result<ResponseHead, Silence> {
+        loop {
+            let response = poll_fn(|context| self.poll_head(attempt, context)).await?;
+            if response.status == 101 && !(request.upgrades && attempt.up.is_over()) {
+                return Err(Silence::Malformed(
+                    "it switches the protocol unasked, or before the end of the request",
+                ));
+            }
+            if response.status >= 200 || response.status == 101 {
+                attempt.open.stop_clock();
+                return Ok(response);
+            }
+            // An interim response, such as the permission to send the body. Clients of HTTP/1.0 know none (RFC 9110,
+            // section 15.2).
+            if !request.is_old {
+                let mut interim = Vec::new();
+                response.pass_on(&attempt.reply, true, Recoding::Unchanged, &mut interim);
+                if let Err(failure) = Box::pin(self.send(&interim)).await {
+                    attempt.open.excuse();
+                    return Err(Silence::Client(failure));
+                }
+            }
+            attempt.reply.drain(..response.length);
+            self.alarm.restart();
+        }
+    }
+
+    fn poll_head(
+        &mut self,
+        attempt: &mut Attempt<'_>,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<ResponseHead, Silence>> {
+        let Attempt { open, backend, up, reply } = attempt;
+        let was_sending = !up.has_received_all();
+        let passed = up.passed();
+        self.poll_upload(up, backend, context).map_err(Silence::Client)?;
+        if was_sending && (up.is_starved() || up.passed() > passed) {
+            open.restart_clock();
+        }
+        loop {
+            // Before the read, because the head may have arrived together with an interim response.
+            if !reply.is_empty()
+                && let Some(response) = head::response(reply, self.is_head).map_err(Silence::Malformed)?
+            {
+                return Poll::Ready(Ok(response));
+            }
+            let error = match backend.poll_fill(reply, LARGE, context) {
+                Poll::Ready(Ok(1..)) => continue,
+                Poll::Ready(Ok(0)) => {
+                    io::Error::new(io::ErrorKind::UnexpectedEof, "it has closed the connection")
+                }
+                Poll::Ready(Err(error)) => error,
+                Poll::Pending => match ready!(self.alarm.poll(context)) {
+                    _ if up.is_starved() => return Poll::Ready(Err(Silence::Client(late_body()))),
+                    error => error,
+                },
+            };
+            return Poll::Ready(Err(Silence::Backend(error)));
+        }
+    }
+
+    /// Passes on what has arrived of a request. Fails if the client has left or sent nonsense, but not if the backend takes
+    /// no more: it may refuse a long body before it has read it, and then its response counts.
+    fn poll_upload(
+        &mut self,
+        up: &mut Flow,
+        backend: &mut Stream,
+        context: &mut Context<'_>,
+    ) -> Result<(), Failure> {
+        let has_left = match up.poll(&mut self.client, backend, &mut self.input, &mut self.alarm, context) {
+            Poll::Ready(Err(FlowError::From)) => true,
+            Poll::Ready(Err(FlowError::Malformed)) => return Err(malformed_body()),
+            _ if up.has_received_all() => self.has_left(context),
+            Poll::Pending => false,
+            // The rest of the body is discarded, because many clients read nothing until they have sent it.
+            Poll::Ready(_) => match self.client.poll_fill(&mut StreamBuffer::default(), LARGE, context) {
+                Poll::Ready(Ok(1..)) => {
+                    context.waker().wake_by_ref();
+                    false
+                }
+                read => read.is_ready(),
+            },
+        };
+        if has_left { Err(Failure::gone()) } else { Ok(()) }
+    }
+
+    /// Returns whether the client has closed its connection after a whole request. Reading on is the only way to notice
+    /// that. The bound keeps its further requests from filling the memory.
+    fn has_left(&mut self, context: &mut Context<'_>) -> bool {
+        while self.input.len() < HEAD_MAX {
+            match self.client.poll_fill(&mut self.input, SMALL, context) {
+                Poll::Ready(Ok(1..)) => {}
+                read => return read.is_ready(),
+            }
+        }
+        false
+    }
+
+    async fn switch_protocols(&mut self, response: &ResponseHead, attempt: Attempt<'_>) -> Next {
+        let Attempt { mut open, mut backend, up, mut reply } = attempt;
+        drop(up);
+        reply.drain(..response.start);
+        // What either end has sent behind its head belongs to the new protocol already.
+        let early = (std::mem::take(&mut self.input), reply);
+        (self.progress.status, self.progress.head_bytes) = (101, (response.length - response.start) as u64);
+        tunnel(&mut self.client, &mut backend, early, &mut self.alarm, &mut self.progress.bytes).await;
+        open.end(RequestOutcome::Answered);
+        self.log(101, self.progress.bytes.saturating_sub(self.progress.head_bytes), open.address());
+        Next::Drop
+    }
+
+    /// Passes a response back.
+    async fn pass_back(
+        &mut self,
+        request: &RequestHead,
+        response: &ResponseHead,
+        attempt: Attempt<'_>,
+    ) -> Result<Next, Failure> {
+        let Attempt { mut open, mut backend, mut up, mut reply } = attempt;
+        if matches!(request.body, Body::Chunked(_)) {
+            self.state.warn_of_chunks(&reply[..response.length], open.address());
+        }
+        let (mut body, recoding) = (response.body.clone(), response.recoding(request));
+        // Bytes behind the response would be taken for the response to the next request, maybe of another
+        // client. Such a connection is not used again.
+        let mut surplus = StreamBuffer::default();
+        let Ok(data) = recoding.apply(&mut body, &mut reply, response.length, &mut surplus) else {
+            open.end(RequestOutcome::Failed);
+            let reason = format!("{}: the body of the response is malformed", open.address());
+            return Err(Failure::new(502, reason).at(open.address()));
+        };
+        // If the response comes before the whole request was passed on, the client's next request cannot be found.
+        let keeps = request.keeps
+            && up.is_over()
+            && !self.state.is_closing.load(Ordering::Relaxed)
+            && !self.state.admission.should_yield();
+        if !(keeps && response.is_plain && recoding == Recoding::Unchanged) {
+            let mut passed = StreamBuffer::new(if reply.len() > SMALL / 2 { LARGE } else { SMALL });
+            response.pass_on(&reply, keeps, recoding, &mut passed);
+            passed.extend_from_slice(&reply[response.length..]);
+            reply = passed;
+        }
+        // Only a reset can tell a client of HTTP/1.0 that a body without a length is incomplete.
+        self.client.resets = request.is_old && !matches!(body, Body::Known(_));
+        self.client.is_ending = !keeps && body.is_over();
+        // A backend may answer with an error because it has waited too long for the body.
+        let is_failure = response.status >= 500 && !up.is_starved();
+        let mut down = Flow::new(reply, body).recoded(recoding, data);
+        self.progress.status = response.status;
+        let outcome = poll_fn(|context| {
+            let polled = self.poll_body((&mut up, &mut down), &mut backend, &mut surplus, context);
+            self.progress.bytes = down.data_passed();
+            polled
+        })
+        .await;
+        match outcome {
+            // A status of 5xx is a failure for the balancer, whose layers can then avoid the backend.
+            _ if is_failure => open.end(RequestOutcome::Failed),
+            Ok(()) if response.status < 500 => open.end(RequestOutcome::Answered),
+            Err(Cut::Backend(_)) if !down.has_stalled() && !up.is_starved() => {
+                open.end(RequestOutcome::Failed);
+            }
+            _ => open.excuse(),
+        }
+        self.log(response.status, down.data_passed(), open.address());
+        if let Err(cut) = outcome {
+            if let Cut::Backend(reason) = cut {
+                tracing::warn!(target: "coterie::proxy", "the response to {} is cut: {} {reason}", self.client(), open.address());
+            }
+            return Ok(Next::Drop);
+        }
+        self.client.resets = false;
+        if up.is_over() && surplus.is_empty() && response.keeps && !request.is_old {
+            open.keep(backend);
+        }
+        Ok(match keeps {
+            true => Next::Request,
+            false if request.keeps || !up.has_received_all() || !self.input.is_empty() => Next::Linger,
+            false => Next::Close,
+        })
+    }
+
+    fn poll_body(
+        &mut self,
+        (up, down): (&mut Flow, &mut Flow),
+        backend: &mut Stream,
+        surplus: &mut StreamBuffer,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<(), Cut>> {
+        if let Poll::Ready(outcome) = down.poll(backend, &mut self.client, surplus, &mut self.alarm, context)
+        {
+            // The last bytes of the request may be waiting, too.
+            let _ = up.poll(&mut self.client, backend, &mut self.input, &mut self.alarm, context);
+            return Poll::Ready(outcome.map_err(|error| match error {
+                FlowError::To => Cut::Client,
+                FlowError::From => Cut::Backend("has closed the connection too early"),
+                FlowError::Malformed => Cut::Backend("has sent a malformed chunk"),
+            }));
+        }
+        // The client may still be sending its body, or leave while the backend has nothing to say.
+        if self.poll_upload(up, backend, context).is_err() && !down.is_blocked() {
+            return Poll::Ready(Err(Cut::Client));
+        }
+        ready!(self.alarm.poll(context));
+        Poll::Ready(Err(if down.is_blocked() || up.is_starved() {
+            Cut::Client
+        } else {
+            Cut::Backend("was silent for too long")
+        }))
+    }
+
+    /// Returns the address of the client of the current request.
+    fn client(&self) -> &str {
+        self.origin.as_deref().unwrap_or(self.peer.address())
+    }
+
+    fn log(&mut self, status: u16, bytes: u64, backend: &str) {
+        self.is_unlogged = false;
+        if let Some(log) = &self.state.log {
+            let (client, line, duration) = (self.client(), &self.line[..], self.began.elapsed());
+            log.write(&AccessRecord { client, line, status, bytes, backend, duration });
+        }
+    }
+
+    async fn send(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+        let limit = self.state.settings().timeout;
+        let sending = async {
+            self.client.write_all(bytes).await?;
+            self.client.flush().await
+        };
+        timeout(limit, sending).await.ok().and_then(Result::ok).ok_or_else(Failure::gone)
+    }
+
+    /// Answers in the place of a backend. The connection cannot be used any more: where the next request begins may be
+    /// unknown.
+    async fn refuse(&mut self, failure: Failure) -> Next {
+        let (status, backend) = (failure.status, failure.backend.as_deref().unwrap_or_default());
+        if failure.is_gone() {
+            self.log(status, 0, backend);
+            return Next::Drop;
+        }
+        self.state.refused(&failure, self.client());
+        // What is wrong behind the proxy stands in the log, and is nobody else's business.
+        let (title, reason) = match (status, failure.reason.as_str()) {
+            (400, reason) => ("Bad Request", reason),
+            (405, reason) => ("Method Not Allowed", reason),
+            (408, reason) => ("Request Timeout", reason),
+            (413, reason) => ("Content Too Large", reason),
+            (431, reason) => ("Request Header Fields Too Large", reason),
+            (502, _) => ("Bad Gateway", "the server behind the proxy has not answered"),
+            (503, _) => ("Service Unavailable", "no server behind the proxy can take the request now"),
+            (504, _) => ("Gateway Timeout", "the server behind the proxy has not answered in time"),
+            (505, reason) => ("HTTP Version Not Supported", reason),
+            _ => ("Internal Server Error", "the proxy has failed"),
+        };
+        let text = format!("{status} {title}: {reason}\n");
+        let body = if self.is_head { "" } else { &text };
+        self.log(status, body.len() as u64, backend);
+        let mut answer = Vec::new();
+        let _ = write!(
+            answer,
+            "HTTP/1.1 {status} {title}\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {}\r\n\
+             Connection: close\r\n\r\n{body}",
+            text.len()
+        );
+        match self.send(&answer).await {
+            // A client that was too slow must not keep its connection by sending on.
+            Ok(()) if status == 408 => Next::Close,
+            Ok(()) => Next::Linger,
+            Err(_) => Next::Drop,
+        }
+    }
+
+    /// Ends the connection, with `close_notify` if it is encrypted, and with `lingers` discards what the client still sends.
+    async fn close(&mut self, lingers: bool) {
+        if self.client.shutdown().await.is_ok() && lingers {
+            self.alarm = Alarm::new(LINGER_PAUSE);
+            self.input.clear();
+            while let Ok(1..) = fill(&mut self.client, &mut self.input, LARGE, &mut self.alarm).await {
+                self.input.clear();
+                self.alarm.restart();
+            }
+        }
+    }
+}
+
+fn malformed_body() -> Failure {
+    Failure::new(400, "the body is malformed")
+}
+
+fn late_body() -> Failure {
+    Failure::new(408, "the body of the request did not arrive in time")
+}

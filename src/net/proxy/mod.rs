@@ -1,0 +1,559 @@
+//! A proxy for HTTP/1.1 and TCP in front of the backends of a balancer.
+//!
+//! ```text
+//!   client ──► http: one request after the other ──► routes ──► backends: the balancer chooses
+//!          │      │  head, body: what the bytes mean               │  addresses: those of a host name
+//!          └► tcp │  spool: a body that is collected first      endpoints: a connection is made or reused
+//!              └──┴─ flow: passes the bytes on ◄───────────────────┘
+//! ```
+//!
+//! Heads are read with `httparse`, as in hyper, but hyper itself drops a second length without a word, where a proxy has to
+//! refuse the request. Bytes are passed on as they came wherever nothing has to be changed: that costs a third less
+//! CPU time than to take each message apart and build it again.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use coterie_core::balance::{BackendIndex, LayerView, RequestOutcome};
+use tokio::io::AsyncReadExt;
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::watch;
+use tokio::time::{Instant, interval, sleep, timeout};
+
+use self::access::AccessLog;
+use self::admission::Admission;
+use self::backends::Backends;
+use self::endpoints::Dialer;
+use self::head::{Peer, RequestHead};
+pub use self::routes::{ProxyRoute, Stickiness, TrustedProxies, normalized};
+use self::stream::Stream;
+pub use self::tls::CertificateFiles;
+use self::tls::{Connector, Identity};
+use crate::descriptors::{MarkedDescriptor, OwnedSocket};
+
+mod access;
+mod addresses;
+mod admission;
+mod backends;
+pub mod body;
+mod endpoints;
+mod flow;
+pub mod head;
+mod http;
+pub mod preface;
+mod routes;
+mod spool;
+mod stream;
+mod tcp;
+mod tls;
+
+/// Chooses backends by their addresses.
+///
+/// A backend's address is the same allocation for as long as the backend is in service, and a new one if it is added again.
+pub trait Chooser: Send + Sync {
+    /// Chooses a backend for a request of the client `key`, and returns its slot and its address `host:port`; otherwise
+    /// why there is none. With `ejected`, it also chooses among the backends that are ejected or warm up.
+    fn pick(
+        &self,
+        key: &str,
+        exclude: &[BackendIndex],
+        ejected: bool,
+    ) -> Result<(BackendIndex, Arc<str>), String>;
+
+    /// Returns whether the same key gets the same backend.
+    fn uses_keys(&self) -> bool;
+
+    /// Returns a value that is equal for choosers of the same balancer.
+    fn identity(&self) -> (usize, &LayerView);
+
+    /// Records the end of a request.
+    fn done(&self, slot: BackendIndex, outcome: RequestOutcome);
+
+    /// Returns the backends in service.
+    fn addresses(&self) -> Vec<(BackendIndex, Arc<str>)>;
+}
+
+/// The backends of a route.
+#[derive(Clone)]
+pub struct Upstream {
+    /// Chooses among them.
+    pub chooser: Arc<dyn Chooser>,
+    /// What each of them is asked each second.
+    pub check: Option<HealthCheck>,
+}
+
+/// Where clients connect.
+#[derive(Clone, Copy, Debug)]
+pub struct Listener {
+    /// With port 0 the system chooses one.
+    pub address: SocketAddr,
+    /// Whether the connections are not encrypted, even if the proxy has a certificate.
+    pub is_plain: bool,
+}
+
+/// The settings of a proxy.
+#[derive(Clone, Debug)]
+pub struct ProxySettings {
+    /// Whether to pass bytes on whatever they mean, instead of requests.
+    pub is_tcp: bool,
+    /// How long a client or a backend may be silent when the other end waits for it.
+    pub timeout: Duration,
+    /// How long a backend may take to accept a connection.
+    pub connect_timeout: Duration,
+    /// The number of connections of clients at once. A further one replaces an idle one, or waits.
+    pub connections_max: usize,
+    /// The number of requests that a backend may have at once.
+    pub requests_max: Option<u32>,
+    /// How long a request waits for a backend when all have that many.
+    pub queue_timeout: Duration,
+    /// The greatest length of a request's body, if bodies are collected before a backend gets them.
+    pub buffer_max: Option<u64>,
+    /// The proxies in front of this one, whose word about a client counts.
+    pub trusted_proxies: Option<TrustedProxies>,
+    /// The key of a request, if it is not the client's address.
+    pub stickiness: Option<Stickiness>,
+    /// The certificate for clients. Without one, connections are not encrypted.
+    pub certificate: Option<CertificateFiles>,
+    /// The files and directories of the authorities that sign the certificates of backends with `https://` addresses.
+    pub authorities: Vec<PathBuf>,
+    /// The name in the certificates of those backends that are given by their IP address.
+    pub server_name: Option<String>,
+    /// Whether the authorities are read at the start, and not only when a backend needs them.
+    pub needs_authorities: bool,
+    /// The protocols that such backends are offered (ALPN) if the client offers none. Only for TCP.
+    pub backend_protocols: Vec<Vec<u8>>,
+    /// Whether connections of clients begin with the PROXY protocol.
+    pub reads_preface: bool,
+    /// The version of the PROXY protocol that backends get. Only for TCP.
+    pub writes_preface: Option<u8>,
+    /// The file for the access log.
+    pub access_log: Option<PathBuf>,
+}
+
+/// The request for the health of a backend.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HealthCheck {
+    /// The path.
+    pub path: String,
+    /// The field `Host`; by default the backend's address.
+    pub host: Option<String>,
+    /// The status of a healthy backend; by default any below 400.
+    pub status: Option<u16>,
+    /// The number of failures in a row after which a backend is down.
+    pub failures: u32,
+    /// The number of successes in a row after which it is back.
+    pub successes: u32,
+}
+
+/// What a proxy has done so far.
+#[derive(Debug, Default)]
+pub struct ProxyCounters {
+    /// The number of connections of clients.
+    pub connections: AtomicU64,
+    /// Those that are open.
+    pub connections_open: AtomicU64,
+    /// The number of requests.
+    pub requests: AtomicU64,
+    /// Those that have not ended.
+    pub requests_open: AtomicU64,
+    /// How many were sent to a second backend because the first one did not answer.
+    pub repeated: AtomicU64,
+    /// How many the proxy has answered itself, because of the request or because no backend did.
+    pub refused: AtomicU64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Serving,
+    /// Open requests end, and no others begin.
+    Ending,
+    Over,
+}
+
+/// A running proxy. Dropping it closes it at once.
+pub struct Proxy {
+    addresses: Vec<SocketAddr>,
+    state: Arc<ProxyState>,
+    stop: watch::Sender<Stage>,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// How many connections may wait to be accepted.
+const BACKLOG: u32 = 4096;
+
+impl Proxy {
+    /// Starts a proxy. The last of the `routes` must match every request.
+    pub fn start(
+        listeners: &[Listener],
+        routes: Vec<(ProxyRoute, Upstream)>,
+        settings: ProxySettings,
+    ) -> io::Result<Self> {
+        let state = Arc::new(ProxyState::new(settings)?);
+        state.set_routes(routes);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let (mut addresses, mut accepting) = (Vec::new(), Vec::new());
+        for &Listener { address, is_plain } in listeners {
+            let has_twin =
+                |other: &Listener| other.address.is_ipv4() && other.address.port() == address.port();
+            // A listener must be created inside its runtime. It is done on this thread, so that the caller gets
+            // the error.
+            let listener = runtime.block_on(async { listen(address, listeners.iter().any(has_twin)) })?;
+            addresses.push(listener.local_addr()?);
+            accepting.push((OwnedSocket::new(listener), is_plain));
+        }
+        // As tasks, because between two tasks the runtime need not look for events of the network.
+        let start = |(listener, is_plain)| runtime.spawn(accept(listener, is_plain, Arc::clone(&state)));
+        let accepting: Vec<_> = accepting.into_iter().map(start).collect();
+        runtime.spawn(maintain(Arc::clone(&state)));
+        let (stop, mut stopped) = watch::channel(Stage::Serving);
+        let thread = thread::Builder::new().name("coterie-proxy".to_owned()).spawn(move || {
+            let _ = runtime.block_on(stopped.wait_for(|stage| *stage != Stage::Serving));
+            // This closes the listeners. The tasks of the connections go on while the runtime runs.
+            accepting.iter().for_each(tokio::task::JoinHandle::abort);
+            let _ = runtime.block_on(stopped.wait_for(|stage| *stage == Stage::Over));
+            // Does not wait for blocking work, such as the lookup of a host name.
+            runtime.shutdown_background();
+        })?;
+        Ok(Self { addresses, state, stop, thread: Some(thread) })
+    }
+
+    /// Returns the addresses at which the proxy listens.
+    pub fn addresses(&self) -> &[SocketAddr] {
+        &self.addresses
+    }
+
+    /// Replaces the routes for all further requests, and reads the certificate and the authorities again. After an error,
+    /// the routes and the certificate are unchanged.
+    pub fn reload(
+        &self,
+        routes: Vec<(ProxyRoute, Upstream)>,
+        files: Option<CertificateFiles>,
+    ) -> io::Result<()> {
+        self.state.dialer.connector.reload()?;
+        if let (Some(identity), Some(files)) = (&self.state.identity, files) {
+            identity.replace(files)?;
+        }
+        self.state.set_routes(routes);
+        Ok(())
+    }
+
+    /// Returns what the proxy has done so far.
+    pub fn counters(&self) -> &ProxyCounters {
+        &self.state.counters
+    }
+
+    /// Returns the number of clients that have connected, and whose first request has not arrived yet.
+    pub fn newcomers(&self) -> u64 {
+        self.state.newcomers.load(Ordering::Relaxed)
+    }
+
+    /// Takes no more connections, and no further requests on the open ones.
+    pub fn refuse_more(&self) {
+        self.state.is_closing.store(true, Ordering::Relaxed);
+        let _ = self.stop.send(Stage::Ending);
+    }
+}
+
+impl Drop for Proxy {
+    /// Ends all connections and the thread.
+    fn drop(&mut self) {
+        let _ = self.stop.send(Stage::Over);
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+/// What the tasks of a proxy share.
+struct ProxyState {
+    dialer: Arc<Dialer>,
+    /// In the order of their precedence.
+    routes: Mutex<Vec<Arc<Route>>>,
+    admission: Admission,
+    newcomers: AtomicU64,
+    is_closing: AtomicBool,
+    alpn_warnings: Throttle,
+    has_warned_of_chunks: AtomicBool,
+    identity: Option<Identity>,
+    log: Option<AccessLog>,
+    counters: ProxyCounters,
+}
+
+struct Route {
+    requests: ProxyRoute,
+    backends: Arc<Backends>,
+    /// The name of the proxy's own cookie, if it sets one.
+    cookie: Option<String>,
+}
+
+impl ProxyState {
+    fn new(settings: ProxySettings) -> io::Result<Self> {
+        let connector = Connector::new(settings.authorities.clone());
+        if settings.needs_authorities {
+            connector.config()?;
+        }
+        let dialer = Arc::new(Dialer { settings, connector });
+        Ok(Self {
+            routes: Mutex::default(),
+            admission: Admission::new(dialer.settings.connections_max),
+            newcomers: AtomicU64::new(0),
+            is_closing: AtomicBool::new(false),
+            alpn_warnings: Throttle::default(),
+            has_warned_of_chunks: AtomicBool::new(false),
+            identity: dialer.settings.certificate.clone().map(Identity::new).transpose()?,
+            log: dialer.settings.access_log.clone().map(AccessLog::new).transpose()?,
+            counters: ProxyCounters::default(),
+            dialer,
+        })
+    }
+
+    fn settings(&self) -> &ProxySettings {
+        &self.dialer.settings
+    }
+
+    fn set_routes(&self, mut wanted: Vec<(ProxyRoute, Upstream)>) {
+        wanted.sort_by_key(|(route, _)| std::cmp::Reverse(route.precedence()));
+        let mut routes = locked(&self.routes);
+        let old = std::mem::take(&mut *routes);
+        for (requests, upstream) in wanted {
+            let known = old.iter().chain(routes.iter()).find(|route| route.backends.are(&upstream));
+            let backends = known
+                .map_or_else(|| Backends::new(upstream, &self.dialer), |route| Arc::clone(&route.backends));
+            let cookie = self.settings().stickiness.as_ref().and_then(|sticky| sticky.own_cookie(&requests));
+            routes.push(Arc::new(Route { requests, backends, cookie }));
+        }
+        for Route { requests: ProxyRoute { host, prefix }, backends, .. } in old.iter().map(Arc::as_ref) {
+            let is_kept = routes.iter().any(|route| Arc::ptr_eq(&route.backends, backends));
+            match routes.iter().find(|route| route.requests.matches(host.as_bytes(), prefix.as_bytes())) {
+                Some(heir) if !is_kept => backends.retire(&heir.backends),
+                _ => backends.expire_lookups(),
+            }
+        }
+    }
+
+    /// Returns the route of a request, or without one that of a TCP connection.
+    fn route_for(&self, request: Option<(&RequestHead, &[u8])>) -> Arc<Route> {
+        let routes = locked(&self.routes);
+        let (others, last) = routes.split_at(routes.len() - 1);
+        let matching = request.filter(|_| !others.is_empty()).and_then(|(request, head)| {
+            let (host, target) = request.destination(head);
+            let path = normalized(target);
+            others.iter().find(|route| route.requests.matches(host, &path))
+        });
+        Arc::clone(matching.unwrap_or(&last[0]))
+    }
+
+    fn begin_request(&self) -> Counted<'_> {
+        Counted::new(&self.counters.requests, &self.counters.requests_open)
+    }
+
+    /// Counts a request that got no response of a backend, and logs why.
+    fn refused(&self, Failure { status, reason, .. }: &Failure, client: &str) {
+        self.counters.refused.fetch_add(1, Ordering::Relaxed);
+        // Any client can cause these, and could fill the log with them.
+        if matches!(status, ..500 | 505) {
+            tracing::debug!(target: "coterie::proxy", "answered {status} to {client}: {reason}");
+        } else {
+            tracing::warn!(target: "coterie::proxy", "answered {status} to {client}: {reason}");
+        }
+    }
+
+    /// Warns once if the response to a chunked request comes from a server of WSGI, which knows only bodies with a length.
+    fn warn_of_chunks(&self, response: &[u8], backend: &str) {
+        let is_wsgi = |server: &[u8]| server.starts_with(b"gunicorn") || server.starts_with(b"WSGIServer");
+        if self.settings().buffer_max.is_none()
+            && head::values(response, "server").any(is_wsgi)
+            && !self.has_warned_of_chunks.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(
+                target: "coterie::proxy",
+                "{backend} got a body in chunks, which Django under WSGI reads as empty; set buffer_requests (--buffer-requests)"
+            );
+        }
+    }
+}
+
+/// Counts a connection or a request as open until it is dropped.
+struct Counted<'a>(&'a AtomicU64);
+
+impl<'a> Counted<'a> {
+    fn new(all: &AtomicU64, open: &'a AtomicU64) -> Self {
+        all.fetch_add(1, Ordering::Relaxed);
+        Self::open(open)
+    }
+
+    fn open(open: &'a AtomicU64) -> Self {
+        open.fetch_add(1, Ordering::Relaxed);
+        Self(open)
+    }
+}
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Limits a warning whose cause may last to one a minute.
+#[derive(Default)]
+struct Throttle(Mutex<Option<Instant>>);
+
+impl Throttle {
+    fn allows(&self) -> bool {
+        let (mut last, now) = (locked(&self.0), Instant::now());
+        let is_due = last.is_none_or(|last| now - last >= Duration::from_secs(60));
+        if is_due {
+            *last = Some(now);
+        }
+        is_due
+    }
+}
+
+/// Why a request gets no response of a backend.
+struct Failure {
+    status: u16,
+    reason: String,
+    /// The backend that had the request.
+    backend: Option<Arc<str>>,
+}
+
+impl Failure {
+    /// The status in the access log of a request whose client has left, as in nginx.
+    const GONE: u16 = 499;
+
+    fn new(status: u16, reason: impl Into<String>) -> Self {
+        Self { status, reason: reason.into(), backend: None }
+    }
+
+    fn gone() -> Self {
+        Self::new(Self::GONE, "")
+    }
+
+    fn is_gone(&self) -> bool {
+        self.status == Self::GONE
+    }
+
+    fn at(self, backend: &Arc<str>) -> Self {
+        Self { backend: Some(Arc::clone(backend)), ..self }
+    }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // What is behind these locks is whole between two statements.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// `has_twin` says whether another listener takes the IPv4 clients of this port.
+fn listen(address: SocketAddr, has_twin: bool) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if address.is_ipv6() && has_twin {
+        socket2::SockRef::from(&socket).set_only_v6(true)?;
+    }
+    // A proxy that is started again need not wait until its old connections have left TIME_WAIT.
+    socket.set_reuseaddr(true)?;
+    // Connections inherit this. Otherwise the system may hold the end of a response back until the client has confirmed its start.
+    socket.set_nodelay(true)?;
+    let bound = socket.bind(address).and_then(|()| socket.listen(BACKLOG));
+    bound.map_err(|error| io::Error::new(error.kind(), format!("cannot listen at {address}: {error}")))
+}
+
+/// How often the proxy checks its connections, its files and its backends.
+const ROUND: Duration = Duration::from_secs(1);
+
+async fn maintain(state: Arc<ProxyState>) {
+    let mut rounds = interval(ROUND);
+    loop {
+        rounds.tick().await;
+        if let Some(identity) = &state.identity {
+            identity.refresh();
+        }
+        locked(&state.routes).iter().for_each(|route| route.backends.maintain());
+    }
+}
+
+async fn accept(listener: OwnedSocket<TcpListener>, is_plain: bool, state: Arc<ProxyState>) {
+    let warnings = Throttle::default();
+    loop {
+        match listener.accept().await {
+            Ok((stream, peer)) => {
+                let mut permit = state.admission.try_admit();
+                if permit.is_none() {
+                    // This client waits here, and further ones in the backlog.
+                    let _mark = MarkedDescriptor::of(&stream);
+                    permit = state.admission.make_room().await;
+                }
+                let state = Arc::clone(&state);
+                tokio::spawn(async move {
+                    let newcomer = Counted::open(&state.newcomers);
+                    let _open = Counted::new(&state.counters.connections, &state.counters.connections_open);
+                    if let Err(error) = serve(stream, peer, is_plain, &state, newcomer).await {
+                        tracing::debug!(target: "coterie::proxy", "{peer}: {error}");
+                    }
+                    drop(permit);
+                });
+            }
+            Err(error) => {
+                // Most often there are too many open files, which passes.
+                if warnings.allows() {
+                    tracing::warn!(target: "coterie::proxy", "cannot accept a connection: {error}; this is logged at most once a minute");
+                }
+                sleep(Duration::from_millis(50)).await;
+            }
+        }
+    }
+}
+
+/// Serves a client from its first byte to its last.
+async fn serve(
+    mut stream: TcpStream,
+    peer: SocketAddr,
+    is_plain: bool,
+    state: &ProxyState,
+    newcomer: Counted<'_>,
+) -> io::Result<()> {
+    let (settings, identity) = (state.settings(), state.identity.as_ref().filter(|_| !is_plain));
+    // The preface is not encrypted, so it comes before the handshake of TLS. What only some proxies do is boxed, so that it
+    // does not add to the memory of each connection.
+    let mut ends = None;
+    if settings.reads_preface {
+        ends = Box::pin(timeout(settings.timeout, read_preface(&mut stream))).await??;
+    }
+    if settings.is_tcp {
+        let ends = ends.map_or_else(|| stream.local_addr().map(|server| (peer, server)), Ok)?;
+        return Box::pin(tcp::serve(stream, ends, identity, state, newcomer)).await;
+    }
+    let stream = match identity {
+        Some(identity) => Box::pin(timeout(settings.timeout, identity.accept(stream))).await??,
+        None => Stream::plain(stream),
+    };
+    // A listener for IPv6 sees clients of IPv4 as ::ffff:a.b.c.d.
+    let address = ends.map_or(peer, |(client, _)| client).ip().to_canonical();
+    let is_trusted = settings.trusted_proxies.as_ref().map(|proxies| proxies.contains(address));
+    let peer = Peer::new(&address.to_string(), identity.is_some(), is_trusted);
+    http::serve(stream, peer, state, newcomer).await;
+    Ok(())
+}
+
+/// Reads the PROXY protocol, and nothing behind it.
+async fn read_preface(stream: &mut TcpStream) -> io::Result<Option<preface::Ends>> {
+    let (mut bytes, mut block) = (Vec::new(), [0; 512]);
+    loop {
+        // The bytes are only peeked at first, because those behind the preface belong to TLS or HTTP.
+        let (before, count) = (bytes.len(), stream.peek(&mut block).await?);
+        if count == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        bytes.extend_from_slice(&block[..count]);
+        let read = preface::read(&bytes)
+            .map_err(|_| io::Error::other("the connection does not begin with the PROXY protocol"))?;
+        stream.read_exact(&mut block[..read.map_or(count, |(length, _)| length - before)]).await?;
+        if let Some((_, ends)) = read {
+            return Ok(ends);
+        }
+    }
+}

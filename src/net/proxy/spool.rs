@@ -1,0 +1,61 @@
+//! The body of a request that is collected before a backend gets it.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::stream::LARGE;
+use crate::descriptors::OwnedSocket;
+
+/// Bytes in memory, or in a file without a name once they exceed [`LARGE`].
+#[derive(Debug, Default)]
+pub(super) struct Spool {
+    memory: Vec<u8>,
+    file: Option<OwnedSocket<File>>,
+    length: u64,
+}
+
+impl Spool {
+    pub(super) fn length(&self) -> u64 {
+        self.length
+    }
+
+    /// Returns all bytes, unless they are in a file.
+    pub(super) fn in_memory(&self) -> Option<&[u8]> {
+        self.file.is_none().then_some(&self.memory)
+    }
+
+    /// Appends bytes. As in nginx, the proxy's own thread writes the file: it rarely leaves the system's cache.
+    pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.length += bytes.len() as u64;
+        if self.file.is_none() && self.length > LARGE as u64 {
+            let file = self.file.insert(OwnedSocket::new(temporary_file()?));
+            file.write_all(&std::mem::take(&mut self.memory))?;
+        }
+        match &mut self.file {
+            Some(file) => file.write_all(bytes),
+            None => self.memory.write_all(bytes),
+        }
+    }
+
+    /// Fills `block` with the bytes of the file that begin `left` bytes before its end.
+    pub(super) fn read(&self, left: u64, block: &mut Vec<u8>) -> io::Result<usize> {
+        block.resize(left.min(LARGE as u64) as usize, 0);
+        self.file.as_ref().ok_or(io::ErrorKind::NotFound)?.read_exact_at(block, self.length - left)?;
+        Ok(block.len())
+    }
+}
+
+fn temporary_file() -> io::Result<File> {
+    static COUNT: AtomicU64 = AtomicU64::new(0);
+    loop {
+        let name = format!("coterie-body-{}-{}", std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+        let path = std::env::temp_dir().join(name);
+        match OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path) {
+            Ok(file) => return std::fs::remove_file(path).map(|()| file),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(io::Error::new(error.kind(), format!("{}: {error}", path.display()))),
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! Connections to clients and backends, and the buffers into which they are read.
+
+use std::cell::RefCell;
+use std::future::Future;
+use std::io;
+use std::ops::{Deref, DerefMut};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::net::{TcpStream, UnixStream};
+use tokio_rustls::TlsStream;
+
+use crate::descriptors::{MarkedDescriptor, OwnedSocket};
+
+/// A connection to a client or a backend.
+#[derive(Debug)]
+pub(super) struct Stream {
+    socket: Socket,
+    /// Whether dropping the connection resets it. Set while a regular end would make a part look like the whole.
+    pub(super) resets: bool,
+    /// Whether the connection is closed right after the bytes that are written now. Its end then shares their packet.
+    pub(super) is_ending: bool,
+}
+
+#[derive(Debug)]
+enum Socket {
+    Plain(OwnedSocket<TcpStream>),
+    Unix(OwnedSocket<UnixStream>),
+    Secure { _mark: MarkedDescriptor, stream: Box<TlsStream<TcpStream>> },
+}
+
+/// Calls a method of `AsyncRead` or `AsyncWrite` on whatever kind of socket a stream has.
+macro_rules! delegate {
+    ($stream:ident.$method:ident($($argument:ident),*)) => {
+        match &mut $stream.get_mut().socket {
+            Socket::Plain(stream) => Pin::new(&mut **stream).$method($($argument),*),
+            Socket::Unix(stream) => Pin::new(&mut **stream).$method($($argument),*),
+            Socket::Secure { stream, .. } => Pin::new(stream).$method($($argument),*),
+        }
+    };
+}
+
+impl AsyncRead for Stream {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        delegate!(self.poll_read(context, buffer))
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        #[cfg(target_os = "linux")]
+        if let (Socket::Plain(stream), true) = (&self.socket, self.is_ending) {
+            match SockRef::from(&**stream).send_with_flags(bytes, libc::MSG_MORE | libc::MSG_NOSIGNAL) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                sent => return Poll::Ready(sent),
+            }
+        }
+        delegate!(self.poll_write(context, bytes))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        delegate!(self.poll_flush(context))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        delegate!(self.poll_shutdown(context))
+    }
+}
+
+impl Stream {
+    pub(super) fn plain(stream: TcpStream) -> Self {
+        Self { socket: Socket::Plain(OwnedSocket::new(stream)), resets: false, is_ending: false }
+    }
+
+    pub(super) fn unix(stream: UnixStream) -> Self {
+        Self { socket: Socket::Unix(OwnedSocket::new(stream)), resets: false, is_ending: false }
+    }
+
+    pub(super) fn secure(stream: impl Into<TlsStream<TcpStream>>) -> Self {
+        let stream = Box::new(stream.into());
+        Self {
+            socket: Socket::Secure { _mark: MarkedDescriptor::of(stream.get_ref().0), stream },
+            resets: false,
+            is_ending: false,
+        }
+    }
+
+    pub(super) fn is_secure(&self) -> bool {
+        matches!(self.socket, Socket::Secure { .. })
+    }
+
+    /// Returns the protocol that the handshake of TLS has agreed on (ALPN).
+    pub(super) fn protocol(&self) -> Option<&[u8]> {
+        let Socket::Secure { stream, .. } = &self.socket else { return None };
+        stream.get_ref().1.alpn_protocol()
+    }
+
+    /// Returns whether an idle connection is still open, and nothing has arrived on it. Otherwise it must not
+    /// be used again, because this may have taken a byte from it.
+    pub(super) fn is_quiet(&self) -> bool {
+        let read = match &self.socket {
+            Socket::Plain(stream) => stream.try_read(&mut [0]),
+            Socket::Unix(stream) => stream.try_read(&mut [0]),
+            Socket::Secure { stream, .. } => stream.get_ref().0.try_read(&mut [0]),
+        };
+        read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+    }
+
+    /// Appends what has arrived to `buffer`. An empty buffer gets the size `room`, and has no memory while it waits.
+    pub(super) fn poll_fill(
+        &mut self,
+        buffer: &mut StreamBuffer,
+        room: usize,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<usize>> {
+        if !buffer.is_empty() {
+            buffer.reserve(SMALL / 4);
+        } else if buffer.capacity() < room {
+            *buffer = StreamBuffer::new(room);
+        }
+        let read = pin!(self.read_buf(&mut buffer.0)).poll(context);
+        match read {
+            Poll::Pending if buffer.is_empty() => *buffer = StreamBuffer::default(),
+            // Many programs, and Python's `ssl` by default, end TLS without `close_notify`.
+            Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                return Poll::Ready(Ok(0));
+            }
+            _ => {}
+        }
+        read
+    }
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        let tcp = match &self.socket {
+            Socket::Plain(stream) if self.resets => &**stream,
+            Socket::Secure { stream, .. } if self.resets => stream.get_ref().0,
+            // Closing a socket with unread bytes would discard what it has not sent yet.
+            Socket::Plain(stream) if self.is_ending => {
+                return drop(SockRef::from(&**stream).shutdown(std::net::Shutdown::Write));
+            }
+            _ => return,
+        };
+        let _ = SockRef::from(tcp).set_linger(Some(Duration::ZERO));
+    }
+}
+
+/// The size of a buffer for a head: larger than most.
+pub(super) const SMALL: usize = 4 * 1024;
+/// The size of a buffer for a body.
+pub(super) const LARGE: usize = 64 * 1024;
+/// How many unused buffers of each size a proxy keeps.
+const SPARE_MAX: usize = 64;
+
+thread_local! {
+    /// Unused buffers, small and large. The last one used comes first, because it is still in the CPU's cache.
+    static SPARE: RefCell<[Vec<Vec<u8>>; 2]> = RefCell::default();
+}
+
+/// Bytes in memory that goes to another connection afterwards.
+#[derive(Debug, Default)]
+pub(super) struct StreamBuffer(Vec<u8>);
+
+impl StreamBuffer {
+    /// Returns an empty buffer of the size [`SMALL`] or [`LARGE`].
+    pub(super) fn new(room: usize) -> Self {
+        let spare = SPARE.with_borrow_mut(|spare| spare[usize::from(room >= LARGE)].pop());
+        Self(spare.unwrap_or_else(|| Vec::with_capacity(room)))
+    }
+
+    pub(super) fn copy_of(bytes: &[u8]) -> Self {
+        let mut buffer = Self::new(if bytes.len() > SMALL { LARGE } else { SMALL });
+        buffer.extend_from_slice(bytes);
+        buffer
+    }
+}
+
+impl Drop for StreamBuffer {
+    fn drop(&mut self) {
+        let room = self.0.capacity();
+        // A large buffer doubles if it is full and gets the framing of a chunk.
+        if room == SMALL || room == LARGE || room == 2 * LARGE {
+            self.0.clear();
+            // This fails only while the thread ends.
+            let _ = SPARE.try_with(|spare| {
+                let spare = &mut spare.borrow_mut()[usize::from(room >= LARGE)];
+                if spare.len() < SPARE_MAX {
+                    spare.push(std::mem::take(&mut self.0));
+                }
+            });
+        }
+    }
+}
+
+impl Deref for StreamBuffer {
+    type Target = Vec<u8>;
+
+    fn deref(&self) -> &Vec<u8> {
+        &self.0
+    }
+}
+
+impl DerefMut for StreamBuffer {
+    fn deref_mut(&mut self) -> &mut Vec<u8> {
+        &mut self.0
+    }
+}

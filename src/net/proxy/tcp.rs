@@ -1,0 +1,121 @@
+//! A client's connection whose bytes are passed on whatever they mean.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coterie_core::balance::RequestOutcome;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout};
+
+use super::access::{AccessRecord, Progress};
+use super::backends::BackendDemand;
+use super::endpoints::Greeting;
+use super::flow::{Alarm, tunnel};
+use super::stream::{Stream, StreamBuffer};
+use super::tls::{Identity, StartedTls};
+use super::{Counted, Failure, ProxyState, preface};
+
+/// Connects a client with a backend. `ends` are the addresses of the client and of the server that it has dialled.
+pub(super) async fn serve(
+    stream: TcpStream,
+    ends: (SocketAddr, SocketAddr),
+    identity: Option<&Identity>,
+    state: &ProxyState,
+    newcomer: Counted<'_>,
+) -> io::Result<()> {
+    let (settings, began) = (state.settings(), Instant::now());
+    let client = ends.0.ip().to_canonical().to_string();
+    // The handshake pauses after the client's offer of protocols, so that the backend can choose among them.
+    let opening = match identity {
+        Some(identity) => Opening::Secure(timeout(settings.timeout, identity.hello(stream)).await??),
+        None => Opening::Plain(Stream::plain(stream)),
+    };
+    let offered = match &opening {
+        Opening::Secure(hello) => hello.protocols(),
+        Opening::Plain(_) => Vec::new(),
+    };
+    let _open = state.begin_request();
+    drop(newcomer);
+    let mut line = LogLine { state, client: &client, began, progress: Progress::default() };
+    let preface =
+        settings.writes_preface.map(|version| preface::write(version, Some(ends))).unwrap_or_default();
+    let protocols = if offered.is_empty() { &settings.backend_protocols } else { &offered };
+    let greeting = Greeting { preface: &preface, protocols: Some(protocols) };
+    let mut demand =
+        BackendDemand { key: &client, pinned: None, greeting, age_max: Duration::ZERO, failed: Vec::new() };
+    let route = state.route_for(None);
+    let (mut open, mut backend) = match route.backends.connect(&mut demand, |_| false).await {
+        Ok(connected) => connected,
+        Err(failure) => {
+            state.refused(&failure, &client);
+            line.progress.status = failure.status;
+            return Ok(());
+        }
+    };
+    open.stop_clock();
+    // The status stays if the client does not finish its handshake.
+    (line.progress.status, line.progress.backend) = (Failure::GONE, Some(Arc::clone(open.address())));
+    let mut stream = match opening {
+        Opening::Plain(stream) => stream,
+        Opening::Secure(hello) => {
+            let protocol = if backend.is_secure() { backend.protocol() } else { likeliest(&offered) };
+            timeout(settings.timeout, Box::pin(hello.accept(protocol))).await??
+        }
+    };
+    let nothing = (StreamBuffer::default(), StreamBuffer::default());
+    let mut alarm = Alarm::new(settings.timeout);
+    line.progress.status = 200;
+    let backend_ended_first =
+        tunnel(&mut stream, &mut backend, nothing, &mut alarm, &mut line.progress.bytes).await;
+    if line.progress.bytes == 0
+        && backend_ended_first
+        && backend.is_secure()
+        && protocols.is_empty()
+        && state.alpn_warnings.allows()
+    {
+        tracing::warn!(
+            target: "coterie::proxy",
+            "{} has closed a connection without an answer. It was offered no protocol (ALPN); for gRPC, set backend_alpn (--backend-alpn) to h2",
+            open.address()
+        );
+    }
+    open.end(RequestOutcome::Answered);
+    Ok(())
+}
+
+/// Logs a connection when it is dropped, and so also one that is cut because the proxy closes.
+struct LogLine<'a> {
+    state: &'a ProxyState,
+    client: &'a str,
+    began: Instant,
+    progress: Progress,
+}
+
+impl Drop for LogLine<'_> {
+    fn drop(&mut self) {
+        if let Some(log) = &self.state.log {
+            log.write(&AccessRecord {
+                client: self.client,
+                line: b"TCP",
+                status: self.progress.status,
+                bytes: self.progress.bytes,
+                backend: self.progress.backend.as_deref().unwrap_or_default(),
+                duration: self.began.elapsed(),
+            });
+        }
+    }
+}
+
+enum Opening {
+    Plain(Stream),
+    Secure(StartedTls),
+}
+
+/// Returns the protocol that a backend without TLS most likely speaks. A browser offers HTTP/2 to every server, while a
+/// client of gRPC offers no HTTP/1.1.
+fn likeliest(offered: &[Vec<u8>]) -> Option<&[u8]> {
+    let named = |name: &[u8]| offered.iter().find(|protocol| *protocol == name);
+    named(b"http/1.1").or_else(|| named(b"h2")).or(offered.first()).map(Vec::as_slice)
+}

@@ -1,0 +1,145 @@
+//! A certificate authority for tests, and for clusters that have no other: it issues the certificates by
+//! which members and clients authenticate each other.
+//!
+//! Its certificates do not expire in practice. Nothing renews them automatically, so an expiry could stop a
+//! cluster unexpectedly. Users who need revocation bring their own certificate authority.
+
+use std::sync::Arc;
+
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose,
+};
+use rustls::RootCertStore;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, DnsName, ServerName, UnixTime};
+use rustls::server::WebPkiClientVerifier;
+
+use super::names::{AUTHORITY, ORGANIZATION};
+
+/// A certificate authority.
+pub struct Authority {
+    certificate: String,
+    key: String,
+    issuer: Issuer<'static, KeyPair>,
+}
+
+/// A certificate and its private key, in PEM.
+#[derive(Clone, PartialEq, Eq)]
+pub struct IssuedCertificate {
+    /// The certificate, which is public.
+    pub certificate: String,
+    /// The private key, which must be kept secret.
+    pub key: String,
+}
+
+/// Why a certificate could not be issued.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct AuthorityError(String);
+
+impl Authority {
+    /// Creates an authority with a new key.
+    pub fn new() -> Result<Self, AuthorityError> {
+        let key = KeyPair::generate().map_err(complain)?;
+        let params = params()?;
+        let certificate = params.self_signed(&key).map_err(complain)?.pem();
+        Ok(Self { certificate, key: key.serialize_pem(), issuer: Issuer::new(params, key) })
+    }
+
+    /// Restores an authority from its [`Authority::certificate`] and its [`Authority::key`].
+    pub fn from_pem(certificate: &str, key: &str) -> Result<Self, AuthorityError> {
+        let pair = KeyPair::from_pem(key).map_err(complain)?;
+        let issuer = Issuer::new(params()?, pair);
+        Ok(Self { certificate: certificate.to_owned(), key: key.to_owned(), issuer })
+    }
+
+    /// Returns the authority's certificate, in PEM. Members and clients need it to verify issued
+    /// certificates.
+    pub fn certificate(&self) -> &str {
+        &self.certificate
+    }
+
+    /// Returns the authority's private key, in PEM. Everyone who has it can issue certificates that give
+    /// access to the cluster.
+    pub fn key(&self) -> &str {
+        &self.key
+    }
+
+    /// Issues a certificate with this name, for these host names or addresses. A client needs none of them.
+    pub fn issue(&self, name: &str, names: &[String]) -> Result<IssuedCertificate, AuthorityError> {
+        if let Some(wrong) = names.iter().find(|name| !is_host(name)) {
+            let hint =
+                if wrong.contains('*') { "; a wildcard is `*.` before two labels or more" } else { "" };
+            return Err(AuthorityError(format!("{wrong:?} is neither a host name nor an address{hint}")));
+        }
+        let key = KeyPair::generate().map_err(complain)?;
+        let mut params = CertificateParams::new(names.to_vec()).map_err(complain)?;
+        // By this, `owner_of` tells these certificates from those of earlier releases, whose name means
+        // nothing.
+        params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
+        params.distinguished_name.push(DnType::CommonName, name);
+        // A member both accepts and dials with the same certificate.
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        // RFC 5280 §4.2.1.1 requires this extension, and strict verifiers check it.
+        params.use_authority_key_identifier_extension = true;
+        let certificate = params.signed_by(&key, &self.issuer).map_err(complain)?;
+        self.verify_issued(certificate.der())?;
+        Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
+    }
+
+    /// Checks that an issued certificate can be verified: the caller may have mixed up the files of two
+    /// authorities.
+    fn verify_issued(&self, certificate: &CertificateDer<'_>) -> Result<(), AuthorityError> {
+        let unrelated = |why: &dyn std::fmt::Display| {
+            AuthorityError(format!("the authority's certificate and key do not belong together: {why}"))
+        };
+        let root = CertificateDer::from_pem_slice(self.certificate.as_bytes());
+        let mut roots = RootCertStore::empty();
+        roots.add(root.map_err(|error| unrelated(&error))?).map_err(|error| unrelated(&error))?;
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
+        let verifier = verifier.map_err(|error| unrelated(&error))?;
+        let verified = verifier.verify_client_cert(certificate, &[], UnixTime::now());
+        verified.map(drop).map_err(|error| unrelated(&error))
+    }
+}
+
+/// Returns whether the dialling end can match a host against this name.
+fn is_host(name: &str) -> bool {
+    match name.strip_prefix("*.") {
+        // The verifier ignores a wildcard that is followed by a single label.
+        Some(domain) => domain.trim_end_matches('.').contains('.') && DnsName::try_from(domain).is_ok(),
+        None => ServerName::try_from(name).is_ok(),
+    }
+}
+
+/// Returns the parameters of the authority's certificate. They are always the same, so that an authority can
+/// be restored from its key.
+fn params() -> Result<CertificateParams, AuthorityError> {
+    let mut params = CertificateParams::new(Vec::new()).map_err(complain)?;
+    params.distinguished_name.push(DnType::CommonName, AUTHORITY);
+    // A path length of 0: this authority signs no other authorities.
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
+    Ok(params)
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "what map_err hands over")]
+fn complain(error: rcgen::Error) -> AuthorityError {
+    AuthorityError(error.to_string())
+}
+
+/// Leaves out the key, so that it does not get into logs.
+impl std::fmt::Debug for IssuedCertificate {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Issued").finish_non_exhaustive()
+    }
+}
+
+impl std::fmt::Debug for Authority {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Authority").finish_non_exhaustive()
+    }
+}

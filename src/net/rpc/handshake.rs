@@ -1,0 +1,642 @@
+//! The handshake, by which two ends identify and authenticate each other.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coterie_core::base::id::NodeId;
+use coterie_core::base::wire::{Decode, Encode, Malformed, VERSION_MIN, WireReader};
+use coterie_macros::Wire;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use super::secret::USER;
+use super::tls::explained;
+use super::{HANDSHAKE_TIMEOUT, Secret, random_bytes};
+
+/// The kind of an end of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]
+pub enum ConnectionParty {
+    /// A member of the cluster, or one that wants to be.
+    #[tag(1)]
+    Peer,
+    /// A client.
+    #[tag(2)]
+    Client,
+}
+
+/// The first message of an end: who it is and what it knows.
+#[derive(Clone, Debug, PartialEq, Eq, Wire)]
+pub struct Hello {
+    /// Whether this end is a member or a client.
+    pub party: ConnectionParty,
+    /// The name of the cluster that this end belongs to, or wants to reach.
+    pub cluster: String,
+    /// A member's id; a client has 0.
+    pub id: NodeId,
+    /// The name of the member or the client.
+    pub name: String,
+    /// The address at which other members reach this one; empty for a client.
+    pub address: String,
+    /// Whether the member belongs to a cluster that is formed already.
+    pub formed: bool,
+    /// Whether the member joins a newly formed cluster as a learner, which does not vote.
+    pub observes: bool,
+    /// The members that this end knows, including itself.
+    pub members: Vec<KnownMember>,
+}
+
+/// The result of a successful handshake.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
+pub struct Agreement {
+    /// The hello of the other end.
+    pub hello: Hello,
+    /// The version of all frames in both directions: the newest that both ends know.
+    pub version: u16,
+    /// Whether the other end can read large frames in parts. Members and clients of earlier releases cannot.
+    pub reads_parts: bool,
+    /// Whether the other end, as a client, reads replies of up to [`REPLY_PAYLOAD_MAX`](super::REPLY_PAYLOAD_MAX) bytes,
+    /// and the events of a watch in pieces. Clients of earlier releases do not.
+    pub reads_large_replies: bool,
+    /// Whether the other end, as a member, can watch one of the two connections by which a client holds its leases.
+    /// Members of earlier releases cannot.
+    pub can_witness: bool,
+    /// Whether both ends see the same two addresses, so that no proxy is between them. Earlier releases do not say.
+    pub is_direct: bool,
+}
+
+impl Agreement {
+    /// Returns the version of the frames in which large messages are sent in parts, if the other end can read parts.
+    pub(crate) fn parts(&self) -> Option<u16> {
+        self.reads_parts.then_some(self.version)
+    }
+}
+
+/// The name and the address of a member, which help to find it, and to tell it from a copy of its directory.
+#[derive(Clone, Debug, PartialEq, Eq, Wire)]
+pub struct KnownMember {
+    /// The member's id.
+    pub id: NodeId,
+    /// The member's name.
+    pub name: String,
+    /// The address at which the member listens.
+    pub address: String,
+    /// The number of times that the member had been started when it gave this information. The entry with the
+    /// greater number is the newer.
+    pub life: u64,
+}
+
+/// Why an end refuses a connection. It sends this to the other end.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Wire)]
+pub enum HandshakeRefusal {
+    /// The end that refuses belongs to another cluster.
+    #[error("the two ends belong to different clusters")]
+    #[tag(1)]
+    OtherCluster,
+    /// There is no version that both ends know.
+    #[error("the refusing end knows the protocol versions {min} to {max}")]
+    #[tag(2)]
+    Version {
+        /// The oldest version that the refusing end knows.
+        min: u16,
+        /// The newest version that the refusing end knows.
+        max: u16,
+    },
+    /// The proof of the secret is missing or wrong.
+    #[error(
+        "the secret differs from the cluster's: pass it as `secret`; `connect` reads COTERIE_SECRET except on loopback"
+    )]
+    #[tag(3)]
+    Secret,
+    /// Another member has this name.
+    #[error("another member, with id {id}, has the name {name} already")]
+    #[tag(4)]
+    NameTaken {
+        /// The name.
+        name: String,
+        /// The member that has it.
+        id: NodeId,
+    },
+    /// The end that refuses has too many connections.
+    #[error(
+        "the refusing end has no room for another connection: clients_max, or its limit of open files, is reached"
+    )]
+    #[tag(5)]
+    Full,
+    /// The end that refuses is about to stop.
+    #[error("the refusing end is about to stop")]
+    #[tag(6)]
+    Stopping,
+    /// Roles are on, and the other end wants to be a member, but has the certificate of a client.
+    #[error(
+        "roles are on, and the name in this certificate is not that of a member: give the member a certificate with \
+         its own name, and add it to the cluster"
+    )]
+    #[tag(7)]
+    NoMember,
+}
+
+/// Why a connection could not be made.
+#[derive(Debug, thiserror::Error)]
+pub enum HandshakeError {
+    /// The network has failed.
+    #[error("{}", explained(.0))]
+    Network(#[from] io::Error),
+    /// The handshake was not complete in time.
+    #[error("the other end did not complete the handshake in time")]
+    TooSlow,
+    /// The other end does not use this protocol.
+    #[error("the other end does not use Coterie's protocol: {0}")]
+    Garbage(&'static str),
+    /// The other end requires TLS, and this end has sent plain text.
+    #[error("the other end requires TLS: give `tls` if the members have certificates, and else `secret`")]
+    Encrypted,
+    /// The other end requires certificates, and this end has only a secret.
+    #[error("the other end requires TLS: give `tls`")]
+    NoCertificate,
+    /// The other end refuses the connection.
+    #[error("the other end refused the connection: {0}")]
+    ByPeer(HandshakeRefusal),
+    /// This end refuses the connection.
+    #[error("this end refused the connection: {0}")]
+    Here(HandshakeRefusal),
+}
+
+impl HandshakeError {
+    /// Whether the settings of the two ends do not fit, so that dialling again would not help.
+    pub fn is_lasting(&self) -> bool {
+        use HandshakeRefusal::{NameTaken, NoMember, OtherCluster, Secret, Version};
+        match self {
+            Self::Here(refusal) | Self::ByPeer(refusal) => {
+                matches!(refusal, Secret | OtherCluster | Version { .. } | NoMember | NameTaken { .. })
+            }
+            // TLS reports rejected certificates, at either end, as errors of these kinds.
+            Self::Network(error) => {
+                matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidData)
+            }
+            Self::Encrypted | Self::NoCertificate => true,
+            Self::TooSlow | Self::Garbage(_) => false,
+        }
+    }
+}
+
+/// The first bytes of each part of a handshake. They belong to no version, because older and newer builds
+/// must both understand them.
+const MAGIC: &[u8; 8] = b"coterie\x01";
+/// The first bytes of the answer of a TLS server to a client without TLS: the type of an alert, and the first
+/// half of any version (RFC 8446, section 5.1).
+const TLS_ALERT: &[u8] = &[21, 3];
+/// The greatest length of a part of a handshake, in bytes.
+const PART_MAX: usize = 256 << 10;
+/// The version of the encoding of the parts. Later builds may only append fields to a part.
+const ENCODING: u16 = 1;
+const CHALLENGE: usize = 32;
+
+const DIALS: &str = "coterie: dials";
+const ACCEPTS: &str = "coterie: accepts";
+
+/// The encoded hello, with the versions and the challenge.
+#[derive(Wire)]
+struct WireHello {
+    version_min: u16,
+    version_max: u16,
+    /// Whether this end proves that it knows the secret, and requires the same of the other end.
+    proves: bool,
+    challenge: Bytes,
+    hello: Hello,
+    reads_parts: LaterField<bool>,
+    reads_large_replies: LaterField<bool>,
+    can_witness: LaterField<bool>,
+    /// See [`Channel::route`].
+    route: LaterField<Option<u32>>,
+}
+
+/// A field that earlier releases do not send: then it has its default.
+struct LaterField<T>(T);
+
+impl<T: Encode> Encode for LaterField<T> {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.0.encode(out);
+    }
+}
+
+impl<T: Decode + Default> Decode for LaterField<T> {
+    const SIZE_MIN: usize = 0;
+
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        Ok(Self(if input.remaining() > 0 { T::decode(input)? } else { T::default() }))
+    }
+}
+
+/// The last part that each end sends: its proof, or the reason for a refusal.
+#[derive(Wire)]
+struct HandshakeVerdict {
+    proof: Bytes,
+    refusal: Option<HandshakeRefusal>,
+}
+
+/// A connection on which a handshake can be made.
+pub trait Channel: AsyncRead + AsyncWrite + Unpin {
+    /// Returns the value that the proofs must cover, because nothing else authenticates this connection's encryption.
+    fn binding(&self) -> io::Result<Option<[u8; 32]>>;
+
+    /// Returns a checksum of the addresses of both ends, which is the same at the other end of the same TCP connection.
+    fn route(&self) -> Option<u32> {
+        None
+    }
+}
+
+/// Performs the handshake of the end that has dialled. `version` is the newest version that this end knows.
+pub async fn dial_in<S: Channel>(
+    stream: &mut S,
+    hello: &Hello,
+    version: u16,
+    secret: Option<&Secret>,
+) -> Result<Agreement, HandshakeError> {
+    let handshake = async {
+        let route = stream.route();
+        let mut ours = WireHello::new(hello, version, secret, route)?;
+        if let Some(user) = secret.and_then(Secret::user) {
+            // The accepting end derives the named secret from this name. The proof covers the hello, so the
+            // name cannot be changed on the way.
+            ours.hello.name = format!("{USER}{user}");
+        }
+        let ours = ours.to_bytes();
+        send(stream, &ours).await?;
+        let theirs = receive(stream).await?;
+        let opening: WireHello = decode(theirs.clone())?;
+        // Both hellos hold a fresh challenge, so a recorded proof is useless on another connection. The
+        // proofs are over the bytes as they were sent, which may have fields that this build does not know.
+        let binding = stream.binding()?;
+        let said = &transcript(&ours, &theirs, binding.as_ref());
+        let refusal = opening.refusal(&hello.cluster, version, secret);
+        // The proof is sent even when this end refuses, so that the other end can tell the reason for its
+        // refusal, too.
+        let proof = secret.map_or_else(Bytes::new, |secret| secret.prove(DIALS, said));
+        send(stream, &HandshakeVerdict { proof, refusal: refusal.clone() }.to_bytes()).await?;
+        if let Some(refusal) = refusal {
+            return Err(HandshakeError::Here(refusal));
+        }
+        let verdict: HandshakeVerdict = decode(receive(stream).await?)?;
+        // The accepting end must prove the secret, too: anybody may listen at a free port.
+        let is_proved = secret.is_none_or(|secret| secret.verify(ACCEPTS, said, &verdict.proof));
+        match verdict.refusal {
+            None if is_proved => Ok(opening.agree(version, route)),
+            None => Err(HandshakeError::Here(HandshakeRefusal::Secret)),
+            // This refusal stops a new member, so it needs a proof. Without a binding, it comes with none.
+            Some(HandshakeRefusal::NameTaken { .. }) if binding.is_some() && !is_proved => {
+                Err(HandshakeError::Here(HandshakeRefusal::Secret))
+            }
+            Some(refusal) => Err(HandshakeError::ByPeer(refusal)),
+        }
+    };
+    in_time(HANDSHAKE_TIMEOUT, handshake).await
+}
+
+/// Performs the handshake of the end that was dialled, within `timeout`. `judge` is called once the other end
+/// has proved the secret, with its hello and the newest version that both ends know, and may return a reason
+/// to refuse it.
+pub async fn accept<S: Channel>(
+    timeout: Duration,
+    stream: &mut S,
+    hello: &Hello,
+    version: u16,
+    secret: Option<&Secret>,
+    judge: impl FnOnce(&Hello, u16) -> Option<HandshakeRefusal>,
+) -> Result<Agreement, HandshakeError> {
+    in_time(timeout, async {
+        let theirs = receive(stream).await?;
+        let opening: WireHello = decode(theirs.clone())?;
+        // A client with a named secret proves that one, which this end derives from its own.
+        let mut accepted = secret.map(Secret::accepted).unwrap_or_default();
+        if let Some(user) = opening.hello.user() {
+            accepted = accepted.iter().map(|secret| Secret::new(secret.named(user).as_bytes())).collect();
+        }
+        let stranger = opening.refusal(&hello.cluster, version, secret);
+        // An end that its hello alone rules out does not learn the members and their addresses. Its proof
+        // comes only later, so an end with a wrong secret does.
+        let shown = if stranger.is_some() { hello.anonymous() } else { hello.clone() };
+        let route = stream.route();
+        let ours = WireHello::new(&shown, version, secret, route)?.to_bytes();
+        send(stream, &ours).await?;
+        let binding = stream.binding()?;
+        let said = &transcript(&theirs, &ours, binding.as_ref());
+        let word: HandshakeVerdict = decode(receive(stream).await?)?;
+        let proved = accepted.iter().find(|secret| secret.verify(DIALS, said, &word.proof));
+        let unproved = secret.filter(|_| proved.is_none());
+        // The checker comes last: its reasons, such as a name that is taken, are only for ends that know the
+        // secret.
+        let refusal = stranger
+            .or_else(|| unproved.map(|_| HandshakeRefusal::Secret))
+            .or_else(|| judge(&opening.hello, version.min(opening.version_max)));
+        // An end without the secret gets no proof, against which it could test guesses. A refusal has one only
+        // with a binding: in plain text, a relay could remove the refusal and keep the proof.
+        let proof = match proved {
+            Some(secret) if refusal.is_none() || binding.is_some() => secret.prove(ACCEPTS, said),
+            _ => Bytes::new(),
+        };
+        send(stream, &HandshakeVerdict { proof, refusal: refusal.clone() }.to_bytes()).await?;
+        match (refusal, word.refusal) {
+            (Some(refusal), _) => Err(HandshakeError::Here(refusal)),
+            (None, Some(refusal)) => Err(HandshakeError::ByPeer(refusal)),
+            (None, None) => Ok(opening.agree(version, route)),
+        }
+    })
+    .await
+}
+
+/// Returns what the proofs cover. One that was made without a binding never fits a connection that has one.
+fn transcript<'a>(dialling: &'a [u8], accepting: &'a [u8], binding: Option<&'a [u8; 32]>) -> Vec<&'a [u8]> {
+    [dialling, accepting].into_iter().chain(binding.map(<[u8; 32]>::as_slice)).collect()
+}
+
+impl WireHello {
+    fn new(
+        hello: &Hello,
+        version: u16,
+        secret: Option<&Secret>,
+        route: Option<u32>,
+    ) -> Result<Self, HandshakeError> {
+        Ok(Self {
+            version_min: VERSION_MIN,
+            version_max: version,
+            proves: secret.is_some(),
+            challenge: Bytes::copy_from_slice(&random_bytes::<CHALLENGE>()?),
+            hello: hello.clone(),
+            reads_parts: LaterField(true),
+            reads_large_replies: LaterField(true),
+            can_witness: LaterField(true),
+            route: LaterField(route),
+        })
+    }
+
+    /// Returns the reason to refuse the other end that its hello alone gives, if there is one.
+    fn refusal(&self, cluster: &str, version: u16, secret: Option<&Secret>) -> Option<HandshakeRefusal> {
+        if self.version_max < VERSION_MIN || self.version_min > version {
+            return Some(HandshakeRefusal::Version { min: VERSION_MIN, max: version });
+        }
+        if self.hello.cluster != cluster {
+            return Some(HandshakeRefusal::OtherCluster);
+        }
+        // An end with a secret never does without it because the other end has none.
+        (self.proves != secret.is_some() || self.challenge.len() != CHALLENGE)
+            .then_some(HandshakeRefusal::Secret)
+    }
+
+    fn agree(self, version: u16, route: Option<u32>) -> Agreement {
+        let (reads_parts, reads_large_replies) = (self.reads_parts.0, self.reads_large_replies.0);
+        Agreement {
+            hello: self.hello,
+            version: version.min(self.version_max),
+            reads_parts,
+            reads_large_replies,
+            can_witness: self.can_witness.0,
+            is_direct: route.is_some() && route == self.route.0,
+        }
+    }
+}
+
+impl Hello {
+    /// Returns the name in the named secret of a client. It is proved only if the accepting end has a secret.
+    pub fn user(&self) -> Option<&str> {
+        self.name.strip_prefix(USER).filter(|_| self.party == ConnectionParty::Client)
+    }
+
+    /// Returns the hello without the members and the address, for ends that are not authenticated.
+    fn anonymous(&self) -> Self {
+        Self { members: Vec::new(), address: String::new(), ..self.clone() }
+    }
+}
+
+async fn in_time<T>(
+    timeout: Duration,
+    handshake: impl Future<Output = Result<T, HandshakeError>>,
+) -> Result<T, HandshakeError> {
+    tokio::time::timeout(timeout, handshake).await.unwrap_or(Err(HandshakeError::TooSlow))
+}
+
+async fn send(stream: &mut (impl AsyncWrite + Unpin), part: &[u8]) -> Result<(), HandshakeError> {
+    let mut bytes = Vec::with_capacity(MAGIC.len() + 8 + part.len());
+    bytes.extend_from_slice(MAGIC);
+    (part.len() as u32).encode(&mut bytes);
+    crc32c::crc32c(part).encode(&mut bytes);
+    bytes.extend_from_slice(part);
+    stream.write_all(&bytes).await?;
+    // TLS may keep the bytes in its buffer, while the other end waits for them.
+    stream.flush().await?;
+    Ok(())
+}
+
+async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, HandshakeError> {
+    // Stops at the first byte that differs, because the answer of another protocol may be shorter than the
+    // magic bytes.
+    let mut magic = [0; MAGIC.len()];
+    let mut read = 0;
+    while read < magic.len() && magic[..read] == MAGIC[..read] {
+        match stream.read(&mut magic[read..]).await? {
+            0 => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+            more => read += more,
+        }
+    }
+    if magic != *MAGIC {
+        return Err(if magic.starts_with(TLS_ALERT) {
+            HandshakeError::Encrypted
+        } else {
+            HandshakeError::Garbage("its handshake has an unknown beginning")
+        });
+    }
+    let (length, checksum) = (stream.read_u32_le().await? as usize, stream.read_u32_le().await?);
+    // The other end is not authenticated yet, so it may cost only little memory.
+    if length > PART_MAX {
+        return Err(HandshakeError::Garbage("its handshake is too long"));
+    }
+    // The buffer grows with the bytes that arrive, so that a false length alone allocates nothing.
+    let mut part = Vec::new();
+    stream.take(length as u64).read_to_end(&mut part).await?;
+    if part.len() < length {
+        return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
+    }
+    if crc32c::crc32c(&part) != checksum {
+        return Err(HandshakeError::Garbage("its handshake is damaged"));
+    }
+    Ok(part.into())
+}
+
+/// Decodes a part, and ignores fields that a later build has appended.
+fn decode<T: Decode>(part: Bytes) -> Result<T, HandshakeError> {
+    let decoded: Result<T, Malformed> = T::decode(&mut WireReader::new(part, ENCODING));
+    decoded.map_err(|malformed| HandshakeError::Garbage(malformed.what))
+}
+
+#[cfg(test)]
+mod tests {
+    use coterie_core::base::wire::VERSION;
+    use tokio::io::{DuplexStream, duplex};
+
+    use super::*;
+
+    impl Channel for DuplexStream {
+        fn binding(&self) -> io::Result<Option<[u8; 32]>> {
+            Ok(None)
+        }
+    }
+
+    fn hello(name: &str) -> Hello {
+        let known =
+            KnownMember { id: NodeId(1), name: name.to_owned(), address: "here:1".to_owned(), life: 1 };
+        Hello {
+            party: ConnectionParty::Peer,
+            cluster: "ours".to_owned(),
+            id: NodeId(1),
+            name: name.to_owned(),
+            address: "here:1".to_owned(),
+            formed: false,
+            observes: false,
+            members: vec![known],
+        }
+    }
+
+    fn agreement(name: &str) -> Agreement {
+        Agreement {
+            hello: hello(name),
+            version: VERSION,
+            reads_parts: true,
+            reads_large_replies: true,
+            can_witness: true,
+            is_direct: false,
+        }
+    }
+
+    /// The results of a handshake at the dialling and at the accepting end.
+    fn meet(
+        one: &Hello,
+        two: &Hello,
+        secrets: (Option<&str>, Option<&str>),
+        judge: impl FnOnce(&Hello, u16) -> Option<HandshakeRefusal>,
+    ) -> (Result<Agreement, HandshakeError>, Result<Agreement, HandshakeError>) {
+        meet_in((VERSION, VERSION), one, two, secrets, judge)
+    }
+
+    fn meet_in(
+        versions: (u16, u16),
+        one: &Hello,
+        two: &Hello,
+        secrets: (Option<&str>, Option<&str>),
+        judge: impl FnOnce(&Hello, u16) -> Option<HandshakeRefusal>,
+    ) -> (Result<Agreement, HandshakeError>, Result<Agreement, HandshakeError>) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+        let secret = |words: Option<&str>| words.map(|words| Secret::new(words.as_bytes()));
+        let (dials, accepts) = (secret(secrets.0), secret(secrets.1));
+        let (mut left, mut right) = duplex(1 << 16);
+        runtime.expect("a runtime").block_on(async {
+            tokio::join!(
+                dial_in(&mut left, one, versions.0, dials.as_ref()),
+                accept(HANDSHAKE_TIMEOUT, &mut right, two, versions.1, accepts.as_ref(), judge)
+            )
+        })
+    }
+
+    fn why(outcome: Result<Agreement, HandshakeError>) -> String {
+        outcome.expect_err("a refusal").to_string()
+    }
+
+    #[test]
+    fn who_shares_the_cluster_and_its_secret_learns_who_the_other_is() {
+        for secret in [None, Some("a secret")] {
+            let (dialled, accepted) = meet(&hello("a"), &hello("b"), (secret, secret), |_, _| None);
+            assert_eq!(dialled.expect("welcome"), agreement("b"));
+            assert_eq!(accepted.expect("welcome"), agreement("a"));
+        }
+    }
+
+    #[test]
+    fn both_ends_speak_the_newest_version_that_both_know() {
+        let (dials, accepts) = (VERSION + 3, VERSION + 1);
+        for versions in [(dials, accepts), (accepts, dials)] {
+            let (dialled, accepted) = meet_in(versions, &hello("a"), &hello("b"), (None, None), |_, _| None);
+            assert_eq!(dialled.expect("welcome").version, accepts);
+            assert_eq!(accepted.expect("welcome").version, accepts);
+        }
+        let (dialled, accepted) =
+            meet_in((VERSION_MIN - 1, VERSION), &hello("a"), &hello("b"), (None, None), |_, _| None);
+        let complaint = format!(
+            "this end refused the connection: the refusing end knows the protocol versions {VERSION_MIN} to {VERSION}"
+        );
+        assert_eq!(why(accepted), complaint);
+        assert!(dialled.is_err());
+    }
+
+    #[test]
+    fn both_ends_hear_why_it_comes_to_nothing() {
+        let other = Hello { cluster: "theirs".to_owned(), ..hello("a") };
+        let (dialled, accepted) = meet(&other, &hello("b"), (None, None), |_, _| None);
+        assert_eq!(
+            why(dialled),
+            "this end refused the connection: the two ends belong to different clusters"
+        );
+        assert_eq!(
+            why(accepted),
+            "this end refused the connection: the two ends belong to different clusters"
+        );
+        let (dialled, accepted) = meet(&hello("a"), &hello("b"), (Some("wrong"), Some("right")), |_, _| None);
+        assert_eq!(
+            why(dialled),
+            format!("the other end refused the connection: {}", HandshakeRefusal::Secret)
+        );
+        assert_eq!(why(accepted), format!("this end refused the connection: {}", HandshakeRefusal::Secret));
+        let taken =
+            |_: &Hello, _: u16| Some(HandshakeRefusal::NameTaken { name: "a".to_owned(), id: NodeId(7) });
+        let (dialled, _) = meet(&hello("a"), &hello("b"), (Some("right"), Some("right")), taken);
+        assert_eq!(
+            why(dialled),
+            "the other end refused the connection: another member, with id 7, has the name a already"
+        );
+    }
+
+    #[test]
+    fn who_proves_nothing_learns_nothing_of_the_members() {
+        let (dialled, accepted) = meet(&hello("a"), &hello("b"), (None, Some("right")), |_, _| None);
+        assert_eq!(why(dialled), format!("this end refused the connection: {}", HandshakeRefusal::Secret));
+        assert_eq!(why(accepted), format!("this end refused the connection: {}", HandshakeRefusal::Secret));
+        assert!(hello("b").anonymous().members.is_empty());
+    }
+
+    #[test]
+    fn garbage_a_lie_about_a_length_and_silence_are_refused() {
+        let outcome = |said: &'static [u8], ends: bool| {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
+            runtime.expect("a runtime").block_on(async {
+                let (mut left, mut right) = duplex(1 << 16);
+                left.write_all(said).await.expect("room");
+                if ends {
+                    left.shutdown().await.expect("an end");
+                }
+                accept(Duration::from_millis(20), &mut right, &hello("b"), VERSION, None, |_, _| None).await
+            })
+        };
+        assert!(matches!(outcome(b"GET / HTTP/1.1\r\n\r\n", false), Err(HandshakeError::Garbage(_))));
+        assert!(matches!(
+            outcome(b"coterie\x01\xff\xff\xff\xff\0\0\0\0", false),
+            Err(HandshakeError::Garbage(_))
+        ));
+        assert!(matches!(outcome(b"coterie\x01\x01\0\0\0\0\0\0\0x", false), Err(HandshakeError::Garbage(_))));
+        assert!(matches!(outcome(b"coterie\x01\x09\0\0\0\0\0\0\0x", true), Err(HandshakeError::Network(_))));
+        assert!(matches!(outcome(b"coterie\x01\x09\0\0\0", false), Err(HandshakeError::TooSlow)));
+        assert!(matches!(outcome(b"", false), Err(HandshakeError::TooSlow)));
+    }
+
+    #[test]
+    fn ends_of_earlier_releases_say_nothing_about_parts_and_get_none() {
+        let mut sent = WireHello::new(&hello("a"), VERSION, None, Some(7)).expect("random bytes").to_bytes();
+        let read = |part| decode::<WireHello>(part).expect("a hello").agree(VERSION, Some(7));
+        assert!(read(sent.clone()).is_direct);
+        sent.truncate(sent.len() - 5);
+        assert!(read(sent.clone()).can_witness && !read(sent.clone()).is_direct);
+        sent.truncate(sent.len() - 1);
+        assert!(read(sent.clone()).reads_large_replies && !read(sent.clone()).can_witness);
+        sent.truncate(sent.len() - 1);
+        assert!(read(sent.clone()).reads_parts && !read(sent.clone()).reads_large_replies);
+        sent.truncate(sent.len() - 1);
+        assert_eq!(read(sent).parts(), None);
+    }
+}

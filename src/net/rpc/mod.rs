@@ -1,0 +1,93 @@
+//! Authenticated connections that carry the frames of [`coterie_core::base::wire`] over TCP. Timeouts and bounds keep
+//! either end from blocking the other forever.
+//!
+//! ```text
+//!   dials ── Hello ──►  accepts      who it is, which versions it speaks, which cluster it means, a random challenge
+//!         ◄── Hello ──
+//!         ── Proof ──►               that it knows the cluster's secret, over both hellos
+//!         ◄─ Verdict ─               the same of the other side; or why it is refused
+//!         ══ frames ══►              of the agreed version
+//! ```
+//!
+//! Peers and clients use the same handshake and differ only in their hello. A member sends to a peer on the
+//! connection that it has dialled itself, and receives on the one that the peer has dialled. So each
+//! direction may fail alone, as in real networks, and the end of either connection is evidence about the
+//! peer's process.
+//!
+//! **Unknown connections.** A connection that does not prove in time, and in few bytes, that it belongs to
+//! the cluster is refused and counted ([`Counters`]), and costs nothing else. With TLS ([`Tls`]), both ends
+//! prove this by certificates, and by a secret as well if there is one. A secret alone gives TLS, too
+//! ([`SecretTls`]).
+
+mod authority;
+mod counters;
+mod handshake;
+mod names;
+mod outgoing;
+mod protection;
+mod secret;
+mod secret_tls;
+mod stream;
+mod tls;
+
+use std::time::Duration;
+
+pub use authority::{Authority, AuthorityError, IssuedCertificate};
+use coterie_core::base::wire::{Encode, frame};
+pub use counters::{Counters, Statistics};
+pub use handshake::{
+    Agreement, Channel, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, KnownMember, accept,
+    dial_in,
+};
+pub use names::{CertificateOwner, CertificateSummary, PresentedCertificate};
+pub use outgoing::{OutgoingBytes, Priority};
+pub use protection::Protection;
+pub use secret::{Secret, SecretFileError, random_bytes};
+pub use secret_tls::SecretTls;
+pub use stream::{FrameReader, NetworkStream, Receiving, Sending, StreamEnd, connect, prepare};
+pub use tls::{Pem, Tls, TlsError};
+
+pub use crate::descriptors::{MarkedDescriptor, OwnedSocket, forks};
+
+/// The greatest payload of a frame from a peer, in bytes. It may hold a batch of log entries, or of messages
+/// about forwarded commands.
+pub const PEER_PAYLOAD_MAX: usize = 64 << 20;
+/// The greatest payload of a frame from a client, in bytes.
+pub const CLIENT_PAYLOAD_MAX: usize = 8 << 20;
+/// The greatest payload of a frame to a client, in bytes. For clients of earlier releases it is [`PEER_PAYLOAD_MAX`].
+pub const REPLY_PAYLOAD_MAX: usize = 2 << 30;
+/// The time within which a handshake must be complete.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The greatest number of handshakes at once.
+pub const HANDSHAKES_MAX: usize = 256;
+
+/// A frame with a replica's message, between peers.
+pub const MESSAGE: u8 = 1;
+/// A sign of life. Who receives a part of a large frame sends one, because the other end may have nothing else to
+/// hear before that frame has arrived. It may hold a grace ([`ping`]).
+pub const PING: u8 = 2;
+/// A frame with the members that a peer knows ([`KnownMember`]).
+pub const ADDRESS_BOOK: u8 = 3;
+/// A frame with a part of a large frame. The payloads of all parts together are the large frame. Other frames may
+/// come between them.
+const PART: u8 = 4;
+/// A frame with the quota under which the sender's log began, between peers. From version 5 on.
+pub const INITIAL_QUOTA: u8 = 5;
+
+/// The interval at which the end that has dialled sends a ping.
+pub const PING_EVERY: Duration = Duration::from_secs(5);
+/// The interval of the pings of an end that receives a large frame.
+pub const PROGRESS_EVERY: Duration = Duration::from_millis(50);
+/// The time without any received byte after which a connection counts as lost.
+pub const SILENCE_MAX: Duration = Duration::from_secs(20);
+
+/// Writes a ping. The `grace` is the time that clients need to connect again after their connection has ended: what a
+/// client asks for, what a member grants to it, and what a member asks the leader to wait after its own death. Releases
+/// before 0.4.0 send none, and ignore it.
+pub fn ping(version: u16, grace: Option<Duration>, out: &mut Vec<u8>) {
+    frame::write_in(version, PING, 0, out, |payload| {
+        if let Some(grace) = grace {
+            grace.encode(payload);
+        }
+    });
+}

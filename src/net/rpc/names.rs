@@ -1,0 +1,226 @@
+//! What a certificate says about its owner.
+//!
+//! Alternative names distinguish members from clients, but they never name a user. A client whose certificate
+//! has no common name has permissions and leases under the empty name, and a new name would take those away.
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use x509_parser::asn1_rs::{Any, Tag};
+use x509_parser::oid_registry::OID_X509_EXT_SUBJECT_ALT_NAME;
+use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate, X509Name, X509Version};
+
+/// The organization in the certificates whose name [`Authority`](super::Authority) has written.
+pub(super) const ORGANIZATION: &str = "Coterie";
+/// The name of such an authority.
+pub(super) const AUTHORITY: &str = "Coterie authority";
+
+/// The end of the certificates that this package issues, in seconds since 1970: the year 4096.
+const FAR_FUTURE: i64 = 67_090_118_400;
+
+/// Whom a certificate was issued to. It stays the same when the certificate is renewed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CertificateOwner {
+    /// The common name. It is empty for all certificates that earlier releases have issued.
+    Named(String),
+    /// The encoded subject and alternative names of a certificate without a common name, or the whole of one
+    /// that cannot be parsed.
+    Unnamed(Vec<u8>),
+}
+
+/// The certificate that the other end of a connection has presented.
+#[derive(Clone, Debug)]
+pub struct PresentedCertificate {
+    /// Whom it was issued to.
+    pub owner: CertificateOwner,
+    pub(super) leaf: CertificateDer<'static>,
+    pub(super) intermediates: Vec<CertificateDer<'static>>,
+    pub(super) verified_at: UnixTime,
+}
+
+impl PresentedCertificate {
+    pub(super) fn new(chain: &[CertificateDer<'static>]) -> Self {
+        let mut chain = chain.iter().cloned();
+        let leaf = chain.next().unwrap_or_else(|| Vec::new().into());
+        Self { owner: owner_of(&leaf), leaf, intermediates: chain.collect(), verified_at: UnixTime::now() }
+    }
+
+    /// Returns the common name, by which roles know a client; empty if there is none.
+    pub fn name(&self) -> &str {
+        match &self.owner {
+            CertificateOwner::Named(name) => name,
+            CertificateOwner::Unnamed(_) => "",
+        }
+    }
+
+    /// Returns whether a server at `host:port` may use this certificate.
+    pub fn is_valid_at(&self, address: &str) -> bool {
+        let parsed =
+            ParsedCertificate::try_from(&self.leaf).ok().zip(ServerName::try_from(host_of(address)).ok());
+        parsed.is_some_and(|(certificate, host)| {
+            rustls::client::verify_server_name(&certificate, &host).is_ok()
+        })
+    }
+}
+
+/// The position of a certificate in a chain, and its end.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateSummary {
+    /// The encoded name of its owner.
+    pub subject: Vec<u8>,
+    /// The encoded name of its issuer.
+    pub issuer: Vec<u8>,
+    /// Its end, in seconds since 1970.
+    pub expires: i64,
+}
+
+impl CertificateSummary {
+    /// Reads the certificates in a text of PEM, without verifying them. Skips damaged ones, and everything else.
+    pub fn all_in(pem: &[u8]) -> Vec<Self> {
+        let summary = |der: CertificateDer<'_>| {
+            let certificate = parse(&der)?;
+            let (subject, issuer) = (encoded(certificate.subject())?, encoded(certificate.issuer())?);
+            let expires = certificate.validity().not_after.timestamp();
+            Some(Self { subject: subject.to_vec(), issuer: issuer.to_vec(), expires })
+        };
+        CertificateDer::pem_slice_iter(pem).flatten().filter_map(summary).collect()
+    }
+}
+
+/// Returns the host of `host:port`, as a certificate names it: an IPv6 address has no brackets there.
+pub(super) fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_start_matches('[').trim_end_matches(']')
+}
+
+/// Returns whom a certificate was issued to (RFC 5280, section 4.1).
+pub(super) fn owner_of(der: &[u8]) -> CertificateOwner {
+    // The verifier may accept what this parser does not. Two such certificates must not share an owner.
+    let Some(certificate) = parse(der) else { return CertificateOwner::Unnamed(der.to_vec()) };
+    let subject = certificate.subject();
+    // Earlier releases have written the first host there, which is the same for many certificates.
+    let is_of_earlier_release = common_name(certificate.issuer()).is_some_and(|name| name == AUTHORITY)
+        && certificate.validity().not_after.timestamp() == FAR_FUTURE
+        && subject.iter_organization().next().is_none();
+    match common_name(subject) {
+        _ if is_of_earlier_release => CertificateOwner::Named(String::new()),
+        Some(name) if !name.is_empty() => CertificateOwner::Named(name),
+        _ => {
+            let hosts = certificate.iter_extensions().find(|it| it.oid == OID_X509_EXT_SUBJECT_ALT_NAME);
+            CertificateOwner::Unnamed([subject.as_raw(), hosts.map_or(&[], |it| it.value)].concat())
+        }
+    }
+}
+
+/// Returns whether a certificate is of version 1 of X.509.
+pub(super) fn is_version_1(der: &[u8]) -> bool {
+    parse(der).is_some_and(|certificate| certificate.version() == X509Version::V1)
+}
+
+/// Returns whether a certificate may be used by the end that dials. One that names no usages may.
+pub(super) fn allows_clients(der: &[u8]) -> bool {
+    parse(der)
+        .is_none_or(|it| !matches!(it.extended_key_usage(), Ok(Some(usages)) if !usages.value.client_auth))
+}
+
+/// Returns whether a revocation list names a certificate. The list's signature is not checked.
+pub(super) fn revokes(list: &CertificateRevocationList<'_>, certificate: &X509Certificate<'_>) -> bool {
+    list.issuer().as_raw() == certificate.issuer().as_raw()
+        && list.iter_revoked_certificates().any(|entry| entry.raw_serial() == certificate.raw_serial())
+}
+
+/// Parses a certificate. Returns `None` if it is malformed.
+pub(super) fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
+    let (_, certificate) = X509Certificate::from_der(der).ok()?;
+    (encoded(certificate.subject()).is_some() && encoded(certificate.issuer()).is_some())
+        .then_some(certificate)
+}
+
+/// Parses a revocation list. Returns `None` if it is malformed.
+pub(super) fn parse_list(der: &[u8]) -> Option<CertificateRevocationList<'_>> {
+    let (_, list) = CertificateRevocationList::from_der(der).ok()?;
+    encoded(list.issuer()).is_some().then_some(list)
+}
+
+/// Returns a name without its tag and length, as rustls keeps those of authorities. Returns `None` if a part of the
+/// name is malformed: the parser silently stops there, and the parts before it may name somebody else.
+pub(super) fn encoded<'a>(name: &X509Name<'a>) -> Option<&'a [u8]> {
+    Any::from_der(name.as_raw()).ok().map(|(_, sequence)| sequence.data)
+}
+
+/// Returns the last common name in a distinguished name.
+fn common_name(name: &X509Name<'_>) -> Option<String> {
+    let value = name.iter_common_name().last()?.attr_value();
+    Some(if value.tag() == Tag::BmpString {
+        let units: Vec<u16> = value.data.as_chunks().0.iter().copied().map(u16::from_be_bytes).collect();
+        String::from_utf16_lossy(&units)
+    } else {
+        String::from_utf8_lossy(value.data).into_owned()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, DnType, KeyPair};
+
+    use super::*;
+    use crate::rpc::Authority;
+
+    fn name_in(certificate: &[u8]) -> String {
+        PresentedCertificate::new(&[certificate.to_vec().into()]).name().to_owned()
+    }
+
+    #[test]
+    fn an_issued_certificate_has_its_name_and_no_part_of_it_has_another() {
+        let issued = Authority::new().and_then(|ours| ours.issue("ann", &["localhost".to_owned()]));
+        let der =
+            CertificateDer::from_pem_slice(issued.expect("issued").certificate.as_bytes()).expect("PEM");
+        assert_eq!(name_in(&der), "ann");
+        (0..der.len()).for_each(|cut| assert_eq!(name_in(&der[..cut]), ""));
+    }
+
+    #[test]
+    fn a_certificate_with_a_malformed_name_is_nobody_else() {
+        let mut params = CertificateParams::new(Vec::new()).expect("parameters");
+        params.distinguished_name.push(DnType::CommonName, "ann");
+        params.distinguished_name.push(DnType::OrganizationName, "last");
+        let mut der =
+            params.self_signed(&KeyPair::generate().expect("a key")).expect("signed").der().to_vec();
+        // The tag of the set around the subject's last attribute.
+        let set = der.windows(4).rposition(|text| text == b"last").expect("the subject") - 11;
+        assert_eq!((name_in(&der).as_str(), der[set]), ("ann", 0x31));
+        der[set] = 0x04;
+        assert_eq!(owner_of(&der), CertificateOwner::Unnamed(der));
+    }
+
+    #[test]
+    fn a_chain_is_read_from_between_keys_and_damaged_certificates() {
+        let ours = Authority::new().expect("an authority");
+        let issued = ours.issue("ann", &[]).expect("issued");
+        let damaged =
+            ["!", "AAAA"].map(|it| format!("-----BEGIN CERTIFICATE-----\n{it}\n-----END CERTIFICATE-----\n"));
+        let pem = [&issued.certificate, &issued.key, &damaged.concat(), ours.certificate()].concat();
+        let [leaf, root] = &CertificateSummary::all_in(pem.as_bytes())[..] else { panic!("not two") };
+        assert_eq!((&leaf.issuer, leaf.expires), (&root.subject, FAR_FUTURE));
+        assert_ne!(leaf.subject, root.subject);
+    }
+
+    #[test]
+    fn only_certificates_of_earlier_releases_count_as_unnamed() {
+        let self_signed = |name: &str| {
+            let mut params = CertificateParams::new(Vec::new()).expect("parameters");
+            params.distinguished_name.push(DnType::CommonName, name);
+            name_in(params.self_signed(&KeyPair::generate().expect("a key")).expect("signed").der())
+        };
+        assert_eq!(self_signed("app.example.org"), "app.example.org");
+        assert_eq!(self_signed(AUTHORITY), "");
+    }
+
+    #[test]
+    fn a_name_in_utf_16_is_decoded() {
+        let mut params = CertificateParams::new(Vec::new()).expect("parameters");
+        let name = rcgen::DnValue::BmpString("änn".try_into().expect("a name"));
+        params.distinguished_name.push(DnType::CommonName, name);
+        let certificate = params.self_signed(&KeyPair::generate().expect("a key")).expect("signed");
+        assert_eq!(name_in(certificate.der()), "änn");
+    }
+}

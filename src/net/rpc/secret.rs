@@ -1,0 +1,186 @@
+//! Secrets, and the proof that an end knows it without sending it.
+//!
+//! Named secrets are derived instead of stored, so that a client can authenticate without a quorum, as
+//! `coterie doctor` must.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::{fmt, fs, io};
+
+use bytes::Bytes;
+use ring::hmac;
+use ring::rand::{SecureRandom, SystemRandom};
+
+use super::ConnectionParty;
+use crate::system::locked;
+
+/// The secret that the members and clients of a cluster share, or a named secret: that of one user, which members derive
+/// from theirs and the name.
+#[derive(Clone)]
+pub struct Secret {
+    key: hmac::Key,
+    user: Option<String>,
+    /// The secrets that are accepted, too, while the cluster's secret is being changed.
+    others: Vec<Self>,
+    /// The file that is read again for each connection, with the last valid secret that it had.
+    file: Option<Arc<(PathBuf, Mutex<Self>)>>,
+}
+
+/// Why the file of a secret cannot be used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SecretFileError(String);
+
+/// What precedes each further secret in a file. A line break alone would not do: a secret may have several lines.
+const ALSO: &[u8] = b"\nalso-accept:";
+
+/// The beginning of a named secret, `coterie-user:NAME:DIGITS`, and of the name in the hello of its client.
+pub(super) const USER: &str = "coterie-user:";
+
+/// The length of a proof, in bytes.
+const PROOF: usize = 32;
+
+impl Secret {
+    /// Returns the secret with these bytes, which should be at least 16.
+    pub fn new(bytes: &[u8]) -> Self {
+        // The name may contain colons, so the digits are split off from the end.
+        let named =
+            std::str::from_utf8(bytes).ok().and_then(|text| text.strip_prefix(USER)?.rsplit_once(':'));
+        let user = named.filter(|(_, digits)| digits.len() == 2 * PROOF).map(|(user, _)| user.to_owned());
+        Self { key: hmac::Key::new(hmac::HMAC_SHA256, bytes), user, others: Vec::new(), file: None }
+    }
+
+    /// The least length of a secret, in bytes.
+    pub const BYTES_MIN: usize = 16;
+
+    /// Reads a file with a secret, and perhaps further lines `also-accept: SECRET`.
+    pub fn from_file(path: &Path) -> Result<Self, SecretFileError> {
+        let secret = Self::read(path)?;
+        // A pipe can be read only once. The path is made absolute, because the working directory may change.
+        let path = std::path::absolute(path).ok().filter(|path| path.is_file());
+        Ok(Self { file: path.map(|path| Arc::new((path, Mutex::new(secret.clone())))), ..secret })
+    }
+
+    /// Reads the secret's file again, if it has one. After an error the earlier secret stays in use.
+    pub fn reload(&self, party: ConnectionParty) -> Result<(), SecretFileError> {
+        let Some((path, latest)) = self.file.as_deref() else { return Ok(()) };
+        let secret = Self::read(path)?;
+        // The user who has that secret could act as a member.
+        if party == ConnectionParty::Peer && secret.user.is_some() {
+            return Err(SecretFileError(format!(
+                "{} has a named secret; members need the cluster's own",
+                path.display()
+            )));
+        }
+        *locked(latest) = secret;
+        Ok(())
+    }
+
+    /// Returns the secret as it was read last, followed by those that are accepted, too.
+    pub fn accepted(&self) -> Vec<Self> {
+        let latest = self.file.as_ref().map(|file| locked(&file.1).clone());
+        let mut first = latest.unwrap_or_else(|| self.clone());
+        let others = std::mem::take(&mut first.others);
+        std::iter::once(first).chain(others).collect()
+    }
+
+    fn read(path: &Path) -> Result<Self, SecretFileError> {
+        let complain = |why: &dyn fmt::Display| SecretFileError(format!("{}: {why}", path.display()));
+        let contents = fs::read(path).map_err(|error| complain(&error))?;
+        if contents.trim_ascii_start().starts_with(&ALSO[1..]) {
+            return Err(complain(&"the secret to use must come before `also-accept:`"));
+        }
+        // A mistyped line would become part of the secret, and lock everybody out.
+        let is_mistyped = |line: &[u8]| {
+            let letters = line.iter().filter(|byte| byte.is_ascii_alphabetic()).map(u8::to_ascii_lowercase);
+            letters.take(6).eq(*b"alsoac") && !line.starts_with(&ALSO[1..])
+        };
+        if contents.split(|byte| *byte == b'\n').skip(1).any(is_mistyped) {
+            return Err(complain(&"a line with a further secret must begin with exactly `also-accept:`"));
+        }
+        let (mut rest, mut secrets) = (Some(&contents[..]), Vec::new());
+        while let Some(text) = rest {
+            let end = text.windows(ALSO.len()).position(|window| window == ALSO);
+            // Editors and `echo` end a file with a line break.
+            let bytes = text[..end.unwrap_or(text.len())].trim_ascii();
+            if bytes.len() < Self::BYTES_MIN {
+                return Err(complain(&format!("a secret must have at least {} bytes", Self::BYTES_MIN)));
+            }
+            secrets.push(Self::new(bytes));
+            rest = end.map(|end| &text[end + ALSO.len()..]);
+        }
+        let first = secrets.remove(0);
+        if secrets.iter().any(|other| other.user != first.user) {
+            return Err(complain(
+                &"its secrets must all be the cluster's own, or all be named secrets of one user",
+            ));
+        }
+        Ok(Self { others: secrets, ..first })
+    }
+
+    /// Returns the name in a named secret.
+    pub fn user(&self) -> Option<&str> {
+        self.user.as_deref()
+    }
+
+    /// Returns the text of a user's named secret.
+    pub fn named(&self, user: &str) -> String {
+        let proof = self.prove("coterie: user", &[user.as_bytes()]);
+        let digits: Vec<String> = proof.iter().map(|byte| format!("{byte:02x}")).collect();
+        format!("{USER}{user}:{}", digits.concat())
+    }
+
+    /// Returns the proof that this end knows the secret: a message authentication code over the handshake so
+    /// far. `part` names the end, so that a proof cannot be sent back.
+    pub(super) fn prove(&self, part: &str, transcript: &[&[u8]]) -> Bytes {
+        Bytes::copy_from_slice(hmac::sign(&self.key, &message(part, transcript)).as_ref())
+    }
+
+    /// Returns whether the other end's proof is valid. Takes the same time for every proof, so that it
+    /// reveals nothing.
+    pub(super) fn verify(&self, part: &str, transcript: &[&[u8]], proof: &[u8]) -> bool {
+        hmac::verify(&self.key, &message(part, transcript), proof).is_ok()
+    }
+}
+
+/// Returns the message of a proof: each piece after its length, so that no bytes can be moved from one piece
+/// to the next.
+fn message(part: &str, transcript: &[&[u8]]) -> Vec<u8> {
+    let mut message = Vec::new();
+    for piece in std::iter::once(part.as_bytes()).chain(transcript.iter().copied()) {
+        message.extend_from_slice(&(piece.len() as u64).to_le_bytes());
+        message.extend_from_slice(piece);
+    }
+    message
+}
+
+/// Returns random bytes from the operating system, which are fit for secrets.
+pub fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("the system gives no random bytes"))?;
+    Ok(bytes)
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(…)")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_proof_holds_for_its_secret_its_part_and_its_words_alone() {
+        let secret = Secret::new(b"a secret of ours, long enough");
+        let words: &[&[u8]] = &[b"ab", b"c"];
+        let proof = secret.prove("dials", words);
+        assert!(secret.verify("dials", words, &proof));
+        assert!(!secret.verify("accepts", words, &proof), "a proof cannot be sent back");
+        assert!(!secret.verify("dials", &[b"a", b"bc"], &proof), "a border has moved");
+        assert!(!secret.verify("dials", words, &proof[..31]));
+        assert!(!Secret::new(b"another one").verify("dials", words, &proof));
+        assert_eq!(format!("{secret:?}"), "Secret(…)");
+    }
+}

@@ -1,0 +1,146 @@
+//! TLS 1.3 for ends that share only a secret.
+//!
+//! The accepting end presents a throwaway certificate, and the dialling end takes any. So TLS alone authenticates nobody.
+//! The proofs of the secret do, and they cover the session's exporter value (`tls-exporter`, RFC 9266). A relay that
+//! decrypts has a session with each end, whose values differ, so neither end accepts the other's proof.
+//!
+//! TLS with a pre-shared key is not used, because it would need the user's name before the handshake, to
+//! derive a named secret. Each session has one exchange of proofs, and sessions are never resumed.
+
+use std::io;
+use std::sync::Arc;
+
+use rustls::client::Resumption;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use rustls::server::Acceptor;
+use rustls::{ClientConfig, DigitallySignedStruct, PeerIncompatible, ServerConfig, SignatureScheme};
+use tokio::net::TcpStream;
+use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
+
+use super::tls::TlsStream;
+use super::{HandshakeError, NetworkStream, Secret, Tls};
+
+/// The application protocol (ALPN) by which a member tells these connections from those with certificates.
+const PROTOCOL: &[u8] = b"coterie-secret";
+/// The label of the exporter value (RFC 9266, section 2). Its context is empty, and it has 32 bytes.
+const LABEL: &[u8] = b"EXPORTER-Channel-Binding";
+/// The first byte that a client of TLS sends: the type of a handshake record (RFC 8446, section 5.1).
+const TLS_HANDSHAKE: u8 = 22;
+
+/// What a member needs to accept encrypted connections by a secret alone.
+#[derive(Clone, Debug)]
+pub struct SecretTls {
+    /// The secret that these connections must prove.
+    pub secret: Secret,
+    /// Whether the member neither accepts nor dials any other kind of connection.
+    pub is_required: bool,
+    server: Arc<ServerConfig>,
+}
+
+impl SecretTls {
+    /// Creates a certificate and its key, which exist only in memory.
+    pub fn new(secret: Secret, is_required: bool) -> io::Result<Self> {
+        let made = rcgen::generate_simple_self_signed(Vec::new()).map_err(io::Error::other)?;
+        let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        // Before version 1.3, a relay can give two sessions the same exporter value.
+        let mut server = ServerConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .and_then(|it| it.with_no_client_auth().with_single_cert(vec![made.cert.into()], key.into()))
+            .map_err(io::Error::other)?;
+        server.alpn_protocols = vec![PROTOCOL.to_vec()];
+        server.send_tls13_tickets = 0;
+        Ok(Self { secret, is_required, server: Arc::new(server) })
+    }
+
+    /// Performs the TLS handshake that the dialling end asks for, if any. `tls` has the member's certificates.
+    pub async fn accept(&self, stream: TcpStream, tls: Option<&Tls>) -> io::Result<NetworkStream> {
+        if !self.is_required && tls.is_none() {
+            let mut first = [0];
+            stream.peek(&mut first).await?;
+            if first != [TLS_HANDSHAKE] {
+                return Ok(NetworkStream::Plain(stream));
+            }
+        }
+        // Plain text gets an alert here, from which also earlier releases learn that TLS is required.
+        let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        let has_secret = start.client_hello().alpn().is_some_and(|mut names| names.any(|it| it == PROTOCOL));
+        Ok(match tls.filter(|_| !has_secret) {
+            Some(tls) => NetworkStream::Tls(Box::new(start.into_stream(tls.server()).await?.into())),
+            None => {
+                NetworkStream::SecretTls(Box::new(start.into_stream(Arc::clone(&self.server)).await?.into()))
+            }
+        })
+    }
+}
+
+/// Performs the TLS handshake of the end that has dialled.
+pub(super) async fn connect(stream: TcpStream) -> Result<NetworkStream, HandshakeError> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let verifier = Arc::new(AnyCertificate(provider.signature_verification_algorithms));
+    let mut client = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .map_err(io::Error::other)?
+        .dangerous()
+        .with_custom_certificate_verifier(verifier)
+        .with_no_client_auth();
+    client.alpn_protocols = vec![PROTOCOL.to_vec()];
+    client.resumption = Resumption::disabled();
+    let name = ServerName::from(stream.peer_addr()?.ip());
+    let stream = TlsConnector::from(Arc::new(client)).connect(name, stream).await?;
+    // A member that requires certificates ignores the protocol's name.
+    if stream.get_ref().1.alpn_protocol() != Some(PROTOCOL) {
+        return Err(HandshakeError::NoCertificate);
+    }
+    Ok(NetworkStream::SecretTls(Box::new(stream.into())))
+}
+
+/// Returns the value that both ends of this session have, and those of no other.
+pub(super) fn exporter_value(stream: &TlsStream) -> io::Result<[u8; 32]> {
+    match stream {
+        TlsStream::Client(stream) => stream.get_ref().1.export_keying_material([0; 32], LABEL, Some(&[])),
+        TlsStream::Server(stream) => stream.get_ref().1.export_keying_material([0; 32], LABEL, Some(&[])),
+    }
+    .map_err(io::Error::other)
+}
+
+/// Accepts every certificate whose key has signed the handshake.
+#[derive(Debug)]
+struct AnyCertificate(WebPkiSupportedAlgorithms);
+
+impl ServerCertVerifier for AnyCertificate {
+    fn verify_server_cert(
+        &self,
+        _: &CertificateDer<'_>,
+        _: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        Err(PeerIncompatible::Tls12NotOffered.into())
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &self.0)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_schemes()
+    }
+}

@@ -1,0 +1,263 @@
+//! Connections, with or without TLS, and the frames that are received on them.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::BytesMut;
+use coterie_core::base::time::Instant;
+use coterie_core::base::wire::Malformed;
+use coterie_core::base::wire::frame::{self, BadFrame, Frame};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+
+use super::tls::TlsStream;
+use super::{Channel, Counters, PART, PROGRESS_EVERY, PresentedCertificate, Tls, secret_tls};
+
+/// A connection to another process.
+#[derive(Debug)]
+pub enum NetworkStream {
+    /// A connection without TLS.
+    Plain(TcpStream),
+    /// A connection with TLS, on which both ends have presented certificates.
+    Tls(Box<TlsStream>),
+    /// A connection with TLS, whose ends only the proofs of the secret authenticate.
+    SecretTls(Box<TlsStream>),
+}
+
+/// The receiving half of a connection.
+pub type Receiving = Box<dyn AsyncRead + Send + Unpin>;
+/// The sending half of a connection.
+pub type Sending = Box<dyn AsyncWrite + Send + Unpin>;
+
+/// The time for which sent bytes may stay unacknowledged before TCP gives up the connection.
+#[cfg(target_os = "linux")]
+const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
+/// The greatest number of bytes that the kernel keeps for a connection without having sent them. The rest waits
+/// in this process, where urgent messages pass it.
+#[cfg(target_os = "linux")]
+const UNSENT_MAX: u32 = 64 << 10;
+
+/// Connects to an address, with TLS if `tls` is given.
+pub async fn connect(address: &str, tls: Option<&Tls>) -> io::Result<NetworkStream> {
+    let stream = connect_tcp(address).await?;
+    match tls {
+        None => Ok(NetworkStream::Plain(stream)),
+        Some(tls) => Ok(NetworkStream::Tls(Box::new(tls.connect(address, stream).await?))),
+    }
+}
+
+pub(super) async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
+    let stream = TcpStream::connect(address).await?;
+    prepare(&stream)?;
+    Ok(stream)
+}
+
+/// Sets the options of a new connection: bytes are sent without delay, the kernel queues few of them, and the
+/// loss of the other machine is detected.
+pub fn prepare(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    #[cfg(target_os = "linux")]
+    {
+        // Errors are ignored, because the connection also works without these options.
+        let socket = socket2::SockRef::from(stream);
+        let _ = socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX));
+        let _ = socket.set_tcp_notsent_lowat(UNSENT_MAX);
+    }
+    Ok(())
+}
+
+impl NetworkStream {
+    /// Splits the connection into its receiving and its sending half.
+    pub fn split(self) -> (Receiving, Sending) {
+        match self {
+            Self::Plain(stream) => {
+                let (receiving, sending) = stream.into_split();
+                (Box::new(receiving), Box::new(sending))
+            }
+            Self::Tls(stream) | Self::SecretTls(stream) => {
+                let (receiving, sending) = tokio::io::split(stream);
+                (Box::new(receiving), Box::new(sending))
+            }
+        }
+    }
+
+    /// Returns the certificate of the other end; `None` unless both ends have presented one.
+    pub fn certificate(&self) -> Option<PresentedCertificate> {
+        let Self::Tls(stream) = self else { return None };
+        Some(PresentedCertificate::new(stream.get_ref().1.peer_certificates().unwrap_or_default()))
+    }
+
+    /// Returns the underlying TCP connection.
+    pub fn tcp(&self) -> &TcpStream {
+        match self {
+            Self::Plain(stream) => stream,
+            Self::Tls(stream) | Self::SecretTls(stream) => stream.get_ref().0,
+        }
+    }
+}
+
+impl Channel for NetworkStream {
+    fn binding(&self) -> io::Result<Option<[u8; 32]>> {
+        match self {
+            Self::SecretTls(stream) => secret_tls::exporter_value(stream).map(Some),
+            Self::Plain(_) | Self::Tls(_) => Ok(None),
+        }
+    }
+
+    fn route(&self) -> Option<u32> {
+        let ends = [self.tcp().local_addr().ok()?, self.tcp().peer_addr().ok()?];
+        let mut ends = ends.map(|end| format!("{} {}", end.ip().to_canonical(), end.port()));
+        ends.sort();
+        Some(crc32c::crc32c(ends.join(" ").as_bytes()))
+    }
+}
+
+impl AsyncRead for NetworkStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        match &mut *self {
+            Self::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
+            Self::Tls(stream) | Self::SecretTls(stream) => Pin::new(stream).poll_read(context, buffer),
+        }
+    }
+}
+
+impl AsyncWrite for NetworkStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        match &mut *self {
+            Self::Plain(stream) => Pin::new(stream).poll_write(context, bytes),
+            Self::Tls(stream) | Self::SecretTls(stream) => Pin::new(stream).poll_write(context, bytes),
+        }
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &mut *self {
+            Self::Plain(stream) => Pin::new(stream).poll_flush(context),
+            Self::Tls(stream) | Self::SecretTls(stream) => Pin::new(stream).poll_flush(context),
+        }
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match &mut *self {
+            Self::Plain(stream) => Pin::new(stream).poll_shutdown(context),
+            Self::Tls(stream) | Self::SecretTls(stream) => Pin::new(stream).poll_shutdown(context),
+        }
+    }
+}
+
+/// Reads frames from a connection.
+pub struct FrameReader<R> {
+    receiving: R,
+    buffer: BytesMut,
+    /// The beginning of a large frame that arrives in parts.
+    parts: BytesMut,
+    payload_max: usize,
+    version: u16,
+    /// When the last part of a frame was reported.
+    reported: Instant,
+}
+
+/// Why no more frames can be read.
+#[derive(Debug, thiserror::Error)]
+pub enum StreamEnd {
+    /// The other end has closed the connection.
+    #[error("the connection has ended")]
+    Closed,
+    /// The network has failed.
+    #[error(transparent)]
+    Network(#[from] io::Error),
+    /// The received bytes are not a valid frame.
+    #[error(transparent)]
+    Bad(#[from] BadFrame),
+    /// A frame is valid, but not its kind or its payload.
+    #[error(transparent)]
+    Malformed(#[from] Malformed),
+    /// Nothing was received for too long.
+    #[error("nothing was received for too long")]
+    Silent,
+}
+
+impl StreamEnd {
+    /// Whether the other end has closed the connection. A timeout does not say that: the other end may be cut off.
+    pub fn is_by_other_end(&self) -> bool {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        match self {
+            Self::Closed => true,
+            Self::Network(error) => matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof),
+            Self::Bad(_) | Self::Malformed(_) | Self::Silent => false,
+        }
+    }
+
+    /// Counts the end of a connection, if the other end is at fault.
+    pub fn count(&self, counters: &Counters) {
+        match self {
+            Self::Bad(_) | Self::Malformed(_) => Counters::count(&counters.bad_frames),
+            Self::Silent => Counters::count(&counters.silent),
+            Self::Closed | Self::Network(_) => {}
+        }
+    }
+}
+
+/// The size of the read buffer, in bytes.
+const READ_MIN: usize = 64 << 10;
+
+impl<R: AsyncRead + Unpin> FrameReader<R> {
+    /// Returns a reader that accepts frames of the agreed `version` with payloads of at most `payload_max`
+    /// bytes.
+    pub fn new(receiving: R, payload_max: usize, version: u16) -> Self {
+        let buffer = BytesMut::with_capacity(READ_MIN);
+        let parts = BytesMut::new();
+        Self { receiving, buffer, parts, payload_max, version, reported: Instant::ZERO }
+    }
+
+    /// Returns the next frame, if it was received completely.
+    pub fn take(&mut self) -> Result<Option<Frame>, BadFrame> {
+        loop {
+            // Frames that the parts have completed come first: they were sent before the rest of the buffer.
+            // This also checks their length against the limit, which bounds `parts`.
+            let whole = frame::take(&mut self.parts, self.payload_max)?;
+            let taken =
+                if whole.is_some() { whole } else { frame::take(&mut self.buffer, self.payload_max)? };
+            match taken {
+                Some(Frame { version: actual, .. }) if actual != self.version => {
+                    return Err(BadFrame::NotAgreed { actual, agreed: self.version });
+                }
+                Some(Frame { kind: PART, payload, .. }) => self.parts.extend_from_slice(&payload),
+                taken => return Ok(taken),
+            }
+        }
+    }
+
+    /// Whether to report that a large frame is arriving. Call it after [`FrameReader::fill`]; it returns true at
+    /// most once in [`PROGRESS_EVERY`].
+    pub fn makes_progress(&mut self, time: Instant) -> bool {
+        let arrived = self.buffer.len() + self.parts.len();
+        // Fewer bytes are no sign of a large frame.
+        let reports = arrived >= READ_MIN / 4 && self.reported + PROGRESS_EVERY <= time;
+        if reports {
+            self.reported = time;
+        }
+        reports
+    }
+
+    /// Waits for more bytes, at most for `silence_max`.
+    pub async fn fill(&mut self, silence_max: Duration, counters: &Counters) -> Result<(), StreamEnd> {
+        // Frames that were taken still share the old buffer. Without new room, reads would become tiny.
+        if self.buffer.capacity() - self.buffer.len() < READ_MIN / 4 {
+            self.buffer.reserve(READ_MIN);
+        }
+        let read = self.receiving.read_buf(&mut self.buffer);
+        let count = tokio::time::timeout(silence_max, read).await.map_err(|_| StreamEnd::Silent)??;
+        Counters::add(&counters.bytes_received, count);
+        if count == 0 { Err(StreamEnd::Closed) } else { Ok(()) }
+    }
+}

@@ -1,0 +1,106 @@
+//! What members and clients need of the operating system: clocks, mutexes, and calls that have no safe wrapper.
+
+use std::os::fd::{BorrowedFd, RawFd};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use coterie_core::base::time::Instant;
+use rustix::time::{ClockId, clock_gettime};
+
+/// Returns the current time on a clock that also runs while the machine is suspended: a lease must not outlive a
+/// suspension.
+pub fn now() -> Instant {
+    #[cfg(target_os = "linux")]
+    return read(ClockId::Boottime);
+    #[cfg(not(target_os = "linux"))]
+    read(ClockId::Monotonic)
+}
+
+/// Returns the time of day, which only records for people have: it may jump.
+pub fn since_1970() -> Duration {
+    read(ClockId::Realtime).since(Instant::ZERO)
+}
+
+fn read(clock: ClockId) -> Instant {
+    let time = clock_gettime(clock);
+    Instant::from_nanos((time.tv_sec as u64).wrapping_mul(1_000_000_000).wrapping_add(time.tv_nsec as u64))
+}
+
+#[cfg(target_os = "linux")]
+fn tcp_info(socket: RawFd) -> Option<libc::tcp_info> {
+    // SAFETY: plain numbers, for which zeros are values.
+    let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+    let mut size = size_of::<libc::tcp_info>() as libc::socklen_t;
+    // SAFETY: the kernel writes at most `size` bytes to where there is room for them, whatever the descriptor is.
+    let done = unsafe {
+        libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut size)
+    };
+    (done == 0).then_some(info)
+}
+
+/// If the other end of this connection is gone, returns the time since its last packet. That is how long ago
+/// the connection ended, unless it was aborted, for which the kernel keeps no time.
+#[cfg(target_os = "linux")]
+pub fn gone_for(socket: RawFd) -> Option<Duration> {
+    // `enum` in the kernel's include/net/tcp_states.h.
+    const ESTABLISHED: u8 = 1;
+    let info = tcp_info(socket).filter(|info| info.tcpi_state != ESTABLISHED)?;
+    Some(Duration::from_millis(info.tcpi_last_ack_recv.into()))
+}
+
+/// Returns whether the other end has closed this connection first, and without a reset.
+#[cfg(target_os = "linux")]
+pub fn has_received_fin(socket: RawFd) -> bool {
+    const CLOSE_WAIT: u8 = 8;
+    tcp_info(socket).is_some_and(|info| info.tcpi_state == CLOSE_WAIT)
+}
+
+/// Returns `false`: the state of a connection is read only on Linux.
+#[cfg(not(target_os = "linux"))]
+pub const fn has_received_fin(_socket: RawFd) -> bool {
+    false
+}
+
+/// Returns zero if the other end of this connection is gone: other kernels do not say since when.
+#[cfg(not(target_os = "linux"))]
+pub fn gone_for(socket: RawFd) -> Option<Duration> {
+    let mut asked = libc::pollfd { fd: socket, events: 0, revents: 0 };
+    // SAFETY: one descriptor is asked about, without waiting.
+    let count = unsafe { libc::poll(&raw mut asked, 1, 0) };
+    (count > 0 && asked.revents & (libc::POLLHUP | libc::POLLERR) != 0).then_some(Duration::ZERO)
+}
+
+/// Makes a connection end with a TCP reset when it is closed. The descriptor must be open.
+pub(crate) fn reset_on_close(socket: RawFd) {
+    // SAFETY: the caller keeps the descriptor open during the call.
+    let socket = unsafe { BorrowedFd::borrow_raw(socket) };
+    // After an error the connection ends in the ordinary way.
+    let _ = socket2::SockRef::from(&socket).set_linger(Some(Duration::ZERO));
+}
+
+/// Locks a mutex, even if it is poisoned: the panic was reported already, and the guarded data are consistent
+/// after each step.
+pub fn locked<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
+    lock.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Returns free memory to the system. By itself glibc does so only at the end of its heap, where something nearly always
+/// is in use.
+pub fn trim_memory() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    // SAFETY: it only changes how free memory is kept.
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
+
+/// Returns whether this is the main thread of the process.
+pub fn is_main_thread() -> bool {
+    #[cfg(target_os = "linux")]
+    return rustix::thread::gettid() == rustix::process::getpid();
+    #[cfg(not(target_os = "linux"))]
+    // SAFETY: the call takes no arguments and cannot fail.
+    unsafe {
+        libc::pthread_main_np() != 0
+    }
+}

@@ -1,6 +1,0 @@
-//! Simulations, in which protocols meet faults in virtual time, and checkers of the histories that they produce.
-
-#![forbid(unsafe_code)]
-
-pub mod check;
-pub mod sim;
