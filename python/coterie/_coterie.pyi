@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Self, final
 from typing_extensions import Buffer, disjoint_base
 
-__all__ = ["ArrayBlock", "ArrayNode", "Balancer", "Bell", "CheckHistory", "CheckPart", "ClientAcquisition", "ClientCore", "ClientHold", "ClientQueue", "ClientWatch", "Lease", "MemberCore", "PoolCore", "PoolFunction", "PoolJob", "PoolListener", "PoolMap", "PoolWorkerChannel", "Proxy", "RaftNode", "Ring", "SimOutbox", "SimRandom", "SimWorld", "StoppedMember", "TextbookCommit", "TextbookElection", "TextbookGossip", "TextbookLedger", "TextbookLedgerKeys", "TextbookPaxos", "TextbookReplication", "accept_loss", "array_bins", "array_compute", "array_explain", "array_part", "array_replace", "array_sort", "array_steps", "array_wait", "awaitable_call", "awaitable_join", "bag_json", "bag_json_sums", "bag_merged_words", "bag_packed", "bag_sums", "bag_unpacked", "bag_words", "compare_backups", "decode_backup", "encode_backup", "make_authority", "make_certificate", "named_secret", "pool_await_end", "pool_follow", "pool_hold", "pool_pin", "pool_resume", "pool_snapshot", "provoke_panic", "raft_begin", "raft_line", "read_certificates", "restore", "sim_shrink", "sim_swarm", "textbook_trace", "version"]
+__all__ = ["ArrayBlock", "ArrayNode", "Balancer", "Bell", "CheckHistory", "CheckPart", "ClientAcquisition", "ClientCore", "ClientHold", "ClientQueue", "ClientWatch", "Lease", "MemberCore", "PoolCore", "PoolFunction", "PoolJob", "PoolListener", "PoolMap", "PoolWorkerChannel", "Proxy", "RaftNode", "Ring", "SimOutbox", "SimRandom", "SimWorld", "StoppedMember", "TextbookCommit", "TextbookElection", "TextbookGossip", "TextbookLedger", "TextbookLedgerKeys", "TextbookPaxos", "TextbookReplication", "accept_loss", "array_bins", "array_compute", "array_explain", "array_replace", "array_sort", "array_steps", "array_wait", "awaitable_call", "awaitable_join", "bag_json", "bag_json_sums", "bag_merged_words", "bag_packed", "bag_sums", "bag_unpacked", "bag_words", "compare_backups", "decode_backup", "encode_backup", "make_authority", "make_certificate", "named_secret", "pool_await_end", "pool_follow", "pool_hold", "pool_pin", "pool_resume", "pool_snapshot", "provoke_panic", "raft_begin", "raft_line", "read_certificates", "restore", "sim_shrink", "sim_swarm", "textbook_trace", "version"]
 
 @final
 class ArrayBlock:
@@ -857,7 +857,6 @@ def array_compute(nodes: SupportsGetItem[int, ArrayNode], threads: int, limit: i
 
 def array_explain(nodes: SupportsGetItem[int, ArrayNode], limit: int | None = None) -> str: ...
 
-def array_part(node: ArrayNode, region: SupportsGetItem[int, tuple[int, int]]) -> ArrayNode: ...
 
 def array_replace(node: ArrayNode, others: SupportsGetItem[int, tuple[ArrayNode, ArrayNode]]) -> ArrayNode: ...
 

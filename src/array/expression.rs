@@ -13,9 +13,11 @@ use super::dtype::DType;
 use super::fold::Fold;
 use super::kernel::{self, Kernel};
 use super::memory::{ElementMemory, strides};
-use super::part::DEPTH_MAX;
 use super::program::Address;
 use super::random::Distribution;
+
+/// The greatest depth of an expression that is reshaped operation by operation, which is done recursively.
+const DEPTH_MAX: usize = 1_000;
 
 /// A shared, immutable expression.
 pub type Expression = Arc<ExpressionNode>;

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   expression   what is to be computed; nothing happens when it is built
-//!   part         boxes of expressions, for whoever computes them elsewhere
+//!   rewrite      traverses expressions, and replaces their nodes
 //!   loops        functions on blocks that are known as expressions
 //!   plan         which expressions get memory, and in what order
 //!   need         the box of each expression that the results depend on
@@ -58,10 +58,10 @@ mod loops;
 mod math;
 mod memory;
 mod need;
-pub mod part;
 mod plan;
 mod program;
 mod random;
+pub mod rewrite;
 mod rows;
 mod run;
 mod schedule;

@@ -12,22 +12,22 @@ use std::sync::Arc;
 use super::boxes::{box_count, region};
 use super::chunks::{area, input_region};
 use super::expression::{ArrayPart, Axis, AxisSpan, Call, Expression, ExpressionNode, Op, compose};
-use super::part;
 use super::plan::{REPEATED, weight};
 use super::program::{PARTS, ValueKey, read_part, value_key};
+use super::rewrite;
 
 /// The greatest depth of an expression that is looked through: that is recursive, and takes stack.
 const DEPTH: usize = 200;
 
 /// Replaces the calls of functions that are known as expressions. Returns `None` if there are none.
 pub(super) fn with_loops(roots: &[Expression]) -> Option<Vec<Expression>> {
-    let order = part::order(roots);
+    let order = rewrite::order(roots);
     let is_known = |node: &Expression| matches!(&node.op, Op::Call(call) if call.function.is_traceable());
     if !order.iter().any(is_known) {
         return None;
     }
     let mut costs = Costs::default();
-    Some(part::rewritten(roots, &order, |_, node| match &node.op {
+    Some(rewrite::rewritten(roots, &order, |_, node| match &node.op {
         Op::Call(call) if is_known(node) && node.size() > 0 => {
             let costs: Vec<usize> = node.op.inputs().map(|input| costs.of(input)).collect();
             looped(node, call, &costs)
@@ -174,7 +174,7 @@ impl<'a> Blocks<'a> {
         let joined = self.joined(&result, axes, shape)?;
         // What takes many operations at several places is better computed once for each block.
         let is_dear = |(cost, reads): (&usize, &usize)| *reads > 1 && cost.saturating_mul(*reads) > REPEATED;
-        let steps = part::order(&[result]).len();
+        let steps = rewrite::order(&[result]).len();
         let is_better =
             self.operations > steps.max(2 * REPEATED) || costs.iter().zip(&self.reads).any(is_dear);
         (!is_better).then_some(joined)

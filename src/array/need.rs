@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::boxes::{Region, count};
 use super::chunks::{area, chunk_numbers, read_region};
 use super::expression::{AxisSpan, Expression, ExpressionNode, Op};
-use super::part;
+use super::rewrite;
 
 /// The needed box of each expression. One that is missing is not needed at all.
 pub(super) type Needs = BTreeMap<*const ExpressionNode, Region>;
@@ -22,7 +22,7 @@ pub(super) fn whole(shape: &[usize]) -> Region {
 pub(super) fn needs(roots: &[Expression]) -> Needs {
     let mut needs: Needs = roots.iter().map(|root| (Arc::as_ptr(root), whole(&root.shape))).collect();
     // In reverse topological order, all readers of a node come before it.
-    for node in part::order(roots).iter().rev() {
+    for node in rewrite::order(roots).iter().rev() {
         let Some(region) = needs.get(&Arc::as_ptr(node)).cloned() else { continue };
         for (number, input) in node.op.inputs().enumerate() {
             let Some(read) = read_of_input(node, &region, number, input) else { continue };

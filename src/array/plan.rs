@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use super::expression::{Axis, Expression, ExpressionNode, Op};
 use super::need::{Needs, needs};
-use super::part;
+use super::rewrite;
 use super::split::in_blocks;
 
 /// The most operations for an element that are repeated rather than kept in memory.
@@ -82,7 +82,7 @@ impl Plan {
     }
 
     fn planned(roots: &[Expression], room: usize, may_add_blocks: bool) -> Self {
-        let order = part::order(roots);
+        let order = rewrite::order(roots);
         let numbers: BTreeMap<_, _> =
             order.iter().enumerate().map(|(at, node)| (Arc::as_ptr(node), at)).collect();
         let root_numbers: BTreeSet<usize> = roots.iter().map(|root| numbers[&Arc::as_ptr(root)]).collect();
@@ -121,7 +121,7 @@ impl Plan {
             let order: Vec<_> = nodes.iter().map(|node| Arc::clone(&node.expression)).collect();
             let wants_blocks = |node: &Expression| nodes[numbers[&Arc::as_ptr(node)]].wants_blocks;
             let roots =
-                part::rewritten(roots, &order, |old, new| wants_blocks(old).then(|| in_blocks(new))?);
+                rewrite::rewritten(roots, &order, |old, new| wants_blocks(old).then(|| in_blocks(new))?);
             return Self::planned(&roots, room, false);
         }
         let has_calls =

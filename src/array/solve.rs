@@ -22,11 +22,11 @@ use super::grid::Grids;
 use super::loops::with_loops;
 use super::memory::{Buffer, ElementMemory, new_block, strides};
 use super::need::{clipped, read_of_input, whole};
-use super::part::deduplicated;
 use super::plan::Plan;
 use super::program::{
     ChunkedArrays, FinishedResults, LeafSource, PinnedExpression, ProgramPiece, Step, memory_of,
 };
+use super::rewrite::deduplicated;
 use super::run::{
     Batch, ByteCount, ComputeError, ComputeObserver, ComputeSettings, NoObserver, Pass, ROW, cuts,
     cuts_on_grid, lanes,

@@ -14,8 +14,8 @@ use super::expression::{
 };
 use super::fold::Fold;
 use super::grid::{Grids, grid, refined};
-use super::part;
 use super::program::FinishedResults;
+use super::rewrite;
 use super::run::{ComputeError, NoObserver};
 use super::solve::{SolveSettings, compute};
 
@@ -35,13 +35,13 @@ pub(super) fn split(roots: &[Expression], room: usize) -> Option<Vec<Expression>
         Op::Fold { .. } => node.size() > 2 * BLOCK,
         op => matches!(op, Op::Reshape(_) | Op::Scan { .. }) && node.size() * node.dtype.size() > room,
     };
-    let order = part::order(roots);
+    let order = rewrite::order(roots);
     if !order.iter().any(&mut is_large) {
         return None;
     }
     let results: BTreeSet<_> = roots.iter().map(Arc::as_ptr).collect();
     let mut is_split = |node: &Expression| is_large(node) && !results.contains(&Arc::as_ptr(node));
-    Some(part::rewritten(roots, &order, |node, new| match &new.op {
+    Some(rewrite::rewritten(roots, &order, |node, new| match &new.op {
         _ if !is_split(node) => None,
         Op::Reshape(input) => reshape(new, input),
         Op::Fold { fold, input, reduced } => reduction(new, *fold, input, reduced),

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use coterie_array::{
     ArrayPart, Axis, AxisSpan, Block, BlockFunction, Call, ComputeError, ComputeObserver, DType,
     Distribution, ElementMemory, Expression, ExpressionNode, Fold, FunctionFailure, FunctionInput, Op,
-    SolveSettings, part,
+    SolveSettings, rewrite,
 };
 use coterie_core::base::random::Random;
 use coterie_macros::shielded;
@@ -530,14 +530,6 @@ pub(super) fn array_sort(py: Python<'_>, numbers: &Bound<'_, PyAny>) -> PyResult
     Ok(())
 }
 
-/// Returns the elements of a box, as an expression that reads only the inputs they need.
-#[shielded]
-#[pyfunction]
-pub(super) fn array_part(node: &ArrayNode, region: Vec<(usize, usize)>) -> ArrayNode {
-    let region: Vec<Range<usize>> = region.into_iter().map(|(start, end)| start..end).collect();
-    ArrayNode(part::cut(&node.0, &region))
-}
-
 /// Returns an expression in which nodes are replaced. `others` has pairs of an old and a new node.
 #[shielded]
 #[pyfunction]
@@ -546,7 +538,7 @@ pub(super) fn array_replace(
     others: Vec<(PyRef<'_, ArrayNode>, PyRef<'_, ArrayNode>)>,
 ) -> ArrayNode {
     let others: Vec<_> = others.iter().map(|(old, new)| (Arc::clone(&old.0), Arc::clone(&new.0))).collect();
-    ArrayNode(part::replaced(&node.0, &others))
+    ArrayNode(rewrite::replaced(&node.0, &others))
 }
 
 /// Returns the steps that rebuild expressions, and the numbers of the steps that result in these expressions.
@@ -560,7 +552,7 @@ pub(super) fn array_steps<'py>(
     nodes: Vec<PyRef<'_, ArrayNode>>,
 ) -> PyResult<(Vec<(&'static str, Bound<'py, PyTuple>)>, Vec<usize>)> {
     let roots = expressions(&nodes);
-    let order = part::order(&roots);
+    let order = rewrite::order(&roots);
     let numbers: BTreeMap<*const ExpressionNode, usize> =
         order.iter().enumerate().map(|(number, node)| (Arc::as_ptr(node), number)).collect();
     let number = |node: &Expression| numbers[&Arc::as_ptr(node)];

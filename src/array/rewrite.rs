@@ -1,0 +1,79 @@
+//! Traverses expressions, and replaces their nodes.
+
+#![forbid(unsafe_code)]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::expression::{Axis, Expression, ExpressionNode, Op};
+
+/// Returns all nodes of expressions in topological order: each once, after its inputs.
+pub fn order(roots: &[Expression]) -> Vec<Expression> {
+    let mut sorted = Vec::new();
+    let mut known = BTreeSet::new();
+    let mut stack: Vec<(Expression, bool)> = roots.iter().map(|root| (Arc::clone(root), false)).collect();
+    while let Some((node, is_ready)) = stack.pop() {
+        if is_ready {
+            sorted.push(node);
+        } else if known.insert(Arc::as_ptr(&node)) {
+            // The node lies below its inputs on the stack, so it comes up again after all of them.
+            stack.push((Arc::clone(&node), true));
+            stack.extend(node.op.inputs().map(|input| (Arc::clone(input), false)));
+        }
+    }
+    sorted
+}
+
+/// Returns an expression in which nodes are replaced. `others` has pairs of an old and a new node.
+pub fn replaced(root: &Expression, others: &[(Expression, Expression)]) -> Expression {
+    let others: BTreeMap<_, _> = others.iter().map(|(old, new)| (Arc::as_ptr(old), new)).collect();
+    let roots = std::slice::from_ref(root);
+    rewritten(roots, &order(roots), |old, _| others.get(&Arc::as_ptr(old)).copied().cloned()).remove(0)
+}
+
+/// Returns expressions in which `change` replaces nodes; it gets each node as it was, and with its new inputs. `order` has
+/// all nodes.
+pub(super) fn rewritten(
+    roots: &[Expression],
+    order: &[Expression],
+    mut change: impl FnMut(&Expression, &Expression) -> Option<Expression>,
+) -> Vec<Expression> {
+    let mut known: BTreeMap<*const ExpressionNode, Expression> = BTreeMap::new();
+    for node in order {
+        let inputs: Vec<_> = node.op.inputs().map(|input| Arc::clone(&known[&Arc::as_ptr(input)])).collect();
+        // An unchanged node keeps its address, by which other expressions share it.
+        let is_same = node.op.inputs().zip(&inputs).all(|(old, new)| Arc::ptr_eq(old, new));
+        let new = if is_same { Arc::clone(node) } else { node.with_inputs(&node.shape, inputs) };
+        known.insert(Arc::as_ptr(node), change(node, &new).unwrap_or(new));
+    }
+    roots.iter().map(|root| Arc::clone(&known[&Arc::as_ptr(root)])).collect()
+}
+
+/// Returns expressions in which equal operations on the same inputs are one node, so that they are computed once.
+pub(super) fn deduplicated(roots: &[Expression]) -> Vec<Expression> {
+    #[derive(PartialEq, Eq, PartialOrd, Ord)]
+    enum Operation {
+        Constant(Vec<u8>),
+        Map(Box<str>),
+        View(Vec<Axis>),
+        Reshape,
+        Fold(&'static str, Vec<bool>),
+    }
+    let mut known = BTreeMap::new();
+    let results: BTreeSet<_> = roots.iter().map(Arc::as_ptr).collect();
+    rewritten(roots, &order(roots), |old, node| {
+        let operation = match &node.op {
+            // Each result has memory of its own.
+            _ if results.contains(&Arc::as_ptr(old)) => return None,
+            Op::Memory(_) => Operation::Constant(node.constant()?.to_vec()),
+            Op::Map { name, .. } => Operation::Map(name.clone()),
+            Op::View { axes, .. } => Operation::View(axes.clone()),
+            Op::Reshape(_) => Operation::Reshape,
+            Op::Fold { fold, reduced, .. } => Operation::Fold(fold.name(), reduced.clone()),
+            _ => return None,
+        };
+        let inputs: Vec<_> = node.op.inputs().map(Arc::as_ptr).collect();
+        let key = (inputs, operation, node.shape.clone(), node.dtype);
+        Some(Arc::clone(known.entry(key).or_insert_with(|| Arc::clone(node))))
+    })
+}
