@@ -175,6 +175,8 @@ fn a_port_that_was_left_open_is_the_same_at_each_start() {
     });
     group.start_all();
     let (address, id) = (group.members["a"].address(), group.members["a"].id());
+    // Linux gives outgoing connections the ports from 32,768 on, and macOS those from 49,152 on.
+    assert!(address.port() < 32_768, "a connection could take {address} while the member is stopped");
     put(&group.members["a"], "x", "1").expect("written");
     group.kill("a");
     group.start_one("a");

@@ -413,7 +413,8 @@ impl OpenedDirectory {
             (Some((host, "0")), Some((_, port))) => format!("{host}:{port}"),
             _ => config.listen.clone(),
         };
-        let listener = StdListener::bind(&address).map_err(|error| unusable(&address, &error))?;
+        let listener = address.strip_suffix(":0").map_or_else(|| StdListener::bind(&address), bind_free_port);
+        let listener = listener.map_err(|error| unusable(&address, &error))?;
         // All clients of a leader that ends come at once, and one that finds the backlog full waits for a second.
         // On a socket that listens already, this only changes the backlog.
         let _ = rustix::net::listen(&listener, config.clients_max.clamp(128, 65_535) as i32);
@@ -475,6 +476,19 @@ fn first_status(config: &Config, id: NodeId, address: &SocketAddr) -> NodeStatus
 fn advertised(config: &Config, address: &SocketAddr) -> String {
     let named = config.peers.get(&config.name).filter(|_| address.ip().is_unspecified());
     config.advertise.as_ref().or(named).cloned().unwrap_or_else(|| address.to_string())
+}
+
+/// Listens at a free port below the ephemeral range, so that no outgoing connection takes the port while the member
+/// is stopped.
+fn bind_free_port(host: &str) -> std::io::Result<StdListener> {
+    for _ in 0..100 {
+        let port = 10_000 + u16::from_le_bytes(random_bytes()?) % 10_000;
+        match StdListener::bind(format!("{host}:{port}")) {
+            Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {}
+            result => return result,
+        }
+    }
+    StdListener::bind(format!("{host}:0"))
 }
 
 fn unusable(address: &str, error: &std::io::Error) -> ConfigError {
