@@ -1,3 +1,4 @@
+# Generated from src/core/raft/messages.rs by tests/rust/declarations.rs. Do not edit.
 """The answer of a Raft member to a request that succeeded. For failures, see :mod:`coterie.raft.errors`.
 
 Examples
@@ -6,8 +7,6 @@ Examples
 >>> print(answers.Committed(Position(2, 9)))
 Committed 2/9
 """
-
-# Written from src/cluster/raft/messages.rs by tests/rust/declarations.rs: what changes, changes there.
 
 from __future__ import annotations
 

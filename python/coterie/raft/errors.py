@@ -1,3 +1,4 @@
+# Generated from src/core/raft/messages.rs by tests/rust/declarations.rs. Do not edit.
 """The reason why a request to a Raft member failed.
 
 Except for :class:`Unknown`, the request had no effect and never will.
@@ -10,8 +11,6 @@ Examples
 >>> print(errors.NotLeader(term=2, leader=3))
 this member does not lead term 2
 """
-
-# Written from src/cluster/raft/messages.rs by tests/rust/declarations.rs: what changes, changes there.
 
 from __future__ import annotations
 

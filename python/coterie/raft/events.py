@@ -1,3 +1,4 @@
+# Generated from src/core/raft/messages.rs by tests/rust/declarations.rs. Do not edit.
 """An event that a Raft member reports to its application.
 
 Examples
@@ -6,8 +7,6 @@ Examples
 >>> print(events.Role("Leader", term=2, leader=1))
 Role Leader term=2 leader=1
 """
-
-# Written from src/cluster/raft/messages.rs by tests/rust/declarations.rs: what changes, changes there.
 
 from __future__ import annotations
 

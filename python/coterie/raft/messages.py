@@ -1,3 +1,4 @@
+# Generated from src/core/raft/messages.rs by tests/rust/declarations.rs. Do not edit.
 """A message from one member of a Raft group to another, or to itself.
 
 As text, each message has the one-line form that traces and the conversations in ``tests/raft-scenarios`` show.
@@ -8,8 +9,6 @@ Examples
 >>> print(messages.RequestVote(term=2, last=Position(1, 3)))
 RequestVote term=2 last=1/3
 """
-
-# Written from src/cluster/raft/messages.rs by tests/rust/declarations.rs: what changes, changes there.
 
 from __future__ import annotations
 

@@ -1,3 +1,4 @@
+# Generated from src/core/raft/messages.rs by tests/rust/declarations.rs. Do not edit.
 """A record in the write-ahead log of a Raft member.
 
 Examples
@@ -6,8 +7,6 @@ Examples
 >>> print(records.HardState(term=2, vote=1))
 HardState term=2 vote=1
 """
-
-# Written from src/cluster/raft/messages.rs by tests/rust/declarations.rs: what changes, changes there.
 
 from __future__ import annotations
 

@@ -1,3 +1,4 @@
+# Generated from src/core/raft/messages.rs by tests/rust/declarations.rs. Do not edit.
 """A request to a Raft member.
 
 A deadline is a time on the member's own clock. By default, a request has no deadline.
@@ -8,8 +9,6 @@ Examples
 >>> requests.Propose((b"x", b"y"), deadline=2.5).commands
 (b'x', b'y')
 """
-
-# Written from src/cluster/raft/messages.rs by tests/rust/declarations.rs: what changes, changes there.
 
 from __future__ import annotations
 
