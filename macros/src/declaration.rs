@@ -1,20 +1,20 @@
-//! The type for which code is derived, in one form for structures and enumerations.
+//! The parsed input of a derive, in one form for structs and enums.
 
 use proc_macro2::TokenStream;
 use quote::{format_ident, quote};
 use syn::spanned::Spanned as _;
 use syn::{Attribute, Data, DeriveInput, Error, Expr, ExprLit, Fields, Ident, Lit, Member, Result, Type};
 
-/// A structure or an enumeration.
+/// A struct or an enum.
 pub(crate) struct Declaration {
     pub(crate) name: Ident,
     pub(crate) attributes: Vec<Attribute>,
-    /// The variants. A structure has a single variant, with the structure's name.
+    /// The variants. A struct has a single variant, with the struct's name.
     pub(crate) variants: Vec<Variant>,
     pub(crate) is_enumeration: bool,
 }
 
-/// A variant of an enumeration, or a structure.
+/// A variant of an enum, or a whole struct.
 pub(crate) struct Variant {
     pub(crate) name: Ident,
     pub(crate) attributes: Vec<Attribute>,
@@ -60,7 +60,7 @@ impl Declaration {
 fn fields(fields: Fields) -> Vec<Field> {
     let field = |(position, field): (usize, syn::Field)| {
         let member = field.ident.clone().map_or_else(|| Member::from(position), Member::Named);
-        // The prefix keeps the variables from hiding names that the derived code uses.
+        // The prefix keeps the variables from shadowing names that the derived code uses.
         let binding =
             field.ident.map_or_else(|| format_ident!("its_{position}"), |name| format_ident!("its_{name}"));
         Field { member, binding, attributes: field.attrs, of: field.ty }
@@ -107,7 +107,8 @@ pub(crate) fn option(attributes: &[Attribute], name: &str, option: &str) -> Resu
     for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident(name)) {
         attribute.parse_nested_meta(|meta| {
             let has_text = meta.input.peek(syn::Token![=]);
-            // The text of every option is parsed, wanted or not, because the parser must get past it.
+            // Every option's text is parsed, even if the option is not the requested one, to advance the
+            // parser.
             let text = if has_text { meta.value()?.parse::<syn::LitStr>()?.value() } else { String::new() };
             if meta.path.is_ident(option) {
                 setting = Some(text);

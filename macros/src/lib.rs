@@ -17,8 +17,8 @@ mod wire;
 use declaration::Declaration;
 use proc_macro::TokenStream;
 
-/// Derives the wire format of a type: the fields of a structure in order. For an enumeration, the variant's
-/// tag comes first.
+/// Derives the wire format of a type: the fields of a struct in order. For an enum, the variant's tag comes
+/// first.
 ///
 /// Each variant has a `#[tag(N)]`, which must never be used again for another variant.
 #[proc_macro_derive(Wire, attributes(tag))]
@@ -36,9 +36,9 @@ pub fn line(input: TokenStream) -> TokenStream {
     expand(input, line::expand)
 }
 
-/// Derives the Python dataclass of a structure, or a family of dataclasses for an enumeration, in the module
-/// that `#[python(module = "coterie.…")]` names. Values are converted in both directions. `DECLARATION` holds
-/// the declaration from which the Python module is generated.
+/// Derives the Python dataclass of a struct, or a family of dataclasses for an enum, in the module that
+/// `#[python(module = "coterie.…")]` names. Values are converted in both directions. `DECLARATION` holds the
+/// declaration from which the Python module is generated.
 ///
 /// On a field, `#[python(name = "…")]` gives a name to a field that has none in Rust, and
 /// `#[python(default = "…")]` gives the default in Python. On a type, `#[python(name = "…")]` is the name in
@@ -50,15 +50,15 @@ pub fn dataclass(input: TokenStream) -> TokenStream {
     expand(input, dataclass::expand)
 }
 
-/// Derives the macro `Type!(settings, name, value)`, which sets a field to a value of Python. So a setting that is added to the structure
-/// needs no further code between Rust and Python.
+/// Derives the macro `Type!(settings, name, value)`, which sets the named field from a Python value. A new
+/// setting in the struct therefore needs no binding code.
 #[proc_macro_derive(Settings)]
 pub fn settings(input: TokenStream) -> TokenStream {
     expand(input, |declaration| Ok(settings::expand(declaration)))
 }
 
-/// Raises each panic in a function, or in the functions of an `impl`, as `InternalError` in Python. Must
-/// stand above `#[pyfunction]` or `#[pymethods]`.
+/// Turns each panic in a function, or in the functions of an `impl`, into an `InternalError` in Python. Must
+/// be placed above `#[pyfunction]` or `#[pymethods]`.
 #[proc_macro_attribute]
 pub fn shielded(_: TokenStream, item: TokenStream) -> TokenStream {
     syn::parse(item).and_then(shielded::expand).unwrap_or_else(syn::Error::into_compile_error).into()

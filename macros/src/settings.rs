@@ -1,4 +1,4 @@
-//! `derive(Settings)`: sets the fields of a structure from values of Python, by name.
+//! `derive(Settings)`: sets the fields of a struct from Python values, by name.
 
 use proc_macro2::TokenStream;
 use quote::quote;

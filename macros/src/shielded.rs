@@ -36,7 +36,7 @@ fn shield(signature: &mut Signature, body: &mut syn::Block) {
         ReturnType::Default => parse_quote!(()),
         ReturnType::Type(_, output) => (**output).clone(),
     };
-    // A caught panic needs a way out, so a function that could not fail returns a `PyResult`, too.
+    // A caught panic must be returned as an error, so an infallible function returns a `PyResult`, too.
     signature.output = parse_quote!(-> pyo3::PyResult<#output>);
     // The body has a closure of its own, because a `return` or `?` in the body must leave only that closure.
     *body = parse_quote!({ crate::guard::shielded(|| ::core::result::Result::Ok((|| -> #output #body)())) });

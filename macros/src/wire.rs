@@ -65,7 +65,6 @@ fn encode(variant: &Variant) -> TokenStream {
 
 fn decode(variant: &Variant) -> TokenStream {
     let field = quote!(coterie_core::base::wire::Decode::decode(input)?);
-    // Rust evaluates the fields of a structure expression as they are written, which is the order on the
-    // wire.
+    // Rust evaluates the fields of a struct expression as they are written, which is the order on the wire.
     variant.value(&vec![field; variant.fields.len()])
 }

@@ -13,7 +13,7 @@
 
 #![deny(unsafe_code)]
 
-// The derives name this crate, because other crates use them, too.
+// The derive macros refer to this crate by name, because other crates use them, too.
 extern crate self as coterie_core;
 
 pub mod balance;

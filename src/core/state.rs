@@ -1,18 +1,18 @@
-//! Types that a replica shares with its state machine: leases, revisions, and results that come later.
+//! Types that a replica shares with its state machine: leases, revisions, and deferred results.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_macros::Wire;
 
-/// The newest version of the semantics of commands that this build knows.
+/// The newest version of the command semantics that this build supports.
 pub const SEMANTICS: u16 = 6;
 
 /// The first version of the semantics in which log entries set the quota.
 pub const LOGGED_QUOTA_FROM: u16 = 5;
 
-/// The version of the formats in which backups and whole snapshots are written, unless their semantics are later.
-/// Later versions have the same layout, and an earlier one lets more releases read them.
+/// The format version in which backups and whole snapshots are written, unless their semantics need a later
+/// one. Later versions have the same layout, and an earlier version lets more releases read the files.
 pub const SNAPSHOT_LAYOUT: u16 = 4;
 
 /// The revision of the store, which grows with each change. An empty store is at revision 1.
@@ -35,8 +35,9 @@ pub struct LeaseTerms {
 }
 
 impl LeaseTerms {
-    /// The `home` of a lease that nobody holds, because it only limits the time of a key. The leader ends it as soon as
-    /// that key is deleted or written again. Earlier releases take this for the id of a member that never dies.
+    /// The `home` of a lease that no client holds, because it only implements a key's TTL. The leader ends
+    /// the lease as soon as that key is deleted or overwritten. Earlier releases treat this value as the id
+    /// of a member that never dies.
     pub const NO_HOLDER: u64 = u64::MAX;
 }
 
@@ -49,7 +50,7 @@ pub struct LeaseChange {
     pub terms: Option<LeaseTerms>,
 }
 
-/// History for which a state machine has no room.
+/// A state machine's request to compact history that exceeds its limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HistoryExcess {
     /// The revision before which history should be dropped.
@@ -58,7 +59,7 @@ pub struct HistoryExcess {
     pub awaited: Option<Revision>,
 }
 
-/// The answer of a state machine to a command or a query, unless that has to wait.
+/// A state machine's answer to a command or a query, which is either immediate or deferred.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MaybeAnswer<T = Bytes> {
     /// The result.

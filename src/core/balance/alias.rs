@@ -22,7 +22,7 @@ impl Alias {
         let (mut low, mut high): (Vec<usize>, Vec<usize>) =
             (0..weights.len()).partition(|&column| height[column] < 1.0);
         while let (Some(short), Some(&tall)) = (low.pop(), high.last()) {
-            // A tall column fills up a short one, and may become short itself by that.
+            // A tall column fills up a short one, and may become short as a result.
             columns[short] = (height[short], tall as u32);
             height[tall] -= 1.0 - height[short];
             if height[tall] < 1.0 {

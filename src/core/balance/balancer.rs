@@ -1,7 +1,7 @@
 //! The balancer: a table of backends, a policy, and any number of layers.
 //!
-//! Layers only filter candidates. A layer that asked another balancer again and again would need a second,
-//! conflicting table of open requests, and could make any number of attempts.
+//! Layers only filter candidates. A layer that instead asked another balancer repeatedly would need a second,
+//! conflicting table of open requests, and could make an unbounded number of attempts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -40,7 +40,7 @@ impl LayerView {
     }
 }
 
-/// Identifies a lease in its balancer.
+/// Identifies a lease, which is an open request with a deadline, in its balancer.
 pub type OpenRequestId = u64;
 
 /// Why one backend did not get the request.
@@ -82,7 +82,7 @@ pub enum BalancerEvent {
     Ejected {
         /// The backend's slot.
         slot: BackendIndex,
-        /// The reason, in words.
+        /// The reason, as text.
         cause: String,
         /// The length of the ejection.
         length: Duration,
@@ -292,7 +292,7 @@ impl Balancer {
         let Some(backend) = self.backend_mut(slot).filter(|backend| backend.draining) else { return false };
         backend.draining = false;
         backend.weight = weight;
-        // The old verdict does not apply any more: its labels have to be checked again.
+        // The old verdict no longer applies: the backend's labels have to be checked again.
         self.trusted.iter_mut().for_each(|layer| layer.forget(slot));
         self.activate(now, slot, weight, false);
         true
@@ -311,7 +311,7 @@ impl Balancer {
         self.policy.set_ring(backends);
     }
 
-    /// Starts the policy's random choices anew from `seed`.
+    /// Reseeds the policy's random choices.
     pub fn reseed(&mut self, seed: u64) {
         self.policy.reseed(seed);
     }
@@ -388,7 +388,7 @@ impl Balancer {
                 self.healthy[layer].done(now, slot, outcome, &self.candidates, &mut self.events);
             }
         }
-        // Last, because removing the backend clears the state that the calls above update.
+        // This comes last, because removing the backend clears the state that the calls above update.
         if draining {
             self.remove_if_drained(slot);
         }

@@ -16,7 +16,8 @@ pub struct RingBackends {
     pub slots: Vec<BackendIndex>,
 }
 
-/// In place of a slot: the node is on the ring, but is just being added to the balancer or removed from it.
+/// A placeholder for the slot of a node that is on the ring, but is just being added to the balancer or
+/// removed from it.
 pub const NOWHERE: BackendIndex = BackendIndex::MAX;
 
 impl RingBackends {
@@ -52,7 +53,7 @@ fn first_candidate(
     if let Some(slot) = ring.owner(key).and_then(slot) {
         return Some(slot);
     }
-    // The owner is no candidate. Choose the node that would own the key if the owner were removed from the
+    // The owner is not a candidate. Choose the node that would own the key if the owner were removed from the
     // ring.
     let mut count = 2;
     loop {

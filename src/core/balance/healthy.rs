@@ -24,7 +24,7 @@ pub struct HealthSettings {
     pub ejection_time: Duration,
     /// Maximum length of an ejection.
     pub ejection_time_max: Duration,
-    /// Maximum share of backends that may be ejected at once; one backend always may.
+    /// Maximum share of backends that may be ejected at once; one backend may always be ejected.
     pub ejected_max: f64,
     /// If a smaller share than this of the backends is healthy, health is ignored.
     pub panic_threshold: f64,
@@ -32,7 +32,8 @@ pub struct HealthSettings {
     pub slow_start: Duration,
 }
 
-/// A layer that ejects failing backends. Both its limit and its panic threshold report when they take effect.
+/// A layer that ejects failing backends. It reports an event when its ejection limit or its panic threshold
+/// takes effect.
 ///
 /// The rules are those of Envoy's outlier detection, with two differences: a limit below one backend never disables
 /// ejection (envoyproxy/envoy#12076), and the success rate is measured over a sliding window, because a moving average
@@ -125,7 +126,8 @@ impl Healthy {
         *cell(&mut self.health, slot) = Health::default();
     }
 
-    /// Removes the ejected backends from `candidates`, unless too few would be left, and some of the warming ones.
+    /// Removes the ejected backends from `candidates`, unless too few would be left. Also removes some of the
+    /// backends that are warming up.
     pub(super) fn narrow(
         &mut self,
         now: Instant,
@@ -260,7 +262,7 @@ impl Healthy {
         backends: &[BackendIndex],
         events: &mut Vec<BalancerEvent>,
     ) {
-        // Ejections end only when a call notices it. Those that are over must not count against the limit.
+        // Ejections end lazily, and those that have expired must not count against the limit.
         for &other in backends {
             self.readmit(now, other, events);
         }

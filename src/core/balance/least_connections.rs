@@ -31,8 +31,8 @@ pub(super) struct OpenRequestCounts {
 struct SlotLoad {
     count: u32,
     inverse_weight: f64,
-    /// The backend's next turn among the idle backends, which take requests in the order of their turns. Each request
-    /// to the idle backend advances it by one, divided by the weight.
+    /// The backend's next turn, a virtual time: idle backends take requests in the order of their turns. Each
+    /// request to an idle backend advances its turn by the inverse of its weight.
     turn: f64,
 }
 

@@ -46,13 +46,13 @@ pub use weighted_round_robin::WeightedRoundRobin;
 pub struct PolicySettings {
     /// The seed of random choices.
     pub seed: u64,
-    /// The time after which [`PeakEwma`] has forgotten an observation but for the 1/e-th part.
+    /// The time after which the weight of an observation in [`PeakEwma`] has fallen to 1/e.
     pub decay: Duration,
-    /// The least latency that [`PeakEwma`] assumes of a failed request.
+    /// The minimum latency that [`PeakEwma`] assumes for a failed request.
     pub penalty: Duration,
 }
 
-/// Returns the policy of this name, which is that of its class in Python.
+/// Returns the policy with this name, which is its class name in Python.
 pub fn policy(name: &str, settings: PolicySettings) -> Option<Box<dyn Policy>> {
     let PolicySettings { seed, decay, penalty } = settings;
     Some(match name {

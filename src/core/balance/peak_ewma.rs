@@ -8,7 +8,8 @@ use super::two_choices::pair;
 use crate::base::random::Random;
 use crate::base::time::Instant;
 
-/// Chooses the one of two random backends for which the expected latency times the number of open requests is less.
+/// Draws two random backends, and chooses the one with the smaller product of expected latency and open
+/// requests.
 ///
 /// The expected latency is a moving average that rises to each peak at once and decays exponentially, as in Twitter's
 /// Finagle (`PeakEwma`, 2015). The latency of a failure counts as at least `penalty`, so that a backend that fails fast
@@ -70,8 +71,8 @@ impl PeakEwma {
         let age = now - self.slots[slot as usize].stamp;
         let rest = self.rest(age);
         let expectation = &mut self.slots[slot as usize];
-        // A slower answer replaces the average at once; a faster one counts the more, the older the average
-        // is.
+        // A slower answer replaces the average at once. A faster one is blended in, with a weight that grows
+        // with the age of the average.
         expectation.latency = Some(match expectation.latency {
             Some(latency) if seconds < latency => latency * rest + seconds * (1.0 - rest),
             _ => seconds,

@@ -52,7 +52,7 @@ pub trait Policy: Debug + Send {
     /// Replaces the ring of a policy that places requests by key.
     fn set_ring(&mut self, _backends: RingBackends) {}
 
-    /// Starts the random choices anew from `seed`, if the policy makes any.
+    /// Reseeds the policy's random choices, if it makes any.
     fn reseed(&mut self, _seed: u64) {}
 
     /// Returns whether `pick` and `done` use the time.

@@ -8,13 +8,13 @@ use super::policy::{BackendRequest, Policy, cell};
 use super::{Alias, BackendIndex, RingBackends};
 use crate::base::random::{GOLDEN, mix, scale};
 
-/// A policy with which any number of threads may pick at once. Each is a [`Policy`], too. Picks without a
+/// A policy with which any number of threads may pick at once. Each one is also a [`Policy`]. Picks without a
 /// lock use a clone, so a counter has to be shared between clones.
 pub trait Stateless: Debug + Send + Sync {
     /// As [`Policy::weigh`]; a removed backend gets the weight 0.
     fn weigh(&mut self, _slot: BackendIndex, _weight: f64) {}
 
-    /// As [`Policy::place`].
+    /// As [`Policy::set_ring`].
     fn set_ring(&mut self, _backends: RingBackends) {}
 
     /// As [`Policy::reseed`], for all clones.
@@ -130,7 +130,7 @@ impl WeightedRandom {
                 return Some(slot);
             }
         }
-        // Rounding errors may leave a tiny rest after the last candidate.
+        // Rounding errors may leave a tiny remainder after the last candidate.
         candidates.last().copied()
     }
 }
@@ -156,7 +156,7 @@ impl Stateless for WeightedRandom {
         for _ in 0..4 {
             let column = self.table.draw(self.draws.word(), self.draws.word())?;
             let slot = self.members[column];
-            // Candidates are always members, so equal numbers make the linear search unnecessary.
+            // The candidates are a subset of `members`, so if both have the same length, no search is needed.
             if candidates.len() == self.members.len() || candidates.contains(&slot) {
                 return Some(slot);
             }

@@ -1,4 +1,4 @@
-//! The declarations that `derive(Dataclass)` makes of Rust types. `tests/rust/declarations.rs` generates
+//! The declarations that `derive(Dataclass)` produces for Rust types. `tests/rust/declarations.rs` generates
 //! Python modules from them.
 
 /// A type for which Python has a class, or a family of classes.
@@ -10,7 +10,7 @@ pub struct PythonModule {
     pub name: &'static str,
     /// The type's Rust documentation.
     pub docs: &'static str,
-    /// Whether the type is an enumeration, with a class for each variant.
+    /// Whether the type is an enum, with a class for each variant.
     pub is_family: bool,
     /// The classes.
     pub classes: &'static [PythonClass],

@@ -1,4 +1,5 @@
-//! Runs any protocol: carries out the effects of its state machine in order, and keeps the durability law.
+//! Runs any protocol: carries out its state machine's effects in order, and enforces the durability law of
+//! [`protocol`](super::protocol).
 //!
 //! ```text
 //!   start receive expire request link ──► Executor ──► next: send · answer · notify
@@ -7,9 +8,9 @@
 //!                                          └────┘ synced
 //! ```
 //!
-//! An executor reads no clock and never waits. A loop passes in the time and the inputs, takes out the tasks
-//! that are left, and lets the write-ahead log sync without delaying the inputs. Members on TCP and disks run a loop
-//! of this kind, and so does the thread behind `memory:`.
+//! An executor reads no clock and never blocks. An event loop passes in the time and the inputs, performs the
+//! resulting tasks, and syncs the write-ahead log in the background. Members on TCP and disks run such a
+//! loop, and so does the thread that serves a `memory:` URL.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,7 +23,7 @@ use crate::base::wire::Encode;
 
 /// A write-ahead log that keeps a machine's records.
 pub trait Journal<R> {
-    /// The error of a write-ahead log that cannot keep a record. The machine must stop then.
+    /// The error for a record that cannot be stored. The machine must then stop.
     type Error;
 
     /// Appends a record.
@@ -58,7 +59,7 @@ impl<R: Encode> Journal<R> for Wal {
     }
 }
 
-/// The write-ahead log of a machine that ends with its process, and therefore needs no durable records.
+/// A write-ahead log that stores nothing, for a machine that does not outlive its process.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoJournal;
 
@@ -82,7 +83,7 @@ impl<R> Journal<R> for NoJournal {
     }
 }
 
-/// A task that the executor leaves to its loop.
+/// A task that the event loop performs for the executor.
 #[derive(Debug)]
 pub enum ExecutorTask<P: Protocol> {
     /// Send this message to another member now.
@@ -108,7 +109,7 @@ pub struct Executor<P: Protocol, J> {
     later: VecDeque<(RequestId, P::Request)>,
     /// Messages that wait until the write-ahead log is durable up to a position.
     promises: VecDeque<(u64, NodeId, P::Message)>,
-    /// Whether the machine was told that this batch of inputs is over.
+    /// Whether [`Protocol::flush`] was called for the current batch of inputs.
     is_flushed: bool,
 }
 
@@ -144,7 +145,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
         self.protocol.request(now, id, request, &mut self.out);
     }
 
-    /// Queues a request of the application. The machine gets it once all present effects are carried out.
+    /// Queues a request from the application. The machine gets it once all pending effects are carried out.
     pub fn request_later(&mut self, id: RequestId, request: P::Request) {
         self.later.push_back((id, request));
     }
@@ -154,7 +155,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
         self.protocol.link(now, peer, link, &mut self.out);
     }
 
-    /// Passes in a sign of life of a peer ([`Protocol::heard`]).
+    /// Passes in a sign that a peer is alive ([`Protocol::heard`]).
     pub fn heard(&mut self, now: Instant, peer: NodeId) {
         self.protocol.heard(now, peer, &mut self.out);
     }
@@ -175,7 +176,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
     /// Releases the messages that have waited for the write-ahead log, up to the position that is durable now.
     pub fn synced(&mut self) {
         let durable = self.journal.durable();
-        // The promises are in the order of their positions, so the first that must wait ends the search.
+        // The waiting messages are ordered by position, so the first that must keep waiting ends the search.
         while self.promises.front().is_some_and(|(after, _, _)| *after <= durable) {
             let Some((_, to, message)) = self.promises.pop_front() else { break };
             self.effects.push_back(Effect::Send(to, message));
@@ -212,14 +213,15 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
     /// Carries out an effect, or returns the task that is left to the loop.
     fn perform(&mut self, effect: Effect<P>) -> Result<Option<ExecutorTask<P>>, J::Error> {
         match effect {
-            // The machine gets it in `next`, after the effects that it has asked for so far.
+            // The machine receives the message in `next`, after the effects that it has emitted so far.
             Effect::Send(to, message) if to == self.id => self.self_messages.push_back(message),
             Effect::Send(to, message) => return Ok(Some(ExecutorTask::Send(to, message))),
             Effect::Persist(record) => self.journal.append(&record)?,
             Effect::Checkpoint(record) => self.journal.checkpoint(&record)?,
             Effect::SendAfterSync(to, message) => {
                 let after = self.journal.appended();
-                // A promise must not pass earlier ones, also if the write-ahead log has nothing left to sync.
+                // The message must not overtake waiting ones, even if the write-ahead log has nothing left to
+                // sync.
                 if self.journal.durable() == after && self.promises.is_empty() {
                     return self.perform(Effect::Send(to, message));
                 }

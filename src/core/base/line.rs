@@ -12,7 +12,7 @@ use bytes::Bytes;
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
 
-/// A value that can stand in a line.
+/// A value that can be written as part of a line.
 pub trait LineValue {
     /// Writes the value.
     fn line(&self, f: &mut Formatter<'_>) -> Result;
@@ -135,7 +135,7 @@ impl<A: LineValue, B: LineValue> LineValue for (A, B) {
     }
 }
 
-/// Displays a value as it stands in a line.
+/// Displays a value in its one-line notation.
 pub(crate) struct LineDisplay<'a, T: ?Sized>(pub(crate) &'a T);
 
 impl<T: LineValue + ?Sized> Display for LineDisplay<'_, T> {

@@ -1,4 +1,4 @@
-//! What all protocols share.
+//! The building blocks that all protocols share.
 //!
 //! ```text
 //!   protocol   the interface of a pure state machine     executor   runs it: timers, log, sends after a sync

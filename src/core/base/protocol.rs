@@ -9,10 +9,10 @@
 //! start, and returns effects in the order in which they must happen. The machine does no I/O, so that it
 //! runs unchanged in a simulation, in a thread and over TCP.
 //!
-//! **The durability law.** An [`Effect::Send`] leaves at once, so it may promise nothing that a crash could
-//! undo. An [`Effect::SendAfterSync`] leaves only once every record that this machine has persisted before it, in
-//! this call or an earlier one, is durable. The driver never waits for its disk: one sync serves all records
-//! that were queued in the meantime.
+//! **The durability law.** An [`Effect::Send`] is sent at once, so it may promise nothing that a crash could
+//! undo. An [`Effect::SendAfterSync`], also called a *promise*, is sent only once every record that this
+//! machine has persisted before it, in this call or an earlier one, is durable. The driver never waits for
+//! its disk: one sync serves all records that were queued in the meantime.
 //!
 //! **The laws** that `tests/rust/laws.rs` checks for every protocol:
 //! 1. the same inputs give the same outbox;
@@ -31,7 +31,7 @@ use crate::base::id::{NodeId, RequestId};
 use crate::base::random::Random;
 use crate::base::time::Instant;
 
-/// Whether a machine has the given bug planted, which is a variant of the protocol's mutants. Always false
+/// Whether the given bug, a variant of the protocol's enum of mutants, is planted in a machine. Always false
 /// without the feature `mutants`.
 macro_rules! planted {
     ($machine:expr, $bug:path) => {{
@@ -47,13 +47,14 @@ macro_rules! planted {
 }
 pub(crate) use planted;
 
-/// A deterministic state machine: six methods take inputs, and return effects.
+/// A deterministic state machine. Six methods take inputs and emit effects: `start`, `receive`, `expire`,
+/// `request`, `link` and `flush`.
 pub trait Protocol: Sized {
     /// The messages between members.
     type Message: Clone + Debug + PartialEq + Hash;
     /// The records in the write-ahead log.
     type Record: Clone + Debug + PartialEq + Hash;
-    /// The timers. Each can be set only once at a time.
+    /// The names of the timers. Each timer has at most one deadline.
     type Timer: Copy + Ord + Debug + Hash;
     /// The events for the application.
     type Event: Clone + Debug + PartialEq + Hash;
@@ -74,29 +75,30 @@ pub trait Protocol: Sized {
     /// Handles a timer that has expired.
     fn expire(&mut self, now: Instant, timer: Self::Timer, out: &mut Outbox<Self>);
 
-    /// Handles a request. Each request is answered exactly once, unless the machine crashes before. An error
+    /// Handles a request. Each request is answered exactly once, unless the machine crashes first. An error
     /// other than "unknown" means that the request had no effect and never will.
     fn request(&mut self, now: Instant, id: RequestId, request: Self::Request, out: &mut Outbox<Self>);
 
-    /// Handles a hint about the connection to `peer`. Hints are often wrong: they may serve liveness, never
+    /// Handles a hint about the connection to `peer`. Hints are often wrong: use them for liveness, never for
     /// safety.
     fn link(&mut self, now: Instant, peer: NodeId, link: PeerLink, out: &mut Outbox<Self>) {
         let _ = (now, peer, link, out);
     }
 
-    /// Handles a sign of life of a peer that is no message: the peer is receiving or sending a large message, and
-    /// may say nothing before that has arrived.
+    /// Handles a sign, other than a message, that a peer is alive: it is receiving or sending a large
+    /// message, and may be silent until the transfer is complete.
     fn heard(&mut self, now: Instant, peer: NodeId, out: &mut Outbox<Self>) {
         let _ = (now, peer, out);
     }
 
-    /// Whether a message may arrive before larger messages that were sent earlier. All others keep their order.
+    /// Whether a message may overtake larger messages that were sent earlier. All other messages keep their
+    /// order.
     fn may_pass(message: &Self::Message) -> bool {
         let _ = message;
         false
     }
 
-    /// Ends a batch of inputs: the effects that the machine has held back leave now.
+    /// Ends a batch of inputs: the machine emits the effects that it has held back.
     fn flush(&mut self, now: Instant, out: &mut Outbox<Self>) {
         let _ = (now, out);
     }
@@ -107,13 +109,13 @@ pub trait Protocol: Sized {
 pub enum PeerLink {
     /// Established.
     Up,
-    /// Lost: the end of the connection was seen.
+    /// Closed or broken.
     Down,
-    /// The peer's host answered that no process listens where the peer itself did.
+    /// The peer's host refused the connection: no process listens at the peer's address any more.
     Refused,
 }
 
-/// An effect that a machine asks of its driver. Effects happen in order.
+/// An action that a machine requests from its driver. Effects happen in order.
 pub enum Effect<P: Protocol> {
     /// Sends a message at once. The message may promise nothing that a crash could undo.
     Send(NodeId, P::Message),
@@ -135,7 +137,7 @@ pub enum Effect<P: Protocol> {
     Notify(P::Event),
 }
 
-/// The application of a protocol: applies what was decided, and keeps the snapshots.
+/// The application on top of a protocol. It applies the protocol's decisions and stores the snapshots.
 pub trait Application<P: Protocol> {
     /// Handles an event, and returns requests to the machine. The driver assigns the ids of these requests,
     /// and drops their answers.
@@ -144,8 +146,7 @@ pub trait Application<P: Protocol> {
 
 /// The promises of a machine, for tests of law 5: a restart forgets no promise that was sent.
 pub trait Promises: Protocol {
-    /// What the machine has promised. Ordered by strength: a greater value keeps every promise of a smaller
-    /// one.
+    /// The machine's promises, ordered by strength: a greater value keeps every promise of a smaller one.
     type Promised: PartialOrd + Debug;
 
     /// Returns the promises that this machine must never break.
@@ -227,7 +228,7 @@ impl<P: Protocol> Outbox<P> {
         self.effects.is_empty()
     }
 
-    /// How many effects there are.
+    /// The number of effects.
     pub fn len(&self) -> usize {
         self.effects.len()
     }
@@ -245,7 +246,7 @@ impl<P: Protocol> Default for Outbox<P> {
     }
 }
 
-// By hand, because a derive would demand `Debug`, `Clone` and `PartialEq` of `P` itself.
+// Implemented manually, because a derive would require `Debug`, `Clone` and `PartialEq` of `P` itself.
 impl<P: Protocol> Debug for Outbox<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(&self.effects).finish()

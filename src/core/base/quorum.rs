@@ -12,7 +12,7 @@ pub enum VoteResult {
     Won,
     /// Too many voters said no for the vote to be won.
     Lost,
-    /// The voters that have not answered yet decide.
+    /// The result depends on the voters that have not answered yet.
     Pending,
 }
 
@@ -23,7 +23,7 @@ pub const fn majority(voters: usize) -> usize {
 }
 
 /// Returns the greatest value that a majority of `voters` has reached, where `reached` gives the value of
-/// each voter. `None` without voters, which set no condition.
+/// each voter. Returns `None` if there are no voters.
 #[inline]
 pub fn reached_by_majority<V: Ord + Copy>(
     mut voters: impl ExactSizeIterator<Item = NodeId>,
@@ -72,7 +72,7 @@ pub fn majority_vote(
     if yes >= majority(count) {
         VoteResult::Won
     } else if count - no < majority(count) {
-        // Even if all who have not answered said yes, they would be too few.
+        // Even if all remaining voters said yes, there would be no majority.
         VoteResult::Lost
     } else {
         VoteResult::Pending

@@ -7,7 +7,7 @@
 /// The odd integer nearest to 2^64 divided by the golden ratio: the default step of the sequence.
 pub const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// One term of the sequence, mixed: a bijection of 64-bit words (Stafford's variant 13).
+/// Mixes the bits of a term of the sequence: a bijection of 64-bit words (Stafford's variant 13).
 #[inline]
 pub const fn mix(word: u64) -> u64 {
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -35,7 +35,7 @@ pub struct Random {
 }
 
 impl Random {
-    /// The generator of `seed`.
+    /// Creates a generator from `seed`.
     pub const fn new(seed: u64) -> Self {
         Self { state: seed, step: GOLDEN }
     }

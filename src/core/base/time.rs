@@ -1,7 +1,7 @@
 //! Instants on a clock that the driver provides.
 //!
 //! A protocol gets the time with each input. Only the distance between two instants matters. The driver
-//! decides where zero lies (boot, the start of a simulation, the first line of a test).
+//! decides where zero is (boot, the start of a simulation, the first line of a test).
 
 use std::fmt;
 use std::ops::{Add, Sub};

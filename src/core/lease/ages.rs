@@ -9,42 +9,44 @@ use std::time::Duration;
 use crate::base::time::Instant;
 use crate::state::{HistoryExcess, Revision};
 
-/// When each of some revisions was reached here, recorded at intervals of a fraction of the time for which
-/// history is kept. Every member records them, because a leader may lead for a shorter time than history is kept. A
-/// follower reaches a revision later than the leader, so history is kept longer, never shorter.
+/// The times at which this member reached a sample of revisions, taken at a fraction of the retention period.
+/// Every member records them, because a leader's term may be shorter than the retention period. A follower
+/// reaches a revision later than the leader, so history is kept longer, never shorter.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct RevisionAges {
     leads: bool,
     revision: Revision,
     reached: VecDeque<(Instant, Revision)>,
-    /// History for which there is no room, and when it is dropped.
+    /// The history that exceeds the size limit, and when it is to be dropped.
     excess: Option<(Instant, HistoryExcess)>,
     /// The latest revision that watches have had time to deliver.
     delivered: Revision,
 }
 
-/// The time that watches get to deliver the latest revisions, before these are dropped for lack of room.
+/// The time that watches get to deliver the latest revisions, before these are dropped to meet the size
+/// limit.
 const DELIVERY_TIME: Duration = Duration::from_secs(3);
 
-/// The number of intervals in the time for which history is kept.
+/// The number of sampling intervals in the retention period.
 const PARTS: u32 = 64;
 
 impl RevisionAges {
-    /// Notes whether this member leads. Only a leader compacts.
+    /// Records whether this member leads. Only a leader compacts.
     #[inline]
     pub(crate) fn lead(&mut self, leads: bool) {
         self.leads = leads;
     }
 
-    /// Notes that the history has reached `revision`.
+    /// Records that the history has reached `revision`.
     pub(crate) fn note(&mut self, now: Instant, revision: Revision, kept: Option<Duration>) {
         let Some(kept) = kept else { return };
-        // One record for each interval bounds the memory. A revision without a record becomes old with a
+        // One record per interval bounds the memory. A revision without a record is compacted together with a
         // later one.
         let recent = self.reached.back().is_some_and(|(at, _)| *at + kept / PARTS > now);
         if revision > self.revision && !recent {
             self.reached.push_back((now, revision));
-            // Of the old ones the latest is enough. Only a follower has several.
+            // Of the records older than the retention period, only the latest is needed. Only a follower has
+            // several.
             while self.reached.get(1).is_some_and(|(at, _)| *at + kept <= now) {
                 self.reached.pop_front();
             }
@@ -52,10 +54,11 @@ impl RevisionAges {
         self.revision = revision;
     }
 
-    /// Notes history for which there is no room. Returns the revision before which to compact now, if any.
+    /// Records history that exceeds the size limit. Returns the revision before which to compact now, if any.
     pub(crate) fn note_excess(&mut self, now: Instant, excess: HistoryExcess) -> Option<Revision> {
         if !self.leads {
-            // The report is not repeated, and the leader may end before it has compacted.
+            // The report is not repeated, and the leader may fail before it has compacted, so a follower
+            // keeps it.
             self.excess = Some((now + DELIVERY_TIME, excess));
             return None;
         }
@@ -63,21 +66,22 @@ impl RevisionAges {
             self.excess = None;
             return Some(excess.revision);
         }
-        // A report that waits already keeps its time, or steady writes would put it off forever. This one is
-        // granted as far as that time covers it.
+        // A pending report keeps its deadline, or steady writes would postpone it forever. The new report
+        // extends it only up to the revision that watches can deliver by that deadline.
         let (_, waiting) = self.excess.get_or_insert((now + DELIVERY_TIME, excess));
         waiting.revision = excess.revision.min(waiting.awaited.unwrap_or(excess.revision));
         None
     }
 
-    /// Returns when the oldest recorded revision becomes old, or history is dropped for lack of room.
+    /// Returns when the oldest recorded revision leaves the retention period, or excess history is to be
+    /// dropped.
     pub(crate) fn next_due(&self, kept: Option<Duration>) -> Option<Instant> {
         let kept = kept.filter(|_| self.leads)?;
         let old = self.reached.front().map(|(at, _)| *at + kept);
         old.into_iter().chain(self.excess.map(|(due, _)| due)).min()
     }
 
-    /// Returns the latest revision that is old enough, and forgets it with the earlier ones.
+    /// Returns the latest revision that is old enough to compact, and forgets it with the earlier ones.
     pub(crate) fn take_old(&mut self, now: Instant, kept: Option<Duration>) -> Option<Revision> {
         let kept = kept.filter(|_| self.leads)?;
         let mut old = None;

@@ -1,17 +1,19 @@
 //! The connections by which a client holds its leases.
 //!
-//! When a connection closes, neither end can tell whether the other has died or something in between has. So a client
-//! holds each attachment of a lease by two connections to two members: the one that carries its requests, and an idle one
-//! to a *witness*. If it can reach no second member, it holds the attachment by one connection.
+//! When a connection closes, neither end can tell whether the other has died or the network or a proxy has
+//! failed. So a client holds each attachment of a lease by two connections to two members: the one that
+//! carries its requests, and an idle one to a *witness*. If it can reach no second member, it holds the
+//! attachment by one connection.
 //!
 //! - The members end the lease `grace` after they have seen the client's end close on all these connections.
 //! - The client stops relying on the lease a little earlier ([`cut_off_at`]), unless it has a new attachment by then.
 //!
-//! So the client gives up first, if the two ends of a connection close at about the same time. And while one of the two
-//! members runs, the other one's death costs no lease.
+//! So the client gives up first, if the two ends of a connection close at about the same time. And as long as
+//! one of the two members runs, the other one's death ends no lease.
 //!
-//! The client can tell in one case: a member has closed its end first, with no proxy in between. That member has no
-//! evidence, so the attachment lasts for the lease's time to live, even if all members die.
+//! There is one case in which the client can tell: a member has closed its end first, with no proxy in
+//! between. That member has no evidence of the client's death, so the attachment lasts for the lease's time
+//! to live, even if all members die.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,11 +21,12 @@ use std::time::Duration;
 use crate::base::time::Instant;
 use crate::state::LeaseId;
 
-/// Returns when a client must stop relying on an attachment; `None` while one of its connections is open. For each
-/// connection, `closed` has when it closed and the grace that its member grants, or `None` if it is open.
+/// Returns when a client must stop relying on an attachment; `None` while one of its connections is open. For
+/// each connection, `closed` gives the time at which it closed and its member's grace period, or `None` if it
+/// is open.
 pub fn cut_off_at(closed: impl IntoIterator<Item = Option<(Instant, Duration)>>) -> Option<Instant> {
-    // The last quarter allows for a member that sees the end before the client does, and for the client's coarse time of
-    // the end.
+    // The last quarter of the grace period is a margin: the member may see the connection close before the
+    // client does, and the client's timestamp is coarse.
     let end = |(at, grace): (Instant, Duration)| at + grace / 4 * 3;
     closed.into_iter().try_fold(Instant::ZERO, |latest, closed| Some(latest.max(end(closed?))))
 }
@@ -40,7 +43,7 @@ impl ConnectionLeases {
     /// Adds a lease. Clients do not report the end of a lease, so outdated ones are dropped from time to time.
     pub fn insert(&mut self, lease: LeaseId, attachment: u64, is_outdated: impl Fn(LeaseId, u64) -> bool) {
         self.attachments.insert(lease, attachment);
-        // Only when their number has doubled, so that each lease pays for two checks on average.
+        // Scans only when the number of leases has doubled, so that each lease costs two checks on average.
         if self.attachments.len() > 2 * self.kept {
             self.drop_outdated(is_outdated);
         }

@@ -7,14 +7,14 @@
 //!   evidence that the holder is dead ─────────────► grace ──┘
 //! ```
 //!
-//! There are two kinds of evidence. Either the holder's end has closed every connection by which it held the lease
-//! ([`connection`]), or the holder ran inside a member's process, and nothing listens any more at the address at which that
-//! member was connected without a proxy.
-//! The death, restart or isolation of a member says nothing about its other clients.
+//! There are two kinds of evidence that a holder is dead. Either the holder has closed every connection by
+//! which it held the lease ([`connection`]), or the holder ran inside a member's process, and the address at
+//! which that member was connected, without a proxy, now refuses connections. The death, restart or isolation
+//! of a member says nothing about its other clients.
 //!
-//! The leader measures time by its own clock alone. A new leader grants each lease its full time again,
-//! because it cannot know which renewals the previous leader has confirmed. So does a leader that
-//! was suspended, because no holder could renew meanwhile.
+//! The leader measures time by its own clock alone. A new leader grants each lease its full TTL again,
+//! because it cannot know which renewals the previous leader has confirmed. So does a leader that was
+//! suspended, because no holder could renew meanwhile.
 
 mod ages;
 mod connection;
@@ -33,7 +33,7 @@ use crate::base::time::Instant;
 use crate::raft::Term;
 use crate::state::{LeaseChange, LeaseId, LeaseTerms};
 
-/// The times of all leases, as one member knows them.
+/// The deadlines and attachments of all leases, as one member knows them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct LeaseTimes {
     terms: BTreeMap<LeaseId, LeaseTerms>,
@@ -67,7 +67,7 @@ struct LeaderCounts {
     term: Term,
     due: BTreeMap<LeaseId, Instant>,
     queue: BTreeSet<(Instant, LeaseId)>,
-    /// The leases whose end is proposed.
+    /// The leases whose expiry has been proposed.
     ending: BTreeSet<LeaseId>,
     /// The members whose process has ended, with the time at which the leases in that process end.
     lost: BTreeMap<NodeId, Instant>,
@@ -78,20 +78,20 @@ struct LeaderCounts {
 pub(crate) enum LeaseStatus {
     /// The lease lasts until this time, unless it is renewed.
     Alive(LeaseTerms, Instant),
-    /// The end of the lease is proposed, but not committed yet.
+    /// The lease's expiry has been proposed, but is not committed yet.
     Ending,
     /// There is no such lease.
     Over,
 }
 
-/// The greatest number of ended attachments to remember: peers may report leases that are not known here yet.
+/// The maximum number of ended attachments to remember: peers may report leases that are not known here yet.
 const DETACHED_MAX: usize = 1 << 14;
 
-/// The grace after an outage, during which clients have backed off or looked for other members.
+/// The grace period after an outage, during which clients may have backed off or tried other members.
 const OUTAGE_GRACE: Duration = Duration::from_secs(2);
 
 impl LeaseTimes {
-    /// Takes over the changes that the application has reported. With `anew`, they replace all known leases.
+    /// Applies the changes that the application has reported. With `anew`, they replace all known leases.
     pub(crate) fn note(
         &mut self,
         now: Instant,
@@ -135,23 +135,23 @@ impl LeaseTimes {
         self.count(now, lease, terms, grace);
     }
 
-    /// Starts the time of a lease, if this member leads.
+    /// Starts the countdown of a lease, if this member leads.
     fn count(&mut self, now: Instant, lease: LeaseId, terms: LeaseTerms, grace: Option<Duration>) {
         let ended = self.detached.get(&lease) == Some(&terms.attachment);
-        // The grace only ever shortens the time to live.
+        // The grace period only ever shortens the time to live.
         let span = grace.filter(|_| ended).map_or(terms.ttl, |grace| grace.min(terms.ttl));
         if let Some(lead) = &mut self.lead {
             lead.set(lease, now + span);
         }
     }
 
-    /// Notes the term that this member leads; `None` if it does not lead. A new leader grants each lease its
-    /// full time.
+    /// Records the term that this member leads; `None` if it does not lead. A new leader grants each lease
+    /// its full TTL.
     pub(crate) fn lead(&mut self, now: Instant, term: Option<Term>, grace: Option<Duration>, no_time: bool) {
         if self.lead.as_ref().map(|lead| lead.term) == term {
             return;
         }
-        // Reports are not in the log, so they are lost with the leader that has received them.
+        // Reports of disconnections are not in the log, so they are lost with the leader that received them.
         self.unreported = !self.ended_here.is_empty();
         // The reports of other members were meant for the leader of an earlier term.
         self.detached = self.ended_here.clone();
@@ -163,16 +163,16 @@ impl LeaseTimes {
             let terms = if no_time { LeaseTerms { ttl: terms.ttl / 16, ..terms } } else { terms };
             self.count(now, lease, terms, grace);
         }
-        // Among them may be the previous leader, whose leases get their grace from now on.
+        // The dead members may include the previous leader. The grace period of their leases starts now.
         for peer in self.dead.clone().into_keys() {
             self.lose(now, peer, grace);
         }
     }
 
-    /// Notes the end of a time in which no holder could renew or attach. Each lease gets its full
-    /// time again, and those that were attached by the entries up to `last_index` a longer grace.
+    /// Records the end of an outage, in which no holder could renew or attach. Each lease gets its full TTL
+    /// again, and those attached by entries up to `last_index` also get a longer grace period.
     pub(crate) fn resume(&mut self, now: Instant, last_index: u64, grace: Option<Duration>) {
-        // A follower notes it, too, because it may be elected in a moment.
+        // A follower records the outage, too, because it may be elected in a moment.
         self.resumed = Some((now, last_index));
         for (lease, terms) in self.terms.clone() {
             if self.lead.as_ref().is_some_and(|lead| !lead.ending.contains(&lease)) {
@@ -192,8 +192,8 @@ impl LeaseTimes {
         self.attachment(lease).map_or(attachment <= self.attachment_max, |latest| attachment < latest)
     }
 
-    /// Notes that the holder of a lease has closed one of its two connections: that to this member, or that to the peer
-    /// that reports it. Returns whether it has closed both now.
+    /// Records that the holder of a lease has closed one of its two connections: the one to this member
+    /// (`here`), or the one to the reporting peer. Returns whether it has closed both now.
     pub(crate) fn close_half(&mut self, (lease, attachment): (LeaseId, u64), here: bool) -> bool {
         match self.half_closed.get(&lease).copied() {
             _ if self.is_outdated(lease, attachment) => false,
@@ -208,8 +208,8 @@ impl LeaseTimes {
         }
     }
 
-    /// Notes that the holder of a lease has closed all its connections without releasing it, as this member or a peer
-    /// has found.
+    /// Records that the holder of a lease has closed all its connections without releasing it, as observed by
+    /// this member (`here`) or by a peer.
     pub(crate) fn detach(
         &mut self,
         now: Instant,
@@ -232,7 +232,7 @@ impl LeaseTimes {
             self.unreported = true;
         }
         // A repeated report changes nothing, and neither does one about an attachment that is not applied
-        // yet: `count` gives that one its grace.
+        // yet: `count` starts that one's grace period.
         if news
             && let (Some(terms), Some(grace)) = (known, grace)
             && terms.attachment == attachment
@@ -247,12 +247,12 @@ impl LeaseTimes {
         self.terms.get(&lease).map(|terms| terms.attachment)
     }
 
-    /// The ended attachments to this member, for a new leader.
+    /// Returns the ended attachments whose connections went to this member, to report them to a new leader.
     pub(crate) fn ended_here(&self) -> Vec<(LeaseId, u64)> {
         self.ended_here.iter().map(|(lease, attachment)| (*lease, *attachment)).collect()
     }
 
-    /// Notes a change of the connection to a peer, when the log is committed up to `commit`.
+    /// Records a change of the connection to a peer, when the log is committed up to `commit`.
     pub(crate) fn link(
         &mut self,
         now: Instant,
@@ -262,17 +262,19 @@ impl LeaseTimes {
     ) {
         match link {
             PeerLink::Up => self.heard(peer),
-            // Only the first report starts the grace. Each failed attempt to connect would start it anew otherwise.
+            // Only the first report starts the grace period. Otherwise each failed attempt to connect would
+            // restart it.
             PeerLink::Refused if !self.dead.contains_key(&peer) => {
                 self.dead.insert(peer, commit);
                 self.lose(now, peer, grace);
             }
-            // A connection also ends when the network fails, and then the peer's process goes on using its locks.
+            // A connection also ends when the network fails, and then the peer's process keeps using its
+            // locks.
             PeerLink::Refused | PeerLink::Down => {}
         }
     }
 
-    /// Notes a message from a peer, which is therefore not lost.
+    /// Records a message from a peer, which is therefore alive.
     #[inline]
     pub(crate) fn heard(&mut self, peer: NodeId) {
         if !self.dead.is_empty()
@@ -306,11 +308,11 @@ impl LeaseTimes {
     pub(crate) fn renew(&mut self, now: Instant, lease: LeaseId) {
         let Some(terms) = self.terms.get(&lease) else { return };
         // After a connection has ended, the holder must attach again: a renewal may have been sent before the
-        // end.
+        // disconnection.
         let ended = self.detached.get(&lease) == Some(&terms.attachment);
         if let Some(lead) = &mut self.lead
             && !ended
-            // A proposed end may be committed at any moment, so no renewal can be promised any more.
+            // A proposed expiry may be committed at any moment, so no renewal can be promised any more.
             && !lead.ending.contains(&lease)
             && lead.due.get(&lease).is_some_and(|due| *due < now + terms.ttl)
         {
@@ -318,14 +320,14 @@ impl LeaseTimes {
         }
     }
 
-    /// Returns when the next lease may expire, or the loss of a member counts as certain.
+    /// Returns when the next lease may expire, or the grace period of a dead member ends.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         let lead = self.lead.as_ref()?;
         let lost = lead.lost.values().min().copied();
         lead.queue.first().map(|(due, _)| *due).into_iter().chain(lost).min()
     }
 
-    /// Returns the leases that are over, with their attachments. They are returned again after `timeout`,
+    /// Returns the leases that have expired, with their attachments. They are returned again after `timeout`,
     /// unless something changes.
     pub(crate) fn take_due(&mut self, now: Instant, timeout: Duration) -> Vec<(LeaseId, u64)> {
         let Some(lead) = &mut self.lead else { return Vec::new() };

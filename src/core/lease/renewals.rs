@@ -14,7 +14,7 @@ use crate::base::time::Instant;
 use crate::raft::{Index, Term};
 use crate::state::LeaseId;
 
-/// The number that a member gives to a lease request to another member.
+/// The token that a member assigns to a lease request that it forwards.
 type RenewalToken = u64;
 
 /// A request to renew a lease, or to ask how much of its time is left.
@@ -50,7 +50,7 @@ pub(crate) struct Renewals<A> {
     /// Requests that wait until the application has applied this index, because a lease that was just granted
     /// would be unknown.
     barriers: BTreeMap<Index, Vec<Renewal<A>>>,
-    /// Requests for leases whose end is proposed.
+    /// Requests for leases whose expiry has been proposed.
     undecided: Vec<Renewal<A>>,
     forwarded: BTreeMap<RenewalToken, SentRenewal<A>>,
     token: RenewalToken,
@@ -98,7 +98,7 @@ impl<A: Copy> Renewals<A> {
         self.undecided.push(renewal);
     }
 
-    /// Takes the requests for leases whose end was proposed, to decide them again because something has
+    /// Takes the requests for leases whose expiry was proposed, to decide them again because something has
     /// changed.
     pub(crate) fn take_undecided(&mut self) -> Vec<Renewal<A>> {
         std::mem::take(&mut self.undecided)
@@ -106,7 +106,7 @@ impl<A: Copy> Renewals<A> {
 
     /// Takes the requests that only a leader can answer, because this member no longer leads.
     pub(crate) fn take_led(&mut self) -> Vec<Renewal<A>> {
-        // A follower asks in every flush.
+        // A fast path, because a follower calls this in every flush.
         if self.barriers.is_empty() {
             return std::mem::take(&mut self.undecided);
         }
@@ -116,7 +116,7 @@ impl<A: Copy> Renewals<A> {
         all
     }
 
-    /// Notes that these requests are sent to a leader. Returns them with their tokens.
+    /// Records that these requests are sent to a leader. Returns them with their tokens.
     pub(crate) fn forward(
         &mut self,
         at: Instant,

@@ -10,7 +10,7 @@ use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::Outbox;
 use crate::base::time::Instant;
 
-/// The greatest number of entries that a learner may lack when it becomes a voter: a commit may have to wait
+/// The maximum number of entries that a learner may lack when it becomes a voter: a commit may have to wait
 /// until the new voter has them (§4.2.1).
 const BEHIND_MAX: u64 = 4096;
 
@@ -22,13 +22,14 @@ impl Raft {
         deadline: Instant,
         out: &mut Outbox<Self>,
     ) {
-        // A deferred change waits for newcomers that may never come, so a request to remove one of them must
-        // get through.
+        // A deferred change waits for new members that may never catch up, so a request to remove one of them
+        // must be accepted.
         if !self.deferred_changes.is_empty() && !self.gives_up_newcomers(changes) {
             out.answer(id, Err(RaftError::ChangeInProgress));
             return;
         }
-        // Before the deferred changes are taken, because the error names the newcomer that is behind.
+        // Computed before the deferred changes are taken, because the error names the new member that is
+        // behind.
         let why = self.timeout_error();
         let given_up = std::mem::take(&mut self.deferred_changes);
         match self.begin_change(changes, out) {
@@ -38,7 +39,7 @@ impl Raft {
                 }
                 self.await_deadline(deadline, out);
             }
-            // The pending change goes on: a refused request changes nothing.
+            // The pending change continues: a refused request changes nothing.
             Err(error) => {
                 self.deferred_changes = given_up;
                 out.answer(id, Err(error));
@@ -60,14 +61,14 @@ impl Raft {
         if !settled && !mutant!(self, ChangeOverChange) {
             return Err(RaftError::ChangeInProgress);
         }
-        // The whole change is checked first, also if only its learners are added for now.
+        // The whole change is checked first, even if only its learners are added for now.
         let joint = membership.begin(changes).map_err(RaftError::InvalidChange)?;
         self.learners_have_caught_up(changes)?;
         let strangers = Self::strangers(&membership, changes);
         let voters = joint.voters().len();
-        // New members may not be reachable. If the other voters were no quorum without them, nothing could be
-        // committed any more, not even their removal. So the new members get the log as learners first, and
-        // vote once they have it.
+        // New members may be unreachable. If the other voters could not form a quorum without them, nothing
+        // could be committed any more, not even their removal. So new members first catch up as learners, and
+        // only then vote.
         let joint = if strangers.len() > (voters - 1) / 2 {
             self.deferred_changes = changes.to_vec();
             membership.begin(&strangers).map_err(RaftError::InvalidChange)?
@@ -80,7 +81,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Returns the new voters that are not members yet, as learners.
+    /// Returns an `AddLearner` change for each new voter that is not a member yet.
     fn strangers(membership: &Membership, changes: &[MembershipChange]) -> Vec<MembershipChange> {
         let stranger = |change: &MembershipChange| match *change {
             MembershipChange::AddVoter(id, _) if !membership.contains(id) => {
@@ -91,7 +92,7 @@ impl Raft {
         changes.iter().filter_map(stranger).collect()
     }
 
-    /// Continues a change whose new voters had to catch up as learners, once they have.
+    /// Continues a deferred change if its new voters have caught up as learners.
     pub(super) fn newcomers_may_vote(&mut self, out: &mut Outbox<Self>) {
         if self.deferred_changes.is_empty() {
             return;
@@ -112,7 +113,7 @@ impl Raft {
     }
 
     /// Whether these changes remove a member that a pending change was to make a voter, so that the pending
-    /// change can be given up.
+    /// change can be abandoned.
     fn gives_up_newcomers(&self, changes: &[MembershipChange]) -> bool {
         let is_newcomer = |id| {
             self.deferred_changes
@@ -134,8 +135,8 @@ impl Raft {
             // `matched` says little before the peer has accepted an append, so a learner must also be
             // replicating.
             let entries = self.log.last().index - peer.matched;
-            // One that has come back with the whole log acknowledges no probe, so its answer to the last heartbeat
-            // must do.
+            // A peer that reconnects with the whole log acknowledges no probe, so its answer to the last
+            // heartbeat must suffice.
             let is_back = entries == 0 && peer.round == self.round;
             let follows = peer.stage == ProgressState::Replicate || is_back;
             if !follows && !self.membership().is_voter(id) || entries > BEHIND_MAX {
@@ -153,7 +154,7 @@ impl Raft {
             return;
         }
         // Once the joint membership is committed, neither set of voters can decide without the other, so it
-        // is safe to propose the new one alone (§4.3). Whoever leads does that, also for a predecessor's
+        // is safe to propose the new one alone (§4.3). The current leader does that, even for a predecessor's
         // change.
         if membership.is_joint() {
             self.append_entry(RunPayload::Membership(Arc::new(membership.leave())), out);
@@ -185,7 +186,7 @@ impl Raft {
         } else if to == self.id || self.membership().weight(to).is_none_or(|weight| weight == 0) {
             out.answer(id, Err(RaftError::NoTarget { to }));
         } else {
-            // There is room for one request that waits to see the next leader, so an earlier one is answered
+            // Only one request can wait for the next leader to be known, so an earlier request is answered
             // now.
             if let Some(before) = self.transfer_request.take() {
                 out.answer(before, Err(RaftError::Unknown));
@@ -214,17 +215,17 @@ impl Raft {
             && self.peers.iter().any(|progress| progress.id == peer && progress.matched == last);
         if ready {
             transfer.sent_timeout_now = true;
-            // From here on, voters may ignore the leases of these rounds, so the leader no longer counts
-            // them: not even if the transfer fails and the leases would still last.
+            // From now on, voters may ignore the leases of these rounds, so the leader stops relying on them,
+            // even if the transfer fails before they expire.
             self.lease_floor = self.round;
             self.peers.iter_mut().for_each(|progress| progress.leased = Instant::ZERO);
             out.send(peer, RaftMessage::TimeoutNow { term: self.hard.term, round: self.round });
         }
     }
 
-    /// Tells the target of a transfer again to campaign, with each heartbeat, because the message may be
-    /// lost. The round must stay the same then, because votes for the target may break no leases of later
-    /// rounds. Returns whether there is such a transfer.
+    /// Repeats `TimeoutNow` to the target of a transfer, with each heartbeat, because the message may be
+    /// lost. The round must not advance meanwhile, because votes for the target must not break the leases of
+    /// later rounds. Returns whether such a transfer is in progress.
     pub(super) fn tell_target_again(&self, out: &mut Outbox<Self>) -> bool {
         let announced = self.transfer.filter(|transfer| transfer.sent_timeout_now);
         if let Some(transfer) = announced {
@@ -233,15 +234,14 @@ impl Raft {
         announced.is_some()
     }
 
-    /// Gives up a transfer that has taken too long, and continues to lead. The target may still receive the
-    /// message to campaign.
+    /// Aborts a transfer that has timed out, and continues to lead. The target may still receive its
+    /// `TimeoutNow`.
     pub(super) fn transfer_expired(&mut self, out: &mut Outbox<Self>) {
         if let Some(id) = self.transfer_request.take() {
             out.answer(id, Err(RaftError::Unknown));
         }
         if let Some(Transfer { request: Some(id), sent_timeout_now, .. }) = self.transfer.take() {
-            // A target that was never told will not campaign, so only then is it certain that nothing
-            // happened.
+            // Only if `TimeoutNow` was never sent is it certain that the request had no effect.
             out.answer(id, Err(if sent_timeout_now { RaftError::Unknown } else { RaftError::TimedOut }));
         }
     }
@@ -251,8 +251,8 @@ impl Raft {
         let Some(leader) = self.leader else { return };
         if let Some(id) = self.transfer_request.take() {
             self.unset(RaftTimer::Transfer);
-            // The next leader may be this member itself, elected again; the target may still receive the
-            // message to campaign.
+            // The next leader may be this member itself, elected again; the target may still receive its
+            // `TimeoutNow`.
             let handed_over = leader != self.id;
             let answer = RaftAnswer::Transferred { leader, term: self.hard.term };
             out.answer(id, if handed_over { Ok(answer) } else { Err(RaftError::Unknown) });

@@ -2,7 +2,7 @@
 //!
 //! A decoded value is one that a correct member could have sent: entries are [well
 //! formed](Entries::well_formed), batches hold exactly the announced number of commands, and memberships are
-//! sorted and bounded. Whether the value makes sense in the current state is for the Raft machine to judge.
+//! sorted and bounded. The state machine decides whether the value makes sense in its current state.
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ impl Decode for Entries {
     #[inline]
     fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
         let count = input.count(Run::SIZE_MIN)?;
-        // Usually there is a single run, and nothing to collect.
+        // Usually there is a single run, which needs no allocation for the list.
         let entries = match count {
             1 => Self::one(Run::decode(input)?),
             _ => (0..count).map(|_| Run::decode(input)).collect::<Result<Self, _>>()?,

@@ -1,9 +1,10 @@
 //! Elections (thesis §3.4, §9.6): when members campaign, and for whom they vote.
 //!
-//! Two rules are kept apart. *Stickiness* (a member that hears its leader ignores candidates, §4.2.3) serves
-//! liveness, and ends on evidence that the leader's process is gone. The *lease* serves safety: a member that
-//! has granted a lease votes for nobody until the lease has run out, whatever the evidence. Only a leadership
-//! transfer ends a lease early, because the leader has stopped relying on the lease before.
+//! Two rules keep a member from voting. *Stickiness* (a member that hears from its leader ignores candidates,
+//! §4.2.3) is for liveness, and ends on evidence that the leader's process is gone. The *lease* is for
+//! safety: a member that has granted a lease votes for nobody until the lease has expired, whatever the
+//! evidence. Only a leadership transfer ends a lease early, because the leader has already stopped relying on
+//! it.
 
 use std::time::Duration;
 
@@ -22,8 +23,8 @@ pub(super) struct LeasePromise {
     until: Instant,
     /// The leader's term and round for which the promise was given.
     given: (Term, Round),
-    /// Until when a lease from before the last restart may last. Its round is unknown, so no transfer ends
-    /// it.
+    /// The latest time at which a lease from before the last restart expires. Its round is unknown, so no
+    /// transfer ends it.
     forgotten_until: Instant,
 }
 
@@ -35,23 +36,24 @@ impl LeasePromise {
 }
 
 impl Raft {
-    /// Draws how long this member waits for a leader: one to two election timeouts, and up to one more for a
-    /// voter of low weight.
+    /// Draws how long this member waits for a leader before it campaigns: one to two election timeouts, and
+    /// up to one more for a voter of low weight.
     fn election_wait(&mut self) -> Duration {
         let timeout = self.settings.election_timeout.max(self.vote_round()).as_nanos() as u64;
         // Random waits make it unlikely that two members campaign at once and split the vote (§3.4).
         let drawn = timeout + self.random.below(timeout);
         let weight = u64::from(self.membership().weight(self.id).unwrap_or(0));
         let heaviest = u64::from(self.membership().weight_max());
-        // The heaviest voters wait no longer than usual, so they tend to campaign first. `heaviest` is 0 for
-        // a member that knows no membership yet.
+        // The voters of the highest weight get no extra delay, so they tend to campaign first. `heaviest` is
+        // 0 for a member that knows no membership yet.
         let lightness = (heaviest - weight) * timeout / heaviest.max(1);
         self.election_wait_min = Duration::from_nanos(timeout + lightness);
         Duration::from_nanos(drawn + lightness)
     }
 
     /// Draws a back-off: a sixtieth to a fifteenth of an election timeout (5 to 20 ms of 300), doubled after
-    /// each attempt. On slow disks another candidate may be about to win, so the time of a vote is added.
+    /// each attempt. On slow disks another candidate may be about to win, so the time to store the votes is
+    /// added.
     fn backoff(&mut self) -> Duration {
         let timeout = self.settings.election_timeout.as_nanos() as u64;
         let (least, most) = (timeout / 60, timeout / 15);
@@ -66,7 +68,8 @@ impl Raft {
         self.vote_stored_in * 2
     }
 
-    /// Forgets a slow disk, by halves: a leader that is lost at once does not prove that the disks are fast again.
+    /// Halves the estimate of how long a vote takes to store. It decays gradually, because a short-lived
+    /// leader does not prove that the disks are fast again.
     pub(super) fn forget_slow_vote(&mut self) {
         if !self.vote_stored_in.is_zero() {
             self.vote_stored_in /= 2;
@@ -87,9 +90,9 @@ impl Raft {
     }
 
     /// Lets a deposed leader campaign again soon. It may be the only member that can win at once: its
-    /// followers have heard from it lately, so that they vote for nobody else for an election timeout
-    /// (§4.2.3), and the candidate that opened the new term cannot win. If there is a new leader, the
-    /// followers hear that leader, and refuse the pre-vote.
+    /// followers have heard from it recently, so they vote for nobody else for an election timeout (§4.2.3),
+    /// and the candidate that started the new term cannot win. If there is a new leader, the followers hear
+    /// from that leader and refuse the pre-vote.
     pub(super) fn seek_office_again(&mut self, out: &mut Outbox<Self>) {
         self.attempts = 0;
         let pause = self.backoff();
@@ -97,8 +100,8 @@ impl Raft {
     }
 
     /// Whether this member may lead. Learners and voters of weight 0 never campaign. But a voter whose
-    /// removal is not committed yet must be able to: it may be the only member that has the entry (thesis
-    /// §4.2.2).
+    /// removal is not committed yet must be able to campaign: it may be the only member that has the entry
+    /// (thesis §4.2.2).
     fn may_campaign(&self) -> bool {
         let may = |membership: &Membership| {
             // An outgoing voter has no weight, and may campaign.
@@ -113,8 +116,8 @@ impl Raft {
     pub(super) fn election_expired(&mut self, out: &mut Outbox<Self>) {
         match self.role {
             RaftRole::Leader => {}
-            // The requests for votes have not left yet, because the own vote is not durable. Another term
-            // would not be opened sooner.
+            // The vote requests have not been sent yet, because this member's own vote is not durable.
+            // Starting another term would not be faster.
             RaftRole::Candidate if self.votes.iter().all(|(voter, _)| *voter != self.id) => {
                 self.await_leader(out);
             }
@@ -132,13 +135,14 @@ impl Raft {
             out.answer(id, Err(RaftError::NoTarget { to: self.id }));
             return;
         }
-        // This member no longer ignores other candidates either. Its lease still binds it.
+        // This member also stops ignoring other candidates. A lease that it has granted still applies.
         self.last_contact = None;
         self.election_expired(out);
         out.answer(id, Ok(RaftAnswer::Done));
     }
 
-    /// Asks the voters for pre-votes before it disturbs anybody with a new term (§9.6).
+    /// Requests pre-votes, so that a member that cannot win does not disrupt the cluster with a new term
+    /// (§9.6).
     fn ask_for_pre_votes(&mut self, out: &mut Outbox<Self>) {
         // A candidate that asks again has failed once more, and backs off for longer.
         if self.role != RaftRole::Follower {
@@ -156,7 +160,7 @@ impl Raft {
         self.set(RaftTimer::Election, self.now + pause, out);
         // Answers to earlier requests for pre-votes are out of date (raft-rs#83).
         self.votes.clear();
-        // Last, because a sole voter wins here and sets the timer of its campaign.
+        // This comes last, because a sole voter wins here and sets the timer of its campaign.
         self.count_pre_vote(self.id, true, out);
     }
 
@@ -183,13 +187,14 @@ impl Raft {
             // (openraft#1796).
             self.become_follower(term, None, out);
         } else if self.role == RaftRole::PreCandidate && (!granted || term == self.hard.term + 1) {
-            // A grant names the term that was asked about. One for another term answers an earlier request.
+            // A granted pre-vote names the requested term. A grant for another term answers an earlier
+            // request.
             self.count_pre_vote(from, granted, out);
         }
     }
 
-    /// Opens a term, votes for itself, and asks the other voters for their votes (§3.4). The requests leave
-    /// once the vote for itself is durable.
+    /// Starts a new term, votes for itself, and requests votes from the other voters (§3.4). The requests are
+    /// sent once its own vote is durable.
     pub(super) fn campaign(&mut self, transfer: Option<(Term, Round)>, out: &mut Outbox<Self>) {
         self.role = RaftRole::Candidate;
         self.leader = None;
@@ -198,7 +203,8 @@ impl Raft {
         self.vote_for(self.id);
         self.votes.clear();
         self.campaigns_since = self.now;
-        // Here and not at the end of the input: a promise waits only for the records before it.
+        // Persisted here, not at the end of the input, because `send_after_sync` waits only for earlier
+        // records.
         self.persist_hard_state(out);
         let term = self.hard.term;
         let message = RaftMessage::RequestVote { term, last: self.log.last(), transfer };
@@ -206,7 +212,8 @@ impl Raft {
         for voter in self.other_voters() {
             if early { out.send(voter, message.clone()) } else { out.send_after_sync(voter, message.clone()) }
         }
-        // The own vote also counts only once it is durable. In a cluster of one member, this vote alone wins.
+        // The member's own vote also counts only once it is durable. In a cluster of one member, this vote
+        // alone wins.
         out.send_after_sync(self.id, RaftMessage::Vote { term, granted: true });
         if early {
             self.note_vote(self.id, true);
@@ -222,7 +229,7 @@ impl Raft {
     /// voters' disks may be as slow. The extension is bounded: a disk that was full for long says nothing
     /// about the other disks, and if only this candidate can win, all members wait for it.
     pub(super) fn wait_for_slow_disks(&mut self, out: &mut Outbox<Self>) {
-        // The own vote has just won the election, so there is nothing to wait for.
+        // The member's own vote has just won the election, so there is nothing to wait for.
         if self.role == RaftRole::Leader {
             return;
         }
@@ -283,7 +290,7 @@ impl Raft {
         self.membership().vote(answer)
     }
 
-    /// Whether this member ignores `candidate`, because it hears a leader or leads itself.
+    /// Whether this member ignores `candidate`, because it hears from a leader or is the leader.
     fn is_sticky(&self, candidate: NodeId) -> bool {
         match self.role {
             // Check-quorum makes the leader step down when its followers no longer answer.
@@ -302,8 +309,8 @@ impl Raft {
     /// given round.
     fn is_leased(&self, transfer: Option<(Term, Round)>) -> bool {
         let LeasePromise { until, given, forgotten_until } = self.lease_promise;
-        // A promise for a later round than the transfer names still binds: the leader has given up that
-        // transfer, and relies on its leases again.
+        // A lease of a later round than the transfer's still applies: the leader has aborted that transfer,
+        // and relies on its leases again.
         self.now < forgotten_until || self.now < until && transfer.is_none_or(|ended| given > ended)
     }
 
@@ -324,8 +331,9 @@ impl Raft {
             && !self.is_leased(None);
         if granted {
             self.step_back(term, out);
-            // Two members that ask each other at the same time would both go on, and split the vote. So one gives way, but
-            // only once for each term: the other one may hear no answers, and asks again and again.
+            // Two members that request pre-votes from each other at the same time would both campaign, and
+            // split the vote. So one yields, but only once per term: the other may be unable to receive
+            // answers, and keep asking forever.
             if self.role == RaftRole::PreCandidate
                 && term > self.pre_voted
                 && (last, from) > (self.log.last(), self.id)
@@ -341,9 +349,10 @@ impl Raft {
         out.send(from, RaftMessage::PreVote { term, granted });
     }
 
-    /// Postpones this member's own campaign, so that another candidate for `term` can go first. On slow disks its
-    /// election takes long, but only the first request counts as its beginning: a candidate that hears no answers
-    /// asks again and again, and would keep all others from an election for as long as they believe their disks slow.
+    /// Postpones this member's own campaign, so that another candidate for `term` can go first. The extra
+    /// time for slow disks is granted only at the candidate's first request. Otherwise a candidate that
+    /// receives no answers, and so keeps asking, would block all other elections for as long as the members
+    /// believe their disks to be slow.
     fn step_back(&mut self, term: Term, out: &mut Outbox<Self>) {
         let mut pause = self.backoff();
         if term <= self.pre_voted && !mutant!(self, EveryPreVoteCountsAsAnElection) {
@@ -367,10 +376,10 @@ impl Raft {
             out.send(from, RaftMessage::Vote { term: self.hard.term, granted: false });
             return;
         }
-        // The request is ignored, without an answer and without taking over its term: a member that was
-        // removed or cut off must not depose a leader that the others hear (§4.2.3). But a candidate to which
-        // this member gave a pre-vote for this term has opened the term with a quorum's consent: that has
-        // deposed the leader already, even if the leader was heard again in between.
+        // The request is ignored, without an answer and without adopting its term: a member that was removed
+        // or partitioned must not depose a leader that the others hear from (§4.2.3). The exception is a
+        // candidate to which this member granted a pre-vote for this term. It has started the term with a
+        // quorum's consent, which has already deposed the leader, even if the leader was heard from since.
         let wanted = transfer.is_some() || self.pre_voted == term && !mutant!(self, PreVoteIsForgotten);
         if self.is_leased(transfer) || !wanted && self.is_sticky(from) {
             return;
@@ -400,7 +409,8 @@ impl Raft {
         } else {
             out.send_after_sync(from, RaftMessage::Vote { term, granted });
         }
-        // Twice as long as usual: the candidate has yet to hear of the vote, which this member's disk may store slowly.
+        // Twice the usual wait: the candidate has yet to receive the vote, which this member's disk may store
+        // slowly.
         let wait = self.election_wait() * 2;
         self.set(RaftTimer::Election, self.now + wait, out);
     }
@@ -435,12 +445,12 @@ impl Raft {
         true
     }
 
-    /// Notes a sign of life of the leader, and postpones this member's own campaign.
+    /// Records that the leader is alive, and postpones this member's own campaign.
     #[inline]
     pub(super) fn hear_leader(&mut self, out: &mut Outbox<Self>) {
         self.last_contact = Some(self.now);
-        // The drawn wait is kept until it has become too short, so that an append needs neither a random draw
-        // nor a new alarm.
+        // The random wait is kept until too little of it is left, so that most appends need neither a random
+        // draw nor a new timer.
         if self.due(RaftTimer::Election) < self.now + self.election_wait_min {
             self.await_leader(out);
         }
@@ -452,7 +462,7 @@ impl Raft {
         if let Some(lease) = self.settings.lease {
             let promise = &mut self.lease_promise;
             // The promise lasts longer than the leader relies on it, in case this clock runs faster.
-            // Heartbeats may arrive out of order, so neither value goes back.
+            // Heartbeats may arrive out of order, so neither value may decrease.
             promise.until = promise.until.max(self.now + lease.length + lease.drift);
             promise.given = promise.given.max((term, beat.round));
         }
@@ -495,13 +505,13 @@ impl Raft {
         }
     }
 
-    /// Campaigns because the leader hands over (§3.10): without pre-votes, and the voters may ignore their
-    /// leases up to `round`.
+    /// Campaigns because the leader transfers its leadership (§3.10). There is no pre-vote, and the voters
+    /// may ignore their leases up to `round`.
     pub(super) fn told_to_campaign(&mut self, from: NodeId, round: Round, out: &mut Outbox<Self>) {
         let transfer = Some((self.hard.term, round));
         let follows = self.role == RaftRole::Follower && self.leader == Some(from);
-        // A late message of a transfer that was given up finds a lease of a later round here, if leases are
-        // on.
+        // If leases are enabled, a late `TimeoutNow` of an aborted transfer is stopped here by the lease of a
+        // later round.
         if follows && self.may_campaign() && !self.is_leased(transfer) {
             self.campaign(transfer, out);
         }

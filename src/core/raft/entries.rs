@@ -1,8 +1,8 @@
 //! Log entries, in runs that share their bytes.
 //!
-//! A [`Run`] is a range of the log that one leader appended in one term. Its commands lie in one immutable
-//! buffer, which the log, the messages, the records and the events share: the bytes are copied only once,
-//! when they are proposed or received.
+//! A [`Run`] is a range of the log that one leader appended in one term. Its commands are stored in one
+//! immutable buffer, which the log, the messages, the records and the events share: the bytes are copied only
+//! once, when they are proposed or received.
 
 use std::fmt;
 use std::sync::Arc;
@@ -41,22 +41,23 @@ impl fmt::Display for Position {
     }
 }
 
-/// Commands that lie side by side in a shared buffer, each preceded by its length (u32, little-endian).
+/// Commands that are stored contiguously in a shared buffer, each preceded by its length (u32,
+/// little-endian).
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct CommandBatch {
     bytes: Bytes,
     count: u32,
 }
 
-/// Collects commands into a [`CommandBatch`]. The batches of one builder lie side by side in larger buffers,
-/// so that a small batch costs no allocation.
+/// Collects commands into a [`CommandBatch`]. The batches of one builder share larger buffers, so that a
+/// small batch costs no allocation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CommandBatchBuilder {
     bytes: BytesMut,
     count: u32,
 }
 
-/// The size of a larger buffer, in bytes.
+/// The size of the buffers that a builder allocates, in bytes.
 const BUFFER: usize = 1 << 16;
 
 /// The size of the length before each command, in bytes.
@@ -77,7 +78,7 @@ impl CommandBatch {
         let batch = Self { bytes, count };
         let mut rest = &batch.bytes[..];
         // All lengths are checked once here, so that `iter` can split the bytes without a check of its own.
-        // Each turn uses up a prefix, so a huge count ends early.
+        // Each iteration consumes a prefix, so a huge count ends early.
         for _ in 0..count {
             let (prefix, after) = rest.split_first_chunk::<PREFIX>()?;
             rest = after.get(u32::from_le_bytes(*prefix) as usize..)?;
@@ -133,7 +134,7 @@ impl CommandBatch {
     #[must_use]
     pub fn slice(&self, from: usize, to: usize) -> Self {
         let (from, to) = (from.min(self.len()), to.min(self.len()));
-        // An offset costs a walk over the commands before it, which a whole batch does not need.
+        // Computing an offset walks over the preceding commands, which is unnecessary for the whole batch.
         if from == 0 && to == self.len() {
             return self.clone();
         }
@@ -247,7 +248,7 @@ impl Run {
         }
     }
 
-    /// Always false for a run of a log; exists because [`Run::len`] does.
+    /// Whether the run has no entries, which is never true in a log.
     pub const fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -357,12 +358,12 @@ impl Entries {
         self.0.iter().map(|run| run.bytes()).sum()
     }
 
-    /// Whether the runs can stand in a log: no run is empty, each starts right after the run before, and
+    /// Whether the runs are valid in a log: no run is empty, each starts right after the run before, and
     /// terms never decrease.
     pub fn well_formed(&self) -> bool {
         self.0
             .iter()
-            // First, because `Run::last` overflows for runs that fail this check.
+            // Checked first, because `Run::last` overflows for runs that fail this check.
             .all(|run| !run.is_empty() && run.first > 0 && run.first.checked_add(run.len()).is_some())
             && self
                 .0

@@ -23,7 +23,8 @@ impl Raft {
     ) {
         // The consistency check of §3.5: if this entry matches, so do all entries before it.
         let agrees = self.has(previous);
-        // The leader repeats what this member has acknowledged, which shows a disk that has gone back in time.
+        // The leader echoes the index that this member has acknowledged, which reveals entries that the disk
+        // has lost.
         let has_lost = matched > self.log.last().index || !agrees && matched >= previous.index;
         if has_lost && !mutant!(self, LostEntriesAreForgotten) {
             self.lost = self.lost.max(Position { term: self.hard.term, index: matched });
@@ -35,7 +36,8 @@ impl Raft {
         if let Some(beat) = beat {
             // The answer does not wait for the disk, so a slow disk does not look like a dead member.
             self.answer_beat(from, beat, out);
-            // Heartbeats are the clock for repeating forwarded reads, which so need no timer of their own.
+            // Heartbeats also trigger the retries of forwarded reads, which therefore need no timer of their
+            // own.
             self.forwarded_reads.forward_late(self.now, self.settings.election_timeout / 2);
         }
         let end = entries.last().map_or(previous.index, |last| last.index);
@@ -65,7 +67,7 @@ impl Raft {
         }
     }
 
-    /// A planted bug: acknowledges an append that brings nothing new without waiting for the disk.
+    /// A planted bug: acknowledges an append that has no new entries, without waiting for the disk.
     #[cfg(feature = "mutants")]
     fn acknowledge_early(&mut self, from: NodeId, out: &mut Outbox<Self>) {
         let last_is_new = out
@@ -77,8 +79,9 @@ impl Raft {
         }
     }
 
-    /// Returns whether a leader's append contradicts the committed entries of this log. That happens only after a
-    /// majority has lost entries from its disks, and this member's state would then differ for good.
+    /// Returns whether a leader's append contradicts the committed entries of this log. That happens only
+    /// after a majority has lost entries from its disks, and this member's state would then differ
+    /// permanently.
     pub fn is_contradicted_by(&self, message: &RaftMessage) -> bool {
         let RaftMessage::Append { term, previous, entries, .. } = message else { return false };
         let differs = |index: Index, term| match self.log.term_at(index) {
@@ -121,8 +124,8 @@ impl Raft {
         let mut fresh = Entries::new();
         let mut changed = false;
         for run in entries {
-            // Entries that are here already are skipped, not written again: a late or repeated append must
-            // not cut off later entries that were acknowledged.
+            // Entries that the log already has are skipped, not rewritten: a late or duplicate append must
+            // not truncate later entries that were acknowledged.
             let Some(from) = self.first_new(&run, &fresh) else { continue };
             if from <= self.commit {
                 return false; // contradicts committed entries, which no correct leader does
@@ -154,7 +157,7 @@ impl Raft {
         if !fresh.is_empty() || run.first == last + 1 {
             return Some(run.first);
         }
-        // Committed entries are skipped, because they are the same.
+        // Committed entries are skipped, because they are identical on all members.
         let start = run.first.max(self.commit + 1).max(self.log.base().index + 1);
         (start..=run.last()).find(|&index| self.log.term_at(index) != Some(run.term))
     }
@@ -164,7 +167,7 @@ impl Raft {
     pub(super) fn follow(&mut self, out: &mut Outbox<Self>) {
         let Some(leader) = self.leader else { return };
         if let Some((matched, joined)) = self.acknowledge.take() {
-            // A promise even if the appends brought nothing new: their entries may be in memory from an
+            // Waits for the sync even if the appends had no new entries: those may be in memory from an
             // earlier append, and not yet on the disk.
             out.send_after_sync(leader, RaftMessage::Appended { term: self.hard.term, matched, joined });
         }

@@ -16,7 +16,7 @@ use crate::base::protocol::Outbox;
 use crate::base::quorum::VoteResult;
 use crate::base::time::Instant;
 
-/// So many unacknowledged bytes may delay the next message on a slow connection.
+/// This many unacknowledged bytes may delay the next message on a slow connection.
 const LARGE: usize = 64 << 10;
 
 /// A proposal in the log, whose last entry is at `at`.
@@ -44,7 +44,8 @@ impl PendingProposal {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Transfer {
     pub(super) to: NodeId,
-    /// The request for the transfer; `None` if the leader hands over because its own disk has stalled.
+    /// The request for the transfer; `None` if the leader transfers leadership because its own disk has
+    /// stalled.
     pub(super) request: Option<RequestId>,
     /// Whether the target was told to campaign.
     pub(super) sent_timeout_now: bool,
@@ -57,8 +58,8 @@ impl Raft {
         self.attempts = 0;
         self.votes.clear();
         self.unset(RaftTimer::Election);
-        // The log also decides proposals from an earlier term in which this member led, but not in one order
-        // with the new ones.
+        // Proposals from an earlier term of this leader are still decided by the log, but their indexes are
+        // not ordered with those of new proposals.
         self.earlier_proposals.extend(self.pending.drain(..));
         if !mutant!(self, TransferOutlivesItsTerm) {
             self.transfer = None;
@@ -66,13 +67,13 @@ impl Raft {
         // Leases and confirmations from an earlier term do not count in this term.
         self.lease_floor = self.round;
         self.confirmed_round = self.round;
-        // Confirmations of the own disk from earlier terms are ignored, so the disk is asked again.
+        // Confirmations from the local disk for earlier terms are ignored, so a new one is requested.
         self.stored = 0;
         self.storing = 0;
         self.storing_since = None;
         self.uncommitted_bytes = 0;
         self.peers.clear();
-        // Before `sync_peers`, which starts to probe each peer at this index.
+        // Must come before `sync_peers`, which starts to probe each peer at this index.
         self.term_start = self.log.last().index + 1;
         self.sync_peers();
         // Entries of earlier terms are committed only by an entry of the leader's own term (§3.6.2), so the
@@ -92,7 +93,8 @@ impl Raft {
     pub(super) fn sync_peers(&mut self) {
         let (joined, membership) = self.membership_entry().clone();
         self.peers.retain(|peer| membership.contains(peer.id));
-        // A peer is first assumed to have all earlier terms. Its rejection says how far to go back (§3.5).
+        // A peer is first assumed to have all entries of earlier terms. Its rejection says how far to go back
+        // (§3.5).
         let next = self.term_start.max(self.log.base().index + 1);
         for member in membership.each() {
             if member != self.id && self.peer(member).is_none() {
@@ -101,7 +103,7 @@ impl Raft {
         }
     }
 
-    /// Gives up the leader's role and settles or passes on the pending requests.
+    /// Gives up leadership. Pending requests are answered, or kept for the next leader.
     pub(super) fn step_down(&mut self, out: &mut Outbox<Self>) {
         // These proposals have not reached the log: they had no effect, and the client may ask the next
         // leader.
@@ -117,13 +119,14 @@ impl Raft {
         if mutant!(self, TransferOutlivesItsTerm) {
             self.unset(RaftTimer::Transfer);
         } else if let Some(Transfer { request: Some(id), .. }) = self.transfer.take() {
-            // The outcome shows once the next leader is known.
+            // The transfer's outcome is known once the next leader is.
             self.transfer_request = Some(id);
         }
         // A read changes nothing, so it need not fail: the next leader can confirm it.
         self.reads_to_local();
         self.peers.clear();
-        // After the peers are gone, because their transfers kept older snapshots alive.
+        // Must come after the peers are cleared, because their snapshot transfers kept older snapshots in
+        // use.
         self.discard_unused(out);
         self.unset(RaftTimer::Heartbeat);
         self.unset(RaftTimer::Quorum);
@@ -168,7 +171,8 @@ impl Raft {
         if commands.is_empty() {
             return too_large(0);
         }
-        // Nearly all batches are no larger than the limit for one command, and need no look at each command.
+        // Nearly all batches are within the limit for a single command, so their commands need no individual
+        // check.
         if bytes > limit
             && let Some(size) = commands.iter().map(<[u8]>::len).find(|&size| size > limit)
         {
@@ -256,14 +260,15 @@ impl Raft {
         if !self.older_snapshots.is_empty() {
             self.discard_unused(out);
         }
-        // Last, so that the others are sent the commit index of the removal before this leader leaves.
+        // This comes last, so that the others are sent the commit index of the removal before this leader
+        // steps down.
         self.leave_if_removed(out);
     }
 
     /// Commits the entries that a quorum has stored, if the last of them is of the current term (§3.6.2).
     pub(super) fn try_commit(&mut self, out: &mut Outbox<Self>) {
-        // The leader counts with what its disk holds, not with the end of its log. If it is no voter any
-        // more, it does not count at all (§4.2.2).
+        // For the leader, only the entries on its disk count, not the end of its log. If it is no longer a
+        // voter, it does not count at all (§4.2.2).
         let matched = |id| if id == self.id { self.stored } else { self.matched(id) };
         let reached = self.membership().reached(matched).unwrap_or(0);
         #[cfg(feature = "mutants")]
@@ -313,7 +318,7 @@ impl Raft {
         out: &mut Outbox<Self>,
     ) -> bool {
         let peer = &self.peers[at];
-        // Without the term of the entry before, the peer could not check that the logs agree (§3.5).
+        // Without the term of the preceding entry, the peer could not check that the logs agree (§3.5).
         let Some(previous) = self.log.position(peer.next - 1) else {
             self.begin_snapshot(at, out);
             return false;
@@ -338,7 +343,7 @@ impl Raft {
         peer.commit_sent = self.commit;
         match sent {
             Some((last, bytes)) => peer.sent(last, bytes),
-            // An empty probe finds out as much as a full one, and one probe at a time is enough.
+            // An empty probe reveals as much as one with entries, and one probe at a time is enough.
             None if matches!(peer.stage, ProgressState::Probe { .. }) => {
                 peer.stage = ProgressState::Probe { sent: true }
             }
@@ -347,7 +352,8 @@ impl Raft {
         true
     }
 
-    /// Sends a heartbeat to all members: tells that the leader is alive, and asks whether they still follow.
+    /// Sends a heartbeat to all members, which shows that the leader is alive and checks that they still
+    /// follow it.
     pub(super) fn send_heartbeats(&mut self, out: &mut Outbox<Self>) {
         self.set(RaftTimer::Heartbeat, self.now + self.settings.heartbeat_interval, out);
         self.forget_slow_vote();
@@ -371,8 +377,8 @@ impl Raft {
     }
 
     /// Sends a heartbeat to one peer. Its append names the last entry sent, so that the answer shows whether
-    /// that entry has arrived. A peer that needs a snapshot gets an append that names no entry. So does a peer
-    /// to which many bytes are on their way, because such an append may arrive before the others.
+    /// that entry has arrived. A peer that needs a snapshot gets an append that names no entry. So does a
+    /// peer with many bytes in flight, because such an append may overtake them.
     fn ask(&mut self, at: usize, beat: Heartbeat, out: &mut Outbox<Self>) {
         let peer = &self.peers[at];
         let in_reach =
@@ -380,7 +386,8 @@ impl Raft {
         if in_reach {
             // The first probe carries entries, in the hope that the logs agree; repeated probes carry none.
             let first = peer.stage == ProgressState::Probe { sent: false };
-            // A peer that has lost entries forgets that in a restart, so it is told until it has them again.
+            // A peer that has lost entries forgets the loss when it restarts, so it is reminded until it has
+            // them again.
             if peer.in_flight_bytes() >= LARGE || peer.matched < peer.acknowledged {
                 self.send_bare_beat(at, beat, out);
             }
@@ -388,8 +395,8 @@ impl Raft {
             return;
         }
         if peer.stage == ProgressState::Replicate {
-            // The entries on their way may be lost, and the next ones are compacted, so that no append will
-            // ever be rejected. The peer gets the snapshot when it answers.
+            // The entries in flight may be lost, and the next ones are compacted, so no append will ever be
+            // rejected. The peer gets the snapshot when it answers.
             let peer = &mut self.peers[at];
             peer.probe(peer.next);
             peer.stage = ProgressState::Probe { sent: true };
@@ -401,7 +408,7 @@ impl Raft {
     fn send_bare_beat(&self, at: usize, beat: Heartbeat, out: &mut Outbox<Self>) {
         let peer = &self.peers[at];
         let (term, matched, joined) = (self.hard.term, peer.acknowledged, peer.joined);
-        // Every log agrees at position 0, so this append is never rejected, and may pass larger messages.
+        // Every log agrees at position 0, so this append is never rejected, and may overtake larger messages.
         let (previous, beat, entries) = (Position::default(), Some(beat), Entries::new());
         out.send(peer.id, RaftMessage::Append { term, previous, commit: 0, matched, joined, beat, entries });
     }
@@ -425,8 +432,8 @@ impl Raft {
     ) {
         let last = self.log.last().index;
         let Some(peer) = self.peer_mut(from) else { return };
-        // The answer is from before the peer was removed and added again; the peer may have started anew with
-        // an empty disk.
+        // The answer is from before the peer was removed and added again; the peer may have restarted with an
+        // empty disk.
         if peer.joined != joined || matched > last {
             return;
         }
@@ -441,7 +448,7 @@ impl Raft {
     pub(super) fn peer_rejected(&mut self, from: NodeId, previous: Index, hint: Position, joined: Index) {
         let Some(at) = self.peer_at(from) else { return };
         let peer = &mut self.peers[at];
-        // Many appends may be on their way, and all after a lost one are rejected. Only the first rejection
+        // Many appends may be in flight, and all after a lost one are rejected. Only the first rejection
         // counts: it starts a probe, and from then on only the answer to that probe does.
         let stale = match peer.stage {
             ProgressState::Replicate => previous < peer.matched || previous >= peer.next,
@@ -452,7 +459,7 @@ impl Raft {
             return;
         }
         // The peer has lost entries that it had acknowledged (its disk has damaged the last batch): only its
-        // present log counts.
+        // current log counts.
         peer.matched = peer.matched.min(hint.index);
         // Entries of a later term than the hint's cannot match, so whole terms are skipped at once.
         let agreement = self.log.agreement(hint.index.min(previous.saturating_sub(1)), hint.term);
@@ -467,7 +474,8 @@ impl Raft {
         let late = mutant!(self, LeaseCountsFromTheAnswer);
         let Some(peer) = self.peer_mut(from) else { return };
         peer.active = true;
-        // This leader cannot have sent a heartbeat of a later round or time, so that confirms nothing.
+        // This leader cannot have sent a heartbeat of a later round or time, so such an answer confirms
+        // nothing.
         let Some(beat) = beat.filter(|beat| beat.round <= round && beat.sent <= now) else { return };
         peer.round = peer.round.max(beat.round);
         // The peer is alive, so an unanswered probe was lost.
@@ -483,7 +491,7 @@ impl Raft {
     }
 
     pub(super) fn peer_is_gone(&mut self, peer: NodeId) {
-        // Entries on their way to the peer may be lost.
+        // Entries in flight to the peer may be lost.
         if let Some(peer) = self.peer_mut(peer).filter(|peer| peer.stage == ProgressState::Replicate) {
             peer.probe(peer.matched + 1);
             // Marked as sent, so that no entries follow before the peer answers or connects again.
@@ -498,14 +506,14 @@ impl Raft {
     }
 
     /// Check-quorum (§6.2): steps down if no quorum has answered since the last check, because a leader
-    /// without a quorum must not go on taking requests.
+    /// without a quorum must not keep accepting requests.
     pub(super) fn ask_for_quorum(&mut self, out: &mut Outbox<Self>) {
         if self.role != RaftRole::Leader {
             return;
         }
         let active = |id| Some(id == self.id || self.peer(id).is_some_and(|peer| peer.active));
         let followed = self.membership().vote(active) == VoteResult::Won;
-        // Also without check-quorum: snapshots and the choice of a successor use these flags, too.
+        // Reset even without check-quorum: snapshots and the choice of a successor use these flags, too.
         self.peers.iter_mut().for_each(|peer| peer.active = false);
         if self.settings.check_quorum && !followed {
             // The term stays: this member cannot win an election now, and a new term would only disturb the
@@ -544,9 +552,9 @@ impl Raft {
         }
     }
 
-    /// Hands leadership over if the own disk has not answered for an election timeout, although a majority
-    /// has stored the same entries without it. Where all disks are as slow, another leader would fare no
-    /// better.
+    /// Transfers leadership if the local disk has not confirmed a write for an election timeout, although a
+    /// majority has stored the same entries without it. If all disks are equally slow, another leader would
+    /// do no better.
     fn hand_over_if_the_disk_stalls(&mut self, out: &mut Outbox<Self>) {
         let timeout = self.settings.election_timeout;
         let stalled = self
@@ -560,10 +568,12 @@ impl Raft {
         }
     }
 
-    /// Returns the voter that should take over: an active one if possible, and the one with most of the log.
+    /// Returns the voter that should take over: an active one if possible, and the one with the longest
+    /// matching log.
     pub(super) fn best_successor(&self) -> Option<NodeId> {
         let membership = self.membership();
-        // A voter of weight 0 never campaigns, and an outgoing voter would soon have to hand over again.
+        // A voter of weight 0 never campaigns, and an outgoing voter would soon have to transfer leadership
+        // again.
         let candidates =
             self.peers.iter().filter(|peer| membership.weight(peer.id).is_some_and(|weight| weight > 0));
         candidates

@@ -166,8 +166,8 @@ impl Log {
                 continue;
             }
             let fitting = piece.fit(left);
-            // An entry that is larger than the limit goes alone. Otherwise replication would stop at it for
-            // good.
+            // An entry that is larger than the limit is returned alone. Otherwise replication would be stuck
+            // at it forever.
             if fitting > 0 || entries.is_empty() {
                 entries.push(piece.slice(piece.first, piece.first + fitting.max(1) - 1));
             }
@@ -177,7 +177,7 @@ impl Log {
     }
 
     /// Returns the last entry at or before `index` whose term is not later than `term`: the last index where
-    /// this log may agree with a log that has `term` at `index`. `None` if that index lies before the base.
+    /// this log may agree with a log that has `term` at `index`. `None` if that index is before the base.
     pub(super) fn agreement(&self, index: Index, term: Term) -> Option<Position> {
         if index < self.base.index {
             return None;

@@ -1,5 +1,5 @@
-//! The Raft state machine: its state, its protocol methods, its terms and its timers. The neighbouring
-//! modules hold what the machine does in each role.
+//! The Raft state machine: its state, its protocol methods, its terms and its timers. The sibling modules
+//! implement each role.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -54,25 +54,26 @@ pub struct Raft {
 
     pub(super) role: RaftRole,
     pub(super) leader: Option<NodeId>,
-    /// The role, term and leader that the application was last told.
+    /// The role, term and leader that were last reported to the application.
     announced_role: (RaftRole, Term, Option<NodeId>),
     pub(super) commit: Index,
-    /// The index of the last committed entry that was handed to the application.
+    /// The index of the last committed entry that was delivered to the application.
     pub(super) last_applied: Index,
-    /// The size of the handed-over entries that no snapshot covers, in bytes.
+    /// The size of the delivered entries that no snapshot covers, in bytes.
     handed_bytes: usize,
-    /// When the application was last asked for a snapshot, and what was applied when it was first asked.
+    /// When the application was last asked for a snapshot, and the applied index at the time of the first
+    /// request.
     pub(super) snapshot_asked: Option<(Instant, Index)>,
-    /// Whether a follower needs a newer snapshot than there is.
+    /// Whether a follower needs a snapshot that is newer than the latest one.
     pub(super) snapshot_needed: bool,
 
-    /// When each timer is to fire, and when the driver's alarm for that timer rings: earlier, if the timer
-    /// was postponed since the alarm was set.
+    /// `due` holds each timer's deadline. `alarm` holds the time that was set with the driver, which is
+    /// earlier if the timer has been postponed since.
     due: [Instant; TIMERS],
     alarm: [Instant; TIMERS],
 
     // Elections.
-    /// When the leader was last heard; `None` after evidence that the leader is gone.
+    /// When the leader was last heard from; `None` after evidence that the leader is gone.
     pub(super) last_contact: Option<Instant>,
     pub(super) lease_promise: LeasePromise,
     /// The latest term for which this member has given a pre-vote.
@@ -80,15 +81,16 @@ pub struct Raft {
     /// The answers that the candidate or pre-candidate has received.
     pub(super) votes: Vec<(NodeId, bool)>,
     /// Members whose process seems to be gone. The evidence may be wrong, and holds until the member is heard
-    /// again.
+    /// from again.
     pub(super) suspected: Vec<NodeId>,
     /// The latest term whose election this member has lost.
     pub(super) lost_term: Term,
     /// How many elections in a row this member could not win.
     pub(super) attempts: u32,
-    /// When this member opened the term in which it is a candidate.
+    /// When this member started the term in which it is a candidate.
     pub(super) campaigns_since: Instant,
-    /// How long the own disk took to store this member's latest vote for itself. Shrinks while there is a leader.
+    /// How long the local disk took to store this member's latest vote for itself. Shrinks while there is a
+    /// leader.
     pub(super) vote_stored_in: Duration,
     /// The shortest election wait of a voter with this member's weight.
     pub(super) election_wait_min: Duration,
@@ -98,8 +100,8 @@ pub struct Raft {
     /// leader's `joined` index.
     pub(super) acknowledge: Option<(Index, Index)>,
     pub(super) installing: Option<ArrivingSnapshot>,
-    /// A leader's term and the index that this member had acknowledged to it, if the disk has lost entries up to there.
-    /// The member helps no log to be elected that ends earlier, not even its own.
+    /// If the disk has lost acknowledged entries: the leader's term and the acknowledged index. The member
+    /// votes for no candidate whose log ends earlier, not even for itself.
     pub(super) lost: Position,
 
     // Leader state.
@@ -108,9 +110,9 @@ pub struct Raft {
     pub(super) term_start: Index,
     /// The index up to which the leader's own disk holds the log.
     pub(super) stored: Index,
-    /// The last index whose storage the own disk was asked to confirm.
+    /// The last index for which the leader has requested a confirmation from its disk.
     pub(super) storing: Index,
-    /// While a confirmation of the own disk is outstanding: since when, and for which index.
+    /// The start time and the index of the outstanding confirmation from the local disk, if there is one.
     pub(super) storing_since: Option<(Instant, Index)>,
     pub(super) uncommitted_bytes: usize,
     /// Proposals of this batch of inputs, which are not in the log yet.
@@ -120,11 +122,11 @@ pub struct Raft {
     /// Proposals from earlier terms in which this member led. The log will decide their outcome.
     pub(super) earlier_proposals: Vec<PendingProposal>,
     pub(super) change: Option<(RequestId, Instant)>,
-    /// The parts of the same change, while its new voters catch up as learners because a quorum may need
-    /// them.
+    /// The contents of the pending change, while it waits for new voters to catch up as learners because a
+    /// quorum may need them.
     pub(super) deferred_changes: Vec<MembershipChange>,
     pub(super) transfer: Option<Transfer>,
-    /// The request for a leadership transfer whose outcome shows once the next leader is known.
+    /// The request for a leadership transfer, which is answered once the next leader is known.
     pub(super) transfer_request: Option<RequestId>,
     pub(super) round: Round,
     /// The last round whose leases do not count, because they belong to an earlier term or a transfer has
@@ -297,18 +299,18 @@ impl Raft {
         self.snapshot.as_deref()
     }
 
-    /// Whether this member leads and may serve reads alone under a lease, at the time of its latest input.
+    /// Whether this member leads and may serve reads locally under a lease, at the time of its latest input.
     pub fn holds_lease(&self) -> bool {
         self.lease_left().is_some()
     }
 
-    /// How much longer a lease lets this member serve reads alone, at the time of its latest input.
+    /// How much longer a lease lets this member serve reads locally, at the time of its latest input.
     pub fn lease_left(&self) -> Option<Duration> {
         self.lease_end().filter(|end| self.now < *end).map(|end| end - self.now)
     }
 
-    /// Until when this member may serve reads alone: a quorum's leases last until then, and everything that
-    /// earlier terms have acknowledged is committed here.
+    /// Returns until when this member may serve reads locally: a quorum's leases last until then, and all
+    /// entries that earlier terms have acknowledged are committed here.
     pub fn readable_until(&self) -> Option<Instant> {
         self.lease_end().filter(|end| self.now < *end && self.commit >= self.term_start)
     }
@@ -345,13 +347,13 @@ impl Protocol for Raft {
 
     fn start(&mut self, now: Instant, mut random: Random, records: Vec<RaftRecord>, out: &mut Outbox<Self>) {
         self.now = now;
-        // An answer to a read of an earlier run may still be on its way. It must match no token of this run,
+        // An answer to a read from before a restart may still be in flight. It must not match any new token,
         // because its index may be older than a write that has finished since.
         self.forwarded_reads = FollowerReads::new(random.word(), mutant!(self, ReusedReadRound));
         self.random = random;
         if records.is_empty() {
-            // With another member's write-ahead log, this member would take over votes and acknowledgements that are
-            // not its own. The first record lets each later start refuse that.
+            // With another member's write-ahead log, this member would adopt votes and acknowledgements that
+            // are not its own. The first record lets each later start detect that.
             out.persist(RaftRecord::Identity { cluster: self.settings.cluster, id: self.id });
         }
         for record in records {
@@ -381,7 +383,7 @@ impl Protocol for Raft {
         if !self.begin_input(now) || !sensible(&message) {
             return;
         }
-        // A message from oneself is a promise that has come back: the records before it are durable.
+        // A message from this member to itself confirms that the records persisted before it are durable.
         if from == self.id {
             self.receive_from_oneself(&message, out);
         } else {
@@ -444,7 +446,7 @@ impl Protocol for Raft {
         if !self.begin_input(now) {
             return;
         }
-        // A large message may take longer than an election time-out. Meanwhile its parts count for
+        // A large message may take longer than an election timeout. Meanwhile its parts count for
         // check-quorum and postpone elections, but confirm no read and renew no lease.
         if let Some(peer) = self.peer_mut(peer) {
             peer.active = true;
@@ -467,7 +469,8 @@ impl Protocol for Raft {
         } else {
             self.follow(out);
         }
-        // Last, because a leader advances its commit index in `lead`. One event covers the whole batch.
+        // This comes last, because a leader advances its commit index in `lead`. One event covers the whole
+        // batch.
         self.hand_over_committed(out);
         self.end_input(out);
     }
@@ -496,7 +499,7 @@ impl PartialOrd for Promised {
             unequal => unequal,
         };
         match (hard, self.last.cmp(&other.last)) {
-            // Each has promised something that the other has not.
+            // Each state holds a promise that the other lacks.
             (Less, Greater) | (Greater, Less) => None,
             (hard, last) => Some(hard.then(last)),
         }
@@ -542,7 +545,7 @@ fn sensible(message: &RaftMessage) -> bool {
                     && part.membership.0 <= part.id.last.index
                     && part.length < INDEX_LIMIT
                     && *offset <= part.length
-                    // The condition before keeps this subtraction from overflowing.
+                    // The preceding condition keeps this subtraction from overflowing.
                     && data.len() as u64 <= part.length - offset
             }
             RaftMessage::Installed { snapshot: id, offset, .. } => snapshot(id) && *offset < INDEX_LIMIT,
@@ -556,10 +559,10 @@ fn sensible(message: &RaftMessage) -> bool {
 }
 
 impl Raft {
-    /// Takes over the time of an input. Returns whether the machine still runs, that is, has not halted.
+    /// Advances the clock to the time of an input. Returns false if the machine has halted.
     #[inline]
     fn begin_input(&mut self, now: Instant) -> bool {
-        // Time never goes back here, whatever the driver passes in: a lease that has run out must stay so.
+        // Time never goes back here, whatever the driver passes in: an expired lease must stay expired.
         self.now = self.now.max(now);
         self.halted.is_none()
     }
@@ -569,8 +572,7 @@ impl Raft {
     #[inline]
     fn end_input(&mut self, out: &mut Outbox<Self>) {
         self.persist_hard_state(out);
-        // Compared once for each input, so that the application never sees a state that lasted only within
-        // it.
+        // Compared once per input, so that the application never sees an intermediate state.
         let role = (self.role, self.hard.term, self.leader);
         if role != self.announced_role {
             self.announced_role = role;
@@ -605,7 +607,7 @@ impl Raft {
     /// Follows `leader` (`None`: not known yet) in `term`, which is at least the current term (thesis §3.3).
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<NodeId>, out: &mut Outbox<Self>) {
         let deposed = self.role == RaftRole::Leader && term > self.hard.term && leader.is_none();
-        // A member that this leader told to campaign needs time: its disk and those of its voters may be
+        // The target of a leadership transfer needs time to win: its disk and those of its voters may be
         // slow.
         let hands_over = self.transfer.is_some_and(|transfer| transfer.sent_timeout_now);
         if self.role == RaftRole::Leader {
@@ -665,8 +667,8 @@ impl Raft {
                     self.install(snapshot, offset, data, joined, out);
                 }
             }
-            // Members answer a leader of an earlier term with this message, so that is how it learns of its
-            // end.
+            // Members answer a leader of an earlier term with this message, from which it learns that it was
+            // deposed.
             RaftMessage::HeartbeatResponse { term, .. } if term > self.hard.term => {
                 self.become_follower(term, None, out);
             }
@@ -761,7 +763,7 @@ impl Raft {
         before != self.memberships.len()
     }
 
-    /// Notes the membership of a run, which takes effect as soon as it is in the log (thesis §4.1). Returns
+    /// Records the membership of a run, which takes effect as soon as it is in the log (thesis §4.1). Returns
     /// whether the run sets one.
     pub(super) fn note_membership(&mut self, run: &Run) -> bool {
         if let RunPayload::Membership(membership) = &run.payload {
@@ -777,12 +779,13 @@ impl Raft {
     }
 
     fn bootstrap(&mut self, id: RequestId, membership: Membership, out: &mut Outbox<Self>) {
-        // The log is empty. It begins at 0 or, after a restore, behind a snapshot that all initial members have.
+        // The log is empty. It begins at 0 or, after a restore, after a snapshot that all initial members
+        // have.
         let base = self.log.base();
         let fresh = self.hard.term == base.term && self.log.last() == base && self.membership().is_empty();
         let sensible =
             !membership.is_joint() && membership.weight_max() > 0 && membership.len() <= MEMBERS_MAX;
-        // A member that has seen a term or an entry belongs to a cluster, and would found a second one.
+        // A member that has seen a term or an entry belongs to a cluster, and would create a second one.
         if !fresh || !sensible {
             out.answer(id, Err(RaftError::Bootstrapped));
             return;
@@ -799,7 +802,8 @@ impl Raft {
         self.campaign_after(self.now, out);
     }
 
-    /// Hands newly committed entries to the application, and asks for a snapshot when the log has grown long.
+    /// Delivers newly committed entries to the application, and asks for a snapshot when the log has grown
+    /// long.
     fn hand_over_committed(&mut self, out: &mut Outbox<Self>) {
         if self.commit > self.last_applied {
             let through = self.commit.min(self.log.last().index);
@@ -810,30 +814,32 @@ impl Raft {
             self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(bytes);
             self.last_applied = through;
             out.notify(RaftEvent::Committed(entries));
-            // After the event, so that the application hears of an entry before it hears that its proposal
-            // succeeded.
+            // After the event, so that the application sees an entry before it learns that the entry's
+            // proposal succeeded.
             self.answer_decided(out);
         }
         let commit = self.commit;
-        // A snapshot is of no use once appends have brought all that it covers.
+        // A snapshot is no longer needed once appends have delivered all entries that it covers.
         self.give_up_installing(|arriving| arriving.last.index <= commit, out);
         self.ask_for_snapshot(out);
-        // After the request for a snapshot, which holds back the entries that its checkpoint will need.
+        // Must come after the request for a snapshot, which retains the entries that its checkpoint will
+        // need.
         self.release_applied();
     }
 
-    /// Returns a limit of the log, which grows with the last snapshot; see [`RaftSettings::snapshot_log_bytes`].
+    /// Scales a limit of the log by the size of the last snapshot; see [`RaftSettings::snapshot_log_bytes`].
     pub(super) fn scaled(&self, limit: usize) -> usize {
         let length = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.length);
         let usual = self.settings.snapshot_log_bytes as u64;
         if length <= usual {
-            return limit; // nearly always, and the division below is slow
+            return limit; // the usual case; the division below is slow
         }
         usize::try_from(limit as u128 * u128::from(length) / u128::from(usual)).unwrap_or(usize::MAX)
     }
 
-    /// Returns the greatest size of the log in memory, in bytes. It grows no further than half of what a record of the
-    /// write-ahead log may have, because the checkpoint after a snapshot contains all entries that came meanwhile.
+    /// Returns the maximum size of the log in memory, in bytes. Scaling stops at half the maximum size of a
+    /// record in the write-ahead log, because the checkpoint after a snapshot contains all entries appended
+    /// meanwhile.
     pub(super) fn log_bytes_max(&self) -> usize {
         let limit = self.settings.log_bytes_max;
         limit.max(self.scaled(limit).min(GIBIBYTE / 2))
@@ -855,15 +861,15 @@ impl Raft {
         }
     }
 
-    /// Counts the handed-over bytes anew, because a snapshot now covers the log through `last`.
+    /// Recounts the delivered bytes, because a snapshot now covers the log through `last`.
     pub(super) fn snapshot_made(&mut self, last: Index) {
         (self.snapshot_asked, self.snapshot_needed) = (None, false);
-        // Not 0: the application has gone on applying entries while it wrote the snapshot.
+        // The count need not be 0: the application kept applying entries while it wrote the snapshot.
         self.handed_bytes = self.log.entries(last + 1, self.last_applied, usize::MAX).bytes();
     }
 
-    /// Lets `timer` fire at `at`. An alarm that rings earlier stays as it is and is postponed when it rings,
-    /// because a follower's election timer moves with each append.
+    /// Sets `timer` to fire at `at`. If the driver's alarm is set for an earlier time, it is left alone and
+    /// set again when it fires, because a follower postpones its election timer with each append.
     #[inline]
     pub(super) fn set(&mut self, timer: RaftTimer, at: Instant, out: &mut Outbox<Self>) {
         let slot = timer as usize;
@@ -874,7 +880,7 @@ impl Raft {
         }
     }
 
-    /// Stops `timer`. The driver's alarm may still ring, and is then ignored.
+    /// Stops `timer`. The driver's alarm may still fire, and is then ignored.
     pub(super) const fn unset(&mut self, timer: RaftTimer) {
         self.due[timer as usize] = Instant::NEVER;
     }
@@ -883,10 +889,10 @@ impl Raft {
         self.due[timer as usize]
     }
 
-    /// Returns whether `timer` is due. If its alarm rings too early, sets the alarm again.
+    /// Returns whether `timer` is due. If its alarm fires too early, sets the alarm again.
     fn rings(&mut self, timer: RaftTimer, out: &mut Outbox<Self>) -> bool {
         let slot = timer as usize;
-        // A driver may deliver an alarm that was replaced or has rung already. That must have no effect.
+        // A driver may deliver an alarm that was replaced or has already fired. That must have no effect.
         if self.now < self.alarm[slot] || self.alarm[slot] == Instant::NEVER {
             return false;
         }
@@ -954,7 +960,7 @@ impl Raft {
         RaftError::NotLeader { term: self.hard.term, leader: self.leader }
     }
 
-    /// Refuses proposals, changes and transfers unless this member leads and is not handing over.
+    /// Refuses proposals, changes and transfers unless this member leads and is not transferring leadership.
     #[inline]
     pub(super) fn check_leadership(&self) -> Result<(), RaftError> {
         if self.role != RaftRole::Leader {

@@ -26,11 +26,11 @@ pub struct Membership {
     voters: Vec<(NodeId, Weight)>,
     /// The previous voters, which also vote until the change to `voters` is committed.
     outgoing: Vec<NodeId>,
-    /// The members that get the log and never vote: observers.
+    /// The non-voting members, which only receive the log.
     learners: Vec<NodeId>,
 }
 
-/// The change of one member. A list of them is made as one change.
+/// A change to one member. A list of changes is applied atomically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Dataclass)]
 #[python(module = "coterie.raft.membership", name = "Change")]
 pub enum MembershipChange {
@@ -38,7 +38,7 @@ pub enum MembershipChange {
     AddLearner(#[python(name = "id")] NodeId),
     /// Adds a voter, makes a learner a voter, or changes a voter's weight. If no quorum is possible without
     /// new members, they get the log as learners first. If they do not catch up in time, the answer is
-    /// `Error::Behind`, and they stay learners.
+    /// [`RaftError::Behind`](super::RaftError::Behind), and they stay learners.
     AddVoter(#[python(name = "id")] NodeId, #[python(name = "weight")] Weight),
     /// Makes a voter a learner.
     Demote(#[python(name = "id")] NodeId),
@@ -72,7 +72,7 @@ pub enum InvalidChange {
     TooMany(usize),
 }
 
-/// The greatest number of members, which also bounds the memberships in messages.
+/// The maximum number of members, which also bounds the memberships in messages.
 pub const MEMBERS_MAX: usize = 1024;
 
 impl Membership {
@@ -89,13 +89,14 @@ impl Membership {
         Self::joint(voters, [], learners)
     }
 
-    /// Creates a joint membership, which stands in the log between the two steps of a change.
+    /// Creates a joint membership, which is in effect between the two steps of a change.
     pub fn joint(
         voters: impl IntoIterator<Item = (NodeId, Weight)>,
         outgoing: impl IntoIterator<Item = NodeId>,
         learners: impl IntoIterator<Item = NodeId>,
     ) -> Self {
-        // Sorted and without repetitions: look-ups bisect, and a voter that stood twice would vote twice.
+        // Sorted and deduplicated: look-ups use binary search, and a voter that was listed twice would vote
+        // twice.
         let voters: BTreeMap<NodeId, Weight> = voters.into_iter().collect();
         let outgoing: BTreeSet<NodeId> = outgoing.into_iter().collect();
         let learners: BTreeSet<NodeId> =
@@ -176,8 +177,8 @@ impl Membership {
     /// Returns the result of a vote in which each voter has given `answer` (`None`: not yet).
     pub fn vote(&self, mut answer: impl FnMut(NodeId) -> Option<bool>) -> VoteResult {
         let incoming = majority_vote(self.voters.iter().map(|(id, _)| *id), &mut answer);
-        // Each set needs a majority of its own. A majority of their union could miss all of one set's
-        // majority, which could then decide otherwise (§4.3).
+        // Each set needs a majority of its own. A majority of the union could be disjoint from a majority of
+        // one set, which could then decide differently (§4.3).
         if self.is_joint() {
             both(incoming, majority_vote(self.outgoing.iter().copied(), answer))
         } else {
@@ -253,8 +254,8 @@ impl Membership {
 }
 
 impl fmt::Debug for Membership {
-    /// `{1 2 3}`, `{1 2:5 4}-{1 2 3}+{9}`: the voters (with weights other than 1), minus the outgoing voters,
-    /// plus the learners.
+    /// Writes `{1 2 3}` or `{1 2:5 4}-{1 2 3}+{9}`: the voters (with weights other than 1), then `-` and the
+    /// outgoing voters, then `+` and the learners.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |ids: &[NodeId]| ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
         let voters: Vec<String> = self

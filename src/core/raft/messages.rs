@@ -14,11 +14,11 @@ use crate::base::time::Instant;
 /// began after the read arrived (thesis §6.4). Rounds of one term never repeat.
 pub type Round = u64;
 
-/// The number that a follower gives to the reads that it forwards in one message. The first number after a
-/// start is random, so that an answer to an earlier run of the member matches nothing.
+/// The token that a follower assigns to the reads that it forwards in one message. The first token after a
+/// start is random, so that answers to requests from before a restart match nothing.
 pub type ReadToken = u64;
 
-/// A leader's heartbeat, carried by an append: asks whether the receiver still follows (§6.4).
+/// A leader's heartbeat, carried by an append. It checks that the receiver still follows the leader (§6.4).
 ///
 /// ```pycon
 /// >>> print(Heartbeat(round=7, sent=0.05))
@@ -29,8 +29,8 @@ pub type ReadToken = u64;
 pub struct Heartbeat {
     /// The leader's round of heartbeats to which this heartbeat belongs.
     pub round: Round,
-    /// The time on the leader's clock when the heartbeat was sent, returned in the response. A lease counts
-    /// from this time.
+    /// The time on the leader's clock when the heartbeat was sent. The response echoes it, and a lease counts
+    /// from it.
     pub sent: Instant,
 }
 
@@ -51,7 +51,7 @@ pub enum RaftMessage {
     /// The receiver's term and vote stay unchanged.
     #[tag(1)]
     RequestPreVote {
-        /// The term that the candidate would open.
+        /// The term that the candidate would start.
         term: Term,
         /// The last entry of the candidate's log.
         last: Position,
@@ -59,7 +59,7 @@ pub enum RaftMessage {
     /// The answer to [`RaftMessage::RequestPreVote`].
     #[tag(2)]
     PreVote {
-        /// The term asked about if the vote is granted, else the term of the answering member.
+        /// The requested term if the pre-vote is granted; otherwise the term of the answering member.
         term: Term,
         /// Whether the vote would be granted.
         #[line(otherwise = "refused")]
@@ -68,13 +68,13 @@ pub enum RaftMessage {
     /// Asks for the receiver's vote in `term` (§3.4). Sent once the candidate's vote for itself is durable.
     #[tag(3)]
     RequestVote {
-        /// The term that the candidate has opened.
+        /// The term that the candidate has started.
         term: Term,
         /// The last entry of the candidate's log.
         last: Position,
-        /// Set if the leader asked the candidate to campaign (§3.10): the leader's term, and the last round
-        /// of heartbeats whose leases that leader no longer counts. Lets the receiver vote although it hears
-        /// a leader or has granted a lease in that round or earlier.
+        /// Set in a leadership transfer (§3.10): the leader's term, and the last round of heartbeats on whose
+        /// leases that leader no longer relies. The receiver may then vote although it hears from a leader,
+        /// or has granted a lease in that round or earlier.
         transfer: Option<(Term, Round)>,
     },
     /// The answer to [`RaftMessage::RequestVote`]. A granted vote is sent once its record is durable.
@@ -82,11 +82,12 @@ pub enum RaftMessage {
     Vote {
         /// The term of the answering member.
         term: Term,
-        /// Whether the vote is given.
+        /// Whether the vote is granted.
         #[line(otherwise = "refused")]
         granted: bool,
     },
-    /// Replicates the entries that follow `previous`. Without entries, tells that the leader is alive (§3.5).
+    /// Replicates the entries that follow `previous`. Without entries, it shows that the leader is alive
+    /// (§3.5).
     #[tag(5)]
     Append {
         /// The leader's term.
@@ -143,22 +144,22 @@ pub enum RaftMessage {
     HeartbeatResponse {
         /// The leader's term; if the sender knows a later term, that term.
         term: Term,
-        /// The heartbeat that is answered.
+        /// The heartbeat that this message answers.
         beat: Heartbeat,
-        /// Whether the sender also promises to vote for nobody until the lease has run out.
+        /// Whether the sender also promises to vote for nobody until the lease has expired.
         lease: bool,
     },
-    /// Sends part of a snapshot to a follower that needs entries which the log no longer holds (§5).
+    /// Sends a chunk of a snapshot to a follower that needs entries which the log no longer holds (§5).
     #[tag(9)]
     Install {
         /// The leader's term.
         term: Term,
-        /// The snapshot's name, size and membership.
+        /// The snapshot's id, size and membership.
         #[line(bare)]
         snapshot: Arc<Snapshot>,
         /// The position of `data` in the snapshot, in bytes.
         offset: u64,
-        /// The bytes of this part.
+        /// The bytes of this chunk.
         data: Bytes,
         /// The index of the membership entry at which the leader began to track the follower. The leader
         /// ignores answers that belong to an earlier membership of the follower.
@@ -170,7 +171,7 @@ pub enum RaftMessage {
     Installed {
         /// The leader's term.
         term: Term,
-        /// The snapshot's name.
+        /// The snapshot's id.
         #[line(bare)]
         snapshot: SnapshotId,
         /// How many bytes of the snapshot the follower has stored, counted from the start.
@@ -185,7 +186,7 @@ pub enum RaftMessage {
     TimeoutNow {
         /// The leader's term.
         term: Term,
-        /// The last round of heartbeats whose leases the leader no longer counts.
+        /// The last round of heartbeats on whose leases the leader no longer relies.
         #[line(usual)]
         round: Round,
     },
@@ -194,7 +195,7 @@ pub enum RaftMessage {
     RequestRead {
         /// The term in which the sender follows the leader.
         term: Term,
-        /// The follower's number for these reads.
+        /// The follower's token for these reads.
         #[line(hidden)]
         token: ReadToken,
     },
@@ -205,7 +206,7 @@ pub enum RaftMessage {
     Read {
         /// The leader's term.
         term: Term,
-        /// The follower's number for these reads.
+        /// The follower's token for these reads.
         #[line(hidden)]
         token: ReadToken,
         /// The index that the follower must have applied before it serves the reads.
@@ -224,7 +225,7 @@ pub enum RaftMessage {
     Superseded {
         /// The member's term when the snapshot was replaced.
         term: Term,
-        /// The snapshot's name.
+        /// The snapshot's id.
         snapshot: SnapshotId,
     },
 }
@@ -273,7 +274,7 @@ impl RaftMessage {
 #[derive(Clone, Debug, PartialEq, Hash, Wire, Dataclass, Line)]
 #[python(module = "coterie.raft.records", name = "Record")]
 pub enum RaftRecord {
-    /// The first record of a write-ahead log: which member of which cluster the write-ahead log belongs to.
+    /// The first record of a write-ahead log, which identifies its cluster and its member.
     #[tag(1)]
     Identity {
         /// The cluster's id.
@@ -307,9 +308,9 @@ pub enum RaftRecord {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Wire, Dataclass, Line)]
 #[python(module = "coterie.raft.records")]
 pub struct HardState {
-    /// The latest term seen.
+    /// The latest term that the member has seen.
     pub term: Term,
-    /// The member that got the vote in `term`, if any.
+    /// The candidate that the member voted for in `term`, if any.
     pub vote: Option<NodeId>,
 }
 
@@ -326,22 +327,22 @@ pub struct Checkpoint {
     pub cluster: u64,
     /// The member's id.
     pub id: NodeId,
-    /// Term and vote.
+    /// The member's term and vote.
     #[line(bare)]
     pub hard: HardState,
     /// The latest snapshot of the state; `None` while the log still holds everything.
     pub snapshot: Option<Snapshot>,
     /// The entry that precedes the retained log.
     pub base: Position,
-    /// The index of the entry that set the membership at `base` (0: none did), and that membership.
+    /// The index of the entry that set the membership at `base` (0 if there is none), and that membership.
     pub membership: (Index, Arc<Membership>),
     /// The retained entries of the log.
     #[line(bare)]
     pub entries: Entries,
 }
 
-/// The name of a snapshot: the last entry that the snapshot covers, and the member that made it (the bytes of
-/// two members' snapshots may differ).
+/// The id of a snapshot: the last entry that it covers, and the member that made it (two members' snapshots
+/// of the same state may have different bytes).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Wire, Dataclass)]
 #[python(module = "coterie.raft.log")]
 pub struct SnapshotId {
@@ -361,7 +362,7 @@ impl fmt::Debug for SnapshotId {
 #[derive(Clone, Debug, PartialEq, Hash, Wire, Dataclass)]
 #[python(module = "coterie.raft.log")]
 pub struct Snapshot {
-    /// The snapshot's name.
+    /// The snapshot's id.
     pub id: SnapshotId,
     /// The index of the entry that set the membership at the snapshot's last entry, and that membership.
     pub membership: (Index, Arc<Membership>),
@@ -377,7 +378,7 @@ pub enum RaftTimer {
     Election,
     /// Fires when a leader's next heartbeat is due.
     Heartbeat,
-    /// Fires when a leader checks whether a quorum has answered lately (check-quorum, §6.2).
+    /// Fires when a leader checks whether a quorum has answered recently (check-quorum, §6.2).
     Quorum,
     /// Fires when a leadership transfer has taken too long.
     Transfer,
@@ -395,7 +396,7 @@ pub enum RaftRole {
     /// Asks whether a quorum would vote for this member.
     #[tag(2)]
     PreCandidate,
-    /// Has opened a term and asks for votes.
+    /// Has started a term and asks for votes.
     #[tag(3)]
     Candidate,
     /// Leads the term.
@@ -413,7 +414,7 @@ pub enum RaftRole {
 #[derive(Clone, Debug, PartialEq, Hash, Dataclass, Line)]
 #[python(module = "coterie.raft.events", name = "Event")]
 pub enum RaftEvent {
-    /// At a start: load this snapshot as the state. The entries after the snapshot follow.
+    /// The member has restarted: load this snapshot as the state. Later events deliver the entries after it.
     Restore(
         /// The snapshot.
         #[python(name = "snapshot")]
@@ -446,9 +447,9 @@ pub enum RaftEvent {
     ),
     /// The log has grown long: make a snapshot of the applied state, then send [`RaftRequest::Snapshotted`].
     MakeSnapshot,
-    /// A follower needs part of a snapshot: read the bytes, then send [`RaftRequest::Chunk`].
+    /// A follower needs a chunk of a snapshot: read the bytes, then send [`RaftRequest::Chunk`].
     Read {
-        /// The snapshot's name.
+        /// The snapshot's id.
         #[line(bare)]
         snapshot: SnapshotId,
         /// The offset of the first byte.
@@ -458,9 +459,9 @@ pub enum RaftEvent {
         /// The follower that needs the bytes.
         to: NodeId,
     },
-    /// Store this part of an arriving snapshot. Once the part is durable, send [`RaftRequest::Written`].
+    /// Store this chunk of an incoming snapshot. Once it is durable, send [`RaftRequest::Written`].
     Write {
-        /// The snapshot's name, size and membership.
+        /// The snapshot's id, size and membership.
         #[line(bare)]
         snapshot: Arc<Snapshot>,
         /// The position of `data` in the snapshot, in bytes.
@@ -468,7 +469,7 @@ pub enum RaftEvent {
         /// The bytes.
         data: Bytes,
     },
-    /// The arriving snapshot is complete: load it as the state, in place of everything applied so far.
+    /// The incoming snapshot is complete: load it as the state, in place of everything applied so far.
     Install(
         /// The snapshot.
         #[python(name = "snapshot")]
@@ -476,7 +477,7 @@ pub enum RaftEvent {
     ),
     /// The snapshot is no longer needed and can be deleted.
     Discard(
-        /// The snapshot's name.
+        /// The snapshot's id.
         #[python(name = "snapshot")]
         SnapshotId,
     ),
@@ -517,10 +518,10 @@ pub enum RaftRequest {
         #[python(default = "inf")]
         deadline: Instant,
     },
-    /// Ask which index the application must have applied before a read sees every acknowledged write.
+    /// Ask for the read index: the entry that must be applied before a read sees every acknowledged write.
     Read {
-        /// Whether a valid lease may confirm the leader (a cluster-wide opt-in). Without a valid lease, a
-        /// round of heartbeats does.
+        /// Whether a valid lease is enough to confirm the leader. Leases must be enabled in the whole
+        /// cluster. Without a valid lease, a round of heartbeats confirms the leader.
         lease: bool,
         /// The time at which the caller gives up.
         #[python(default = "inf")]
@@ -530,21 +531,21 @@ pub enum RaftRequest {
     ///
     /// The answer comes once the new membership is committed.
     Change {
-        /// The changes, which are made together.
+        /// The changes, which are applied atomically.
         changes: Vec<MembershipChange>,
         /// The time at which the caller gives up. The answer is then [`RaftError::Unknown`], or
         /// [`RaftError::Behind`] if a new voter still lacks entries.
         #[python(default = "inf")]
         deadline: Instant,
     },
-    /// Hand leadership to a voter. Only the leader accepts this.
+    /// Transfer leadership to a voter. Only the leader accepts this.
     Transfer {
-        /// The voter that is to lead.
+        /// The voter that should become the leader.
         to: NodeId,
     },
-    /// Campaign now, as if no leader had been heard for long.
+    /// Campaign now, as if the election timeout had expired.
     ///
-    /// The usual rules apply: the member asks for pre-votes first, and voters that hear a leader refuse.
+    /// The usual rules apply: the member asks for pre-votes first, and voters that hear from a leader refuse.
     Campaign,
     /// Report that the application has a durable snapshot of all entries through `last`.
     Snapshotted {
@@ -553,9 +554,9 @@ pub enum RaftRequest {
         /// The snapshot's size, in bytes.
         length: u64,
     },
-    /// Hand over the part of a snapshot that [`RaftEvent::Read`] asked for.
+    /// Provide the chunk of a snapshot that [`RaftEvent::Read`] asked for.
     Chunk {
-        /// The snapshot's name.
+        /// The snapshot's id.
         snapshot: SnapshotId,
         /// The offset of the first byte.
         offset: u64,
@@ -564,9 +565,9 @@ pub enum RaftRequest {
         /// The bytes; `None` if the snapshot cannot be read.
         data: Option<Bytes>,
     },
-    /// Report that the application has durably stored an arriving snapshot up to `offset`.
+    /// Report that the application has durably stored an incoming snapshot up to `offset`.
     Written {
-        /// The snapshot's name.
+        /// The snapshot's id.
         snapshot: SnapshotId,
         /// How many bytes are stored, counted from the start.
         offset: u64,
@@ -637,33 +638,33 @@ pub enum RaftError {
     /// A limit is reached. Try again later.
     #[error("overloaded: {limit}")]
     Overloaded {
-        /// The setting whose bound was reached.
+        /// The setting whose limit was reached.
         limit: &'static str,
     },
-    /// A command is larger than an entry may be, or the batch is empty.
+    /// A command exceeds the maximum size of an entry, or the batch is empty.
     #[error("a command of {bytes} bytes; an entry may have {limit}")]
     TooLarge {
         /// The command's size, in bytes.
         bytes: usize,
-        /// The bound, in bytes.
+        /// The limit, in bytes.
         limit: usize,
     },
-    /// The leader is handing over its leadership. Try again soon.
+    /// The leader is transferring its leadership. Try again soon.
     #[error("the leadership is being transferred to {to}")]
     Transferring {
-        /// The voter that is to lead.
+        /// The target of the transfer.
         to: NodeId,
     },
-    /// The member cannot take over: it leads already, is no voter, or has weight 0.
+    /// The member cannot become the leader: it leads already, is not a voter, or has weight 0.
     #[error("the leadership cannot be transferred to {to}")]
     NoTarget {
-        /// The member that cannot take over.
+        /// The member that cannot become the leader.
         to: NodeId,
     },
     /// Another change is not committed yet, or the leader has not committed an entry of its own term yet.
     #[error("another change of the membership is under way")]
     ChangeInProgress,
-    /// The change does not fit the current membership.
+    /// The change is not valid for the current membership.
     #[error(transparent)]
     InvalidChange(
         /// The reason.
@@ -681,13 +682,13 @@ pub enum RaftError {
     /// The write-ahead log is not empty, or the initial membership is invalid.
     #[error("this member has a cluster already")]
     Bootstrapped,
-    /// A later leader's entry has taken the place of the proposed entry.
+    /// A later leader's entry has replaced the proposed entry.
     #[error("overwritten by a later leader")]
     Overwritten,
     /// The deadline has passed; nothing was done.
     #[error("the request timed out")]
     TimedOut,
-    /// The request refers to something that is unknown or out of date.
+    /// The request refers to a snapshot or an entry that is unknown or out of date.
     #[error("the request is outdated")]
     Stale,
     /// The member has stopped permanently.

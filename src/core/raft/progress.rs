@@ -1,4 +1,4 @@
-//! What a leader knows about one other member.
+//! A leader's record of each follower's progress.
 
 use std::collections::VecDeque;
 
@@ -11,7 +11,7 @@ use crate::base::time::Instant;
 pub(super) enum ProgressState {
     /// The leader does not know where the logs agree, and sends one append at a time until one is accepted.
     Probe {
-        /// Whether an append is on its way.
+        /// Whether an append is in flight.
         sent: bool,
     },
     /// The logs agree, and the leader sends appends without waiting for answers.
@@ -37,7 +37,8 @@ pub(super) struct FollowerProgress {
     pub(super) joined: Index,
     /// The index up to which the member's disk holds the leader's log.
     pub(super) matched: Index,
-    /// The greatest index that the member has acknowledged. It exceeds `matched` while the member lacks lost entries.
+    /// The greatest index that the member has acknowledged. It exceeds `matched` after the member's disk has
+    /// lost entries, until they are replicated again.
     pub(super) acknowledged: Index,
     /// The index of the next entry to send.
     pub(super) next: Index,
@@ -80,8 +81,8 @@ impl FollowerProgress {
         match self.stage {
             ProgressState::Probe { sent } => !sent,
             ProgressState::Replicate => {
-                // The limits bound what a slow follower keeps in the queues of its connection. The last
-                // append may exceed the bytes, so an entry of any size can be sent.
+                // The limits bound the data that is queued on a slow follower's connection. The last append
+                // may exceed the byte limit, so that an entry of any size can be sent.
                 self.in_flight.len() < messages_max && self.in_flight_bytes < bytes_max
             }
             ProgressState::Snapshot { .. } => false,
@@ -92,7 +93,7 @@ impl FollowerProgress {
         self.in_flight_bytes
     }
 
-    /// Notes that an append with entries through `last` was sent.
+    /// Records that an append with entries through `last` was sent.
     #[inline]
     pub(super) fn sent(&mut self, last: Index, bytes: usize) {
         match &mut self.stage {
@@ -107,7 +108,8 @@ impl FollowerProgress {
         }
     }
 
-    /// Notes that the member's disk holds the log up to `matched`. Returns whether that is new.
+    /// Records that the member's disk holds the log up to `matched`. Returns whether the match index has
+    /// advanced.
     #[inline]
     pub(super) fn stored(&mut self, matched: Index) -> bool {
         while let Some(&(_, bytes)) = self.in_flight.front().filter(|(last, _)| *last <= matched) {
@@ -115,14 +117,14 @@ impl FollowerProgress {
             self.in_flight_bytes -= bytes;
         }
         let news = matched > self.matched;
-        // Acknowledgements may arrive out of order, and an older one takes nothing back.
+        // Acknowledgements may arrive out of order, and an older one must not lower the index.
         self.matched = self.matched.max(matched);
         self.acknowledged = self.acknowledged.max(matched);
         match self.stage {
             // An old acknowledgement below the probed entry does not show where the logs agree.
             ProgressState::Probe { .. } if news || matched + 1 >= self.next => self.replicate(),
-            // The member continues from the log once it has all that the snapshot covers, whichever way that
-            // arrived.
+            // Replication from the log resumes once the member has all entries that the snapshot covers,
+            // whether they came by the snapshot or by appends.
             ProgressState::Snapshot { snapshot, .. } if matched >= snapshot.last.index => self.replicate(),
             _ => self.next = self.next.max(self.matched + 1),
         }
@@ -135,7 +137,7 @@ impl FollowerProgress {
         self.forget_in_flight();
     }
 
-    /// Starts to find out anew where the logs agree. The next append begins at `next`.
+    /// Starts probing for the last entry at which the logs agree. The next append begins at `next`.
     pub(super) fn probe(&mut self, next: Index) {
         self.stage = ProgressState::Probe { sent: false };
         // The logs are known to agree through `matched`, so there is no need to go back further.

@@ -1,6 +1,6 @@
 //! Linearizable reads that need no log entry (thesis §6.4).
 //!
-//! A leader notes its commit index, and asks all members whether they still follow. The answers of a quorum
+//! A leader records its commit index, and asks all members whether they still follow. The answers of a quorum
 //! prove that it led after the read arrived. One *round* of heartbeats serves all reads that arrived before
 //! the round began. A follower asks its leader for the index, and serves the read itself.
 
@@ -13,7 +13,7 @@ use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::Outbox;
 use crate::base::time::Instant;
 
-/// A read of this member's own client.
+/// A read requested by a client of this member.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct LocalRead {
     pub(super) id: RequestId,
@@ -37,7 +37,7 @@ pub(super) enum ReadOrigin {
 }
 
 impl LeaderRead {
-    /// The read, if this member's own client asked.
+    /// Returns the read if a client of this member requested it.
     pub(super) const fn local(&self) -> Option<LocalRead> {
         match self.asker {
             ReadOrigin::Local(read) => Some(read),
@@ -49,8 +49,8 @@ impl LeaderRead {
 /// Reads that a follower has forwarded to its leader, in groups.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct FollowerReads {
-    /// The token of the next group. The first token is random, so that an answer to an earlier run of this
-    /// member matches no group.
+    /// The token of the next group. The first token is random, so that an answer to a request from before a
+    /// restart matches no group.
     next: ReadToken,
     groups: VecDeque<ReadGroup>,
 }
@@ -121,11 +121,11 @@ impl Raft {
         self.await_deadline(deadline, out);
     }
 
-    /// Takes a follower's reads. A group that is still pending is not taken twice.
+    /// Queues a follower's group of reads, unless the same group is still pending.
     pub(super) fn peer_reads(&mut self, from: NodeId, token: ReadToken) {
         let asker = ReadOrigin::Peer(from, token);
         let waits = self.reads.iter().any(|read| read.asker == asker);
-        // A group that finds no room is dropped without an answer: the follower asks again.
+        // If the queue is full, the group is dropped without an answer, and the follower retries.
         if !waits && self.reads.len() < self.settings.pending_max {
             self.gather_read(asker);
         }
@@ -150,7 +150,7 @@ impl Raft {
         if handing_over || self.reads.back().is_none_or(|read| read.round.is_some()) {
             return false;
         }
-        // A round that is under way cannot be joined: its answers may have been given before the read
+        // A round that is in progress cannot be joined: its answers may have been given before the read
         // arrived, and another leader may have committed a write in between.
         self.round += 1;
         for read in self.reads.iter_mut().rev().take_while(|read| read.round.is_none()) {
@@ -175,7 +175,7 @@ impl Raft {
 
     pub(super) fn answer_confirmed_reads(&mut self, out: &mut Outbox<Self>) {
         while let Some(read) = self.reads.front().copied() {
-            // Reads are in the order of their rounds, so none behind this one is confirmed either.
+            // Reads are in the order of their rounds, so none after this one is confirmed either.
             if read.round.is_none_or(|round| round > self.confirmed_round) {
                 return;
             }

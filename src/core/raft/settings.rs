@@ -9,36 +9,37 @@ use coterie_macros::Dataclass;
 pub struct RaftSettings {
     /// The cluster's id. A write-ahead log of another cluster is refused.
     pub cluster: u64,
-    /// The least time that a follower waits for its leader before it campaigns. The wait is drawn between one
-    /// and two time-outs, and up to one more for a voter of low weight. Also how often a leader checks that a
-    /// quorum has answered. Default 300 ms; at least twice `heartbeat_interval`.
+    /// The minimum time that a follower waits for its leader before it campaigns. The actual wait is random:
+    /// one to two timeouts, and up to one more for a voter of low weight. This is also the interval at which
+    /// a leader checks that a quorum has answered. Default 300 ms; at least twice `heartbeat_interval`.
     pub election_timeout: Duration,
     /// The time between two heartbeats of a leader. Default 50 ms.
     pub heartbeat_interval: Duration,
-    /// Whether a candidate asks for pre-votes before it opens a term (thesis §9.6). Default true.
+    /// Whether a candidate asks for pre-votes before it starts a term (thesis §9.6). Default true.
     pub pre_vote: bool,
-    /// Whether a leader steps down if no quorum has answered for an election time-out (§6.2). Default true.
+    /// Whether a leader steps down if no quorum has answered for an election timeout (§6.2). Default true.
     pub check_quorum: bool,
-    /// The leases under which a leader serves reads alone. Default `None`: no leases are granted.
+    /// The leases under which a leader serves reads locally. Default `None`: no leases are granted.
     pub lease: Option<LeaderLease>,
-    /// The greatest size of a command, in bytes. Default 1.5 MiB.
+    /// The maximum size of a command, in bytes. Default 1.5 MiB.
     pub entry_bytes_max: usize,
-    /// The greatest size of the entries in one message, in bytes; one entry always fits. Default 1 MiB.
+    /// The maximum size of the entries in one message, in bytes; one entry always fits. Default 1 MiB.
     pub message_bytes_max: usize,
-    /// The greatest number of unacknowledged appends to one follower. Default 256.
+    /// The maximum number of unacknowledged appends to one follower. Default 256.
     pub in_flight_messages_max: usize,
-    /// The greatest size of the unacknowledged entries to one follower, in bytes. Default 16 MiB.
+    /// The maximum size of the unacknowledged entries to one follower, in bytes. Default 16 MiB.
     pub in_flight_bytes_max: usize,
-    /// The greatest size of the uncommitted entries of a leader, in bytes; beyond it, proposals are refused.
+    /// The maximum size of the uncommitted entries of a leader, in bytes; beyond it, proposals are refused.
     /// Default 64 MiB.
     pub uncommitted_bytes_max: usize,
-    /// The greatest size of the log in memory, in bytes; beyond it, proposals are refused. Default 128 MiB, at most
-    /// 1 GiB. Applied entries leave the memory before, but not while a snapshot is made, because the checkpoint that
-    /// follows it contains those that came meanwhile.
+    /// The maximum size of the log in memory, in bytes; beyond it, proposals are refused. Default 128 MiB, at
+    /// most 1 GiB. Applied entries are normally released earlier, but not while a snapshot is being made,
+    /// because the checkpoint that follows it contains the entries appended meanwhile.
     pub log_bytes_max: usize,
-    /// The size of committed log, in bytes, after which the application is asked for a snapshot. Default 32
-    /// MiB. If the last snapshot was larger, this and the two other limits of the log grow by the same factor, so that
-    /// the snapshots of a large state cost about as many writes as its log; `log_bytes_max` to 512 MiB at most.
+    /// The size of the committed entries, in bytes, after which the application is asked for a snapshot.
+    /// Default 32 MiB. If the last snapshot was larger, this limit, `snapshot_log_entries` and
+    /// `log_bytes_max` grow by the same factor (`log_bytes_max` to at most 512 MiB), so that the snapshots of
+    /// a large state cost about as many writes as its log.
     pub snapshot_log_bytes: usize,
     /// The number of committed entries after which the application is asked for a snapshot, unless
     /// `snapshot_log_bytes` is reached first. Default 100,000.
@@ -46,17 +47,17 @@ pub struct RaftSettings {
     /// The number of entries before a snapshot's end that stay in the log, for followers that are slightly
     /// behind. Default 1,024.
     pub retained_entries: u64,
-    /// The greatest part of a snapshot in one message, in bytes. Default 256 KiB.
+    /// The maximum size of a snapshot's chunk in one message, in bytes. Default 256 KiB.
     pub chunk_bytes: usize,
-    /// The greatest number of pending proposals and reads. Default 65,536.
+    /// The maximum number of pending proposals and reads. Default 65,536.
     pub pending_max: usize,
-    /// A planted bug, with which a test checks that the judge detects such a bug.
+    /// A planted bug, with which a test verifies that the checkers detect it.
     #[cfg(feature = "mutants")]
     pub mutant: Option<RaftMutant>,
 }
 
 /// The settings of leases for reads. With its answer to a heartbeat, a follower promises to vote for nobody
-/// for `length`; a leader with the promises of a quorum serves reads alone.
+/// for `length`; a leader with the promises of a quorum serves reads locally.
 #[derive(Clone, Copy, Debug, PartialEq, Dataclass)]
 #[python(module = "coterie.raft", name = "Lease")]
 pub struct LeaderLease {
@@ -185,7 +186,7 @@ pub enum RaftMutant {
     RestartForgetsTheLease,
     /// A change is accepted while the previous change is uncommitted (etcd#12359).
     ChangeOverChange,
-    /// A leadership transfer goes on after its term has ended (hashicorp/raft#696).
+    /// A leadership transfer continues after its term has ended (hashicorp/raft#696).
     TransferOutlivesItsTerm,
     /// A log that conflicts with an installed snapshot is kept (hashicorp/raft#697).
     ConflictingLogUnderSnapshot,
@@ -198,23 +199,24 @@ pub enum RaftMutant {
     /// A follower adopts the leader's commit index although it lacks the last entries up to there
     /// (etcd#14143).
     CommitBeyondALostTail,
-    /// A member that granted a pre-vote and then hears the leader again ignores the candidate's request for
-    /// votes, although the candidate has already deposed that leader: false evidence costs an election
-    /// time-out.
+    /// A member that granted a pre-vote and then hears from the leader again ignores the candidate's vote
+    /// request, although the candidate has already deposed that leader. A false suspicion then costs an
+    /// election timeout.
     PreVoteIsForgotten,
-    /// A member waits for the election of a candidate whenever that candidate asks for a pre-vote: one that hears no
-    /// answers holds up all others whose disks seem slow.
+    /// A member postpones its campaign for a whole election at each pre-vote request. A candidate that
+    /// receives no answers then blocks all members whose disks seem slow.
     EveryPreVoteCountsAsAnElection,
-    /// Of two members that ask each other for pre-votes, neither gives way.
+    /// Of two members that ask each other for pre-votes, neither yields.
     BothCandidatesGoOn,
-    /// A member votes by the log that it has left, although the leader has told it that it had acknowledged more.
+    /// A member votes according to its remaining log, although the leader has told it that it had
+    /// acknowledged more entries.
     LostEntriesAreForgotten,
 }
 
 #[cfg(feature = "mutants")]
 impl RaftMutant {
-    /// The bugs that break a guarantee, so that a judge can detect them. The other bugs only cost time, or need a disk
-    /// that goes back in time.
+    /// The bugs that break a guarantee, so that a checker can detect them. The other bugs only cost time, or
+    /// need a disk that loses synced writes.
     pub const ALL: &[Self] = &[
         Self::CommitOfAnEarlierTerm,
         Self::VoteBeforeItsRecord,

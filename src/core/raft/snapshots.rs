@@ -1,9 +1,9 @@
 //! Snapshots (thesis chapter 5): they bound the log, and a follower that is too far behind gets the state
 //! instead, in chunks.
 //!
-//! The application keeps the bytes of a snapshot; the Raft machine only names ranges of them. One chunk at a
-//! time is on its way to a follower, so that heartbeats never wait behind a snapshot. The follower reports
-//! how much it has stored, so that a transfer continues where it stopped, even after a restart.
+//! The application keeps the bytes of a snapshot; the Raft machine only refers to ranges of them. One chunk
+//! at a time is in flight to a follower, so that heartbeats never wait behind a snapshot. The follower
+//! reports how much it has stored, so that a transfer continues where it stopped, even after a restart.
 
 use std::sync::Arc;
 
@@ -51,22 +51,23 @@ impl Raft {
         self.log.compact(retained);
         self.forget_memberships();
         self.checkpoint(out);
-        // After the checkpoint, so that the promise which deletes the old snapshot waits for that record.
+        // Must come after the checkpoint, so that the old snapshot is deleted only once that record is
+        // durable.
         self.discard_unused(out);
         out.answer(id, Ok(RaftAnswer::Done));
     }
 
     /// Returns the last entry to remove from the log after a snapshot through `last`. Some entries stay for
     /// followers that are slightly behind, bounded in number and size. While there is room, the entries after
-    /// an older snapshot also stay if a follower is receiving that snapshot: it would need another snapshot
-    /// right afterwards otherwise.
+    /// an older snapshot also stay if a follower is receiving it, because that follower would otherwise need
+    /// another snapshot at once.
     fn retained(&self, last: Index) -> Index {
         let settings = &self.settings;
         let entries = last.saturating_sub(settings.retained_entries);
         let bytes = settings.snapshot_log_bytes.min(settings.log_bytes_max / 4);
         let late = entries.max(self.log.within(last, bytes));
         let getting = |peer: &FollowerProgress| match peer.stage {
-            // A follower that does not answer holds nothing back.
+            // No entries are retained for a follower that does not answer.
             ProgressState::Snapshot { snapshot, .. } if peer.active => Some(snapshot.last.index),
             _ => None,
         };
@@ -75,13 +76,14 @@ impl Raft {
         late.min(older.unwrap_or(late)).max(self.log.base().index)
     }
 
-    /// Removes applied entries from memory; the write-ahead log keeps them until the next checkpoint, for a restart. A
-    /// follower that needs removed ones gets a whole new snapshot instead. So the newest ones stay, up to a sixteenth
-    /// of the size of a snapshot, and those that a follower lacks, up to half of the log's limit.
+    /// Releases applied entries from memory; the write-ahead log keeps them for a restart until the next
+    /// checkpoint. A follower that needs released entries gets a whole new snapshot instead. So two kinds are
+    /// retained: the newest entries, up to a sixteenth of a snapshot's size, and those that a follower lacks,
+    /// up to half of the log's limit.
     pub(super) fn release_applied(&mut self) {
         let least = self.settings.snapshot_log_bytes / 4;
         if self.log.bytes() <= least.min(self.settings.log_bytes_max / 2) {
-            return; // below both limits, as nearly always
+            return; // the usual case: below both limits
         }
         let newest = least.max(self.scaled(least) / 4);
         // The checkpoint for the snapshot that is being made will contain the entries after it.
@@ -90,7 +92,7 @@ impl Raft {
             ProgressState::Snapshot { snapshot, .. } => snapshot.last.index,
             _ => peer.matched,
         };
-        // A follower tracks no peers, so all its applied entries count as being everywhere.
+        // A follower tracks no peers, so it treats all its applied entries as replicated everywhere.
         let everywhere = self.peers.iter().map(has).fold(applied, Index::min);
         self.log.shrink(everywhere, newest);
         // A follower that is down must not fill the log until proposals are refused.
@@ -127,7 +129,7 @@ impl Raft {
     }
 
     /// Lets the application delete older snapshots that no follower is receiving. That waits until the
-    /// checkpoint that names a newer snapshot is durable, because a start before that may need the old one
+    /// checkpoint that names a newer snapshot is durable, because a restart before then may need the old one
     /// (baidu/braft#461).
     pub(super) fn discard_unused(&mut self, out: &mut Outbox<Self>) {
         let (peers, own, term) = (&self.peers, self.id, self.hard.term);
@@ -146,11 +148,11 @@ impl Raft {
         self.snapshot.iter().chain(&self.older_snapshots).find(|snapshot| snapshot.id == id)
     }
 
-    /// Starts to send a snapshot to a peer that needs entries which the log no longer holds. If the log no longer
-    /// holds those after the snapshot either, the peer waits for a new one.
+    /// Starts to send a snapshot to a peer that needs entries which the log no longer holds. If the log no
+    /// longer holds the entries after the snapshot either, the peer waits for a new one.
     pub(super) fn begin_snapshot(&mut self, at: usize, out: &mut Outbox<Self>) {
         let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.id);
-        // An older snapshot would leave a gap before the log. The peer stays as it is, so this is tried
+        // An older snapshot would leave a gap before the log. The peer's state is unchanged, so this is tried
         // again.
         if let Some(snapshot) = snapshot.filter(|id| id.last.index >= self.log.base().index) {
             self.peers[at].install(snapshot);
@@ -182,7 +184,7 @@ impl Raft {
         }
     }
 
-    /// Sends a follower the part of a snapshot that the application has read.
+    /// Sends a follower the chunk of a snapshot that the application has read.
     pub(super) fn chunk_read(
         &mut self,
         id: RequestId,
@@ -192,7 +194,7 @@ impl Raft {
         data: Option<Bytes>,
         out: &mut Outbox<Self>,
     ) {
-        // The application reads at its own pace: the peer may have left, or moved on to another part
+        // The application reads at its own pace: the peer may have left, or moved on to another chunk
         // meanwhile.
         let waiting = self.peer_at(to).filter(|&at| {
             matches!(self.peers[at].stage,
@@ -218,7 +220,7 @@ impl Raft {
         }
     }
 
-    /// Notes how much of the snapshot the follower has stored, and sends the next chunk.
+    /// Records how much of the snapshot the follower has stored, and sends the next chunk.
     pub(super) fn peer_installed(
         &mut self,
         from: NodeId,
@@ -231,8 +233,8 @@ impl Raft {
         self.peers[at].active = true;
         let length = self.known_snapshot(part).map_or(0, |snapshot| snapshot.length);
         let ProgressState::Snapshot { snapshot, offset, waited } = &mut self.peers[at].stage else { return };
-        // A repeated answer starts no second chunk, or two would be on their way from then on. A smaller
-        // offset is accepted, because the follower alone knows what it has stored.
+        // A duplicate answer must not trigger a second chunk, or two would be in flight from then on. A
+        // smaller offset is accepted, because only the follower knows what it has stored.
         if *snapshot != part || *offset == arrived || arrived > length {
             return;
         }
@@ -245,7 +247,7 @@ impl Raft {
         }
     }
 
-    /// Handles a part of a snapshot from the leader.
+    /// Handles a chunk of a snapshot from the leader.
     pub(super) fn install(
         &mut self,
         snapshot: Arc<Snapshot>,
@@ -254,7 +256,7 @@ impl Raft {
         joined: Index,
         out: &mut Outbox<Self>,
     ) {
-        // Parts of any other snapshot are no longer needed.
+        // Chunks of any other snapshot are no longer needed.
         self.give_up_installing(|arriving| arriving != snapshot.id, out);
         if !self.acknowledge_if_logged(snapshot.id.last, joined) {
             self.installing = Some(ArrivingSnapshot { snapshot: Arc::clone(&snapshot), joined });
@@ -262,7 +264,8 @@ impl Raft {
         }
     }
 
-    /// Acknowledges a snapshot through `last` if the log holds all that it covers. Returns whether the log does.
+    /// Acknowledges a snapshot through `last` without installing it, if the log already holds all entries
+    /// that it covers. Returns whether it did.
     fn acknowledge_if_logged(&mut self, last: Position, joined: Index) -> bool {
         if !self.has(last) {
             return false;
@@ -273,20 +276,19 @@ impl Raft {
         true
     }
 
-    /// Lets the application delete the parts of an arriving snapshot if `vain` says that it is no longer
-    /// needed.
+    /// Lets the application delete the chunks of an incoming snapshot if `is_obsolete` returns true for it.
     pub(super) fn give_up_installing(&mut self, vain: impl Fn(SnapshotId) -> bool, out: &mut Outbox<Self>) {
         let id = self.installing.as_ref().map(|installing| installing.snapshot.id).filter(|id| vain(*id));
         if let Some(id) = id {
             self.installing = None;
-            // The same name may belong to a snapshot that is installed or being sent, which must stay.
+            // The same id may belong to a snapshot that is installed or being sent, which must stay.
             if self.known_snapshot(id).is_none() {
                 out.notify(RaftEvent::Discard(id));
             }
         }
     }
 
-    /// Notes how much of a snapshot the application has stored, and installs the snapshot once it is
+    /// Records how much of a snapshot the application has stored, and installs the snapshot once it is
     /// complete.
     pub(super) fn chunk_written(
         &mut self,
@@ -314,8 +316,8 @@ impl Raft {
     fn installed(&mut self, out: &mut Outbox<Self>) {
         let Some(ArrivingSnapshot { snapshot, joined }) = self.installing.take() else { return };
         let last = snapshot.id.last;
-        // The log may have caught up while the last part was being stored, from a leader whose commit index lags.
-        // That leader counts on the acknowledged entries after `last`, so they must stay.
+        // The log may have caught up while the last chunk was being stored, from a leader whose commit index
+        // lags. That leader relies on the acknowledged entries after `last`, so they must stay.
         if self.acknowledge_if_logged(last, joined) {
             if self.known_snapshot(snapshot.id).is_none() {
                 out.notify(RaftEvent::Discard(snapshot.id));
@@ -336,7 +338,7 @@ impl Raft {
         self.acknowledge = Some((last.index, joined));
         self.older_snapshots.extend(self.snapshot.replace(Arc::clone(&snapshot)));
         self.snapshot_made(last.index);
-        // The acknowledgement is a promise, so it leaves only once this record is durable.
+        // The acknowledgement waits for the sync, so it is sent only once this record is durable.
         self.checkpoint(out);
         out.notify(RaftEvent::Install(snapshot));
         self.discard_unused(out);

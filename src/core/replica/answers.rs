@@ -20,7 +20,7 @@ pub(super) enum CommandSource {
     Peer(NodeId, RequestToken),
     /// The leader of this term, which has proposed the command itself.
     Own(Term),
-    /// No origin any more, because the answer was given.
+    /// The caller has already been answered.
     Gone,
 }
 
@@ -34,7 +34,7 @@ pub(super) struct CommandWaiter {
     /// Whether an earlier attempt may have been applied. Then no error may claim that the command had no
     /// effect.
     pub(super) uncertain: bool,
-    /// How often the command was sent again.
+    /// How often the command was retried.
     pub(super) tries: u8,
 }
 
@@ -72,14 +72,14 @@ impl PendingAnswers {
         completion: Completion,
         out: &mut Outbox<Replica>,
     ) {
-        // Waiters stay in their parcels after a timeout, next to their commands. The mark keeps them from
-        // getting a second answer when the entry is applied after all.
+        // Waiters stay in their parcels after a timeout, next to their commands. Marking them as `Gone` keeps
+        // them from getting a second answer when the entry is applied after all.
         match std::mem::replace(&mut waiter.asker, CommandSource::Gone) {
             CommandSource::Gone => return,
             CommandSource::Own(_) => self.own -= 1,
             CommandSource::Client(id) => {
-                // Every error but `Unknown` promises that nothing happened, which nobody can say of an
-                // earlier attempt.
+                // Every error but `Unknown` promises that nothing happened, which cannot be guaranteed after
+                // an earlier attempt.
                 let answer = completion.and_then(client_answer);
                 let answer =
                     if waiter.uncertain { answer.map_err(|_| ReplicaError::Unknown) } else { answer };
@@ -120,7 +120,8 @@ impl PendingAnswers {
         }
     }
 
-    /// Sends all queued replies. Those to forwarded commands go in messages of about `bytes_max` bytes.
+    /// Sends all queued replies. Replies to forwarded commands are split into messages of about `bytes_max`
+    /// bytes.
     pub(super) fn send_replies(&mut self, bytes_max: usize, out: &mut Outbox<Replica>) {
         while let Some((to, mut replies)) = self.replies.pop_first() {
             while !replies.is_empty() {
@@ -136,7 +137,7 @@ impl PendingAnswers {
     }
 }
 
-/// Returns how many of these replies go into one message; the first always does.
+/// Returns how many of these replies fit into one message, but at least one.
 fn fitting(replies: &[(RequestToken, ForwardReply)], bytes_max: usize) -> usize {
     let mut bytes = 0;
     let fits = replies.iter().take_while(|(_, reply)| {
@@ -159,7 +160,7 @@ fn client_answer(outcome: EntryAnswer) -> Result<MemberAnswer, ReplicaError> {
         EntryAnswer::SessionExpired => Err(ReplicaError::SessionExpired),
         EntryAnswer::TooManyResults => Err(ReplicaError::Overloaded { limit: "results_max".into() }),
         EntryAnswer::Malformed => Err(ReplicaError::Malformed),
-        // The client has acknowledged this answer long ago, so the result is no longer kept; and a waiting
+        // Either the client has already acknowledged the answer, so its result is no longer kept, or the
         // command has no result yet.
         EntryAnswer::Answered | EntryAnswer::Nothing | EntryAnswer::Waiting { .. } => {
             Err(ReplicaError::Unknown)

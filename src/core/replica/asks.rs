@@ -23,10 +23,10 @@ use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 use crate::raft::{self, Index, RaftRole, Term, Weight};
 use crate::state::LeaseId;
 
-/// The kind of a frame that holds [`RequestEnvelope`]s, one after the other, preceded by their count.
+/// The frame kind for a count followed by that many [`RequestEnvelope`]s.
 pub const ASKS: u8 = 32;
 
-/// The kind of a frame that holds [`AnswerEnvelope`]s, one after the other, preceded by their count.
+/// The frame kind for a count followed by that many [`AnswerEnvelope`]s.
 pub const REPLIES: u8 = 33;
 
 /// A request on the wire.
@@ -34,8 +34,8 @@ pub const REPLIES: u8 = 33;
 pub struct RequestEnvelope {
     /// The client's id for the request, which the reply repeats. Never used again on the same connection.
     pub id: u64,
-    /// How long the client waits, counted from when the member takes the request. [`Duration::MAX`]: without
-    /// limit.
+    /// How long the client waits, counted from when the member receives the request. [`Duration::MAX`]:
+    /// without limit.
     pub timeout: Duration,
     /// The request itself.
     pub ask: MemberRequest,
@@ -75,19 +75,19 @@ pub enum MemberRequest {
     Query {
         /// A `store::StoreQuery`.
         query: Bytes,
-        /// How recent the state must be that the query reads.
+        /// How recent the queried state must be.
         consistency: Consistency,
     },
     /// Renew a lease, or ask how much of its time is left ([`ReplicaRequest::Lease`]).
     #[tag(5)]
     Lease {
-        /// The lease to renew or to ask about.
+        /// The lease to renew or to inspect.
         lease: LeaseId,
-        /// Whether the lease's time starts anew.
+        /// Whether to restart the lease's TTL.
         renew: bool,
     },
-    /// The holder of this lease has only this connection. When the holder closes it, the member reports that
-    /// ([`ReplicaRequest::Detached`]). Answered with [`MemberAnswer::Done`], at once.
+    /// Tie a lease to this connection, which is its holder's only one. When the holder closes it, the member
+    /// reports [`ReplicaRequest::Detached`]. Answered at once with [`MemberAnswer::Done`].
     #[tag(6)]
     Hold {
         /// The lease that is held.
@@ -95,8 +95,8 @@ pub enum MemberRequest {
         /// The attachment of the holder's connection.
         attachment: u64,
     },
-    /// The holder of this lease has disconnected, as the process reports that held the lease for it
-    /// ([`ReplicaRequest::Detached`]).
+    /// Report that a lease's holder has disconnected ([`ReplicaRequest::Detached`]). Sent by the process that
+    /// held the lease on its behalf.
     #[tag(7)]
     Detached {
         /// The lease whose holder was disconnected.
@@ -104,24 +104,23 @@ pub enum MemberRequest {
         /// The attachment of the holder's connection.
         attachment: u64,
     },
-    /// Ask for the member's status, which is answered at once from what it knows: [`MemberAnswer::Status`].
+    /// Ask for the member's status. Answered at once from local state with [`MemberAnswer::Status`].
     #[tag(8)]
     Status,
-    /// Ask for the members of the cluster, answered at once from what the member knows:
-    /// [`MemberAnswer::Members`].
+    /// Ask for the members of the cluster. Answered at once from local state with [`MemberAnswer::Members`].
     #[tag(9)]
     Members,
-    /// Change the membership; all changes are made together. Leader only. Answered with
+    /// Change the membership; all changes are applied atomically. Leader only. Answered with
     /// [`MemberAnswer::Changed`].
     #[tag(10)]
     Change(Vec<MemberChange>),
-    /// Hand leadership to this voter. The leader answers with [`MemberAnswer::Transferred`]. A follower forwards the
-    /// request if the leader's release understands that, and answers with [`ReplicaError::Unknown`].
+    /// Transfer leadership to this voter. The leader answers with [`MemberAnswer::Transferred`]. A follower
+    /// forwards the request if the leader's release understands that, and answers with
+    /// [`ReplicaError::Unknown`].
     #[tag(11)]
     Transfer(NodeId),
-    /// Watch keys from a revision on. Answered with [`MemberAnswer::Queried`] each time that something has
-    /// happened, until a different answer or [`MemberRequest::Unwatch`] ends the watch. Known from version 2 of the
-    /// frames on.
+    /// Watch keys from a revision on. Answered with [`MemberAnswer::Queried`] for each batch of events, until
+    /// a different answer or [`MemberRequest::Unwatch`] ends the watch. Needs frame version 2.
     #[tag(12)]
     Watch {
         /// A `store::WatchQuery`.
@@ -131,12 +130,13 @@ pub enum MemberRequest {
     /// [`MemberAnswer::Done`], at once.
     #[tag(13)]
     Unwatch(u64),
-    /// Ask what the member knows about its own health, and for its log from the record with this number on. Answered at
-    /// once with [`MemberAnswer::Report`]. Known from version 4 of the frames on.
+    /// Ask for the member's health report, and for its diagnostic log from the record with this number on.
+    /// Answered at once with [`MemberAnswer::Report`]. Needs frame version 4.
     #[tag(14)]
     Report(u64),
-    /// As [`MemberRequest::Hold`], for a holder that has a second connection ([`ReplicaRequest::HalfClosed`]). Only members
-    /// that can be witnesses know this request.
+    /// As [`MemberRequest::Hold`], for a holder that has a second connection
+    /// ([`ReplicaRequest::HalfClosed`]). Only members that support witness connections understand this
+    /// request.
     #[tag(15)]
     HoldHalf {
         /// The lease that is held.
@@ -151,7 +151,8 @@ pub enum MemberRequest {
 /// A change of one member.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum MemberChange {
-    /// Adds a member that gets the log and does not vote yet. Its id is asked for at its address.
+    /// Adds a learner, which receives the log and does not vote yet. Its id is obtained by connecting to its
+    /// address.
     #[tag(1)]
     Add {
         /// The new member's name.
@@ -195,7 +196,7 @@ pub enum MemberAnswer {
     /// A `store::StoreAnswer` to a query or a watch.
     #[tag(4)]
     Queried(Bytes),
-    /// The lease lives.
+    /// The lease is alive.
     #[tag(5)]
     Lease {
         /// How long the lease lasts without being renewed.
@@ -227,7 +228,7 @@ pub enum MemberAnswer {
         /// All members, ordered by id.
         members: Vec<MemberInfo>,
     },
-    /// An object of JSON, so that releases can add to it.
+    /// The health report, as a JSON object so that later releases can add fields.
     #[tag(10)]
     Report(String),
 }
@@ -287,19 +288,19 @@ pub enum ReplicaError {
     #[error("overloaded: {limit}")]
     #[tag(2)]
     Overloaded {
-        /// The setting whose bound was reached.
+        /// The setting whose limit was reached.
         limit: Cow<'static, str>,
     },
-    /// The command is larger than an entry may be.
+    /// The command exceeds the maximum size of an entry.
     #[error("the command has {bytes} bytes; at most {limit} are allowed")]
     #[tag(3)]
     TooLarge {
         /// The command's size with its header, in bytes.
         bytes: u64,
-        /// The bound, in bytes.
+        /// The limit, in bytes.
         limit: u64,
     },
-    /// The client's time limit has passed, and the request had not left this member or changes nothing.
+    /// The client's timeout has expired, and the request either never left this member or is read-only.
     #[error("the request timed out")]
     #[tag(4)]
     TimedOut,
@@ -316,15 +317,15 @@ pub enum ReplicaError {
     #[error("the request is malformed")]
     #[tag(7)]
     Malformed,
-    /// The request does not fit the current state.
+    /// The request is not valid in the current state.
     #[error("{0}")]
     #[tag(8)]
     Refused(RefusalReason),
-    /// The member has stopped for good.
+    /// The member has stopped permanently.
     #[error("stopped: {0}")]
     #[tag(9)]
     Stopped(Cow<'static, str>),
-    /// The client could not prove that it belongs to the cluster, or the roles do not allow the request to it.
+    /// The client could not prove that it belongs to the cluster, or its roles do not permit the request.
     #[error("{0}")]
     #[tag(11)]
     Unauthorized(String),
@@ -336,23 +337,23 @@ pub enum ReplicaError {
 
 /// The `limit` of [`ReplicaError::Overloaded`] for a client that has too many watches.
 pub const WATCHES_LIMIT: &str = "watches_max";
-/// The same for a client that has too many leases.
+/// The `limit` of [`ReplicaError::Overloaded`] for a client that has too many leases.
 pub const LEASES_LIMIT: &str = "leases_max";
-/// The same for a client for which no member has room.
+/// The `limit` of [`ReplicaError::Overloaded`] when no member can accept another client.
 pub const CLIENTS_LIMIT: &str = "clients_max, or the members' limit of open files,";
 
-/// Returns whether a limit that was reached may have room again in a moment, so that the request is worth repeating.
+/// Returns whether an overload of this limit may pass soon, so that the request is worth retrying.
 pub fn is_transient(limit: &str) -> bool {
     ![WATCHES_LIMIT, LEASES_LIMIT, CLIENTS_LIMIT].contains(&limit)
 }
 
-/// The id under which a client asks for the members ([`MemberRequest::Members`]) for itself. A member that closes sends
-/// the answer without being asked, so that its clients move to the leader.
+/// The request id that a client reserves for its own [`MemberRequest::Members`] requests. A member that shuts
+/// down sends this answer unasked, so that its clients move to the leader.
 pub const MEMBERS_REQUEST_ID: u64 = 0;
 
 impl MemberRequest {
-    /// Converts a client's request to the replica's. Returns `self` as the error if the replica's driver answers
-    /// the request.
+    /// Converts a client's request to the replica's. Returns `Err(self)` for requests that the replica's
+    /// driver handles itself.
     pub fn into_request(self, deadline: Instant) -> Result<ReplicaRequest, Self> {
         Ok(match self {
             Self::OpenSession => ReplicaRequest::OpenSession { deadline },
@@ -395,8 +396,8 @@ impl MemberRequest {
     }
 }
 
-/// The reason why a request was refused: Raft's error, which is sent as its text. Simulated worlds have
-/// no wire in between, and show Python the error's own class.
+/// The reason why a request was refused: Raft's error, which is sent as its text. Simulations do not encode
+/// it, so there Python sees the error's own class.
 #[derive(Clone, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum RefusalReason {
     /// Raft's error, on the member itself.
@@ -442,7 +443,7 @@ impl From<raft::RaftError> for ReplicaError {
             raft::RaftError::TimedOut => Self::TimedOut,
             raft::RaftError::Halted(why) => Self::Stopped(why.into()),
             raft::RaftError::Unknown => Self::Unknown,
-            // Clients only show these errors and decide nothing by them, so they need no tags on the wire.
+            // Clients only display these errors and never branch on them, so they need no tags on the wire.
             other => Self::Refused(RefusalReason::Raft(other)),
         }
     }

@@ -14,7 +14,7 @@ pub enum LogCommand<'a> {
     Open,
     /// Closes a session.
     Close(SessionId),
-    /// Ends a lease. Proposed by the leader, when the lease's time is over or its holder is gone.
+    /// Ends a lease. Proposed by the leader, when the lease has expired or its holder is gone.
     Expire {
         /// The lease to end.
         lease: LeaseId,
@@ -23,17 +23,17 @@ pub enum LogCommand<'a> {
     },
     /// Drops the history before this revision. Proposed by the leader, when that history is old.
     Compact(Revision),
-    /// Switches to later semantics of commands. Proposed by the leader, when all members know them.
+    /// Switches to later semantics of commands. Proposed by the leader, when all members support them.
     Upgrade {
         /// The version of the semantics.
         semantics: u16,
     },
-    /// Sets the quota, in bytes. Proposed by the leader, when all members know
+    /// Sets the quota, in bytes. Proposed by the leader, when all members support
     /// [`LOGGED_QUOTA_FROM`](crate::state::LOGGED_QUOTA_FROM).
     Quota(u64),
 }
 
-/// The version of the encoding. A later version appears in a log only once every member knows it.
+/// The version of the encoding. A later version appears in a log only once every member supports it.
 const VERSION: u8 = 1;
 const PLAIN: u8 = 0;
 const STAMPED: u8 = 1;
@@ -44,7 +44,7 @@ const COMPACT: u8 = 5;
 const UPGRADE: u8 = 6;
 const QUOTA: u8 = 7;
 
-/// The greatest size of an entry without the state machine's command, in bytes: version, kind, and stamp.
+/// The maximum size of an entry without the state machine's command, in bytes: version, kind, and stamp.
 pub const HEADER_BYTES: usize = 2 + 3 * 8;
 
 impl<'a> LogCommand<'a> {

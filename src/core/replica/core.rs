@@ -25,7 +25,7 @@ use crate::lease::{LeaseTimes, Renewals, RevisionAges};
 use crate::raft::{self, CommandBatch, Entries, Index, InvalidSetting, Raft, RaftRole, Snapshot, Term};
 use crate::state::LeaseId;
 
-/// A member of a replicated state machine. Each start needs a new value.
+/// A member of a replicated state machine. Create a new `Replica` for each restart.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Replica {
     settings: ReplicaSettings,
@@ -33,7 +33,7 @@ pub struct Replica {
     inner: RaftOutbox,
     /// The id of the latest request to the inner Raft machine.
     asked: RequestId,
-    /// Requests that were passed on to Raft: their id at Raft, and the id under which the replica got them.
+    /// Requests that were passed on to Raft: their id in Raft → the id that the replica received.
     passed: BTreeMap<RequestId, RequestId>,
 
     answers: PendingAnswers,
@@ -56,7 +56,7 @@ pub struct Replica {
     /// The first token since the start of this member, and the next token.
     life: RequestToken,
     token: RequestToken,
-    /// The leader of a term, as reported by a member that does not lead.
+    /// The leader of a term, as reported by another member that refused a request.
     hint: Option<(Term, NodeId)>,
     /// Whether gathered commands were refused. They wait until something changes or the retry timer fires.
     blocked: bool,
@@ -99,11 +99,11 @@ enum CommandRoute {
     Wait,
 }
 
-/// Deadlines are rounded up to multiples of this many nanoseconds, so that thousands of close deadlines cost
-/// one pass.
+/// Deadlines are rounded up to multiples of this many nanoseconds, so that one scan handles thousands of
+/// nearby deadlines.
 const DEADLINE_GRID: u64 = 1_000_000;
 
-/// The greatest exponent of the back-off: an unanswered command is sent again after at most 2^6 election
+/// The maximum exponent of the back-off: an unanswered command is sent again after at most 2^6 election
 /// timeouts.
 const BACKOFF_MAX: u8 = 6;
 
@@ -171,7 +171,7 @@ impl Replica {
         self.queries.request_of(token)
     }
 
-    /// Returns the status that the member of this name reports.
+    /// Returns the member's status, with this name in it.
     pub fn status(&self, name: &str) -> MemberStatus {
         let raft = &self.raft;
         MemberStatus {
@@ -220,7 +220,7 @@ impl Protocol for Replica {
         records: Vec<Self::Record>,
         out: &mut Outbox<Self>,
     ) {
-        // The first token lies in the lower half of the range, so that tokens never run out.
+        // The first token is in the lower half of the range, so that tokens never run out.
         self.life = random.word() >> 1;
         self.token = self.life;
         self.queries = PendingQueries::starting_at(random.word() >> 1);
@@ -235,7 +235,7 @@ impl Protocol for Replica {
         if self.halted.is_some() {
             return;
         }
-        // Any message shows that the peer is not lost, which saves the leases in its process.
+        // Any message shows that the peer is alive, so the leases held in its process must not be ended.
         self.leases.heard(from);
         match message {
             ReplicaMessage::Raft(message) => {
@@ -297,7 +297,7 @@ impl Protocol for Replica {
             return;
         }
         match request {
-            // These requests get answers of their own, most of them later.
+            // These requests are answered individually, most of them later.
             ReplicaRequest::Command { session, command, deadline } => {
                 let command =
                     session.map_or(LogCommand::Plain(&command), |stamp| LogCommand::Stamped(stamp, &command));
@@ -316,7 +316,7 @@ impl Protocol for Replica {
                 return self.take_lease(now, id, (lease, renew), deadline, out);
             }
             ReplicaRequest::Raft(request) => return self.pass(now, id, request, out),
-            // All others are reports, which are acknowledged at once unless they are out of date.
+            // All other requests are reports, which are acknowledged at once unless they are out of date.
             ReplicaRequest::Applied { through, outcomes } => {
                 // The application cannot have applied more than it was handed, or less than before.
                 if through > self.handed || through < self.applied || outcomes.len() as u64 > through {
@@ -405,18 +405,19 @@ impl Protocol for Replica {
         }
         loop {
             self.update_leadership(now);
-            // The leader's own commands are gathered before `depart`, so that they leave in this batch.
+            // The leader's own commands are gathered before `depart`, so that they are proposed in this
+            // batch.
             self.propose_upgrade(now);
             self.depart(now, out);
             self.ask_raft_for_reads(now, out);
             self.ask_about_leases(now, out);
             self.report_detached(out);
-            // Raft is flushed after it has got all requests of the batch, so that they share its messages and
-            // writes.
+            // Raft is flushed after it has received all requests of the batch, so that they share its
+            // messages and writes.
             self.raft.flush(now, &mut self.inner.0);
             self.relay(out);
-            // What Raft has just reported may let waiting requests proceed. A refusal blocks them until
-            // something changes, so this loop ends.
+            // Raft's latest effects may let waiting requests proceed. A refusal blocks them until something
+            // changes, so this loop ends.
             if self.halted.is_some() || !self.may_depart() {
                 break;
             }
@@ -502,7 +503,7 @@ impl Replica {
 
     /// Passes a request on to the inner Raft machine.
     fn pass(&mut self, now: Instant, id: RequestId, request: raft::RaftRequest, out: &mut Outbox<Self>) {
-        // A foreign proposal would move the indexes at which the replica expects its own commands.
+        // A proposal from outside would shift the indexes at which the replica expects its own commands.
         if matches!(request, raft::RaftRequest::Propose { .. } | raft::RaftRequest::Read { .. }) {
             out.answer(id, Err(ReplicaError::Malformed));
             return;
@@ -524,7 +525,7 @@ impl Replica {
     }
 }
 
-/// Commands on their way into the log.
+/// Proposing and forwarding commands.
 impl Replica {
     fn route(&self) -> CommandRoute {
         if self.blocked {
@@ -622,7 +623,8 @@ impl Replica {
         let Some(mut parcel) = self.proposals.remove(id) else { return };
         let waits = matches!(error, raft::RaftError::NotLeader { .. } | raft::RaftError::Transferring { .. });
         for (command, waiter) in parcel.commands.iter().zip(&mut parcel.waiters) {
-            // A refusal says nothing about an earlier attempt, which may have been applied.
+            // Commands wait for the next leader. So does one whose earlier attempt may have been applied,
+            // because the refusal says nothing about that attempt.
             if waits || waiter.uncertain {
                 self.gathered.push(command, *waiter);
             } else {
@@ -648,7 +650,7 @@ impl Replica {
         let latest = parcel.waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or(now);
         let commands = parcel.commands.clone();
         self.forwards.push(first, ForwardedParcel::new(to, term, now, parcel));
-        // The clocks of members are not compared, so the deadline travels as a duration.
+        // The clocks of members are not compared, so the deadline is sent as a duration.
         let timeout = latest.since(now);
         out.send(to, ReplicaMessage::Forward { term, life: self.life, settled, first, timeout, commands });
     }
@@ -686,7 +688,7 @@ impl Replica {
         // commands that were reported to have had no effect.
         let leads = self.raft.role() == RaftRole::Leader && self.raft.term() == term;
         for (token, entry) in (first..).zip(commands.iter()) {
-            // Only the member at which the client waits sends a command again.
+            // Only the member at which the client waits retries a command.
             let mut waiter = CommandWaiter::new(CommandSource::Peer(from, token), deadline, false);
             self.answers.pending += 1;
             if !leads {
@@ -740,7 +742,8 @@ impl Replica {
             // The result comes with a later entry, and this member's own application will report it.
             Ok(EntryAnswer::Waiting { ticket }) => {
                 self.park(ticket, waiter);
-                // The application may have reported the result before this reply arrived, so it is asked.
+                // The application may have reported the result before this reply arrived, so it is asked
+                // again.
                 if ticket <= self.applied {
                     out.notify(ReplicaEvent::Parked(vec![ticket]));
                 }
@@ -753,7 +756,7 @@ impl Replica {
         self.parked.entry(ticket).or_default().push(waiter);
     }
 
-    /// Answers callers whose commands have waited, as the application reports the results.
+    /// Answers the callers of parked commands with the results that the application reports.
     fn take_woken(&mut self, woken: Vec<(Index, Option<Bytes>)>, out: &mut Outbox<Self>) {
         for (ticket, result) in woken {
             let outcome = result.map(|result| EntryAnswer::Result { index: ticket, result });
@@ -764,13 +767,14 @@ impl Replica {
     }
 
     fn note_hint(&mut self, from: NodeId, term: Term, leader: Option<NodeId>) {
-        // A member that refuses and names itself is believed only for a later term than this member knows.
+        // If the refusing member names itself as the leader, the hint is used only for a term later than the
+        // local one.
         if let Some(leader) = leader.filter(|leader| *leader != from || term > self.raft.term()) {
             self.hint = self.hint.max(Some((term, leader)));
         }
     }
 
-    /// Takes back requests that were sent to the leader of an earlier term, if they may be sent again, for
+    /// Takes back the repeatable requests that were sent to the leader of an earlier term, to send them to
     /// the new leader.
     fn reclaim_forwarded(&mut self) {
         let term = self.raft.term();
@@ -789,8 +793,7 @@ impl Replica {
         let timeout = self.settings.raft.election_timeout;
         let before = Instant::from_nanos(now.as_nanos().saturating_sub(timeout.as_nanos() as u64));
         self.renewals.reclaim(before, 0);
-        // Each repetition doubles the wait, so that a leader which is only slow does not get ever more
-        // copies.
+        // Each retry doubles the wait, so that a leader that is merely slow is not flooded with copies.
         self.forwards.take_repeatable(&mut self.gathered, |forwarded| {
             now >= forwarded.sent + timeout * (1 << forwarded.tries().min(BACKOFF_MAX)) + forwarded.travel_max
         });
@@ -819,7 +822,7 @@ impl Replica {
             let Some(latest) = queries.iter().map(|query| query.deadline).max() else { continue };
             let id = self.next_request();
             self.queries.asked(id, lease, queries);
-            // Raft finds the leader, and repeats lost messages.
+            // Raft finds the leader, and retries lost messages.
             let request = raft::RaftRequest::Read { lease, deadline: latest };
             self.raft.request(now, id, request, &mut self.inner.0);
             self.relay(out);
@@ -950,9 +953,9 @@ impl Replica {
         });
     }
 
-    /// Handles the application's report of what it has applied.
+    /// Handles the application's report of the entries that it has applied.
     fn take_applied(&mut self, through: Index, mut outcomes: Vec<EntryAnswer>, out: &mut Outbox<Self>) {
-        // The outcomes belong to the last entries. A command before them gets `Unknown`.
+        // `outcomes` covers only the last applied entries. A command at an earlier index gets `Unknown`.
         let first = through + 1 - outcomes.len() as u64;
         while let Some((index, mut waiter)) =
             self.committed.front().copied().filter(|(index, _)| *index <= through)
@@ -989,11 +992,11 @@ impl Replica {
     }
 }
 
-/// Deadlines, and the end of the machine.
+/// Deadlines and halting.
 impl Replica {
     #[inline]
     fn arm_deadline(&mut self, deadline: Instant, out: &mut Outbox<Self>) {
-        // Here the timer is only set earlier. An answered request leaves it as it is: when it fires,
+        // The timer is only ever moved earlier here. An answered request does not change it: when it fires,
         // `expire_deadlines` finds the next deadline.
         if deadline == Instant::NEVER {
             return;
@@ -1061,7 +1064,7 @@ impl Replica {
         let renewals = self.renewals.expire(now, |renewal| {
             answers.pending -= 1;
             if let CommandSource::Client(id) = renewal.asker {
-                // A lease that was to be renewed may have been renewed.
+                // A renewal may have taken effect.
                 let error = if renewal.renew { ReplicaError::Unknown } else { error.clone() };
                 out.answer(id, Err(error));
             }

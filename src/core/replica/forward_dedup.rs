@@ -1,4 +1,4 @@
-//! The forwarded commands that a leader has accepted, so that it accepts none twice.
+//! Deduplicates forwarded commands, so that a leader accepts none twice.
 
 use std::collections::BTreeMap;
 
@@ -16,12 +16,12 @@ pub(super) struct ForwardDedup {
     ranges: BTreeMap<(NodeId, RequestToken), RequestToken>,
 }
 
-/// The greatest number of ranges. Lost messages alone never leave so many gaps.
+/// The maximum number of ranges. Lost messages alone never leave so many gaps.
 const RANGES_MAX: usize = 1 << 14;
 
 impl ForwardDedup {
-    /// Creates a table that accepts nothing for terms up to `term`, because an earlier run may have accepted
-    /// the same commands.
+    /// Creates a table that accepts nothing for terms up to `term`, because the same commands may have been
+    /// accepted before a restart.
     pub(super) const fn after(term: Term) -> Self {
         Self { term: term + 1, ranges: BTreeMap::new() }
     }

@@ -18,8 +18,8 @@ use crate::state::{HistoryExcess, LeaseChange, LeaseId, MaybeAnswer, Revision, S
 /// A deterministic state machine to replicate. An implementation reads no clock, draws no random numbers and
 /// depends on no hash order, so that all members that have applied the same commands have the same state.
 ///
-/// Only the first four methods are required. The others serve machines in which commands wait, leases expire,
-/// or history grows old.
+/// Only the first four methods are required. The others support blocking commands, leases, and the compaction
+/// of history.
 pub trait StateMachine {
     /// Applies the command of the entry at `index`. Every member must do the same, even for malformed bytes.
     /// If the result comes with a later entry, [`StateMachine::take_woken`] returns it with `index`.
@@ -32,18 +32,19 @@ pub trait StateMachine {
     /// Returns the whole state as bytes.
     fn snapshot(&self) -> Vec<u8>;
 
-    /// Replaces the state by the one in `bytes`. Keeps the present state if they are malformed. What the state
-    /// keeps of them must be copied, or the whole snapshot stays in memory.
+    /// Replaces the state with the one in `bytes`, or keeps the current state if they are malformed. Copy any
+    /// data that the state retains, or the whole snapshot stays in memory.
     fn restore(&mut self, bytes: &Bytes) -> Result<(), Malformed>;
 
-    /// Returns a number for the user who has sent a command; 0 if the command does not say. A session serves one user only.
+    /// Returns a number that identifies the user who sent a command; 0 if the command names no user. A
+    /// session serves one user only.
     fn sender(&self, command: &[u8]) -> u64 {
         let _ = command;
         0
     }
 
-    /// Ends a lease that is over by the leader's clock, unless the lease has a different attachment by now.
-    /// Called for a log entry, like a command.
+    /// Ends a lease that has expired by the leader's clock, unless the lease has a different attachment by
+    /// now. Called for a log entry, like a command.
     fn expire(&mut self, lease: LeaseId, attachment: u64) {
         let _ = (lease, attachment);
     }
@@ -54,8 +55,8 @@ pub trait StateMachine {
         let _ = revision;
     }
 
-    /// Switches to this version of the semantics of commands, which all members know. Called for a log entry,
-    /// like a command. Returns whether this build knows the version.
+    /// Switches to this version of the semantics of commands, which all members support. Called for a log
+    /// entry, like a command. Returns whether this build supports the version.
     fn upgrade(&mut self, semantics: u16) -> bool {
         let _ = semantics;
         true
@@ -66,7 +67,7 @@ pub trait StateMachine {
         None
     }
 
-    /// Sets the greatest size of the state, in bytes. Called for a log entry, like a command.
+    /// Sets the maximum size of the state, in bytes. Called for a log entry, like a command.
     fn set_quota(&mut self, bytes: u64) {
         let _ = bytes;
     }
@@ -87,13 +88,12 @@ pub trait StateMachine {
         false
     }
 
-    /// Returns the new results of commands that have waited, with the indexes of the commands, and forgets
-    /// them.
+    /// Removes and returns the new results of deferred commands, each with its command's index.
     fn take_woken(&mut self) -> Vec<(Index, Bytes)> {
         Vec::new()
     }
 
-    /// Returns the new answers to queries that have waited, with the tokens of the queries, and forgets them.
+    /// Removes and returns the new answers to deferred queries, each with its query's token.
     fn take_watched(&mut self) -> Vec<(RequestToken, Bytes)> {
         Vec::new()
     }
@@ -108,7 +108,7 @@ pub trait StateMachine {
         Vec::new()
     }
 
-    /// Returns the latest revision of the history; `None` if there is no history that could grow old.
+    /// Returns the latest revision of the history; `None` if there is no history to compact.
     fn revision(&self) -> Option<Revision> {
         None
     }
@@ -131,16 +131,16 @@ pub struct Machine<S> {
     damage: Option<&'static str>,
 }
 
-/// The number of revisions between two reports to the replica, which measures the age of history no more
-/// precisely.
+/// The number of revisions between two reports to the replica, and so the precision with which it tracks the
+/// age of history.
 const NOTED_EVERY: Revision = 64;
 
 /// The offset at which the checksummed bytes begin: after the version.
 const SUMMED_FROM: usize = size_of::<u16>();
 
 impl<S: StateMachine> Machine<S> {
-    /// Creates member `id`'s machine at a start. `state` is empty, and `snapshots` holds what earlier runs
-    /// have left.
+    /// Creates the machine of member `id` at startup. `state` is empty, and `snapshots` holds the snapshots
+    /// from before the restart.
     pub const fn open(id: NodeId, state: S, limits: SessionLimits, snapshots: SnapshotStore) -> Self {
         let sessions = SessionTable::new(limits);
         Self {
@@ -166,7 +166,7 @@ impl<S: StateMachine> Machine<S> {
         &self.state
     }
 
-    /// The user's state machine, to take what it has collected. Its replicated state must not be changed.
+    /// The user's state machine, for taking its collected output. Its replicated state must not be changed.
     pub const fn state_mut(&mut self) -> &mut S {
         &mut self.state
     }
@@ -215,7 +215,7 @@ impl<S: StateMachine> Application<Replica> for Machine<S> {
             }
             ReplicaEvent::Parked(tickets) => self.recall(tickets),
             ReplicaEvent::Raft(raft::RaftEvent::Restore(snapshot)) => {
-                // An earlier run may have ended before it could delete older snapshots.
+                // The member may have crashed before it could delete older snapshots.
                 self.snapshots.discard_before(snapshot.id.last);
                 self.become_snapshot(&snapshot)
             }
@@ -302,7 +302,7 @@ impl<S: StateMachine> Machine<S> {
                 MaybeAnswer::Now(result) => EntryAnswer::Result { index, result },
                 MaybeAnswer::Later => EntryAnswer::Waiting { ticket: index },
             },
-            // The ids of sessions are easy to guess, and a session keeps results that others may not read.
+            // Session ids are easy to guess, and a session holds results that other users must not read.
             Some(LogCommand::Stamped(stamp, command))
                 if !self.sessions.claim(stamp.session, self.state.sender(command)) =>
             {
@@ -330,7 +330,8 @@ impl<S: StateMachine> Machine<S> {
             }
             Some(LogCommand::Compact(revision)) => {
                 self.state.compact(revision);
-                // If that frees too little, the rest is reported, even if it was reported before.
+                // If the compaction frees too little, the remaining excess is reported, even if it was
+                // reported before.
                 self.excess = HistoryExcess::default();
                 EntryAnswer::Nothing
             }
@@ -347,7 +348,7 @@ impl<S: StateMachine> Machine<S> {
                 self.state.set_quota(bytes);
                 EntryAnswer::Nothing
             }
-            // Every member decodes the same bytes, so all of them skip the entry and stay equal.
+            // Every member decodes the same bytes, so all of them skip the entry and stay identical.
             None => EntryAnswer::Malformed,
         }
     }
@@ -361,7 +362,7 @@ impl<S: StateMachine> Machine<S> {
         }
     }
 
-    /// Reports those of the commands that no longer wait, with their results if a session has kept them.
+    /// Reports which of these commands no longer wait, with their results if a session has kept them.
     fn recall(&self, tickets: Vec<Index>) -> Vec<ReplicaRequest> {
         let gone = tickets.into_iter().filter(|ticket| !self.state.is_waiting(*ticket));
         let woken: Vec<_> = gone.map(|ticket| (ticket, self.sessions.result_at(ticket))).collect();
@@ -373,8 +374,8 @@ impl<S: StateMachine> Machine<S> {
         watched.into_iter().map(|(token, result)| ReplicaRequest::Queried { token, result })
     }
 
-    /// Reports changed leases and the latest revision to the replica, if there is news. With `anew`, reports
-    /// all leases.
+    /// Reports changed leases and the latest revision to the replica, if there is anything new. With `anew`,
+    /// reports all leases.
     fn note(&mut self, anew: bool) -> Option<ReplicaRequest> {
         // The changes are taken even if all leases are reported, or the next report would repeat them.
         let changes = self.state.take_lease_changes();
@@ -388,13 +389,13 @@ impl<S: StateMachine> Machine<S> {
         Some(ReplicaRequest::Noted { anew, leases, revision })
     }
 
-    /// Reports the revision before which history should be dropped. Reports a further one only after an
-    /// advance by half of the revisions that would be left.
+    /// Reports the revision before which history should be dropped. A further report is sent only once that
+    /// revision has advanced by half the number of revisions that would remain.
     fn crowded(&mut self) -> Option<ReplicaRequest> {
         let (latest, excess, before) = (self.state.revision()?, self.state.crowded()?, self.excess);
         let has_become_urgent = before.awaited.is_some() && excess.awaited.is_none();
-        // Each report makes the leader propose an entry, which must not happen for every write to a crowded
-        // store.
+        // Each report makes the leader propose an entry, which must not happen for every write to a store
+        // whose history is full.
         let advance = excess.revision.saturating_sub(before.revision);
         if !has_become_urgent && advance < ((latest - excess.revision) / 2).max(1) {
             return None;
@@ -479,13 +480,13 @@ impl<S: StateMachine> Machine<S> {
 
 /// A state machine whose snapshots are written in pieces, while it continues to apply entries.
 pub trait SnapshotPieces: StateMachine {
-    /// A version of the state that is preserved until it is written.
+    /// A version of the state that is kept unchanged until it is written.
     type Pinned;
 
-    /// Returns the oldest version of the formats that can express the state.
+    /// Returns the oldest version of the format that can express the state.
     fn version_min(&self) -> u16;
 
-    /// Preserves the present state, which is to be written in this version of the formats.
+    /// Pins the current state, to be written in this format version.
     fn pin(&mut self, version: u16) -> Self::Pinned;
 
     /// Appends the next piece, of about `bytes` bytes. Returns whether there is more.
@@ -494,7 +495,7 @@ pub trait SnapshotPieces: StateMachine {
     /// Returns whether the whole state was written.
     fn is_whole(pinned: &Self::Pinned) -> bool;
 
-    /// Releases a preserved state.
+    /// Releases a pinned state.
     fn unpin(&mut self, pinned: Self::Pinned);
 }
 
@@ -509,7 +510,7 @@ pub struct SnapshotWriting<S: SnapshotPieces> {
 }
 
 impl<S: SnapshotPieces> SnapshotWriting<S> {
-    /// The name of the snapshot.
+    /// The id of the snapshot.
     pub const fn id(&self) -> SnapshotId {
         self.id
     }
@@ -522,7 +523,7 @@ impl<S: SnapshotPieces> SnapshotWriting<S> {
 }
 
 impl<S: SnapshotPieces> Machine<S> {
-    /// Preserves the applied state, to be written in this version of the formats, or in the first that can
+    /// Pins the applied state, to be written in this format version, or in the oldest later one that can
     /// express it.
     pub fn begin_snapshot(&mut self, version: u16) -> SnapshotWriting<S> {
         let version = version.max(self.state.version_min());
@@ -559,7 +560,7 @@ impl<S: SnapshotPieces> Machine<S> {
         more
     }
 
-    /// Releases the preserved state, whether or not it was written.
+    /// Releases the pinned state, whether or not it was written.
     pub fn end_snapshot(&mut self, writing: SnapshotWriting<S>) {
         self.state.unpin(writing.pinned);
     }

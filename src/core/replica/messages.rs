@@ -13,8 +13,8 @@ use crate::state::{HistoryExcess, LeaseChange, LeaseId, Revision};
 /// The id of a client's session: the index of the entry that opened it, so that ids are unique (thesis §6.3).
 pub type SessionId = Index;
 
-/// The number that a member gives to a request to another member or to its application. The first number
-/// after a start is random, so that an answer to an earlier run of the member matches nothing.
+/// The token that a member assigns to a request to another member or to its application. The first token
+/// after a start is random, so that answers to requests from before a restart match nothing.
 pub type RequestToken = u64;
 
 /// Identifies a command of a session, so that it is applied exactly once, however often it is sent (§6.3).
@@ -29,18 +29,18 @@ pub struct SessionStamp {
     pub answered_below: u64,
 }
 
-/// How recent the state must be that a query reads.
+/// How recent the queried state must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum Consistency {
-    /// Every write that was acknowledged before the query arrived; the leader asks a quorum whether it still
-    /// leads (§6.4).
+    /// The query sees every write that was acknowledged before it arrived. The leader asks a quorum whether
+    /// it still leads (§6.4).
     #[tag(1)]
     Linearizable,
     /// As [`Consistency::Linearizable`], but a lease may replace the answers of the quorum (§6.4.1). Correct
     /// as long as clocks drift no more than the settings allow. Without a valid lease, the quorum is asked.
     #[tag(2)]
     Lease,
-    /// Whatever this member has applied, at once.
+    /// The query reads this member's applied state at once, however old that is.
     #[tag(3)]
     Stale,
 }
@@ -57,7 +57,7 @@ pub enum ReplicaMessage {
     Forward {
         /// The term in which the receiver is believed to lead.
         term: Term,
-        /// The first token of the sender's current run.
+        /// The sender's first token since its last start.
         life: RequestToken,
         /// All tokens before this one are settled: the sender no longer waits for them.
         settled: RequestToken,
@@ -86,17 +86,18 @@ pub enum ReplicaMessage {
     /// The holders of these leases have closed all connections of these attachments without releasing them.
     #[tag(6)]
     Detached(Vec<(LeaseId, u64)>),
-    /// The holders of these leases have closed their connections to the sender. The other connection of each of these
-    /// attachments goes to the receiver. Only members that can be witnesses know this message.
+    /// The holders of these leases have closed their connections to the sender. The other connection of each
+    /// of these attachments goes to the receiver. Only members that support witness connections understand
+    /// this message.
     #[tag(7)]
     HalfClosed(Vec<(LeaseId, u64)>),
-    /// Asks the leader of `term` to hand leadership over. There is no answer: the next leader shows the outcome. Only
-    /// members that can be witnesses know this message.
+    /// Asks the leader of `term` to transfer leadership. There is no answer: the next leader shows the
+    /// outcome. Only members that support witness connections understand this message.
     #[tag(8)]
     Transfer {
         /// The term in which the receiver is believed to lead.
         term: Term,
-        /// The voter that is to lead.
+        /// The voter that should become the leader.
         to: NodeId,
     },
 }
@@ -116,7 +117,7 @@ impl ReplicaMessage {
 /// The status of a lease, as answered by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum LeaseReply {
-    /// The lease lives.
+    /// The lease is alive.
     #[tag(1)]
     Alive {
         /// How long the lease lasts without being renewed.
@@ -127,7 +128,7 @@ pub enum LeaseReply {
     /// The lease has expired, or never existed.
     #[tag(2)]
     Over,
-    /// The member that was asked does not lead, or cannot tell.
+    /// The member that was asked does not lead, or cannot confirm that it does.
     #[tag(3)]
     Refused {
         /// The term of that member.
@@ -212,7 +213,7 @@ pub enum ReplicaTimer {
     Retry,
     /// Fires when a lease may have expired.
     Lease,
-    /// Fires when a part of the history has become old.
+    /// Fires when a part of the history is old enough to be compacted.
     History,
 }
 
@@ -276,7 +277,7 @@ pub enum ReplicaRequest {
     Query {
         /// The state machine's query.
         query: Bytes,
-        /// How recent the state must be that the query reads.
+        /// How recent the queried state must be.
         consistency: Consistency,
         /// The time at which the caller gives up.
         deadline: Instant,
@@ -284,9 +285,9 @@ pub enum ReplicaRequest {
     /// Renew a lease, or ask how much of its time is left. Any member accepts this request. The leader
     /// answers by its own clock, once it has made sure that it still leads. No log entry is needed.
     Lease {
-        /// The lease to renew or to ask about.
+        /// The lease to renew or to inspect.
         lease: LeaseId,
-        /// Whether the lease's time starts anew.
+        /// Whether to restart the lease's TTL.
         renew: bool,
         /// The time at which the caller gives up.
         deadline: Instant,
@@ -309,13 +310,13 @@ pub enum ReplicaRequest {
         leases: Vec<(LeaseId, u64)>,
     },
     /// End the wait for the answers to these requests, as if their deadlines had passed. Membership changes
-    /// and leadership transfers go on.
+    /// and leadership transfers continue.
     Abandon(Vec<RequestId>),
     /// The application has applied all entries through `through`.
     Applied {
         /// The index of the last applied entry.
         through: Index,
-        /// The outcomes of the last applied entries, one for each entry up to `through`, also for entries
+        /// The outcomes of the last applied entries, one for each entry up to `through`, including entries
         /// without a command. May be empty.
         outcomes: Vec<EntryAnswer>,
     },
@@ -326,7 +327,7 @@ pub enum ReplicaRequest {
         /// The state machine's answer.
         result: Bytes,
     },
-    /// The answer to [`ReplicaEvent::Query`] comes later, when the state has changed.
+    /// The answer to [`ReplicaEvent::Query`] is deferred until the state changes.
     Held {
         /// The token of [`ReplicaEvent::Query`].
         token: RequestToken,
@@ -334,26 +335,28 @@ pub enum ReplicaRequest {
     /// These commands no longer wait ([`EntryAnswer::Waiting`]): their results, or `None` if a result is
     /// unknown.
     Woken(Vec<(Index, Option<Bytes>)>),
-    /// A member has reported, on connecting, which semantics of commands it knows.
+    /// A member has reported, on connecting, which command semantics it supports.
     Met {
         /// The member that has connected.
         member: NodeId,
-        /// The newest version of the semantics that the member knows.
+        /// The newest version of the semantics that the member supports.
         semantics: u16,
     },
-    /// The clients of a member need this time to connect again. Only release 0.4.0 reports more than zero.
+    /// A member has reported how long its clients need to reconnect. Only release 0.4.0 reports more than
+    /// zero.
     Grace {
         /// The member.
         member: NodeId,
-        /// The time; it counts if it is longer than [`ReplicaSettings::grace`](super::ReplicaSettings::grace).
+        /// The time to reconnect; used only if it is longer than
+        /// [`ReplicaSettings::grace`](super::ReplicaSettings::grace).
         grace: Duration,
     },
     /// The application uses this version of the semantics from now on.
     WorksBy(u16),
-    /// The application has no room for this history.
+    /// The application's history exceeds its limit, and should be compacted.
     Crowded(HistoryExcess),
-    /// Reports changed leases of the application. Comes before the report that the entries which changed them
-    /// are applied.
+    /// Reports changes to the application's leases. Must come before [`ReplicaRequest::Applied`] for the
+    /// entries that changed them.
     Noted {
         /// Whether `leases` replace all leases that the replica knew before.
         anew: bool,

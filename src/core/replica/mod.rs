@@ -9,23 +9,23 @@
 //! ```
 //!
 //! Any member accepts commands and queries. Requests that need the leader wait inside the library until a
-//! leader is known, and are forwarded to that leader. They are sent again only if that is provably safe: if
-//! the first attempt had no effect, or if a repetition has none because the command carries a session's
-//! stamp. Otherwise, the answer at the deadline is [`ReplicaError::Unknown`].
+//! leader is known, and are forwarded to that leader. They are retried only if that is provably safe: if the
+//! first attempt had no effect, or if the command carries a session's stamp, by which duplicates are
+//! detected. Otherwise, the answer at the deadline is [`ReplicaError::Unknown`].
 //!
-//! **Leases** belong to the application, but the leader's clock measures their time. The time counts from
-//! when a lease was granted, attached or renewed, or from when the leader was elected. The leader proposes
-//! the end of each lease that was not renewed in time; applying that entry reads no clock. Renewals need no
-//! log entry: before the leader confirms a renewal, it makes sure that it still leads, so that the next
-//! leader can only come later, and grants full time again.
+//! **Leases** belong to the application, but the leader's clock measures their TTL, which counts from when a
+//! lease was granted, attached or renewed, or from when the leader was elected. The leader proposes the end
+//! of each lease that was not renewed in time; applying that entry reads no clock. Renewals need no log
+//! entry: before the leader confirms a renewal, it makes sure that it still leads, so that any next leader
+//! starts later, and grants the full TTL again.
 //!
 //! **Releases.** The meaning of commands may change from one release to the next. New semantics begin with a
-//! log entry, which the leader proposes once every member, observers included, has reported that it knows
+//! log entry, which the leader proposes once every member, observers included, has reported that it supports
 //! them.
 //!
 //! **Waiting.** The result of a command may come with a later entry: a client that queues for a lock is
-//! answered when it gets the lock. The client waits at the member that it has asked. That member learns the
-//! result from its own application, even if the leader changes in the meantime.
+//! answered when it gets the lock. The client waits at the member to which it sent the command. That member
+//! learns the result from its own application, even if the leader changes in the meantime.
 
 /// Whether this replica has the given bug planted. Always false without the feature `mutants`.
 macro_rules! mutant {

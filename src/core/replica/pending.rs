@@ -1,4 +1,4 @@
-//! Commands on their way into the log and through it, with the callers that wait for them.
+//! Pending commands, from the request to the answer, with the callers that wait for them.
 //!
 //! ```text
 //!   request ──► gathered ──► proposed ──► committed ──► answered
@@ -16,8 +16,8 @@ use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Instant;
 use crate::raft::{CommandBatch, CommandBatchBuilder, Index, Run, Term};
 
-/// The time that [`BLOCK_BYTES`] may take to the leader, and as long again from there to its followers, on connections
-/// that carry 100 kB/s. While a connection lasts, what was sent arrives, unless the queue was full.
+/// The time that [`BLOCK_BYTES`] may take to reach the leader and then its followers, on connections that
+/// carry 100 kB/s. While a connection is up, sent data does arrive, unless the send queue was full.
 const SLOW_BLOCK: Duration = Duration::from_millis(1_300);
 const BLOCK_BYTES: usize = 64 << 10;
 
@@ -66,7 +66,7 @@ impl GatheredCommands {
 
     /// Takes all commands for which a caller still waits.
     pub(super) fn seal(&mut self) -> Option<CommandParcel> {
-        // A caller that is gone may have been told that nothing happened, so its command must not leave.
+        // A caller that is gone may have been told that nothing happened, so its command must not be sent.
         if self.waiters.iter().any(CommandWaiter::is_gone) {
             self.keep_the_awaited();
         }
@@ -114,8 +114,8 @@ pub(super) struct Proposal {
 }
 
 /// The commands that this member has proposed as leader, until the log decides their outcome: at a command's
-/// index, either its own entry is committed or another entry. That an entry was overwritten here, or stored
-/// by many members, decides nothing yet (redpanda#3003).
+/// index, either its own entry is committed or another entry. Nothing is decided yet when an entry is
+/// overwritten locally, or stored by many members (redpanda#3003).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Proposals {
     /// The proposals of the latest term in which this member led, in the order of the log.
@@ -126,7 +126,7 @@ pub(super) struct Proposals {
 
 impl Proposals {
     pub(super) fn push(&mut self, proposal: Proposal) {
-        // The log may have been cut back between two terms, so indexes rise only within one term.
+        // The log may have been truncated between two terms, so indexes rise only within one term.
         if self.current.back().is_some_and(|last| last.term != proposal.term) {
             self.earlier.extend(self.current.drain(..));
         }
@@ -167,7 +167,7 @@ impl Proposals {
         self.earlier.retain_mut(|proposal| proposal.first > run.last() || !decide(proposal));
     }
 
-    /// Hands the commands at indexes up to `through` to `lost`, because a snapshot has replaced that part of
+    /// Passes the commands at indexes up to `through` to `lost`, because a snapshot has replaced that part of
     /// the log and their outcome is unknown.
     pub(super) fn lose(&mut self, through: Index, mut lost: impl FnMut(&[u8], CommandWaiter)) {
         let mut lose = |proposal: &mut Proposal| {
@@ -186,7 +186,7 @@ impl Proposals {
 }
 
 impl Proposal {
-    /// Returns how many of the commands lie at indexes up to `through`, but no fewer than are decided.
+    /// Returns how many of the commands are at indexes up to `through`, but no fewer than are decided.
     fn reach(&self, through: Index) -> usize {
         let reach = (through + 1).saturating_sub(self.first).min(self.parcel.waiters.len() as u64);
         (reach as usize).max(self.decided)
@@ -224,8 +224,8 @@ pub(super) struct ForwardedParcel {
     pub(super) to: NodeId,
     pub(super) term: Term,
     pub(super) sent: Instant,
-    /// How long these commands, and those before them, may take to the leader and from there to its
-    /// followers. Sending them again sooner would only fill the connections.
+    /// How long these commands, and those before them, may take to reach the leader and then its followers.
+    /// Retrying sooner would only congest the connections.
     pub(super) travel_max: Duration,
     parcel: CommandParcel,
     /// The number of commands for which a caller still waits.
@@ -299,7 +299,7 @@ impl Forwards {
                 named.insert(token);
                 refused.next();
             }
-            // A token behind the end of this parcel belongs to one that is settled already.
+            // A token beyond the end of this parcel belongs to a parcel that is already settled.
             if named.is_empty() {
                 refused.next();
             } else if forwarded.to == from {
@@ -314,7 +314,7 @@ impl Forwards {
     }
 
     /// Takes back the repeatable commands of the parcels for which `is_lost` is true: they may have been
-    /// applied, but may be sent again all the same.
+    /// applied, but are safe to send again.
     pub(super) fn take_repeatable(
         &mut self,
         gathered: &mut GatheredCommands,
@@ -326,7 +326,8 @@ impl Forwards {
         self.forget_settled();
     }
 
-    /// Drops the parcels for which no caller waits any longer, after some were answered in place.
+    /// Drops the parcels for which no caller waits any longer. Call it after answering waiters without
+    /// removing them.
     pub(super) fn forget_settled(&mut self) {
         let bytes = &mut self.bytes;
         self.parcels.retain(|_, forwarded| {
@@ -338,7 +339,7 @@ impl Forwards {
         });
     }
 
-    /// Handles the end of the connection to a leader: nothing is on its way there any longer.
+    /// Handles the loss of the connection to a leader: nothing is in flight to it any longer.
     pub(super) fn disconnected(&mut self, leader: NodeId) {
         for forwarded in self.parcels.values_mut().filter(|forwarded| forwarded.to == leader) {
             forwarded.travel_max = Duration::ZERO;
@@ -381,7 +382,7 @@ impl ForwardedParcel {
         self.take_where(gathered, |_, waiter| waiter.repeatable);
     }
 
-    /// Returns how often the most repeated of these commands was sent before.
+    /// Returns the highest number of retries among these commands.
     pub(super) fn tries(&self) -> u8 {
         self.parcel.waiters.iter().map(|waiter| waiter.tries).max().unwrap_or(0)
     }

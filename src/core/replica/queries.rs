@@ -22,7 +22,7 @@ pub(super) struct PendingQuery {
 struct HandedQuery {
     id: RequestId,
     deadline: Instant,
-    /// Whether the application has announced a later answer.
+    /// Whether the application has deferred its answer.
     held: bool,
 }
 
@@ -32,14 +32,13 @@ struct HandedQuery {
 pub(super) struct PendingQueries {
     /// Gathered queries: those that need a quorum, and those for which a lease is enough.
     gathered: [Vec<PendingQuery>; 2],
-    /// Queries for which Raft was asked how far the state must be applied, and whether a lease is enough for
-    /// them.
+    /// Queries that wait for Raft's read index, and whether a lease is enough for them.
     asked: BTreeMap<RequestId, (bool, Vec<PendingQuery>)>,
     /// Queries that wait until the application has applied this index.
     barriers: BTreeMap<Index, Vec<PendingQuery>>,
     /// Queries that were handed to the application, by token.
     handed: BTreeMap<RequestToken, HandedQuery>,
-    /// How many of them the application holds.
+    /// The number of handed queries whose answer the application has deferred.
     pub(super) held: usize,
     token: RequestToken,
     /// Whether Raft knew no leader. The queries wait until something changes or the retry timer fires.
@@ -83,7 +82,7 @@ impl PendingQueries {
         (*first.key() <= index).then(|| first.remove())
     }
 
-    /// Notes that a query is handed to the application. Returns its token.
+    /// Records that a query is handed to the application. Returns its token.
     pub(super) fn hand(&mut self, query: &PendingQuery) -> RequestToken {
         let token = self.token;
         self.token += 1;
@@ -91,7 +90,7 @@ impl PendingQueries {
         token
     }
 
-    /// Notes that the application will answer later. Returns whether a caller still waits.
+    /// Records that the application will answer later. Returns whether a caller still waits.
     pub(super) fn hold(&mut self, token: RequestToken) -> bool {
         let Some(handed) = self.handed.get_mut(&token) else { return false };
         self.held += usize::from(!handed.held);

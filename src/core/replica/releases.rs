@@ -1,4 +1,4 @@
-//! Which semantics of commands the members know, and when all can switch to later ones.
+//! Tracks which command semantics the members support, and decides when all can switch to later ones.
 
 use std::collections::BTreeMap;
 
@@ -7,11 +7,12 @@ use crate::base::time::Instant;
 use crate::raft::Membership;
 use crate::state::LOGGED_QUOTA_FROM;
 
-/// The semantics of commands that each member knows. A committed command must mean the same on all members,
-/// so later semantics begin with a log entry, which is proposed only once every member knows them.
+/// The semantics of commands that each member supports. A committed command must mean the same on all
+/// members, so later semantics begin with a log entry, which is proposed only once every member supports
+/// them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct MemberReleases {
-    /// For each member, the newest semantics that it knows, as last reported since this member's start.
+    /// For each member, the newest semantics that it supports, as last reported since this member's start.
     known: BTreeMap<NodeId, u16>,
     /// The semantics that this member's application uses; 0 if it has no versions, or has not reported them
     /// yet.
@@ -23,24 +24,24 @@ pub(super) struct MemberReleases {
 }
 
 impl MemberReleases {
-    /// Notes the newest semantics that a member has reported.
+    /// Records the newest semantics that a member has reported.
     pub(super) fn met(&mut self, member: NodeId, semantics: u16) {
         self.known.insert(member, semantics);
     }
 
-    /// Notes the semantics that the application uses.
+    /// Records the semantics that the application uses.
     pub(super) const fn works_by(&mut self, semantics: u16) {
         self.present = semantics;
     }
 
-    /// Returns the newest semantics that all members know, if they are later than the present ones. A member
-    /// that has reported nothing may run the first release.
+    /// Returns the newest semantics that all members support, if they are later than the current ones. A
+    /// member that has reported nothing may run the first release.
     pub(super) fn next(&self, (own, known): (NodeId, u16), membership: &Membership) -> Option<u16> {
         let known = self.later(known)?;
         let all = membership.each().filter(|id| *id != own).try_fold(known, |all, id| {
             Some(all.min(self.known.get(&id).copied().unwrap_or(1))).filter(|all| *all > self.present)
         })?;
-        // Without a membership nobody was asked, and agreement would be vacuous.
+        // With an empty membership, "all members agree" would be vacuously true.
         (!membership.is_empty()).then_some(all)
     }
 
@@ -50,13 +51,14 @@ impl MemberReleases {
         let is_due = if self.present >= LOGGED_QUOTA_FROM {
             present != wanted
         } else {
-            // Also if the leader's own stays, because until now each member had a quota of its own.
+            // Due even if the leader's own quota is unchanged, because until now each member had a quota of
+            // its own.
             next >= Some(LOGGED_QUOTA_FROM)
         };
         is_due.then_some(wanted)
     }
 
-    /// Returns the semantics that this member knows, if they are later than the present ones.
+    /// Returns `known`, the semantics that this member supports, if they are later than the current ones.
     pub(super) fn later(&self, known: u16) -> Option<u16> {
         (self.present > 0 && known > self.present).then_some(known)
     }

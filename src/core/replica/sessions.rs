@@ -16,13 +16,13 @@ use crate::raft::Index;
 /// which commands are applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionLimits {
-    /// The greatest number of sessions. A further session expires the least recently used one, by the order
-    /// of the log. Default 4,096; at least 1.
+    /// The maximum number of sessions. Opening one more expires the session that was used least recently in
+    /// log order. Default 4,096; at least 1.
     pub sessions_max: usize,
-    /// The greatest number of unacknowledged results of one session; beyond it, its commands are refused.
+    /// The maximum number of unacknowledged results of one session; beyond it, its commands are refused.
     /// Default 8,192.
     pub results_max: usize,
-    /// The greatest size of the results that all sessions keep, in bytes. Beyond it, the least recently used
+    /// The maximum size of the results that all sessions keep, in bytes. Beyond it, the least recently used
     /// sessions expire, and the commands of a session that exceeds the limit alone are refused. Default 64
     /// MiB.
     pub result_bytes_max: usize,
@@ -39,8 +39,8 @@ impl Default for SessionLimits {
 pub struct SessionTable {
     limits: SessionLimits,
     open: BTreeMap<SessionId, ClientSession>,
-    /// Each session once, under the index of one of its uses, which may not be the last. A session moves only
-    /// when it comes to the front, so that a use costs nothing here.
+    /// The LRU queue: each session appears once, under the index of one of its uses, which may not be the
+    /// last. A session is moved only when it reaches the front, so that a use costs nothing here.
     uses: BTreeMap<Index, SessionId>,
     result_bytes: usize,
     /// Commands whose results are still to come: the index of the command's entry, with its session and
@@ -54,7 +54,7 @@ struct ClientSession {
     /// The session's key in `SessionTable::uses`.
     queued_at: Index,
     answered_below: u64,
-    /// The user whose commands the session has had; 0: none has named its sender.
+    /// The user who owns the session; 0 if none of its commands has named a sender.
     owner: u64,
     /// The results of applied commands that the client may ask for again, in the order of the sequence
     /// numbers.
@@ -72,7 +72,7 @@ struct KeptAnswer {
 /// Marks the index of a command whose result is still to come. No log is long enough to need this bit.
 const WAITING: Index = 1 << 63;
 
-/// The first version of the formats in which sessions have owners.
+/// The first format version in which sessions have owners.
 const OWNERS_FROM: u16 = 4;
 
 /// What to do with a stamped command.
@@ -132,7 +132,8 @@ impl SessionTable {
         EntryAnswer::Closed
     }
 
-    /// Gives a session to the first user who sends a command in it. Returns false if it belongs to another user.
+    /// Assigns a session to the first user who sends a command in it. Returns false if it belongs to another
+    /// user.
     #[inline]
     pub fn claim(&mut self, session: SessionId, user: u64) -> bool {
         // A command without a sender claims nothing, and `admit` refuses a session that does not exist.
@@ -159,7 +160,8 @@ impl SessionTable {
             }
             session.results.pop_front();
         }
-        // The result is forgotten, or the client has given the command up. Either way it must not be applied.
+        // The result is forgotten, or the client has abandoned the command. Either way it must not be
+        // applied.
         if stamp.sequence < session.answered_below {
             return StampVerdict::Known(EntryAnswer::Answered);
         }
@@ -187,14 +189,14 @@ impl SessionTable {
         }
     }
 
-    /// Notes that the result of the command at `index` is still to come. [`SessionTable::admit`] has just
+    /// Records that the result of the command at `index` is still to come. [`SessionTable::admit`] has just
     /// returned [`StampVerdict::Fresh`] for the command.
     pub fn keep_waiting(&mut self, index: Index, stamp: SessionStamp) {
         self.keep(index | WAITING, stamp, Bytes::new());
         self.waiting.insert(index, (stamp.session, stamp.sequence));
     }
 
-    /// Stores the result of the command at index `ticket`, which has waited.
+    /// Stores the deferred result of the command at index `ticket`.
     pub fn store_result(&mut self, ticket: Index, result: &Bytes) {
         let Some((session, sequence)) = self.waiting.remove(&ticket) else { return };
         let Some(session) = self.open.get_mut(&session) else { return };
@@ -273,8 +275,8 @@ impl KeptAnswer {
     }
 }
 
-/// Tables are equal if they hold the same sessions and will decide alike; the position of a session in the queue
-/// of uses does not matter.
+/// Tables are equal if they hold the same sessions and will make the same decisions; the position of a
+/// session in the LRU queue does not matter.
 impl PartialEq for SessionTable {
     fn eq(&self, other: &Self) -> bool {
         self.limits == other.limits && self.open == other.open
@@ -295,7 +297,7 @@ impl Encode for SessionTable {
 }
 
 impl SessionTable {
-    /// Appends the table in this version of the formats.
+    /// Appends the table in this format version.
     pub(super) fn encode_in(&self, version: u16, out: &mut Vec<u8>) {
         // The limits are part of the snapshot, because they decide which commands are applied.
         for limit in [self.limits.sessions_max, self.limits.results_max, self.limits.result_bytes_max] {
@@ -487,7 +489,7 @@ mod tests {
         assert_eq!(apply(&mut sessions, 10, stamp(2, 4, 4)), result(10));
     }
 
-    /// Found by the target `what_a_replica_keeps`.
+    /// Found by the fuzz target `what_a_replica_keeps`.
     #[test]
     fn a_table_has_one_order() {
         let mut sessions = SessionTable::new(SessionLimits::default());

@@ -13,22 +13,22 @@ pub struct ReplicaSettings {
     /// Unanswered requests that may be sent twice are sent again after an election timeout, then after two,
     /// four, and so on.
     pub raft: raft::RaftSettings,
-    /// The greatest number of pending requests, including those of other members; beyond it, requests are
-    /// refused. Queries that the application holds, such as watches, do not count. Default 65,536.
+    /// The maximum number of pending requests, including those of other members; beyond it, requests are
+    /// refused. Deferred queries, such as watches, do not count. Default 65,536.
     pub pending_max: usize,
-    /// The greatest size of the commands that wait for a leader or for its reply, in bytes; beyond it,
+    /// The maximum size of the commands that wait for a leader or for its reply, in bytes; beyond it,
     /// commands are refused. Default 64 MiB.
     pub pending_bytes_max: usize,
     /// How long a lease lasts after its holder has closed all its connections without releasing it, or after the member
     /// in whose process the holder ran has died. In this time, the holder can attach to the lease again. `None`: as long
     /// as the lease's time to live, which is an upper bound in any case. Default 30 ms.
     pub grace: Option<Duration>,
-    /// How long a revision of the store's history stays readable at least, unless a limit of the store ends
-    /// it earlier. `None`: until a client compacts the history. Default 1 h.
+    /// The minimum time for which a revision of the store's history stays readable, unless a limit of the
+    /// store forces an earlier compaction. `None`: until a client compacts the history. Default 1 h.
     pub history: Option<Duration>,
-    /// The newest [semantics](crate::state::SEMANTICS) of commands that this member may use. A lower version
-    /// than the build knows keeps the way back to an earlier release open. Default: the newest version that
-    /// this build knows.
+    /// The newest [semantics](crate::state::SEMANTICS) of commands that this member may use. A version below
+    /// the build's own keeps a downgrade to an earlier release possible. Default: the newest version that
+    /// this build supports.
     pub semantics: u16,
     /// The planted bug, if any.
     #[cfg(feature = "mutants")]
@@ -43,11 +43,11 @@ pub enum ReplicaMutant {
     RenewalIsForgotten,
     /// A leader renews a lease without making sure that it still leads.
     RenewalOfADeposedLeader,
-    /// A new leader does not grant each lease its full time again.
+    /// A new leader does not grant each lease its full TTL again.
     NewLeaderGrantsNoTime,
     /// Leases never expire.
     NothingExpires,
-    /// New semantics of commands begin although a member does not know them.
+    /// New semantics of commands begin although a member does not support them.
     UpgradeOfAMajority,
     /// A lease ends when one of its holder's two connections is closed.
     OneConnectionEndsALease,

@@ -6,13 +6,13 @@ use bytes::Bytes;
 
 use crate::raft::{Position, Snapshot, SnapshotId};
 
-/// Complete snapshots, and parts of arriving ones. The store behaves like a disk on which every write is
+/// Complete snapshots, and the chunks of incoming ones. The store behaves like a disk on which every write is
 /// durable: a [`Snapshotted`](crate::raft::RaftRequest::Snapshotted) or
 /// [`Written`](crate::raft::RaftRequest::Written) reports only durable bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotStore {
     finished: BTreeMap<SnapshotId, Bytes>,
-    /// The arriving snapshots, each from its first byte without a gap.
+    /// The incoming snapshots, each from its first byte without a gap.
     arriving: BTreeMap<SnapshotId, Vec<u8>>,
 }
 
@@ -27,8 +27,8 @@ impl SnapshotStore {
         self.finished.insert(id, bytes);
     }
 
-    /// Stores a part of a snapshot. Returns how many bytes are there, counted from the first without a gap. A
-    /// part that leaves a gap, reaches beyond the end or repeats what is there adds nothing.
+    /// Stores a chunk of a snapshot. Returns how many contiguous bytes are stored, counted from the start. A
+    /// chunk that leaves a gap, extends beyond the end or only repeats stored bytes adds nothing.
     pub fn write(&mut self, snapshot: &Snapshot, offset: u64, data: &[u8]) -> u64 {
         if let Some(whole) = self.finished.get(&snapshot.id) {
             return whole.len() as u64;
@@ -43,7 +43,7 @@ impl SnapshotStore {
         arriving.len() as u64
     }
 
-    /// Returns a snapshot, if it is complete and as long as it should be.
+    /// Returns a snapshot, if it is complete and has the expected length.
     pub fn finished(&mut self, snapshot: &Snapshot) -> Option<Bytes> {
         let arrived =
             self.arriving.get(&snapshot.id).is_some_and(|part| part.len() as u64 == snapshot.length);
@@ -75,12 +75,12 @@ impl SnapshotStore {
         self.arriving.retain(|id, _| id.last >= last);
     }
 
-    /// Deletes the parts of arriving snapshots that end before the entry at `last`.
+    /// Deletes the chunks of incoming snapshots that end before the entry at `last`.
     pub fn discard_parts_before(&mut self, last: Position) {
         self.arriving.retain(|id, _| id.last >= last);
     }
 
-    /// The names of the complete snapshots.
+    /// The ids of the complete snapshots.
     pub fn names(&self) -> impl Iterator<Item = SnapshotId> {
         self.finished.keys().copied()
     }

@@ -68,8 +68,8 @@ impl BoundedLoad {
         }
     }
 
-    /// Takes over the loads of `before`, from which this ring was made by removing the node at position `left`, or, if
-    /// `left` is `None`, by appending a node.
+    /// Copies the loads of `before`, from which this ring was made by removing the node at position `left`,
+    /// or, if `left` is `None`, by appending a node.
     pub fn succeed(&mut self, before: &Self, left: Option<u32>) {
         let mut loads = before.loads.clone();
         if let Some(left) = left {
@@ -142,8 +142,8 @@ impl Ring for BoundedLoad {
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32> {
         let allowed = self.allowance();
         let with_room = self.ring.walk(key).filter(|&owner| self.has_room(owner, allowed));
-        // The second round adds only full nodes, as all others are seen by then. It is rarely needed, so the
-        // key is hashed for it lazily.
+        // The second pass adds only full nodes, because all others have been seen by then. It is rarely
+        // needed, so the key is hashed for it lazily.
         let all = iter::once_with(|| self.ring.walk(key)).flatten();
         first_distinct(with_room.chain(all), self.nodes().len(), count)
     }

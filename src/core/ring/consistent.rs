@@ -135,7 +135,7 @@ impl Ring for ConsistentHash {
         admit(&self.nodes, &node)?;
         self.check_size(self.nodes.iter().chain([&node]))?;
         let placed = self.place(&node, self.nodes.len() as u32);
-        // The node comes first, because equal points are ordered by the names of their owners.
+        // The node is added first, because equal points are ordered by the names of their owners.
         self.nodes.push(node);
         self.points = self.points.with(placed, &self.nodes);
         Ok(())

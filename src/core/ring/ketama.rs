@@ -11,7 +11,7 @@ use super::{Ring, RingError, RingKey, RingNode, SIZE_MAX, admit, admit_all, firs
 /// The client whose rules place the points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Variant {
-    /// 100 points for each server, one from each digest. With different weights like `KetamaWeighted`.
+    /// 100 points for each server, one from each digest. If the weights differ, the same as `KetamaWeighted`.
     Ketama,
     /// 40 digests with four points each for a server of average weight.
     KetamaWeighted,
@@ -113,7 +113,7 @@ const fn spread(value: u32) -> u64 {
     ((value as u64) << 32) | 0xffff_ffff
 }
 
-/// Bob Jenkins's hash. libmemcached reads the bytes as `char`, which is signed on x86.
+/// Bob Jenkins's one-at-a-time hash. libmemcached reads the bytes as `char`, which is signed on x86.
 fn one_at_a_time(bytes: &[u8]) -> u32 {
     let add_shifted = |value: u32, bits: u32| value.wrapping_add(value << bits);
     let mixed = bytes.iter().fold(0, |value: u32, &byte| {

@@ -88,7 +88,8 @@ pub trait Ring: Any + CopyRing + Send + Sync {
         None
     }
 
-    /// Returns what another process needs to rebuild the ring, besides its settings, nodes and weights.
+    /// Returns the state that another process needs to rebuild the ring, besides its settings, nodes and
+    /// weights.
     fn memory(&self) -> RingMemory {
         RingMemory::default()
     }
@@ -99,7 +100,7 @@ pub trait Ring: Any + CopyRing + Send + Sync {
     }
 }
 
-/// Copies a ring of unknown type. Every ring that is `Clone` has this.
+/// Copies a ring of unknown type. Every ring that is `Clone` implements this trait.
 pub trait CopyRing {
     /// Returns an independent copy.
     fn copy(&self) -> Arc<dyn Ring>;
@@ -114,7 +115,7 @@ impl<R: Ring + Clone> CopyRing for R {
 /// [`Anchor`]'s removed buckets and the bucket of each node, and [`BoundedLoad`]'s loads. Pickled rings contain it.
 pub type RingMemory = (Vec<u32>, Vec<u32>, Vec<u64>);
 
-/// Returns the ring as its own type; `None` if it is of another one.
+/// Downcasts a ring to its concrete type; `None` if it has a different type.
 pub fn downcast<R: Ring>(ring: &dyn Ring) -> Option<&R> {
     (ring as &dyn Any).downcast_ref()
 }
@@ -253,7 +254,7 @@ pub enum RingError {
     /// A saved state is inconsistent.
     #[error("this is not the state of a ring: {reason}")]
     State {
-        /// What is wrong with the state.
+        /// The inconsistency.
         reason: &'static str,
     },
     /// [`BoundedLoad`]'s epsilon is not finite and above zero. Without slack, placing a key could visit every node.
@@ -344,7 +345,7 @@ fn by_name(nodes: &[RingNode]) -> Vec<u32> {
 }
 
 /// Returns the first `count` distinct `owners`, or all of the `nodes` nodes if there are fewer. Nodes that
-/// `owners` lacks come last, in their order. Without nodes, `owners` is not read.
+/// are missing from `owners` come last, in their order. Without nodes, `owners` is not read.
 fn first_distinct(owners: impl Iterator<Item = u32>, nodes: usize, count: usize) -> Vec<u32> {
     let count = count.min(nodes);
     let (mut seen, mut distinct) = (vec![false; nodes], Vec::with_capacity(count));

@@ -13,8 +13,8 @@ pub(super) struct Placed {
 }
 
 impl Placed {
-    /// Compares two points by hash. Of equal points the one of the smaller name comes first and owns the hash; the
-    /// other point is kept behind it, and takes over if the first node is removed.
+    /// Compares two points by hash. Of two equal points, the one whose node has the smaller name comes first
+    /// and owns the hash. The other point is kept, and takes over if the first node is removed.
     fn order(&self, other: &Self, nodes: &[RingNode]) -> Ordering {
         (self.high, self.low)
             .cmp(&(other.high, other.low))

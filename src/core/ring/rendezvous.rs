@@ -13,7 +13,7 @@ use crate::base::random::mix;
 #[derive(Clone, Debug)]
 pub struct Rendezvous {
     nodes: Vec<RingNode>,
-    /// The nodes in the order of their names, because the first of equal bids wins.
+    /// The nodes in the order of their names, because the first node wins a tie.
     bidders: Vec<Bidder>,
     /// Whether the nodes' weights differ.
     weighted: bool,

@@ -21,7 +21,7 @@ use super::versions::KeyHistory;
 use super::{CommandAnswer, Revision, StoreCommand, StoreOperation, StoreRefusal};
 use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 
-/// The end of an audit trail.
+/// The position and hash of an audit trail's last line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AuditHead {
     /// The number of the last line; 0: there is none.
@@ -35,7 +35,7 @@ pub struct AuditHead {
 /// Lines of the audit trail, each with its line break.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuditLines {
-    /// The end of the trail before these lines.
+    /// The head of the trail before these lines.
     pub after: AuditHead,
     /// The lines.
     pub text: Vec<u8>,
@@ -44,17 +44,17 @@ pub struct AuditLines {
 #[derive(Clone, Debug, Default)]
 pub(super) struct AuditTrail {
     pub(super) head: AuditHead,
-    /// Whether the present command gets a line.
+    /// Whether the current command gets a line.
     pub(super) is_recording: bool,
-    /// The fields that say what the present command has done.
+    /// The JSON fields that describe what the current command has done.
     fields: Vec<u8>,
-    /// The lines that were not taken yet. Without `keeps`, only the buffer for the latest one.
+    /// The lines that were not taken yet. Unless `keeps` is set, this is only a buffer for the latest line.
     pub(super) lines: AuditLines,
     pub(super) keeps: bool,
 }
 
 impl AuditTrail {
-    /// Notes the keys that the present command has changed, which come in order.
+    /// Records the keys that the current command has changed, which come in order.
     #[inline]
     pub(super) fn note_changes<'a>(&mut self, slots: &(impl Iterator<Item = &'a KeyHistory> + Clone)) {
         let out = &mut self.fields;
@@ -67,7 +67,7 @@ impl AuditTrail {
                     write_name(field, out);
                     out.push(b'[');
                 } else {
-                    // In place of the bracket that ended the list.
+                    // Replaces the bracket that closed the list with a comma.
                     out.pop();
                     out.push(b',');
                 }
@@ -77,7 +77,7 @@ impl AuditTrail {
         }
     }
 
-    /// Notes what a command has done besides changing keys, or why it was refused.
+    /// Records what a command has done besides changing keys, or why it was refused.
     #[inline]
     pub(super) fn note_answer(
         &mut self,
@@ -88,7 +88,7 @@ impl AuditTrail {
             CommandAnswer::Compacted { revision } => return self.note_number("compact", *revision),
             CommandAnswer::Disarmed => return self.fields.extend_from_slice(br#","disarm":true"#),
             CommandAnswer::Denied { right, key } => (right.word(), Some(key.clone())),
-            // Clients find out in this way that a lease has ended.
+            // Not recorded: this refusal is how clients normally learn that a lease has ended.
             CommandAnswer::Refused(StoreRefusal::LeaseNotFound) => return,
             // Two fixed words instead of the error's message, whose wording may change between releases.
             CommandAnswer::Refused(refusal) => {
@@ -105,7 +105,7 @@ impl AuditTrail {
         }
     }
 
-    /// Notes that the keys of the present entry have vanished with their lease.
+    /// Records that the current entry has deleted its keys because their lease expired.
     pub(super) fn note_expiry(&mut self, lease: u64) {
         if !self.fields.is_empty() {
             self.note_number("expired", lease);
@@ -117,7 +117,7 @@ impl AuditTrail {
         write_number(number, &mut self.fields);
     }
 
-    /// Ends the present command, and adds its line if there is something to say.
+    /// Ends the current command, and adds its line if it has recorded any field.
     #[inline]
     pub(super) fn finish(&mut self, revision: Revision, caller: Option<&CallerHeader<'_>>) {
         self.is_recording = false;
@@ -150,8 +150,8 @@ impl AuditHead {
         Sha256::digest(line).into()
     }
 
-    /// Returns the line that stands in a file in place of the lines after `before`, up to this end. It is no part of the
-    /// chain, which goes on from its `hash`.
+    /// Returns the line that marks a gap in a file: the missing lines after `before`, up to this head. The
+    /// marker is not part of the hash chain, which continues from its `hash`.
     pub fn gap_after(&self, before: &Self) -> Vec<u8> {
         let mut out = Vec::new();
         Self::begin_line(self.line, self.revision, &mut out);
@@ -161,13 +161,13 @@ impl AuditHead {
         out
     }
 
-    /// Returns the end of the trail after a line of a file; `None` if it is no such line.
+    /// Returns the head of the trail after a line of a file; `None` if the line is malformed.
     pub fn after(line: &[u8]) -> Option<Self> {
         let text = std::str::from_utf8(line).ok()?;
         let (number, rest) = text.strip_prefix(r#"{"line":"#)?.split_once(r#","revision":"#)?;
         let (revision, rest) = rest.split_once(',')?;
         let mut hash = Self::hash_of(line);
-        // A gap is no part of the chain, which goes on from the hash that the gap names.
+        // A gap marker is not part of the hash chain, which continues from the hash that the marker names.
         if rest.starts_with(r#""missing_lines""#) {
             let (_, digits) = rest.split_once(r#""hash":""#)?;
             for (at, byte) in hash.iter_mut().enumerate() {
@@ -211,7 +211,8 @@ impl Decode for AuditHead {
     }
 }
 
-/// Returns the field that lists the latest change of a key, and what stands there. Values may be secret, so they do not.
+/// Returns the name of the field that lists a key's latest change, and the text to list. Values are never
+/// listed, because they may be secret; the roles are the exception.
 #[inline]
 fn change_of(slot: &KeyHistory) -> (&'static str, &[u8]) {
     let is_deleted = slot.latest.is_deletion();
@@ -245,7 +246,8 @@ fn first_key(command: StoreCommand) -> Option<bytes::Bytes> {
     }
 }
 
-/// Appends a string of JSON. A byte that is no UTF-8 becomes a lone surrogate, as with Python's `surrogateescape`.
+/// Appends a JSON string. A byte that is not valid UTF-8 becomes a lone surrogate, as with Python's
+/// `surrogateescape`.
 pub fn write_json_text(text: &[u8], out: &mut Vec<u8>) {
     out.push(b'"');
     // Most keys are plain ASCII, and are copied as a whole.
@@ -287,7 +289,8 @@ const fn hexadecimal(byte: u8) -> [u8; 2] {
 
 /// Appends a time as in RFC 3339.
 fn write_time(milliseconds: u64, out: &mut Vec<u8>) {
-    // `Date` ends with the year 9999, and no time in an entry may fail. The calendar repeats after 400 years.
+    // `Date` ends with the year 9999, but formatting must not fail for any timestamp in an entry. The
+    // calendar repeats after 400 years.
     const DAYS_IN_400_YEARS: u64 = 146_097;
     let (days, rest) = (milliseconds / 86_400_000, milliseconds % 86_400_000);
     let date =

@@ -5,7 +5,8 @@
 //! ```
 //!
 //! From the header on, a backup is a [snapshot](Store::snapshot) of a store that contains only these keys.
-//! The checksum covers the header and everything after it. A differential backup has what differs from a full one:
+//! The checksum covers the header and everything after it. A differential backup holds the differences from a
+//! full one:
 //!
 //! ```text
 //!   "coterdif" │ sum u64 │ sum of the full backup u64 │ revision │ the deleted keys │ the changed entries
@@ -28,9 +29,9 @@ const MAGIC: &[u8; 8] = b"coterbak";
 const DIFFERENTIAL: &[u8; 8] = b"coterdif";
 const DAMAGED: &str = "it is damaged, or not all of it is there";
 
-/// The distance between the revision of a backup and that of the store restored from it. A backup cannot know
-/// which revisions and fencing tokens were given out after it was made; this distance covers four months at
-/// 100,000 revisions a second.
+/// The amount by which a restored store's revision exceeds that of its backup. A backup cannot know which
+/// revisions and fencing tokens were issued after it was made; this amount covers four months at 100,000
+/// revisions a second.
 pub const RESTORED_BY: Revision = 1_000_000_000_000;
 
 /// A backup that is being written, page by page.
@@ -61,7 +62,7 @@ impl BackupPages {
     /// Appends entries, each key once. Leaves out keys that have a lease.
     pub fn add(&mut self, entries: Vec<KeyEntry>, out: &mut Vec<u8>) {
         let start = out.len();
-        // A lease stands for a process that is connected to this cluster, so its keys mean nothing in a
+        // A lease represents a process that is connected to this cluster, so its keys mean nothing in a
         // restored one.
         for entry in entries.into_iter().filter(|entry| entry.lease == 0) {
             let KeyEntry { key, value, create_revision, mod_revision, version: count, .. } = entry;
@@ -151,7 +152,7 @@ struct BackupDifference {
     changed: Vec<KeyEntry>,
 }
 
-/// What is wrong with one of two backups: whether it is the base, and the complaint.
+/// An error in one of two backups: whether it is in the base, and the message.
 type BackupComplaint = (bool, &'static str);
 
 /// Returns the differential backup that leads from the backup `base` to the backup `full`.
@@ -173,7 +174,7 @@ pub fn differential_backup(base: &Bytes, full: &Bytes) -> Result<Vec<u8>, Backup
     Ok([DIFFERENTIAL, &xxh3_64(&content).to_le_bytes(), &content[..]].concat())
 }
 
-/// Returns the full backup that the backup `base` and a differential backup since it make together.
+/// Returns the full backup that results from applying a differential backup to its `base`.
 pub fn combine_backups(base: &Bytes, differential: &Bytes) -> Result<Vec<u8>, BackupComplaint> {
     let rest = differential.strip_prefix(DIFFERENTIAL).ok_or((false, "it is no differential backup"))?;
     let content =
@@ -182,7 +183,8 @@ pub fn combine_backups(base: &Bytes, differential: &Bytes) -> Result<Vec<u8>, Ba
         |(_, content)| BackupDifference::from_bytes(differential.slice_ref(content), super::VERSION).ok();
     let difference = content.and_then(read).ok_or((false, DAMAGED))?;
     let before = Store::read_backup(base).map_err(|what| (true, what))?.contents().versions;
-    // After the base was read, so that a damaged base is reported as damaged, not as another backup.
+    // Checked after the base was read, so that a damaged base is reported as damaged, not as the wrong
+    // backup.
     if difference.base != xxh3_64(base) {
         return Err((true, "the differential backup was made since another full backup"));
     }

@@ -1,7 +1,8 @@
-//! Who sends a request, and whether the [roles](super::roles) allow it.
+//! The caller of a request, and whether the [roles](super::roles) allow the request.
 //!
-//! The member to which a client is connected knows who the client is, and puts a header with that before the client's
-//! command. So the log has the caller, and every member decides alike when it applies the command.
+//! The member to which a client is connected knows the client's identity, and prepends it to the client's
+//! command as a header. So the log records the caller, and every member makes the same decision when it
+//! applies the command.
 //!
 //! ```text
 //!   255 │ is trusted u8 │ milliseconds since 1970 u64 │ length u8 │ name │ command or query
@@ -19,24 +20,25 @@ use super::{
 
 /// The first version of the [semantics](super::SEMANTICS) whose commands may name their caller.
 pub const CALLERS_FROM: u16 = 4;
-/// The greatest size of the header that names a caller, in bytes.
+/// The maximum size of the header that names a caller, in bytes.
 pub const CALLER_BYTES_MAX: usize = FIXED + NAME_BYTES_MAX;
 
-/// The first byte of the header, which is the tag of no command and of no query.
+/// The first byte of the header. No command or query uses it as a tag.
 const MARK: u8 = 255;
 const FIXED: usize = 11;
 const NAME_BYTES_MAX: usize = 255;
 
-/// A client, as its member knows it.
+/// A client's identity, as authenticated by its member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     /// The name in its certificate or its secret; empty if it has none.
     pub name: String,
-    /// Whether it has what members authenticate by. Then it could act as a member, so roles do not limit it.
+    /// Whether the caller has a member's credentials. It could then act as a member, so roles do not restrict
+    /// it.
     pub is_trusted: bool,
 }
 
-/// The hash of a user's name. The default, 0, is nobody's.
+/// The hash of a user's name. The default, 0, means no user.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct UserId(pub(super) u64);
 
@@ -49,7 +51,7 @@ pub(super) struct CallerHeader<'a> {
     pub(super) milliseconds: u64,
 }
 
-/// The caller for whom the store works at the moment. The default is the member itself.
+/// The caller of the request that the store is executing. The default is the member itself.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ServedUser {
     pub(super) id: UserId,
@@ -57,7 +59,7 @@ pub(super) struct ServedUser {
     pub(super) is_limited: bool,
 }
 
-/// The right that a caller lacks, and the key or name for which.
+/// The right that a caller lacks, and the key or lock name to which it applies.
 type Denial = (Right, Bytes);
 
 impl UserId {
@@ -69,19 +71,19 @@ impl UserId {
 }
 
 impl Caller {
-    /// Returns a command or a query behind the header that names this caller.
+    /// Returns a command or a query, preceded by the header that names this caller.
     pub fn with_header(&self, request: &[u8], milliseconds: u64) -> Bytes {
         let name = self.short_name();
         let head = [MARK, u8::from(self.is_trusted)];
         [&head[..], &milliseconds.to_le_bytes(), &[name.len() as u8], name, request].concat().into()
     }
 
-    /// Returns whether a request begins with such a header, which only members may write.
+    /// Returns whether a request begins with a caller's header, which only members may write.
     pub fn is_in(request: &[u8]) -> bool {
         request.first() == Some(&MARK)
     }
 
-    /// Returns the caller in words.
+    /// Returns a description of the caller for messages.
     pub fn described(&self) -> String {
         if self.name.is_empty() {
             "a client without a name".to_owned()
@@ -96,13 +98,14 @@ impl Caller {
     }
 
     fn served(&self) -> ServedUser {
-        // The name as the header has it, so that this is the user whom the store sees in the log.
+        // Uses the truncated name, as the header does, so that the id matches the one that the store sees in
+        // the log.
         ServedUser { id: UserId::of(self.short_name()), is_limited: !self.is_trusted }
     }
 }
 
 impl<'a> CallerHeader<'a> {
-    /// Returns the header of a request, if it has one, and the request behind it.
+    /// Returns the header of a request, if it has one, and the request after it.
     #[inline]
     pub(super) fn split(request: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let (&[MARK, is_trusted, time @ .., length], rest) = request.split_first_chunk::<FIXED>()? else {
@@ -119,7 +122,7 @@ impl<'a> CallerHeader<'a> {
 }
 
 impl Store {
-    /// Returns whether roles are switched on.
+    /// Returns whether roles are enabled.
     pub const fn has_roles(&self) -> bool {
         self.roles.is_on
     }
@@ -134,20 +137,20 @@ impl Store {
         self.may_administer(caller) || self.check_lease(caller.served().id, lease).is_ok()
     }
 
-    /// Returns what a user is limited to; `None` if the user may do everything.
+    /// Returns a user's rights; `None` if the user is unrestricted.
     #[inline]
     pub(super) fn limits_of(&self, user: ServedUser) -> Option<&UserRights> {
         if user.is_limited { self.roles.limits(user.id) } else { None }
     }
 
-    /// Returns the answer that denies a command to the present caller, if the roles do.
+    /// Returns a denial if the roles forbid the current caller this command.
     #[inline]
     pub(super) fn deny_command(&self, command: &StoreCommand) -> Option<CommandAnswer> {
         let (right, key) = self.check_command(self.limits_of(self.served)?, command).err()?;
         Some(CommandAnswer::Denied { right, key })
     }
 
-    /// Returns the answer that denies a query to the present caller, if the roles do.
+    /// Returns a denial if the roles forbid the current caller this query.
     #[inline]
     pub(super) fn deny_query(&self, query: &StoreQuery) -> Option<CommandAnswer> {
         let user = self.limits_of(self.served)?;
@@ -163,8 +166,8 @@ impl Store {
         checked.err().map(|(right, key)| CommandAnswer::Denied { right, key })
     }
 
-    /// Refuses a watch if the present caller sees other keys of its range than before its first revision. A copy that the
-    /// client keeps of these keys would be wrong from then on, without any sign.
+    /// Refuses a watch if the keys that the current caller may read in its range have changed since its first
+    /// revision. A client's cached copy of these keys would otherwise become wrong without notice.
     pub(super) fn check_continuity(&self, watch: &WatchQuery) -> Result<(), StoreRefusal> {
         // A watch of a single key is denied outright if its caller may not read that key.
         let is_of_keys = self.served.is_limited && watch.from > 0 && !matches!(watch.keys, KeyRange::One(_));
@@ -179,7 +182,7 @@ impl Store {
         let earlier =
             slot.at(watch.from - 1).and_then(|version| Roles::parse(version.value())).unwrap_or_default();
         let [before, now] = [earlier.limits(self.served.id), now].map(|user| user?.read.within(&watch.keys));
-        // Who could read nothing has no copy.
+        // A caller that could read none of the keys has no cached copy.
         if before == now || before.is_some_and(|prefixes| prefixes.is_empty()) {
             return Ok(());
         }
@@ -192,12 +195,13 @@ impl Store {
             StoreCommand::Put(put) => self.check_put(user, put),
             StoreCommand::Delete { keys, previous } => check_change(user, keys, *previous),
             StoreCommand::Transaction { compares, success, failure } => {
-                // A condition tells something about all its keys, so it cannot be limited to those that may be seen.
+                // A condition reveals information about all its keys, so it cannot be narrowed to those that
+                // the user may read.
                 for keys in compares.iter().map(|compare| &compare.keys) {
                     let is_seen = matches!(keys, KeyRange::One(key) if user.sees(key));
                     require(is_seen || user.read.cover(keys), Right::Read, keys.start())?;
                 }
-                // Both branches, because rights are checked before the conditions choose one.
+                // Both branches are checked, because the conditions have not chosen one yet.
                 success.iter().chain(failure).try_for_each(|step| match step {
                     StoreOperation::Put(put) => self.check_put(user, put),
                     StoreOperation::Delete { keys, previous } => check_change(user, keys, *previous),
@@ -208,11 +212,11 @@ impl Store {
                 // A swap always returns the previous entry, so it needs the right to read, too.
                 self.check_put(user, &Put { key: key.clone(), value: None, lease: *lease, previous: true })
             }
-            // A lease takes room, and is of use only for keys and locks.
+            // A lease uses space, and is useful only with the right to write keys or to take locks.
             StoreCommand::Grant { .. } => {
                 require(!user.write.is_empty() || !user.lock.is_empty(), Right::Lock, nothing)
             }
-            // Who has lost the right to a lock can still give it back.
+            // A user who has lost the right to a lock can still release it.
             StoreCommand::Revoke { lease }
             | StoreCommand::Attach { lease, .. }
             | StoreCommand::Release { lease, .. } => self.check_lease(self.served.id, *lease),
@@ -241,7 +245,8 @@ impl Store {
         }
     }
 
-    /// Leases from before the members knew of callers have no owner.
+    /// Checks that a user may use a lease. Leases that were created before commands named their callers have
+    /// no owner.
     fn check_lease(&self, user: UserId, lease: LeaseId) -> Result<(), Denial> {
         // A lease that does not exist passes, so that its former holder is told that it has ended.
         let owner = self.leases.all.get(&lease).map_or(user, |lease| lease.owner);
@@ -255,8 +260,8 @@ fn require(is_allowed: bool, right: Right, key: &Bytes) -> Result<(), Denial> {
 }
 
 fn check_change(user: &UserRights, keys: &KeyRange, previous: bool) -> Result<(), Denial> {
-    // Deleting a place would take a lock from its holder. A range that begins elsewhere leaves the places
-    // out.
+    // Deleting a place in a lock's queue would take the lock from its holder. A range that begins outside the
+    // places excludes them.
     require(!is_place(keys.start()), Right::Administer, keys.start())?;
     // Unlike a read, a deletion is not narrowed to the allowed keys: it would seem to have deleted all of
     // them.
@@ -276,12 +281,13 @@ fn check_watch(user: &UserRights, watch: &WatchQuery) -> Result<(), Denial> {
     if sees_queue(user, watch) { Ok(()) } else { check_reading(user, &watch.keys) }
 }
 
-/// Returns whether a watch is that of a lock or an election which the user may see.
+/// Returns whether a watch observes a lock or an election that the user may see.
 fn sees_queue(user: &UserRights, watch: &WatchQuery) -> bool {
     watch.places && watch.keys.start().strip_suffix(b"/").is_some_and(|name| user.sees_queue(name))
 }
 
-/// An answer leaves out the keys that the user may not see. If that is all of them, an empty answer would be misleading.
+/// Checks that the user may read some of the keys. An answer omits the others, but an empty answer for a
+/// wholly forbidden range would be misleading.
 fn check_reading(user: &UserRights, keys: &KeyRange) -> Result<(), Denial> {
     let start = keys.start();
     if is_place(start) {

@@ -8,9 +8,9 @@
 //!            log: (revision, key id), one for each change since the last compaction
 //! ```
 //!
-//! `keys` has the order of all keys, and `live` the order of those that exist now, so that reading the present
-//! keys never iterates over deleted ones. A key whose latest version is a deletion stays until a compaction
-//! forgets it. Compaction walks over the beginning of the log, not over the keys.
+//! `keys` has the order of all keys, and `live` the order of those that exist now, so that reading the
+//! current keys never iterates over deleted ones. A key whose latest version is a deletion stays until a
+//! compaction forgets it. Compaction walks over the beginning of the log, not over the keys.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,11 +21,11 @@ use super::order::{KeyId, KeyOrder};
 use super::versions::{KeyBytes, KeyHistory, KeyOrigin, KeyVersion};
 use super::{KeyEvent, KeyRange, LeaseId, Revision};
 
-/// A search by keys is given up when it has taken this fraction of the steps of a search in the log. That bounds the
-/// work that is wasted on a range with many keys.
+/// A search by key is abandoned once it has taken this fraction (1/4) of the steps that a scan of the change
+/// log would take. That bounds the work wasted on a range with many keys.
 const LOG_STEPS_PER_KEY: usize = 4;
 
-/// There may be one for each key, so it is packed: 12 bytes instead of 16.
+/// An entry of the change log. There may be one for each key, so it is packed: 12 bytes instead of 16.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(Rust, packed(4))]
 struct KeyChange {
@@ -53,7 +53,7 @@ pub(super) struct StoreHistory {
     live_bytes: u64,
     /// The sum of the digests of all versions.
     pub(super) digest: u64,
-    /// The states that snapshots are being written of, by the id of the snapshot.
+    /// The states that are pinned while snapshots of them are written, by the id of the snapshot.
     pub(super) pins: BTreeMap<u64, HistoryPin>,
 }
 
@@ -131,7 +131,8 @@ impl StoreHistory {
         let latest = &self.slot(key_id).latest;
         if !latest.is_deletion() {
             let before = latest.origin();
-            // A key that was deleted starts anew instead, with this revision as its creation and version 1.
+            // Only an existing key keeps its create revision. A deleted key starts again at this revision,
+            // with version 1.
             origin = KeyOrigin { count: before.count + 1, lease, ..before };
         }
         self.add_latest(key_id, hash, KeyVersion::new(revision, origin, value));
@@ -192,7 +193,7 @@ impl StoreHistory {
         self.digest = self.digest.wrapping_add(slot.latest.digest(hash));
     }
 
-    /// Makes `revision` the present revision and logs that the keys with these ids have changed in it.
+    /// Makes `revision` the current revision and logs that the keys with these ids have changed in it.
     #[inline]
     pub(super) fn commit(&mut self, revision: Revision, key_ids: &mut [KeyId]) {
         if key_ids.len() > 1 {
@@ -204,8 +205,8 @@ impl StoreHistory {
         self.revision = revision;
     }
 
-    /// Forgets the versions that no reader at `revision` or later needs. `revision` lies between the last
-    /// compacted and the present revision.
+    /// Forgets the versions that no reader at `revision` or later needs. `revision` must be between the last
+    /// compacted and the current revision.
     pub(super) fn compact(&mut self, revision: Revision, forgets_deletions: bool) {
         self.compacted = revision;
         // Each change up to `revision` hides the earlier versions of its key from all remaining readers. Keys
@@ -226,7 +227,7 @@ impl StoreHistory {
                 gone.push(key_id);
             }
         }
-        // Before the keys are taken out of their slots, because the order finds a slot by its key.
+        // Must come before the keys are taken out of their slots, because the order finds a slot by its key.
         self.keys.remove(&self.slots, &gone);
         for key_id in gone {
             let key = std::mem::take(&mut self.slots[key_id as usize].key);
@@ -297,7 +298,7 @@ impl StoreHistory {
         let mut latest = 0;
         for (revision, slot) in self.changes(keys, from).filter(|(_, slot)| shown(slot)) {
             // An answer ends only between two revisions: a client continues by revision, so it would miss the
-            // rest of one that was cut.
+            // rest of a revision that was split.
             if bytes >= bytes_max && !events.is_empty() && (revision > latest || splits) {
                 return (events, latest + 1);
             }
@@ -307,7 +308,8 @@ impl StoreHistory {
                 events.push(event);
             }
         }
-        // The client may have seen a later revision at another member, and must not be sent back before it.
+        // The client may have seen a later revision at another member, and must not be told to continue from
+        // an earlier one.
         (events, from.max(self.revision + 1))
     }
 
@@ -391,7 +393,7 @@ impl StoreHistory {
         let mut changes = Vec::new();
         for key_id in self.keys.after(&self.slots, None) {
             let revisions = self.slot(key_id).versions().map(|version| version.mod_revision);
-            // A version from before the compaction is still read, but its event can no longer be watched.
+            // A version from before the compaction is still readable, but its event can no longer be watched.
             let kept = revisions.filter(|revision| *revision >= self.compacted);
             changes.extend(kept.map(|revision| KeyChange { revision, key_id }));
         }

@@ -9,10 +9,10 @@ use super::callers::UserId;
 use super::history::fold;
 use super::{CommandTicket, LeaseChange, LeaseId, LeaseTerms};
 
-/// The greatest time to live of a lease.
+/// The maximum time to live of a lease.
 pub(super) const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
-/// The size that a lease counts for, in bytes, without its keys, which are counted separately.
+/// The number of bytes that a lease counts towards the quota. Its keys are counted separately.
 pub(super) const LEASE_WEIGHT: u64 = 128;
 
 /// A lease.
@@ -47,8 +47,9 @@ impl StoreLeases {
 
     /// Moves a key from one lease to another. 0 stands for no lease.
     ///
-    /// If that leaves a lease with [no holder](LeaseTerms::NO_HOLDER) and no key, returns a change that makes it due. Only
-    /// the leader's entry ends it, so that members of earlier releases keep the same state.
+    /// If that leaves a lease with [no holder](LeaseTerms::NO_HOLDER) and no key, returns a change that sets
+    /// its TTL to zero. Only the leader's log entry ends the lease, so that members of earlier releases keep
+    /// the same state.
     #[inline]
     pub(super) fn moves(&mut self, key: &[u8], from: LeaseId, to: LeaseId) -> Option<LeaseChange> {
         if from == to {

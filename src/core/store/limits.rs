@@ -1,21 +1,21 @@
 //! The limits of a store.
 
-/// The limits of a store. They decide whether a command is applied, so they are replicated state: all members of a
-/// cluster must begin with the same, only log entries change them, and snapshots carry them.
+/// The limits of a store. They decide whether a command is applied, so they are replicated state: all members
+/// of a cluster must begin with the same limits, only log entries change them, and snapshots carry them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreLimits {
-    /// The greatest size of all entries and their history together, in bytes. A command that would exceed it
+    /// The maximum size of all entries and their history together, in bytes. A command that would exceed it
     /// is refused and sets the alarm. From then on the store refuses commands that add data, until there is
     /// room and a client disarms the alarm. Default 2 GiB.
     pub quota: u64,
-    /// The greatest size of a command, in bytes. Default 1.5 MiB.
+    /// The maximum size of a command, in bytes. Default 1.5 MiB.
     pub request_bytes_max: u64,
-    /// The greatest size of the keys and values in an answer, in bytes: a range ends there and says that
-    /// there is more. Default 4 MiB.
+    /// The maximum size of the keys and values in an answer, in bytes: a longer range is truncated, and
+    /// reports that there is more. Default 4 MiB.
     pub answer_bytes_max: u64,
-    /// The greatest number of steps in a branch of a transaction, and of its conditions. Default 128.
+    /// The maximum number of steps in a branch of a transaction, and of its conditions. Default 128.
     pub operations_max: u64,
-    /// The greatest number of revisions of history that are kept in version 1 of the
+    /// The maximum number of revisions of history that are kept in version 1 of the
     /// [semantics](super::SEMANTICS), where the store compacts itself, at the same entry on every member. 0:
     /// no limit. Default 100,000. From version 2 on, the leader compacts, by age and by size.
     pub revisions_max: u64,
@@ -45,8 +45,8 @@ pub enum StoreMutant {
     /// Compaction at the revision of a deletion forgets the deletion, so that a watch from that revision on
     /// misses it (etcd#18089, etcd#19179).
     CompactionForgetsTheDeletion,
-    /// A restart takes the latest revision of an existing key for the present revision. After a deletion,
-    /// revisions are then given out twice, and with them the fencing tokens of locks (etcd#17780).
+    /// A restart takes the latest revision of an existing key for the current revision. After a deletion,
+    /// revisions are then issued twice, and with them the fencing tokens of locks (etcd#17780).
     RestartFindsTheRevision,
     /// A lock is granted although its lease ended while the command waited (etcd#11456).
     LockOfADeadLease,

@@ -14,7 +14,7 @@ use super::places::{PlaceAge, QueuePlace, QueuePlaces, key_of};
 use super::versions::KeyHistory;
 use super::{CommandTicket, LeaseId, QueuePurpose, Revision};
 
-/// The size that a waiting command counts for, in bytes.
+/// The number of bytes that a waiting command counts towards the quota.
 pub(super) const TICKET_WEIGHT: u64 = 64;
 
 /// The queues of all locks and elections for which a command waits, by name.
@@ -34,7 +34,7 @@ pub(super) struct LockQueue {
     pub(super) waits: BTreeMap<Bytes, WaitingCommands>,
 }
 
-/// The commands that wait for the same place to hold the lock.
+/// The commands that wait until one place holds the lock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct WaitingCommands {
     pub(super) lease: LeaseId,
@@ -55,7 +55,7 @@ impl LockQueues {
         Self { semantics, queues: BTreeMap::new(), ticket_count: 0 }
     }
 
-    /// Returns the places of a name that matter to a place for `purpose`.
+    /// Returns the places in the queue of `name` that can block a place for `purpose`.
     pub(super) fn places(
         &self,
         history: &StoreHistory,
@@ -70,18 +70,19 @@ impl LockQueues {
         }
     }
 
-    /// Returns the leader's place: the holder of an election, or of a place of version 1, which may be an
-    /// election.
+    /// Returns the leader's place in an election. A place of version 1 counts, too, because it may belong to
+    /// an election.
     pub(super) fn leader<'a>(&self, history: &'a StoreHistory, name: &[u8]) -> Option<&'a KeyHistory> {
         let first = |purpose| self.places(history, name, purpose).barrier(purpose).cloned();
         let leader: PlaceAge = first(QueuePurpose::Election)?;
         let is_any = QueuePlace::read(&leader.1).is_none_or(|place| place.purpose == QueuePurpose::Any);
-        // A place that may be either also waits for the locks of its name.
+        // A place of version 1 may be a lock or an election, so it must also wait for the locks of the same
+        // name.
         let holds = !is_any || first(QueuePurpose::Any).as_ref() == Some(&leader);
         history.get(&leader.1).filter(|_| holds)
     }
 
-    /// Returns the key and the purpose of a lease's place in a queue: of its present place or, if it has
+    /// Returns the key and the purpose of a lease's place in a queue: of its current place or, if it has
     /// none, of the place that it would get.
     pub(super) fn place(
         &self,
@@ -103,7 +104,7 @@ impl LockQueues {
         purposes.map(move |purpose| key_of(self.semantics, *purpose, name, lease))
     }
 
-    /// Adds a command that waits for the place `key` to hold `name`.
+    /// Adds a command that waits until the place `key` holds the lock `name`.
     pub(super) fn wait(
         &mut self,
         history: &StoreHistory,
@@ -113,9 +114,10 @@ impl LockQueues {
         ticket: CommandTicket,
     ) {
         let semantics = self.semantics;
-        // The name is copied, because a slice would keep its whole entry of the log in memory.
+        // The name is copied, because a slice would keep its whole log entry in memory.
         let queue = self.queues.entry(Bytes::copy_from_slice(name)).or_insert_with(|| {
-            // All purposes, because later commands for this name use the same queue, whatever they want.
+            // Places of all purposes are loaded, because later commands for this name share the queue,
+            // whatever their purpose.
             let purposes = QueuePurpose::of(semantics).iter().copied();
             let places = QueuePlaces::of(history, semantics, name, purposes);
             LockQueue { places, waits: BTreeMap::new() }
@@ -133,7 +135,7 @@ impl LockQueues {
         queues.flat_map(|(name, queue)| queue.waits.iter().map(move |(key, waits)| (name, key, waits)))
     }
 
-    /// Returns the size that all waiting commands count for, in bytes.
+    /// Returns the number of bytes that all waiting commands count towards the quota.
     pub(super) const fn bytes(&self) -> u64 {
         self.ticket_count * TICKET_WEIGHT
     }
@@ -145,7 +147,7 @@ impl LockQueues {
         slots: impl Iterator<Item = &'a KeyHistory> + Clone,
         unfair: bool,
     ) -> Vec<EndedWait> {
-        // Every commit comes here, and usually no command waits.
+        // A fast path: this runs for every commit, and usually no command waits.
         if self.queues.is_empty() {
             return Vec::new();
         }
@@ -177,7 +179,7 @@ impl LockQueues {
         ended
     }
 
-    /// Appends the waits that end because their place now holds the name.
+    /// Appends to `ended` the waits whose place now holds the lock `name`.
     pub(super) fn end_waits_of_holders(&mut self, name: &Bytes, unfair: bool, ended: &mut Vec<EndedWait>) {
         let Some(queue) = self.queues.get_mut(name) else { return };
         for (token, key) in queue.places.holders(unfair) {
@@ -193,7 +195,7 @@ impl LockQueues {
         }
     }
 
-    /// Returns the tracked names in whose queue a key is a place, with its purpose.
+    /// Returns the tracked queues in which a key is a place: the name of each, and the place's purpose.
     fn queues_of(&self, key: &[u8]) -> Vec<(Bytes, QueuePurpose)> {
         if self.semantics > 1 {
             let place = QueuePlace::read(key);

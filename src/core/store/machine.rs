@@ -29,24 +29,24 @@ use super::{
 };
 use crate::base::wire::{Decode, Encode};
 
-/// A replicated key-value store: see the [module](self).
+/// A replicated key-value store: see the [module](crate::store).
 #[derive(Clone, Debug)]
 pub struct Store {
     pub(super) limits: StoreLimits,
-    /// The newest version of the semantics that this store knows.
+    /// The newest version of the semantics that this store supports.
     pub(super) known: u16,
     pub(super) history: StoreHistory,
     pub(super) leases: StoreLeases,
     pub(super) locks: LockQueues,
     pub(super) alarm: bool,
-    /// What the key with the roles says.
+    /// The parsed value of the key that holds the roles.
     pub(super) roles: Roles,
-    /// The caller of the present request.
+    /// The caller of the current request.
     pub(super) served: ServedUser,
     pub(super) audit: AuditTrail,
     pub(super) watches: WaitingWatches,
     pub(super) lease_changes: Vec<LeaseChange>,
-    /// The indexes of the queues of work that have items and were claimed from, by their prefix.
+    /// The indexes of the work queues that have items and have had a claim, by key prefix.
     work: BTreeMap<Box<[u8]>, WorkIndex>,
     woken: Vec<(CommandTicket, StoreAnswer)>,
     watched: Vec<(WatchToken, StoreAnswer)>,
@@ -66,7 +66,7 @@ impl Store {
         Self::knowing(limits, SEMANTICS)
     }
 
-    /// Returns an empty store that knows the semantics only up to version `known`, as an earlier release
+    /// Returns an empty store that supports the semantics only up to version `known`, as an earlier release
     /// does. For simulations.
     pub fn knowing(limits: StoreLimits, known: u16) -> Self {
         Self {
@@ -93,7 +93,7 @@ impl Store {
         self.limits
     }
 
-    /// Returns the present revision.
+    /// Returns the current revision.
     pub const fn revision(&self) -> Revision {
         self.history.revision
     }
@@ -140,7 +140,8 @@ impl Store {
         let StoreHistory { revision, compacted, digest, .. } = self.history;
         let words =
             [revision, compacted, u64::from(self.alarm), digest, self.leases.digest(), self.locks.digest()];
-        // Without a trail the hash is all zeros, so the digest is the same as in releases that have none.
+        // Without an audit trail the hash is all zeros, so the digest is the same as in releases that have no
+        // audit trail.
         let trail = self.audit.head.hash.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         let sum = words.into_iter().fold(trail, fold);
         // Members of the first release know version 1 only and leave the version out of their digest.
@@ -178,13 +179,13 @@ impl Store {
     pub fn execute(&mut self, index: CommandTicket, command: &Bytes) -> MaybeAnswer {
         let (caller, rest) = self.header_of(command).unzip();
         let command = rest.map_or_else(|| command.clone(), |rest| command.slice_ref(rest));
-        // Once members name callers, a command without one has no rights: its member had not learnt of that yet. `memory:`
-        // and simulations never name any.
+        // Once members name callers, a command without a caller has no rights: it comes from a member that
+        // had not switched yet. `memory:` and simulations never name callers.
         let is_named = caller.is_some() || self.audit.head.line > 0;
         let nobody = ServedUser { is_limited: is_named, ..ServedUser::default() };
         (self.served, self.audit.is_recording) = (caller.map_or(nobody, |caller| caller.served()), is_named);
-        // A function, because the audit trail decodes a refused command again to name its key. So no command
-        // is copied for that rare case.
+        // A closure, because the audit trail decodes a refused command again to name its key. This avoids
+        // copying every command for that rare case.
         let decode = || StoreCommand::from_bytes(command.clone(), super::VERSION).ok();
         let (bytes, limit) = (command.len() as u64, self.limits.request_bytes_max);
         let response = match decode() {
@@ -199,21 +200,20 @@ impl Store {
                 None => self.operate(index, command),
             },
         };
-        // What the store does next on its own, such as ending a lease, is not limited by this caller's
-        // rights.
+        // The store's own next actions, such as ending a lease, are not restricted by this caller's rights.
         self.served = ServedUser::default();
         if is_named {
             if let MaybeAnswer::Now(answer) = &response {
                 self.audit.note_answer(&answer.reply, decode);
             }
-            // Also for a command that waits: it has created its place, and that gets a line.
+            // A command that waits gets a line, too, because it has created its place.
             self.audit.finish(self.revision(), caller.as_ref());
         }
         encoded(response)
     }
 
-    /// Returns the header that names the caller of a command, and the command behind it. Under earlier semantics, such a
-    /// command is malformed, as it is for the members of earlier releases.
+    /// Returns the header that names the caller of a command, and the command after it. Under earlier
+    /// semantics, such a command is malformed, as it is for the members of earlier releases.
     #[inline]
     pub(super) fn header_of<'a>(&self, command: &'a [u8]) -> Option<(CallerHeader<'a>, &'a [u8])> {
         CallerHeader::split(command).filter(|_| self.semantics() >= CALLERS_FROM)
@@ -250,7 +250,8 @@ impl Store {
             StoreCommand::Grant { lease, ttl, home } => self.grant(index, lease, ttl, home),
             StoreCommand::Revoke { lease } => self.revoke(lease),
             StoreCommand::Attach { lease, home } => self.attach(index, lease, home),
-            // The leader may have compacted a large deletion already, and that must not fail who cleans up after it.
+            // The leader may already have compacted after a large deletion. A client that then compacts the
+            // same revision must not get an error.
             StoreCommand::Compact { revision }
                 if semantics >= LOGGED_QUOTA_FROM
                     && revision == self.revision()
@@ -265,8 +266,8 @@ impl Store {
                 return self.acquire(index, (&name, purpose), lease, &value, wait);
             }
             StoreCommand::AcquireFor { purpose, name, lease, value, wait } => {
-                // Members of earlier releases cannot decode this command, or this purpose, and refuse it. So every
-                // member must.
+                // Members of earlier releases cannot decode this command, or this purpose, and refuse it. So
+                // every member must refuse it.
                 if semantics == 1 || !QueuePurpose::of(semantics).contains(&purpose) {
                     return Err(StoreRefusal::Malformed);
                 }
@@ -345,8 +346,8 @@ impl Store {
     /// until there are some.
     pub fn watch(&mut self, token: WatchToken, mut watch: WatchQuery) -> MaybeAnswer<StoreAnswer> {
         if watch.from == 0 {
-            // The revision is fixed here. A waiting watch may be asked again later, when "the next revision"
-            // would skip the events in between.
+            // The revision is fixed here. A waiting watch may be evaluated again later, when "the next
+            // revision" would skip the events in between.
             watch.from = self.revision() + 1;
         }
         if watch.wait && watch.from <= self.revision() && self.watches.is_paced() {
@@ -371,10 +372,10 @@ impl Store {
     /// more events.
     pub fn take_watched(&mut self) -> Vec<(WatchToken, StoreAnswer)> {
         for (token, (watch, user), from) in self.watches.take_ready() {
-            // By the roles of now, which may have changed while the watch waited.
+            // The watch is checked against the current roles, which may have changed while it waited.
             self.served = user;
-            // From the first revision with an event, so the search skips all changes that happened while the
-            // watch was quiet.
+            // Starts at the first revision with an event, to skip all unrelated changes made while the watch
+            // waited.
             let answer = self.query(&StoreQuery::Watch(WatchQuery { from, ..watch.clone() }));
             if let CommandAnswer::Events { events, next } = &answer.reply
                 && events.is_empty()
@@ -399,13 +400,15 @@ impl Store {
     }
 
     /// Replaces the state with that of a snapshot. A waiting watch is answered if the new state has events
-    /// for it, and waits on otherwise.
+    /// for it, and otherwise keeps waiting.
     pub(super) fn adopt(&mut self, mut other: Self) {
         self.watches.wake_all(self.revision());
-        // Watches, their answers and the wish for audit lines belong to this member, and are in no snapshot.
+        // Watches, their answers and the request to keep audit lines are local to this member, and not part
+        // of a snapshot.
         other.watches = std::mem::take(&mut self.watches);
         other.watched = std::mem::take(&mut self.watched);
-        // The next lines follow the snapshot's head. From that, their reader sees that lines are missing.
+        // The next lines follow the snapshot's audit head, from which their reader can tell that lines are
+        // missing.
         (other.audit.keeps, other.audit.lines.after) = (self.audit.keeps, other.audit.head);
         *self = other;
     }
@@ -423,12 +426,12 @@ impl Store {
 
     /// Takes the new lines of the audit trail. Loading a snapshot drops those that were not taken.
     pub fn take_audit_lines(&mut self) -> AuditLines {
-        // The next lines probably take as much room, so their buffer need not grow step by step.
+        // The next lines probably need as much space, so their buffer is preallocated.
         let text = Vec::with_capacity(self.audit.lines.text.len());
         std::mem::replace(&mut self.audit.lines, AuditLines { after: self.audit.head, text })
     }
 
-    /// Reads the roles from their key, which `admit` lets have no malformed value.
+    /// Reads the roles from their key. `admit` ensures that its value is well formed.
     pub(super) fn read_roles(&mut self) {
         let value = self.history.get(ROLES_KEY).map(|slot| slot.latest.value());
         self.roles = value.and_then(Roles::parse).unwrap_or_default();

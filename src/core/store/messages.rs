@@ -9,7 +9,7 @@ use super::Right;
 use crate::base::wire::{Decode as _, Encode as _};
 use crate::state::{LeaseId, LeaseTerms, Revision};
 
-/// The index in the log of a command that waits.
+/// The log index of a blocked command, which identifies it while it waits.
 pub type CommandTicket = u64;
 
 /// The id of a watch, chosen by the caller.
@@ -28,7 +28,7 @@ pub struct KeyEntry {
     pub mod_revision: Revision,
     /// The number of times that the key was set since it was created; 1 at first.
     pub version: u64,
-    /// The lease with which the key is deleted; 0: none.
+    /// The lease to which the key is attached; 0: none.
     pub lease: LeaseId,
 }
 
@@ -49,7 +49,7 @@ pub enum KeyRange {
 /// The state of the store that a query reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum ReadAt {
-    /// The present state.
+    /// The current state.
     #[tag(1)]
     Now,
     /// The state after this revision.
@@ -64,7 +64,7 @@ pub struct RangeQuery {
     pub keys: KeyRange,
     /// The state that is read.
     pub past: ReadAt,
-    /// The greatest number of entries; 0: as many as fit into an answer.
+    /// The maximum number of entries; 0: as many as fit into an answer.
     pub limit: u64,
     /// The order of the entries. With a limit, the first entries in this order are returned.
     pub sort: Sort,
@@ -173,7 +173,7 @@ pub enum StoreOperation {
 pub struct Compare {
     /// The keys for which the condition must hold.
     pub keys: KeyRange,
-    /// How the present field must compare to the expected one.
+    /// How the key's current field must compare with the expected value.
     pub is: Comparison,
     /// The value, version, revision or lease to compare with.
     pub expected: ComparedValue,
@@ -188,15 +188,15 @@ pub enum Comparison {
     /// Both are different.
     #[tag(2)]
     NotEqual,
-    /// The present field is greater than the expected one.
+    /// The key's field is greater than the expected value.
     #[tag(3)]
     Greater,
-    /// The present field is less than the expected one.
+    /// The key's field is less than the expected value.
     #[tag(4)]
     Less,
 }
 
-/// The expected field of a comparison.
+/// The field to compare, with its expected value.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum ComparedValue {
     /// A value.
@@ -299,18 +299,18 @@ pub enum StoreCommand {
         /// The lease of the place, which must exist. When it ends, the place is deleted and the command stops
         /// waiting.
         lease: LeaseId,
-        /// The value of the place's key: what a leader says about itself.
+        /// The value of the place's key. In an election, this is the value that the leader publishes.
         value: Bytes,
         /// Whether to wait in the queue. If not, and another lease is the holder, nothing changes, and the
         /// answer is [`CommandAnswer::Held`].
         wait: bool,
     },
-    /// As [`StoreCommand::Acquire`], but for one purpose: a lock, an election, a read-write lock and a semaphore
-    /// of one name are independent of each other. Known from version 2 of the [semantics](super::SEMANTICS) on;
-    /// refused as malformed before, and so is each purpose before the version that has it.
+    /// As [`StoreCommand::Acquire`], but for one purpose: a lock, an election, a read-write lock and a
+    /// semaphore of one name are independent of each other. Refused as malformed before version 2 of the
+    /// [semantics](super::SEMANTICS), and before the version that introduced the given purpose.
     #[tag(12)]
     AcquireFor {
-        /// What is wanted.
+        /// The kind of place to acquire.
         purpose: QueuePurpose,
         /// The name of the lock, election or semaphore.
         name: Bytes,
@@ -334,10 +334,11 @@ pub enum StoreCommand {
     /// full. Answered with [`CommandAnswer::Disarmed`].
     #[tag(11)]
     Disarm,
-    /// Takes the first free item of a queue of work, by priority and age: writes the consumer into it, and counts a
-    /// try. Answered with [`OperationResult::Range`] of the item's new entry. It has none if no item is free, if the
-    /// first one has had all its tries, or if the consumer's key is gone. Refused as malformed before
-    /// [`CLAIMS_FROM`](super::CLAIMS_FROM), and while the queue has an item that members cannot read.
+    /// Claims the first free item of a work queue, by priority and age: writes the consumer into it, and
+    /// counts an attempt. Answered with an [`OperationResult::Range`] of the item's new entry. The range is
+    /// empty if no item is free, if the first one has used all its attempts, or if the consumer's key is
+    /// gone. Refused as malformed before [`CLAIMS_FROM`](super::CLAIMS_FROM), and while the queue has an item
+    /// that members cannot parse.
     #[tag(13)]
     Claim {
         /// The prefix of the queue's items and consumers.
@@ -346,22 +347,22 @@ pub enum StoreCommand {
         consumer: Bytes,
         /// The time by the consumer's clock, in microseconds since 1970. Items that are due later are not free.
         now: u64,
-        /// How often an item may be taken.
+        /// The maximum number of attempts for an item.
         tries: u64,
     },
-    /// Takes the first free item of a queue of work, even in a full store. It replaces [`StoreCommand::Claim`], which
-    /// clients of 0.4.0 send. Answered with [`CommandAnswer::Offer`]. Refused as malformed before
-    /// [`ITEMS_FROM`](super::ITEMS_FROM), like the next two commands, and while the queue has an item that members cannot
-    /// read.
+    /// Takes the first free item of a work queue, even in a full store. It replaces [`StoreCommand::Claim`],
+    /// which clients of 0.4.0 send. Answered with [`CommandAnswer::Offer`]. Refused as malformed before
+    /// [`ITEMS_FROM`](super::ITEMS_FROM), like the next two commands, and while the queue has an item that
+    /// members cannot parse.
     #[tag(14)]
     TakeItem {
         /// The prefix of all keys of the queue.
         queue: Bytes,
-        /// Who asks, and for which items.
+        /// The consumer, and the conditions for the item.
         request: ItemRequest,
     },
-    /// Ends a try of an item that has not changed since it was taken, even in a full store. Answered with
-    /// [`CommandAnswer::Transaction`], without results.
+    /// Ends an attempt at an item, provided that the item has not changed since it was taken. Works even in a
+    /// full store. Answered with [`CommandAnswer::Transaction`], without results.
     #[tag(15)]
     ReturnItem {
         /// The prefix of all keys of the queue.
@@ -372,11 +373,12 @@ pub enum StoreCommand {
         revision: Revision,
         /// The new first line of the item's value, with its line feed.
         header: Bytes,
-        /// Whether the item moves to the failures.
+        /// Whether to move the item to the failed items.
         has_failed: bool,
     },
-    /// Lists the items of a consumer, without their values. It changes nothing, but as a command it follows the requests
-    /// for items that got no answer. Answered with [`OperationResult::Range`].
+    /// Lists the items that a consumer holds, without their values. It changes nothing, but is a command so
+    /// that the log orders it after any unanswered requests for items. Answered with
+    /// [`OperationResult::Range`].
     #[tag(16)]
     HeldItems {
         /// The prefix of all keys of the queue.
@@ -391,24 +393,24 @@ pub enum StoreCommand {
 pub struct ItemRequest {
     /// The id of the consumer, in letters and digits. Empty if the store was too full to give it a lease.
     pub consumer: Bytes,
-    /// Items that are due later are not free.
+    /// The current time. Items that are due later are not free.
     pub now: u64,
-    /// When an item that was taken without an id is due again.
+    /// The time at which an item becomes free again if the consumer has no id.
     pub until: u64,
-    /// How often an item may be taken.
+    /// The maximum number of attempts for an item.
     pub tries: u64,
-    /// Whether to pass over suspects while the consumer has an item in its last try. A suspect is an item whose consumer
-    /// has died, and that has one try left.
+    /// Whether to skip suspects while the consumer holds an item in its last attempt. A suspect is an item
+    /// whose consumer has died, and that has one attempt left.
     pub isolates: bool,
 }
 
 /// The answer to an [`ItemRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum WorkOffer {
-    /// The consumer has this item now, and the try is counted.
+    /// The consumer now holds this item, and the attempt is counted.
     #[tag(1)]
     Taken(KeyEntry),
-    /// The first free item has had all its tries. It is unchanged.
+    /// The first free item has used all its attempts. It is unchanged.
     #[tag(2)]
     Exhausted(KeyEntry),
     /// No item is free.
@@ -417,7 +419,7 @@ pub enum WorkOffer {
         /// When the next delayed item is due.
         due: Option<u64>,
     },
-    /// The consumer's key is gone, so its item would be free for all others at once.
+    /// The consumer's key is gone. No item was taken, because any other consumer could take it away at once.
     #[tag(4)]
     Expired,
 }
@@ -460,7 +462,7 @@ pub enum QueuePurpose {
     /// An election.
     #[tag(3)]
     Election,
-    /// Reading under a read-write lock. Excludes writers. From version 3 on, as all that follow.
+    /// Reading under a read-write lock. Excludes writers. This purpose and the following ones need version 3.
     #[tag(4)]
     Reader,
     /// Writing under a read-write lock. Excludes readers and writers.
@@ -471,8 +473,8 @@ pub enum QueuePurpose {
     Permit,
 }
 
-/// A query for the events of some keys. It is answered once, with all events that there are. To receive more,
-/// a client asks again, any member, from the `next` of [`CommandAnswer::Events`] on.
+/// A query for the events of some keys. It is answered once, with all available events. To receive more, a
+/// client queries any member again, from the `next` revision of [`CommandAnswer::Events`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct WatchQuery {
     /// The keys to watch.
@@ -482,8 +484,8 @@ pub struct WatchQuery {
     /// Whether to return the previous entry with each event, as far as history still has it.
     pub previous: bool,
     /// Whether to wait until there is an event. If not, the answer comes at once and says from which revision
-    /// to go on. Clients whose keys do not change learn newer revisions in this way, so that history before
-    /// them may be compacted.
+    /// to continue. This lets a client whose keys do not change advance its revision, so that a compaction
+    /// does not overtake it.
     pub wait: bool,
     /// Whether to return events of places in queues too, under the ordinary keys that the places had in
     /// version 1 of the [semantics](super::SEMANTICS): clients observe elections by watching `name/`.
@@ -535,7 +537,7 @@ pub struct StoreStatus {
 pub struct Contents {
     /// The version of the semantics.
     pub semantics: u16,
-    /// The present revision.
+    /// The current revision.
     pub revision: Revision,
     /// The revision up to which history was compacted: earlier revisions cannot be read.
     pub compacted: Revision,
@@ -583,7 +585,7 @@ pub enum OperationResult {
         entries: Vec<KeyEntry>,
         /// Whether there are more entries, which exceed the limit or the size of an answer.
         more: bool,
-        /// The number of all matching entries. With a limit: the number of returned entries, plus one if
+        /// The total number of matching entries. With a limit: the number of returned entries, plus one if
         /// there are more.
         count: u64,
     },
@@ -616,7 +618,7 @@ pub enum CommandAnswer {
     Granted {
         /// The lease's id.
         lease: LeaseId,
-        /// Identifies the holder's present connection. If that connection is lost, the lease ends only if its
+        /// Identifies the holder's current connection. If that connection is lost, the lease ends only if its
         /// holder has not attached it again.
         attachment: u64,
     },
@@ -629,7 +631,7 @@ pub enum CommandAnswer {
     /// The new connection of the lease's holder was recorded.
     #[tag(6)]
     Attached {
-        /// Identifies the holder's present connection, as in [`CommandAnswer::Granted`].
+        /// Identifies the holder's current connection, as in [`CommandAnswer::Granted`].
         attachment: u64,
     },
     /// History was compacted.
@@ -643,14 +645,14 @@ pub enum CommandAnswer {
     Locked {
         /// The key of the place.
         key: Bytes,
-        /// The fencing token: the revision that created the place. It is greater than those of all holders
-        /// before.
+        /// The fencing token: the revision that created the place. It is greater than those of all previous
+        /// holders.
         token: Revision,
     },
     /// Another lease holds the lock, and the command was not queued.
     #[tag(9)]
     Held {
-        /// The fencing token of its present holder.
+        /// The fencing token of its current holder.
         token: Revision,
     },
     /// The lease has no place in the queue any more.
@@ -679,8 +681,8 @@ pub enum CommandAnswer {
     Events {
         /// The events.
         events: Vec<KeyEvent>,
-        /// The revision from which to ask for more events. 0, only in a subscription: this is a piece of a large answer,
-        /// and the next reply continues it.
+        /// The revision from which to ask for more events. In a subscription, 0 marks a piece of a large
+        /// answer, which the next reply continues.
         next: Revision,
     },
     /// The out-of-space alarm is cleared.
@@ -689,8 +691,8 @@ pub enum CommandAnswer {
     /// The command or query was refused, and nothing changed.
     #[tag(16)]
     Refused(StoreRefusal),
-    /// The roles do not allow the command or query to its caller, and nothing changed. Members turn this into an error
-    /// that clients of all releases know.
+    /// The roles forbid the caller this command or query, and nothing changed. Members turn this into an
+    /// error that clients of all releases understand.
     #[tag(17)]
     Denied {
         /// The right that the caller lacks.
@@ -698,7 +700,7 @@ pub enum CommandAnswer {
         /// The key, the beginning of the range or the name of the lock; empty if the request has none.
         key: Bytes,
     },
-    /// The result of a request for an item of a queue of work.
+    /// The result of a request for an item of a work queue.
     #[tag(18)]
     Offer(WorkOffer),
 }
@@ -721,7 +723,7 @@ pub enum StoreRefusal {
     #[error("revision {revision} is not reached yet")]
     #[tag(3)]
     Future {
-        /// The present revision.
+        /// The current revision.
         revision: Revision,
     },
     /// The store is full, or the command would exceed its quota. To write again, delete keys, compact history
@@ -740,7 +742,7 @@ pub enum StoreRefusal {
     TooLarge {
         /// The size of the command or of the answer, in bytes.
         bytes: u64,
-        /// The greatest size that is allowed, in bytes.
+        /// The maximum size that is allowed, in bytes.
         limit: u64,
     },
     /// The transaction has too many steps or conditions.
@@ -749,7 +751,7 @@ pub enum StoreRefusal {
     TooMany {
         /// The number of steps or conditions.
         count: u64,
-        /// The greatest number that is allowed.
+        /// The maximum number that is allowed.
         limit: u64,
     },
     /// Two steps of one branch set the same key, or one sets and the other deletes it.
@@ -760,7 +762,7 @@ pub enum StoreRefusal {
     #[error("a key must not be empty")]
     #[tag(8)]
     EmptyKey,
-    /// A key lies in the range that is reserved for the places of locks and elections.
+    /// A key is in the range that is reserved for the places of locks and elections.
     #[error(
         "a key must not begin with a zero byte and \"queue/\": these keys are reserved for locks and \
          elections"
@@ -775,11 +777,11 @@ pub enum StoreRefusal {
     #[error("the lease does not exist, or has expired")]
     #[tag(10)]
     LeaseNotFound,
-    /// The semaphore is in use with another number of permits.
+    /// The semaphore is in use with a different number of permits.
     #[error("the semaphore is in use with {permits} permits: all its users must name the same number")]
     #[tag(14)]
     Permits {
-        /// The number of permits that its present users have named.
+        /// The number of permits that its current users have named.
         permits: u64,
     },
     /// A lease with this id exists already.
@@ -794,7 +796,7 @@ pub enum StoreRefusal {
     #[error("these roles would lock this client out: grant its name the right to administer first")]
     #[tag(15)]
     LockedOut,
-    /// The watch would show other keys than it has shown so far.
+    /// The caller's rights have changed, so the watch would cover different keys than it has so far.
     #[error(
         "the keys that this client may read have changed before revision {revision}: read them anew, and watch from \
          there"
@@ -807,7 +809,7 @@ pub enum StoreRefusal {
 }
 
 impl KeyEvent {
-    /// Returns about how many bytes the event takes, in memory or encoded.
+    /// Returns approximately how many bytes the event takes, in memory or encoded.
     pub fn weight(&self) -> usize {
         let entries = std::iter::once(&self.entry).chain(&self.previous);
         entries.map(|entry| size_of::<Self>() + entry.key.len() + entry.value.len()).sum()
@@ -877,7 +879,7 @@ impl KeyRange {
 }
 
 impl RangeQuery {
-    /// Returns a query for the present entries of a range, in the order of their keys.
+    /// Returns a query for the current entries of a range, in the order of their keys.
     pub const fn of(keys: KeyRange) -> Self {
         Self {
             keys,
@@ -891,7 +893,7 @@ impl RangeQuery {
         }
     }
 
-    /// Returns a query for the present entry of a single key.
+    /// Returns a query for the current entry of a single key.
     pub const fn one(key: Bytes) -> Self {
         Self::of(KeyRange::One(key))
     }

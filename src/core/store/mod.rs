@@ -8,21 +8,21 @@
 //!                       └──────────── locks: the oldest place in a queue holds; a deletion hands on at once
 //! ```
 //!
-//! **Revisions.** An empty store is at revision 1. An entry of the log that changes at least one key
-//! increases the revision by one, however many keys it changes; nothing else does. Each key records the
-//! revision that created it, the revision that changed it last, and how often it was set since it was
-//! created.
+//! **Revisions.** An empty store is at revision 1. A log entry that changes at least one key increases the
+//! revision by one, however many keys it changes; nothing else does. Each key records the revision that
+//! created it, the revision that changed it last, and how often it was set since it was created.
 //!
 //! **Determinism.** The store reads no clock and uses no random numbers: the same commands at the same
 //! indexes give the same state on every member, and [`Store::digest`] shows it. When a lease has expired, and
-//! how long history is kept, is decided outside of the store and arrives as an entry of the log.
+//! how long history is kept, is decided outside of the store and arrives as a log entry.
 //!
 //! **Semantics.** A committed command has the same effect on every member, whatever release the member runs.
-//! A release that changes the effect of commands therefore switches to its new semantics by an entry of the
-//! log, an upgrade, which the leader proposes once all members know the new semantics; snapshots
-//! carry the version. In version 1 the places of locks and elections lie among the ordinary keys; in version
-//! 2 keys, locks and elections have separate namespaces. Version 3 adds read-write locks and semaphores. From version 4 on,
-//! commands name their [`Caller`], whom roles may limit and an audit trail records.
+//! A release that changes the effect of commands therefore switches to its new semantics by a log entry, an
+//! upgrade, which the leader proposes once all members support the new semantics; snapshots carry the
+//! version. In version 1 the *places* (the keys that form the queue of a lock or an election) are stored
+//! among the ordinary keys; in version 2 keys, locks and elections have separate namespaces. Version 3 adds
+//! read-write locks and semaphores. From version 4 on, commands name their [`Caller`], whom roles may
+//! restrict and an audit trail records.
 //!
 //! **Bounds.** [`StoreLimits`] bound the size of one command, of one answer and of the whole store, and the
 //! number of revisions of history that are kept.

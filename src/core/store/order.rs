@@ -1,4 +1,4 @@
-//! Keys in their order.
+//! The sorted order of the keys.
 
 use super::KeyRange;
 use super::versions::KeyHistory;
@@ -6,7 +6,7 @@ use super::versions::KeyHistory;
 /// The slot number of a key.
 pub(super) type KeyId = u32;
 
-/// The greatest number of keys in a chunk.
+/// The maximum number of keys in a chunk.
 const CHUNK_MAX: usize = 256;
 
 /// Slot numbers in the order of their keys. The keys themselves stay in their slots, so this takes 4 to 8 bytes
@@ -14,12 +14,13 @@ const CHUNK_MAX: usize = 256;
 /// without inner nodes: a search bisects first the chunks, then one of them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeyOrder {
-    /// None of them is empty.
+    /// The chunks, in key order. No chunk is empty.
     chunks: Vec<Vec<KeyId>>,
     len: usize,
 }
 
-/// The position of a key: its chunk, and its place there. After the last key: the number of chunks, and 0.
+/// The position of a key: its chunk, and its offset in the chunk. After the last key: the number of chunks,
+/// and 0.
 type OrderPosition = (usize, usize);
 
 impl KeyOrder {
@@ -52,14 +53,14 @@ impl KeyOrder {
             }
             return;
         }
-        // Keys that come in their order fill each chunk.
+        // Keys that arrive in ascending order fill each chunk completely.
         match self.chunks.last_mut().filter(|last| last.len() < CHUNK_MAX) {
             Some(last) => last.push(key_id),
             None => self.chunks.push(vec![key_id]),
         }
     }
 
-    /// Removes slots, as far as they are here. Slots that follow each other in the order of their keys are removed
+    /// Removes these slots, if present. Slots that follow each other in the order of their keys are removed
     /// together, so that the deletion of many keys does not search for each.
     pub(super) fn remove(&mut self, slots: &[KeyHistory], key_ids: &[KeyId]) {
         let mut rest = key_ids;
@@ -74,7 +75,7 @@ impl KeyOrder {
                 }
             }
             self.len -= count;
-            // A slot that is not here matches nothing, and is skipped.
+            // A slot that is not present matches nothing, and is skipped.
             rest = &rest[count.max(1)..];
         }
     }
@@ -134,7 +135,7 @@ mod tests {
     use super::super::versions::{KeyBytes, KeyVersion};
     use super::*;
 
-    /// Compares all ways to read with a tree.
+    /// Checks every way of reading against a `BTreeMap`.
     fn compare(order: &KeyOrder, slots: &[KeyHistory], twin: &BTreeMap<KeyBytes, KeyId>, drawn: u64) {
         let key = |number: u64| Bytes::copy_from_slice(&slots[number as usize % slots.len()].key);
         let (start, end) = (key(drawn), key(drawn >> 20));

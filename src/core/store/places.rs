@@ -1,9 +1,9 @@
 //! Places in the queues of locks, elections and semaphores. Each place is a key of the store, so that it is
 //! deleted with its lease, and a transaction can require that it exists.
 //!
-//! One rule decides who holds: **a place holds as long as no older place excludes it.** A lock excludes every
-//! other; readers exclude only writers, so they hold together, and a writer that waits is not overtaken. A
-//! semaphore's permits exclude younger places once there are as many older ones as permits.
+//! One rule decides who holds the lock: **a place holds it as long as no older place excludes that place.** A
+//! lock's place excludes all others. Readers exclude only writers, so they share the lock, and a waiting
+//! writer is not overtaken. A semaphore's place is excluded once there are as many older places as permits.
 //!
 //! In version 1 of the store's semantics a place is an ordinary key, `name/lease`. From version 2 on, places
 //! have a key range of their own, which queries of ordinary keys leave out:
@@ -68,8 +68,7 @@ impl QueuePurpose {
     /// Returns the purposes whose places exclude places for this one.
     pub(super) fn exclusive(self) -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().filter(move |other| match (self, other) {
-            // A writer that only waits excludes younger readers, too, so a stream of readers cannot starve
-            // it.
+            // A waiting writer excludes younger readers, too, so a stream of readers cannot starve it.
             (Self::Reader, _) => *other == Self::Writer,
             (Self::Writer, Self::Reader) => true,
             _ => self.covers(*other),
@@ -82,7 +81,7 @@ pub(super) fn permits(value: &[u8]) -> Option<u64> {
     std::str::from_utf8(value).ok()?.parse().ok().filter(|permits| *permits > 0)
 }
 
-/// Returns whether a key lies in the key range of places.
+/// Returns whether a key is in the key range of places.
 pub(super) fn is_place(key: &[u8]) -> bool {
     key.starts_with(AREA)
 }
@@ -129,28 +128,26 @@ pub fn place_key(purpose: QueuePurpose, name: &[u8], lease: LeaseId) -> Bytes {
     [purpose.area(), name, &[END], format!("{lease:x}").as_bytes()].concat().into()
 }
 
-/// Returns the new key of a place that is an ordinary key in version 1. Returns `None` if the key is no
+/// Returns the new key of a place that is an ordinary key in version 1. Returns `None` if the key is not a
 /// place: the key of a place ends with the id of its lease.
 pub(super) fn place_of_version_1(key: &[u8], value: &[u8], lease: LeaseId) -> Option<Bytes> {
     let name = key.strip_suffix(format!("/{lease:x}").as_bytes()).filter(|_| lease != 0)?;
     Some(place_key(purpose_of_version_1(value), name, lease))
 }
 
-/// Returns the purpose of a client of version 1, as far as the value shows it: the place of a lock has no
-/// value.
+/// Infers the purpose of a version 1 client's place from its value: the place of a lock has no value.
 pub(super) const fn purpose_of_version_1(value: &[u8]) -> QueuePurpose {
     if value.is_empty() { QueuePurpose::Any } else { QueuePurpose::Election }
 }
 
-/// A place, by its age: the revision that created it, and its key. Places that were created in one revision are
-/// in the order of their keys.
+/// The sort key of a place, oldest first: the revision that created it, and its key, which breaks ties.
 pub(super) type PlaceAge = (Revision, Bytes);
 
 /// The places of one name, by purpose, the oldest first.
 #[derive(Clone, Debug)]
 pub(super) struct QueuePlaces {
     by_purpose: [BTreeSet<PlaceAge>; QueuePurpose::ALL.len()],
-    /// The number of the semaphore's permits, which all its places name alike. Of no meaning without places.
+    /// The number of the semaphore's permits, on which all its places agree. Meaningless without places.
     permits: u64,
 }
 
@@ -186,16 +183,17 @@ impl QueuePlaces {
         (!self.by_purpose[QueuePurpose::Permit as usize].is_empty()).then_some(self.permits)
     }
 
-    /// Returns the oldest place that excludes all younger places for `purpose`. It may be for that purpose
-    /// itself, and then it is the last one that holds.
+    /// Returns the oldest place that excludes all younger places for `purpose`. If that place itself is for
+    /// `purpose`, it is the youngest holder.
     pub(super) fn barrier(&self, purpose: QueuePurpose) -> Option<&PlaceAge> {
-        // Only permits exclude others not alone, but together, and they exclude nothing but permits.
+        // A semaphore's places exclude others only once all permits are taken, and they exclude only other
+        // permits.
         let before = if purpose == QueuePurpose::Permit { self.permits as usize - 1 } else { 0 };
         purpose.exclusive().filter_map(|other| self.by_purpose[other as usize].iter().nth(before)).min()
     }
 
-    /// Returns the places that hold, because no older place excludes them. With `unfair`, a planted bug,
-    /// returns the newest place instead.
+    /// Returns the places that hold the lock, because no older place excludes them. With `unfair`, a planted
+    /// bug, returns the newest place instead.
     pub(super) fn holders(&self, unfair: bool) -> impl Iterator<Item = &PlaceAge> {
         let newest = self.by_purpose.iter().filter_map(BTreeSet::last).max().filter(|_| unfair);
         let holding = QueuePurpose::ALL.into_iter().filter(move |_| !unfair).flat_map(|purpose| {
@@ -227,8 +225,8 @@ fn each_of_name<'a>(
     let prefix = [purpose.area(), name, &[END]].concat();
     let start = prefix.len();
     for slot in history.present(&KeyRange::prefix(prefix.into())).map(|key_id| history.slot(key_id)) {
-        // With another separator, this is the place of a longer name that begins with this name and a zero
-        // byte.
+        // If another separator follows, the place belongs to a longer name that begins with this name and a
+        // zero byte.
         if !slot.key[start..].contains(&END) {
             see(slot);
         }

@@ -9,7 +9,7 @@ use crate::base::wire::{Encode, Malformed};
 use crate::raft::Index;
 use crate::replica::{RequestToken, StateMachine};
 
-/// The part of the quota that past versions may take up: an eighth.
+/// The share of the quota that past versions may use, as a divisor: an eighth.
 const HISTORY_PART: u64 = 8;
 
 /// The number of latest revisions that are not compacted at once while there is room, because watches deliver them a moment
@@ -44,7 +44,7 @@ impl StateMachine for Store {
         if self.lease(lease).is_some_and(|terms| terms.attachment == attachment || ignores) {
             // A revocation is refused only if the lease does not exist, and this one does.
             let _ = self.revoke(lease);
-            // No caller is named here, so the entry gets a line only if the trail has begun.
+            // An expiry has no caller, so it gets an audit line only if the trail has already begun.
             self.audit.is_recording = self.audit.head.line > 0;
             self.commit();
             self.audit.note_expiry(lease);
@@ -67,11 +67,11 @@ impl StateMachine for Store {
         let (latest, compacted) = (self.revision(), self.compacted());
         // Under earlier semantics, a client's compaction at the latest revision would be refused after the leader's.
         let last = latest - u64::from(self.semantics() < LOGGED_QUOTA_FROM);
-        // Under the alarm nothing is added, so there is no hurry.
+        // While the alarm is set nothing can be added, so the compaction is not urgent.
         let room = if self.alarm { quota } else { quota.saturating_sub(self.bytes()) };
-        // Half of the history at a time: the sizes of single revisions are not known, and if that frees too
-        // little, the next call asks for half of the rest. There is no time for that if history is about to fill
-        // the store.
+        // Compacts half of the history at a time, because the sizes of single revisions are unknown; if that
+        // frees too little, the next call asks for half of the rest. If history is about to fill the store,
+        // all of it is compacted at once.
         let half = compacted + (latest - compacted).div_ceil(2);
         let revision = if room < bound && past > quota / 2 { last } else { half.min(last) };
         let can_wait = latest - revision < REVISIONS_RECENT && room >= 2 * bound;
@@ -96,7 +96,7 @@ impl StateMachine for Store {
     }
 
     fn semantics(&self) -> Option<u16> {
-        // The first release reports no version, and a store that stands in for it does not either.
+        // The first release reports no version, and neither does a store that simulates that release.
         (self.known > 1).then(|| Self::semantics(self))
     }
 

@@ -1,7 +1,7 @@
-//! Roles: who may read, write and lock under which prefixes, and who may administer.
+//! Roles: the key prefixes under which each user may read, write and lock, and the users who may administer.
 //!
-//! They are the value of one reserved key, [`ROLES_KEY`], so that snapshots and backups carry them, and a change is an
-//! ordinary compare-and-swap. The value is text: `on` or `off`, then a rule on each line.
+//! The roles are the value of one reserved key, [`ROLES_KEY`], so that snapshots and backups carry them, and
+//! a change is an ordinary compare-and-swap. The value is text: `on` or `off`, then a rule on each line.
 //!
 //! ```text
 //!   on
@@ -18,11 +18,11 @@ use super::KeyRange;
 use super::callers::UserId;
 use super::places::{QueuePlace, is_place};
 
-/// The key with the roles. It lies among the places of locks: no client of any release could set a key there, and reading,
-/// watching or deleting all keys leaves it out.
+/// The key that holds the roles. It is in the reserved range of the locks' places: no client of any release
+/// could set a key there, and reading, watching or deleting all keys skips it.
 pub const ROLES_KEY: &[u8] = b"\0queue/roles";
 
-/// What a caller needs for a request.
+/// A right that a request may require.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum Right {
     /// To read and to watch keys.
@@ -37,7 +37,7 @@ pub enum Right {
     /// To do everything, such as to change the roles or the members.
     #[tag(4)]
     Administer,
-    /// To use a lease, which only the user who has created it may.
+    /// To use a lease. Only the user who created the lease has this right.
     #[tag(5)]
     Lease,
 }
@@ -73,7 +73,8 @@ pub(super) struct UserRights {
     pub(super) lock: Prefixes,
 }
 
-/// Prefixes in order, of which none begins with another. So only the last one before a key can be a prefix of that key.
+/// Sorted prefixes, none of which begins with another. So only the last prefix that sorts before a key can
+/// match that key.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Prefixes(Vec<Bytes>);
 
@@ -103,14 +104,14 @@ impl Roles {
         for user in users.values_mut() {
             for Prefixes(prefixes) in [&mut user.read, &mut user.write, &mut user.lock] {
                 prefixes.sort();
-                // In sorted order, all that begin with a prefix follow it directly, so one pass removes them.
+                // In sorted order, the extensions of a prefix follow it directly, so one pass removes them.
                 prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
             }
         }
         Some(Self { is_on, users, nothing: UserRights::default() })
     }
 
-    /// Returns what a user is limited to; `None` if the user may do everything.
+    /// Returns a user's rights; `None` if the user is unrestricted.
     #[inline]
     pub(super) fn limits(&self, user: UserId) -> Option<&UserRights> {
         self.is_on.then(|| self.users.get(&user).unwrap_or(&self.nothing)).filter(|user| !user.administers)
@@ -165,7 +166,7 @@ impl Prefixes {
         self.contain(keys.start()) || next.is_some_and(|prefix| keys.contains(prefix))
     }
 
-    /// Returns the prefixes that have keys of a range; `None` if one of them has all.
+    /// Returns the prefixes that overlap a range; `None` if one of them covers the whole range.
     pub(super) fn within(&self, keys: &KeyRange) -> Option<Vec<&Bytes>> {
         let has_any = |prefix: &&Bytes| keys.start().starts_with(prefix) || keys.contains(prefix);
         (!self.cover(keys)).then(|| self.0.iter().filter(has_any).collect())

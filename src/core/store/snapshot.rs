@@ -1,4 +1,4 @@
-//! Snapshots of the store: writes the whole state in pieces, while the store goes on changing.
+//! Snapshots of the store: writes the whole state in pieces, while the store keeps changing.
 //!
 //! A pinned state is not copied, because history already contains it. The snapshot consists of the versions
 //! up to the pinned revision, key after key. Only versions that a compaction removes before they were written
@@ -45,14 +45,14 @@ pub struct PinnedSnapshot {
 impl SnapshotPieces for Store {
     type Pinned = PinnedSnapshot;
 
-    /// Returns the first wire version that has the store's semantics.
+    /// Returns the first wire version that can express the store's semantics.
     fn version_min(&self) -> u16 {
         self.semantics()
     }
 
     fn pin(&mut self, version: u16) -> PinnedSnapshot {
-        // Leases, waits and limits have no history from which they could be read later, so they are encoded
-        // now.
+        // Leases, waiting commands and limits have no history from which they could be read later, so they
+        // are encoded now.
         let mut header = Vec::new();
         self.encode_header(version, &mut header);
         let id = self.history.pins.last_key_value().map_or(0, |(last, _)| last + 1);
@@ -123,7 +123,7 @@ impl Store {
     /// watches stay, and those that have events in the new state are answered.
     pub fn restore(&mut self, bytes: Bytes) -> Result<(), Malformed> {
         let mut input = WireReader::versioned(bytes)?;
-        // The snapshot is read into a store of its own, so that an error leaves this one as it is.
+        // The snapshot is read into a separate store, so that an error leaves this one unchanged.
         let restored = self.read(&mut input)?;
         input.finish()?;
         self.adopt(restored);
@@ -151,8 +151,8 @@ impl Store {
         for (id, lease) in &self.leases.all {
             id.encode(out);
             lease.terms.encode(out);
-            // By the semantics, not by the wire version: members of earlier releases must read this until the
-            // upgrade.
+            // Depends on the semantics, not on the wire version: members of earlier releases must be able to
+            // read this until the upgrade.
             if self.semantics() >= CALLERS_FROM {
                 lease.owner.0.encode(out);
             }
@@ -212,8 +212,8 @@ impl Store {
             waits.push((name, key, lease, Vec::<u64>::decode(input)?));
         }
         store.history.read(input)?;
-        // The digest was summed anew from the versions that were read, so a lost or changed version shows
-        // here.
+        // The digest was recomputed from the versions that were read, so this detects a lost or changed
+        // version.
         if store.history.digest != digest {
             return Err(input.malformed("the history that was summed before this"));
         }
@@ -231,7 +231,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Adds to each lease its keys.
+    /// Rebuilds each lease's set of keys.
     fn link_leases(&mut self, input: &WireReader) -> Result<(), Malformed> {
         for slot in self.history.after(None).filter(|slot| slot.latest.lease() != 0) {
             match self.leases.all.get_mut(&slot.latest.lease()) {
@@ -271,7 +271,7 @@ impl KeyHistory {
     /// Appends the versions up to a revision, if there are any.
     fn encode_through(&self, revision: Revision, out: &mut Vec<u8>) {
         let count = self.versions().take_while(|version| version.mod_revision <= revision).count();
-        // A key that was created after the pinned revision is no part of the snapshot.
+        // A key that was created after the pinned revision is not part of the snapshot.
         if count > 0 {
             out.push(KEY);
             write_range(&self.key, out);

@@ -12,7 +12,7 @@ use super::history::fold;
 use super::{EventKind, KeyEntry, KeyEvent, LeaseId, Revision};
 use crate::base::wire::{Decode, Encode, Malformed, WireReader, write_range};
 
-/// The size that a version counts for, in bytes, without its key and its value.
+/// The number of bytes that a version counts towards the quota, besides its key and its value.
 const VERSION_WEIGHT: usize = 64;
 
 /// The length from which readers share a value instead of copying it.
@@ -21,8 +21,8 @@ const SHARED_FROM: usize = 4096;
 /// A key. Short ones are stored without an allocation, which also makes searches faster.
 pub(super) type KeyBytes = SmallVec<[u8; 16]>;
 
-/// Bytes of a version. They are always a copy of their own: a slice would keep a whole entry of the log, or a whole
-/// snapshot, in memory.
+/// The bytes of a version. They are always copied: a slice would keep a whole log entry or snapshot in
+/// memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum StoredBytes {
     Short(Box<[u8]>),
@@ -33,12 +33,12 @@ enum StoredBytes {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct KeyVersion {
     pub(super) mod_revision: Revision,
-    /// What [`KeyOrigin`] says, then the value. Most keys were set once and have no lease, which takes a single byte
-    /// here. Nothing: this version is a deletion.
+    /// The encoded [`KeyOrigin`], then the value. Most keys were set once and have no lease, which takes a
+    /// single byte here. Empty if this version is a deletion.
     stored: StoredBytes,
 }
 
-/// Where a version comes from.
+/// The metadata of a version: its key's create revision, version count and lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Wire)]
 pub(super) struct KeyOrigin {
     /// The revision that created the key; 0: the version is a deletion.
@@ -102,7 +102,7 @@ impl KeyVersion {
     pub(super) fn new(mod_revision: Revision, origin: KeyOrigin, value: &[u8]) -> Self {
         let KeyOrigin { create_revision, count, lease } = origin;
         // All three are 0 for a key that was set once and has no lease. The first byte has a bit for each
-        // number that is not, and only those are stored.
+        // non-zero number, and only those numbers are stored.
         let numbers = [mod_revision - create_revision, count - 1, lease];
         let present = numbers.iter().filter(|number| **number != 0);
         // The exact size, so that the conversion below neither copies nor leaves unused room.
@@ -159,7 +159,7 @@ impl KeyVersion {
     }
 
     pub(super) fn is_deletion(&self) -> bool {
-        // An empty value is no deletion: it still has the byte with the bits.
+        // An empty value is not a deletion: it still has the leading byte of flags.
         self.stored.is_empty()
     }
 
@@ -250,7 +250,7 @@ impl KeyHistory {
         self.earlier.back()
     }
 
-    /// Returns the size that a version of this key counts for, in bytes.
+    /// Returns the number of bytes that a version of this key counts towards the quota.
     pub(super) fn weight(&self, version: &KeyVersion) -> u64 {
         (self.key.len() + version.value().len() + VERSION_WEIGHT) as u64
     }

@@ -22,8 +22,8 @@ pub(super) struct WaitingWatches {
     lengths: BTreeMap<usize, usize>,
     /// All other watches, by the first key of their range.
     ranges: BTreeSet<(Bytes, WatchToken)>,
-    /// The watches that may have events, with the first revision that may have one. They are in none of the indexes
-    /// above, so that a command which changes many keys meets each watch once.
+    /// The watches that may have events, with the first revision that may have one. They are in none of the
+    /// indexes above, so that a command which changes many keys visits each watch only once.
     ready: BTreeMap<WatchToken, Revision>,
     /// Whether the store's owner takes the answers one by one: see [`Store::pace_watches`].
     is_paced: bool,
@@ -31,7 +31,7 @@ pub(super) struct WaitingWatches {
     woken: Vec<WatchToken>,
 }
 
-/// The index in which a watch is entered.
+/// The index that holds a watch.
 enum WatchIndex<'a> {
     Single(&'a Bytes),
     Prefix(&'a Bytes),
@@ -177,20 +177,20 @@ impl WaitingWatches {
     }
 }
 
-/// Watches whose answers the owner of the store takes one by one. Thousands may have events at once, and a member must
-/// neither build all their answers at once, nor any for a client that does not read.
+/// Paced watches, whose answers the owner of the store takes one by one. Thousands may have events at once,
+/// and a member must neither build all their answers at once, nor build any for a client that does not read.
 impl Store {
     /// From now on, watches that wait are answered by [`Store::answer_watch`] instead of [`Store::take_watched`].
     pub const fn pace_watches(&mut self) {
         self.watches.is_paced = true;
     }
 
-    /// Takes the paced watches that may have got events since the last call.
+    /// Takes the paced watches that may have received events since the last call.
     pub fn take_woken_watches(&mut self) -> Vec<WatchToken> {
         std::mem::take(&mut self.watches.woken)
     }
 
-    /// Returns the answer to a woken watch; `None` if it has no events and waits on, or was forgotten.
+    /// Returns the answer to a woken watch; `None` if it has no events and keeps waiting, or was removed.
     pub fn answer_watch(&mut self, token: WatchToken) -> Option<StoreAnswer> {
         let from = *self.watches.ready.get(&token)?;
         let (watch, user) = self.watches.remove(token)?;
@@ -198,21 +198,22 @@ impl Store {
         let answer = self.query(&StoreQuery::Watch(WatchQuery { from, ..watch.clone() }));
         self.served = ServedUser::default();
         if matches!(&answer.reply, CommandAnswer::Events { events, .. } if events.is_empty()) {
-            // With its first revision, which is still the client's position.
+            // The watch keeps its original revision, which is still the client's position.
             self.watches.add(token, watch, user);
             return None;
         }
         Some(answer)
     }
 
-    /// Returns the watches whose position is behind the store's revision, perhaps only because nothing concerned them.
+    /// Returns the watches whose position is behind the store's revision, even if only because none of their
+    /// keys has changed.
     pub fn lagging_watches(&self) -> Vec<WatchToken> {
         let lagging = self.watches.waiting.iter().filter(|(_, (watch, _))| watch.from <= self.revision());
         lagging.map(|(token, _)| *token).collect()
     }
 
-    /// Answers a watch that has no events with the next revision, so that its client goes on from there after a
-    /// reconnection. Returns `None` for all other watches.
+    /// Answers a watch that has no events with the next revision, so that its client continues from there
+    /// after a reconnection. Returns `None` for all other watches.
     pub fn advance_watch(&mut self, token: WatchToken) -> Option<StoreAnswer> {
         if self.watches.ready.contains_key(&token) {
             return None;

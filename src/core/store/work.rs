@@ -1,4 +1,4 @@
-//! Queues of work: the layout of their keys, and an index that finds the first free item.
+//! Work queues: the layout of their keys, and an index that finds the first free item.
 //!
 //! Clients keep a queue in ordinary keys. `QUEUE/live/consumer/ID` exists while a consumer lives, and the value of
 //! `QUEUE/live/item/NAME` is a line of JSON followed by the item's bytes:
@@ -7,11 +7,11 @@
 //!   {"priority": 0, "due": 0.0, "tries": 1, "consumer": "ID"}
 //! ```
 //!
-//! An item that has had all its tries moves to `QUEUE/failed/NAME`. `QUEUE/ticket/NAME` exists beside each other item, for
-//! consumers that choose their items themselves.
+//! An item that has used all its attempts moves to `QUEUE/failed/NAME`. `QUEUE/ticket/NAME` exists beside
+//! each other item, for consumers that choose their items themselves.
 //!
-//! An index is a cache: it is in no snapshot, and is built by the first claim that needs it. So what it finds must depend
-//! only on the keys and on the arguments, never on earlier searches.
+//! An index is a cache: it is not part of a snapshot, and is built by the first claim that needs it. So its
+//! results must depend only on the keys and on the arguments, never on earlier searches.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,23 +20,23 @@ use bytes::Bytes;
 use super::Revision;
 use super::versions::KeyHistory;
 
-/// What follows the prefix of a queue in the keys of its items and consumers.
+/// The infix after a queue's prefix in the keys of its items and consumers.
 pub(super) const LIVE: &[u8] = b"live/";
-/// What follows the prefix of a queue in the keys of its failed items.
+/// The infix after a queue's prefix in the keys of its failed items.
 pub(super) const FAILED: &[u8] = b"failed/";
-/// What follows the prefix of a queue in the keys of its tickets.
+/// The infix after a queue's prefix in the keys of its tickets.
 pub(super) const TICKETS: &[u8] = b"ticket/";
-/// What follows [`LIVE`] in the keys of items.
+/// The infix after [`LIVE`] in the keys of items.
 pub(super) const ITEMS: &[u8] = b"item/";
-/// What follows [`LIVE`] in the keys of consumers.
+/// The infix after [`LIVE`] in the keys of consumers.
 pub(super) const CONSUMERS: &[u8] = b"consumer/";
 
 /// The value of an item's key.
 pub(super) struct ItemRecord<'a> {
-    /// The text before the tries, which a claim keeps as it is.
+    /// The text before the field `tries`, which a claim keeps unchanged.
     start: &'a str,
     priority: i64,
-    /// In microseconds since 1970.
+    /// When the item is due, in microseconds since 1970.
     due: u64,
     pub(super) tries: u32,
     consumer: &'a str,
@@ -51,7 +51,7 @@ type Position = (i64, Revision, Bytes);
 #[derive(Clone, Debug, Default)]
 pub(super) struct WorkIndex {
     items: BTreeMap<Bytes, IndexedItem>,
-    /// The empty id has the items that nobody has taken.
+    /// The items by the id of their consumer. Unclaimed items are under the empty id.
     by_consumer: BTreeMap<Box<str>, ItemGroup>,
 }
 
@@ -66,14 +66,14 @@ struct IndexedItem {
 /// The items that name one consumer.
 #[derive(Clone, Debug, Default)]
 struct ItemGroup {
-    /// With the time at which they are due.
+    /// The candidates for a claim, each with the time at which it is due.
     ready: BTreeMap<Position, u64>,
     /// The items that a search has found not to be due. They are left out of `ready`.
     delayed: BTreeSet<(u64, Position)>,
 }
 
 impl<'a> ItemRecord<'a> {
-    /// Reads a value that is spelled exactly as clients write it.
+    /// Parses a value. Accepts only the exact format that clients write.
     #[expect(clippy::cast_sign_loss, reason = "a time before 1970 is due, as 0 is")]
     pub(super) fn parse(value: &'a [u8]) -> Option<Self> {
         let (line, rest) = value.split_at(value.iter().position(|byte| *byte == b'\n')?);
@@ -91,14 +91,14 @@ impl<'a> ItemRecord<'a> {
         })
     }
 
-    /// Returns the value during the item's next try.
+    /// Returns the item's value for its next attempt, by this consumer.
     pub(super) fn taken_by(&self, consumer: &str) -> Bytes {
         let (start, tries) = (self.start, u64::from(self.tries) + 1);
         let line = format!(r#"{start}, "tries": {tries}, "consumer": "{consumer}"}}"#);
         [line.as_bytes(), self.rest].concat().into()
     }
 
-    /// Returns the value during a try by a consumer without an id, which has the item until it is due again.
+    /// Returns the item's value for an attempt by a consumer without an id, which holds the item until `due`.
     pub(super) fn taken_until(&self, due: u64) -> Bytes {
         let (priority, seconds, fraction) = (self.priority, due / 1_000_000, due % 1_000_000);
         let start = format!(r#"{{"priority": {priority}, "due": {seconds}.{fraction:06}"#);
@@ -111,14 +111,15 @@ impl WorkIndex {
         self.items.is_empty()
     }
 
-    /// Takes note of the present state of an item's key.
+    /// Updates the index with the current state of an item's key.
     pub(super) fn update(&mut self, slot: &KeyHistory) {
         let key = self.remove(&slot.key);
         if slot.latest.is_deletion() {
             return;
         }
         let key = key.unwrap_or_else(|| Bytes::copy_from_slice(&slot.key));
-        // The position of a value that cannot be read is unknown. It comes first, so that no item overtakes it.
+        // The position of a value that cannot be parsed is unknown. It is sorted first, so that no item
+        // overtakes it.
         let (priority, due, tries, consumer) = ItemRecord::parse(slot.latest.value())
             .map_or((i64::MIN, 0, 0, ""), |record| {
                 (record.priority, record.due, record.tries, record.consumer)
@@ -128,8 +129,8 @@ impl WorkIndex {
         self.items.insert(key, IndexedItem { position, due, tries, consumer: consumer.into() });
     }
 
-    /// Returns the key of the first item that is due at `now`, and that no living consumer has taken. Passes over the
-    /// items of dead consumers whose next try would have the number `passed_try`.
+    /// Returns the key of the first item that is due at `now`, and that no live consumer holds. Skips the
+    /// items of dead consumers whose next attempt would have the number `passed_try`.
     pub(super) fn first_free(
         &mut self,
         now: u64,
@@ -157,7 +158,8 @@ impl WorkIndex {
             .min()
     }
 
-    /// Returns the keys and the tries of a consumer's items, in an order that depends on earlier searches.
+    /// Returns the keys and the attempt counts of a consumer's items, in an order that depends on earlier
+    /// searches.
     pub(super) fn held_by(&self, consumer: &str) -> impl Iterator<Item = (&Bytes, u64)> {
         let group = self.by_consumer.get(consumer).filter(|_| !consumer.is_empty());
         group
@@ -166,7 +168,8 @@ impl WorkIndex {
             .map(|(_, _, key)| (key, u64::from(self.items[key].tries)))
     }
 
-    /// Returns whether a free item was left by a dead consumer, and has one of `tries` left.
+    /// Returns whether a free item was left by a dead consumer, and has only the last of its `tries` attempts
+    /// left.
     pub(super) fn is_suspect(&self, key: &[u8], tries: u64) -> bool {
         self.items
             .get(key)
@@ -188,12 +191,12 @@ impl WorkIndex {
 }
 
 impl ItemGroup {
-    /// Makes the items ready that are due, and sets aside those at the front that are not.
+    /// Moves the items that are due to `ready`, and the items at its front that are not due to `delayed`.
     fn advance_to(&mut self, now: u64) {
         while self.delayed.first().is_some_and(|(due, _)| *due <= now) {
             self.ready.extend(self.delayed.pop_first().map(|(due, position)| (position, due)));
         }
-        // Also an item that was due for an earlier search, because the clocks of consumers differ.
+        // This includes items that were due in an earlier search, because the clocks of consumers differ.
         while let Some(first) = self.ready.first_entry().filter(|first| *first.get() > now) {
             let (position, due) = first.remove_entry();
             self.delayed.insert((due, position));
@@ -201,7 +204,7 @@ impl ItemGroup {
     }
 }
 
-/// Returns the prefix of the live keys of the queue of which this key would be an item.
+/// Returns the prefix `QUEUE/live/` of a key that has the form of an item's key.
 pub(super) fn queue_of(key: &[u8]) -> Option<&[u8]> {
     key[..=key.iter().rposition(|byte| *byte == b'/')?].strip_suffix(ITEMS)
 }

@@ -1,4 +1,5 @@
-//! Simulations, in which protocols meet faults in virtual time, and checkers of the histories that they produce.
+//! Simulations, which run protocols under injected faults in virtual time, and checkers for the histories
+//! that they produce.
 
 pub mod check;
 pub mod sim;

@@ -10,8 +10,8 @@ use crate::base::wire::{Malformed, VERSION, VERSION_MIN};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WalError {
     /// An operation on the disk has failed. Records that were not durable yet may or may not exist after a
-    /// restart; none of them was promised. To recover, make room or repair the disk, then start the member
-    /// again.
+    /// restart; none of them was promised. To recover, free disk space or repair the disk, then start the
+    /// member again.
     #[error(transparent)]
     Disk(#[from] FileError),
     /// Records that had been durable are damaged. Nothing was repaired, because the member would break
@@ -68,7 +68,7 @@ pub enum WalError {
         segment: String,
         /// The offset of the record.
         offset: u64,
-        /// What is wrong with it.
+        /// The decoding error.
         malformed: Malformed,
     },
     /// The record does not fit into the queue. Nothing changed; sync the queued records, or write a smaller
@@ -81,11 +81,11 @@ pub enum WalError {
         bytes: usize,
         /// The number of bytes that are queued already.
         queued: usize,
-        /// The greatest number of bytes that may be queued.
+        /// The maximum number of bytes that may be queued.
         limit: usize,
     },
-    /// The greatest number of a segment or a batch is reached. No write-ahead log gets there by writing, so files
-    /// were renamed. Recover as from [`WalError::Rotten`].
+    /// The segment or batch numbers are exhausted. Writing alone cannot reach this limit, so files were
+    /// renamed. Recover as from [`WalError::Rotten`].
     #[error(
         "the write-ahead log's files have numbers that are too large, probably because files were renamed; remove \
          this member from the cluster and add it again with an empty directory, or restore the files"

@@ -42,7 +42,7 @@ pub trait DirectoryAccess {
     fn set_high_water(&mut self, mark: HighWater, syncs: bool) -> Result<(), FileError>;
 }
 
-/// A position up to which the write-ahead log was durable. The default claims nothing.
+/// A position up to which the write-ahead log was durable. The default means that no such position is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HighWater {
     /// The number of a segment.
@@ -78,7 +78,7 @@ pub enum FileErrorReason {
     /// The disk is full.
     #[error("the disk is full")]
     Full,
-    /// The error message of the system.
+    /// The operating system's error message.
     #[error("{0}")]
     Failed(String),
 }

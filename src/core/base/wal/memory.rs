@@ -15,11 +15,11 @@ use super::{DirectoryAccess, FileAction, FileError, FileErrorReason, HighWater};
 #[derive(Clone, Debug, Default)]
 pub struct MemoryFiles {
     files: BTreeMap<FileId, MemoryFile>,
-    /// The names that survive a power failure.
+    /// The directory entries that survive a power failure.
     durable: BTreeMap<String, FileId>,
-    /// The present names.
+    /// The current directory entries.
     names: BTreeMap<String, FileId>,
-    /// The changes of names since the directory was last synced: the file that was created, or `None` for a
+    /// The changes to the directory since it was last synced: the file that was created, or `None` for a
     /// removal.
     name_changes: Vec<(String, Option<FileId>)>,
     high_water: HighWater,
@@ -40,7 +40,7 @@ type FileId = u64;
 struct MemoryFile {
     /// The contents that survive a power failure.
     durable: Vec<u8>,
-    /// The present contents, as a read returns them.
+    /// The current contents, as a read returns them.
     bytes: Vec<u8>,
     /// The writes since the last sync.
     pending: Vec<FileWrite>,
@@ -74,8 +74,9 @@ impl MemoryFiles {
     }
 
     /// Simulates a power failure. A random part of the data that was not synced survives: of each file,
-    /// either a prefix of the writes with the last one torn, or any sectors of any writes; of the changes of
-    /// names, any. (A killed process loses nothing: to simulate that, just drop the write-ahead log.)
+    /// either a prefix of the writes with the last one torn, or any sectors of any writes; of the changes to
+    /// the directory, any subset. (A killed process loses nothing: to simulate that, just drop the
+    /// write-ahead log.)
     pub fn crash(&mut self, mut below: impl FnMut(u64) -> u64) {
         for file in self.files.values_mut() {
             file.lose(&mut below);
@@ -85,7 +86,7 @@ impl MemoryFiles {
                 set(&mut self.durable, name, file);
             }
         }
-        // Not a random draw, which would change all later ones of a seeded world.
+        // Not a random draw, which would shift all later draws of a seeded simulation.
         if self.operations.is_multiple_of(2) {
             self.high_water = self.durable_high_water;
         }
@@ -95,7 +96,7 @@ impl MemoryFiles {
         self.resume();
     }
 
-    /// Flips a random bit on the disk. All writes have reached the disk by then. Returns the file and the
+    /// Flips a random bit on the disk, after making all pending writes durable. Returns the file and the
     /// offset, or `None` if the disk is empty.
     pub fn rot(&mut self, mut below: impl FnMut(u64) -> u64) -> Option<(String, u64)> {
         for file in self.files.values_mut() {
@@ -192,7 +193,7 @@ impl MemoryFiles {
         self.halts_at = Some(self.operations + operations);
     }
 
-    /// Ends [`MemoryFiles::halt_after`] and [`MemoryFiles::fail_next`].
+    /// Cancels [`MemoryFiles::halt_after`] and [`MemoryFiles::fail_next`].
     pub fn resume(&mut self) {
         self.halts_at = None;
         self.failing.clear();
@@ -227,7 +228,7 @@ impl MemoryFiles {
         self.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(self.used()))
     }
 
-    /// Drops the files that have no name any more, neither now nor after a power failure.
+    /// Drops the files that have no directory entry, and would have none after a power failure either.
     fn forget_the_unnamed(&mut self) {
         let renamed = self.name_changes.iter().filter_map(|(_, file)| *file);
         let named: BTreeSet<FileId> =
@@ -298,7 +299,7 @@ impl DirectoryAccess for MemoryFiles {
         if lies {
             return Ok(());
         }
-        // This sync skips them, because their pages count as clean.
+        // This sync skips the writes before a failed sync, because their pages count as clean.
         stored.abandoned.clear();
         stored.write_back();
         Ok(())

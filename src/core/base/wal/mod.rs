@@ -1,6 +1,6 @@
-//! The write-ahead log, which survives crashes. It consists of segments of checksummed batches,
-//! which it reads and writes through a small [`DirectoryAccess`] trait. The write-ahead log itself opens no files and
-//! never blocks.
+//! The write-ahead log, which survives crashes. It consists of segments of checksummed batches, which it
+//! reads and writes through a small [`DirectoryAccess`] trait. The log itself opens no files and never
+//! blocks.
 //!
 //! ```text
 //!   append append checkpoint append …      the queue, in memory
@@ -36,17 +36,19 @@
 //! # What recovery may conclude
 //!
 //! A batch is written only when all batches before it are durable. Therefore:
-//! - a damaged batch that is followed by the header of a later batch had been durable: this is **rot**, and
-//!   an error ([`WalError::Rotten`]), because cutting it off would break promises. A mark is such a header.
-//!   It is written when the sync is done, but no sync waits for it, so a power failure may lose it;
+//! - a damaged batch that is followed by the header of a later batch had been durable: this is
+//!   **corruption**, and an error ([`WalError::Rotten`]), because cutting it off would break promises. A mark
+//!   is such a header. It is written when the sync is done, but no sync waits for it, so a power failure may
+//!   lose it;
 //! - without such a header, a damaged last batch is a **torn tail** if one of its sectors still has its
 //!   previous contents: nothing in the batch was promised, and it is overwritten with zeros. If all its
-//!   sectors were written, it is rot;
-//! - a file that ends directly after its last batch, or earlier, was cut short. (Files of version 1 may be
+//!   sectors were written, it is corruption;
+//! - a file that ends directly after its last batch, or earlier, was truncated. (Files of version 1 may be
 //!   that short.)
-//! - a log that ends before its [high-water mark](HighWater) has **lost its end** ([`WalError::LostEnd`]), which would
-//!   otherwise look like a crash before those batches. This mark is kept apart from the segments, and written after
-//!   each sync, so it never claims too much. It is synced itself only when a segment is begun.
+//! - a log that ends before its [high-water mark](HighWater) has **lost its end** ([`WalError::LostEnd`]),
+//!   which would otherwise look like a crash before those batches. This mark is kept apart from the segments,
+//!   and written after each sync, so it never claims too much. It is synced itself only when a new segment is
+//!   opened.
 //!
 //! A checkpoint opens a new segment. Older segments are removed once the checkpoint is durable and the directory
 //! is synced, so one complete write-ahead log exists at every moment, the old or the new. Recovery begins at the
@@ -71,14 +73,14 @@ pub use sync::{FileOperation, SyncPlan};
 
 use crate::base::wire::{Encode, VERSION};
 
-/// The greatest size of the queue, in bytes, because the length of a batch must fit its header.
+/// The maximum size of the queue, in bytes. The length of a batch must fit into its header.
 const QUEUE_BYTES_MAX: usize = 1 << 30;
 
 /// The settings of the write-ahead log's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalSettings {
-    /// The size at which the next segment is begun, in bytes, which is also allocated for each segment in
-    /// advance. A segment may be larger, because a batch is never split. Default 64 MiB.
+    /// The size of a segment, in bytes, which is preallocated. A full segment is followed by a new one. A
+    /// segment may be larger, because a batch is never split. Default 64 MiB.
     pub segment_bytes: u64,
     /// The version in which new records are encoded, which is stored in new segments. Existing segments may
     /// have any version that this build knows. Default: the version of this build.
@@ -101,7 +103,7 @@ pub struct Wal {
     appended: u64,
     /// The number of these records that are durable.
     durable: u64,
-    /// The number of records that are durable once the running sync is done; `None` without a sync.
+    /// The number of records that will be durable after the running sync; `None` if no sync is running.
     under_way: Option<u64>,
     poisoned: bool,
 }
@@ -157,8 +159,8 @@ impl Wal {
     }
 
     /// Discards everything after the first damage, so that [`Wal::open`] can succeed with the records before
-    /// it. Promises are lost by this. Returns where the write-ahead log was cut off, or `None` if nothing is damaged.
-    /// Fails if nothing usable would be left.
+    /// it. This may break promises. Returns where the write-ahead log was cut off, or `None` if nothing is
+    /// damaged. Fails if nothing usable would be left.
     pub fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<TornEnd>, WalError> {
         recovery::accept_loss(files)
     }
@@ -213,11 +215,12 @@ impl Wal {
         sync.push(FileOperation::Write { file: name.clone(), offset: self.disk.end, bytes: batch });
         sync.push(FileOperation::Sync { file: name });
         if opens {
-            // Without its name in the directory, a power failure may lose the new file although it was synced.
+            // Unless the directory is synced, a power failure may lose the new file although its contents
+            // were synced.
             sync.push(FileOperation::SyncDirectory);
         }
-        // The order matters: the checkpoint must be durable, and its name in the directory, before the old
-        // segments go.
+        // The order matters: the checkpoint and its directory entry must be durable before the old segments
+        // are removed.
         if checkpoint && before.newest > 0 {
             for old in before.oldest..=before.newest {
                 sync.push(FileOperation::Remove { file: segment::name(old) });
@@ -233,8 +236,8 @@ impl Wal {
         Some(sync)
     }
 
-    /// Handles the outcome of the running sync. Returns [`Wal::durable`]. An error poisons the write-ahead log for
-    /// good.
+    /// Handles the outcome of the running sync. Returns [`Wal::durable`]. An error poisons the write-ahead
+    /// log permanently.
     pub fn end_sync(&mut self, outcome: Result<(), FileError>) -> Result<u64, WalError> {
         if self.poisoned {
             return Err(WalError::Poisoned);
@@ -294,7 +297,7 @@ impl Wal {
         let before = std::mem::replace(&mut self.queue, NextBatch { checkpoint: true, ..NextBatch::new() });
         let appended = append(self);
         if appended.is_err() {
-            // A checkpoint that is refused must not cost the records that it would have replaced.
+            // A refused checkpoint must not discard the records that it would have replaced.
             self.queue = before;
         }
         appended
@@ -307,8 +310,8 @@ impl Wal {
         let room = self.settings.segment_bytes.max(SegmentHeader::SIZE + length + segment::MARK_BYTES);
         let header = SegmentHeader { version: self.settings.version, segment, first: self.disk.batch };
         sync.push(FileOperation::Create { file: file.clone(), room });
-        // The length is synced before the header is written, so that a file with a header that is too short
-        // was certainly cut.
+        // The length is synced before the header is written, so a file that has a header but is too short
+        // must have been truncated.
         sync.push(FileOperation::Sync { file: file.clone() });
         sync.push(FileOperation::Write { file, offset: 0, bytes: header.to_bytes() });
         // A new write-ahead log has no oldest segment until here.
@@ -325,7 +328,7 @@ impl NextBatch {
     }
 
     fn with_capacity(bytes: usize) -> Self {
-        // After one large batch, the next need not begin as large.
+        // Limits the initial capacity of the buffer after a large batch.
         const KEPT_MAX: usize = 1 << 20;
         let mut queue = Vec::with_capacity(bytes.min(KEPT_MAX));
         queue.resize(BatchHeader::SIZE, 0);

@@ -12,7 +12,7 @@ use super::segment::{
 use super::{DirectoryAccess, DiskContents, HighWater, WalError};
 use crate::base::wire::{Decode, VERSION, VERSION_MIN};
 
-/// The records of a write-ahead log that was opened.
+/// The records that were read when a write-ahead log was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recovery {
     /// The records from the newest checkpoint on, in order, including the checkpoint. All are durable.
@@ -74,8 +74,8 @@ pub(super) fn recover(
     if let Some(TornEnd { segment, offset }) = lost_end(files, &disk)? {
         return Err(WalError::LostEnd { segment, offset });
     }
-    // Nothing is changed before the whole chain was found valid. The sync in `write_again` also makes these
-    // zeros durable.
+    // Nothing is modified until the whole chain has been validated. The sync in `write_again` also makes
+    // these zeros durable.
     if let Some(torn) = &walk.torn {
         zero_torn_end(files, torn)?;
     }
@@ -94,7 +94,8 @@ pub(super) fn recover(
     Ok((disk, Recovery { records: walk.records, repaired: walk.torn }))
 }
 
-/// Returns where the valid batches end, if that is before the high-water mark. Returns an error if none is left.
+/// Returns where the valid batches end, if that is before the high-water mark. Returns an error if no batch
+/// is left.
 fn lost_end(files: &mut impl DirectoryAccess, disk: &DiskContents) -> Result<Option<TornEnd>, WalError> {
     let mark = files.high_water()?;
     match disk.newest {
@@ -154,7 +155,7 @@ pub(super) fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<Tor
             files.sync(&torn.segment)?;
         }
         files.sync_directory()?;
-        // The repaired segment is read again, and the next round checks the result.
+        // The repaired segment is read again, and the next iteration checks the result.
         let damaged = chain.remove(position);
         if torn.offset > 0 {
             chain.push(StoredSegment::read(files, damaged.number)?);
@@ -164,9 +165,9 @@ pub(super) fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<Tor
 }
 
 /// Makes the last batch durable by writing it again. A sync alone is not enough: after a failed sync in an
-/// earlier run, the system may have marked the pages clean although they never reached the disk, and the
-/// batch was read from the page cache (Rebello and others, ATC 2020, §3.4). The batches before it were synced
-/// before it was begun. A torn write of the same bytes over themselves changes nothing.
+/// earlier run, the kernel may have marked the pages clean although they never reached the disk, and the
+/// batch was read from the page cache (Rebello and others, ATC 2020, §3.4). All earlier batches were synced
+/// before this one was written. A torn write of the same bytes over themselves changes nothing.
 fn write_again(
     files: &mut impl DirectoryAccess,
     segment: &StoredSegment,
@@ -211,7 +212,8 @@ impl StoredSegment {
         first.is_some_and(|first| first.checkpoint)
     }
 
-    /// Returns whether the bytes from `at` on contain the header of a batch with a higher `number`.
+    /// Returns whether the bytes from `at` on contain the header of a batch with a number greater than
+    /// `number`.
     fn has_later(&self, at: usize, number: u64) -> bool {
         has_later(&self.bytes, at, self.number, number)
     }
@@ -222,14 +224,15 @@ impl StoredSegment {
         head.len() < SegmentHeader::SIZE as usize || head.iter().all(|byte| *byte == 0)
     }
 
-    /// Returns whether the file is too short for the batch `number` at `end` and the mark after it, and so
-    /// was cut. Files of version 1 may be that short.
+    /// Returns whether the file was truncated: it is too short for the batch `number` at `end` and the mark
+    /// after it. Files of version 1 may be that short without damage.
     fn is_cut_short(&self, end: usize, number: u64) -> bool {
         let is_whole = self.length >= length_min(&self.bytes, end, self.number, number);
         !is_whole && self.header.is_some_and(|header| header.version > 1)
     }
 
-    /// Returns whether there is at most a part of a mark from `at` on. Every batch is longer than a mark.
+    /// Returns whether no batch was written at `at`: only zeros follow the space of a mark. Every batch is
+    /// longer than a mark.
     fn is_unwritten(&self, at: usize) -> bool {
         self.bytes.iter().skip(at + MARK_BYTES as usize).all(|byte| *byte == 0)
     }
@@ -290,7 +293,8 @@ struct ValidTail {
 impl ChainWalk {
     fn new(chain: &[StoredSegment]) -> Result<Self, WalError> {
         let first = chain.first().and_then(|segment| segment.header);
-        // The first segment always begins with batch 1. For a later one, only its header can tell.
+        // The first segment always begins with batch 1. A later segment's first batch is known only from its
+        // header.
         let batch = first.filter(|header| header.segment > 1).map_or(1, |header| header.first);
         let mut walk = Self { records: Vec::new(), batch, tail: None, torn: None };
         for (position, segment) in chain.iter().enumerate() {
@@ -311,7 +315,7 @@ impl ChainWalk {
                         walk.tail = Some(ValidTail { position, start, end });
                     }
                 }
-                // A crash came between the creation of the file and its first sync with data.
+                // The crash happened between the creation of the file and its first sync with data.
                 None if is_last && segment.lacks_header() && !segment.has_later(0, walk.batch) => {
                     walk.torn = Some(TornEnd { segment: name(segment.number), offset: 0 });
                 }
@@ -363,7 +367,7 @@ impl ChainWalk {
     }
 
     /// Checks that a segment which is followed by another is complete. All of it was durable before the next
-    /// segment was begun.
+    /// segment was created.
     fn check_complete(
         &self,
         segment: &StoredSegment,
@@ -374,8 +378,7 @@ impl ChainWalk {
         let whole = match next.header {
             // The next header tells how many batches came before it.
             Some(header) => header.first <= self.batch,
-            // The next segment was never finished, so the number of batches in this one is not known from its
-            // header.
+            // The next segment has no header from which the number of batches in this one could be read.
             None if next_is_last => segment.is_unwritten(end),
             None => true,
         };

@@ -15,9 +15,9 @@ const EXTENSION: &str = ".wal";
 /// The bit of a batch's `count` that marks its first record as a checkpoint.
 const CHECKPOINT: u32 = 1 << 31;
 
-/// The greatest number of a segment or a batch. No write-ahead log reaches it by writing, so greater numbers are
-/// treated as damage, which also keeps the numbers from overflowing. For the same reason nothing is written
-/// beyond it: it could not be read.
+/// The maximum number of a segment or a batch. No write-ahead log reaches it by writing, so greater numbers
+/// are treated as damage, which also prevents overflow. Nothing is written beyond it, because recovery would
+/// refuse it.
 pub(super) const NUMBER_MAX: u64 = 1 << 62;
 
 /// Returns the file name of a segment. The names sort in the order of the segments.
@@ -158,7 +158,7 @@ impl RecordBatch {
             return None;
         }
         // The count is not trusted for an allocation, and each length is checked: a checksum is no protection
-        // against a file that was made up.
+        // against a forged file.
         let mut records = Vec::new();
         let mut offset = start;
         for _ in 0..header.count {
@@ -172,7 +172,7 @@ impl RecordBatch {
     }
 }
 
-/// Returns the least length of a file that contains the batch of this number at `at` and the mark after it.
+/// Returns the minimum length of a file that contains the batch of this number at `at` and the mark after it.
 /// Without a valid header of the batch, only the mark counts.
 pub(super) fn length_min(segment: &[u8], at: usize, segment_number: u64, number: u64) -> u64 {
     let own = number..number.saturating_add(1);

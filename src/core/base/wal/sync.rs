@@ -1,4 +1,4 @@
-//! The operations that make queued records durable, as a value.
+//! A sync plan: the file operations that make queued records durable.
 
 use std::collections::VecDeque;
 
@@ -30,8 +30,9 @@ pub enum FileOperation {
         /// The file's name.
         file: String,
     },
-    /// [`DirectoryAccess::write`] of a mark, then [`DirectoryAccess::set_high_water`]. Without them, a damaged or lost
-    /// batch is harder to tell from a torn one. So only a failure of the sync is an error.
+    /// [`DirectoryAccess::write`] of a mark, then [`DirectoryAccess::set_high_water`]. Both only help
+    /// recovery to tell a damaged or lost batch from a torn one, so their failure is ignored unless `syncs`
+    /// is set.
     Mark {
         /// Where the last batch ends.
         at: HighWater,

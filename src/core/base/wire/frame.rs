@@ -19,12 +19,13 @@ const SUMMED: usize = 4;
 /// The offset at which the checksummed part begins.
 const SUMMED_AT: usize = HEADER - SUMMED;
 
-/// A frame: a message with its version, kind and flags. The two ends define the meaning of kinds and flags.
+/// A frame: a message with its version, kind and flags. The connection's protocol defines the meaning of
+/// kinds and flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
     /// The version of the encoding in which the payload is written.
     pub version: u16,
-    /// The kind of the payload, which the two ends agree on.
+    /// The kind of the payload.
     pub kind: u8,
     /// The flags, whose meaning depends on the kind.
     pub flags: u8,
@@ -40,7 +41,7 @@ pub enum BadFrame {
     TooLarge {
         /// The length of the payload according to the frame, in bytes.
         bytes: usize,
-        /// The greatest length that is accepted, in bytes.
+        /// The maximum length that is accepted, in bytes.
         limit: usize,
     },
     /// The length of the frame is less than that of a header.
@@ -49,20 +50,20 @@ pub enum BadFrame {
     /// The checksum does not match, so the frame was damaged.
     #[error("a frame's checksum is {actual:#010x} instead of {expected:#010x}")]
     Checksum {
-        /// The checksum that the frame has.
+        /// The checksum in the frame's header.
         expected: u32,
-        /// The checksum of its bytes.
+        /// The checksum computed from the frame's bytes.
         actual: u32,
     },
     /// The frame has a version that this build cannot read.
     #[error("the frame has version {0}; this build reads versions {VERSION_MIN} to {VERSION}")]
     Version(u16),
-    /// The frame has another version than the two ends have agreed on.
+    /// The frame's version is not the one that the handshake negotiated.
     #[error("the frame has version {actual}, but version {agreed} was agreed on")]
     NotAgreed {
         /// The version that the frame has.
         actual: u16,
-        /// The version that the handshake agreed on.
+        /// The version that the handshake negotiated.
         agreed: u16,
     },
 }
@@ -72,8 +73,8 @@ pub fn write(kind: u8, flags: u8, out: &mut Vec<u8>, payload: impl FnOnce(&mut V
     write_in(VERSION, kind, flags, out, payload);
 }
 
-/// As [`write()`], but in an older version, for an end that cannot read the newest one. `payload` must write in
-/// this version as well.
+/// As [`write()`], but in an older version, for a peer that cannot read the newest one. `payload` must write
+/// in this version as well.
 pub fn write_in(version: u16, kind: u8, flags: u8, out: &mut Vec<u8>, payload: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     // The length and the checksum are filled in afterwards, so the payload is encoded in place.
@@ -87,7 +88,8 @@ pub fn write_in(version: u16, kind: u8, flags: u8, out: &mut Vec<u8>, payload: i
     head[4..].copy_from_slice(&crc32c::crc32c(summed).to_le_bytes());
 }
 
-/// As [`write_in`], for a payload that goes on with `tail`. The tail is not copied: the caller sends it behind `out`.
+/// As [`write_in`], for a payload that ends with `tail`. The tail is not copied: the caller sends it after
+/// `out`.
 pub fn write_head(
     version: u16,
     kind: u8,
@@ -108,7 +110,7 @@ pub fn take(buffer: &mut BytesMut, payload_max: usize) -> Result<Option<Frame>, 
     Ok(inspect(buffer, payload_max)?.map(|length| Frame::unwrap(buffer.split_to(length).freeze())))
 }
 
-/// As [`take`], from bytes that are complete.
+/// As [`take`], from an immutable buffer.
 pub fn take_shared(bytes: &mut Bytes, payload_max: usize) -> Result<Option<Frame>, BadFrame> {
     Ok(inspect(bytes, payload_max)?.map(|length| Frame::unwrap(bytes.split_to(length))))
 }
@@ -128,7 +130,7 @@ fn inspect(bytes: &[u8], payload_max: usize) -> Result<Option<usize>, BadFrame> 
     if expected != actual {
         return Err(BadFrame::Checksum { expected, actual });
     }
-    // The version is checked after the checksum, so that damage is not reported as another release.
+    // The version is checked after the checksum, so that damage is not reported as a version mismatch.
     let version = u16::from_le_bytes([summed[0], summed[1]]);
     if !(VERSION_MIN..=VERSION).contains(&version) {
         return Err(BadFrame::Version(version));

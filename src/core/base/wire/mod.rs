@@ -43,7 +43,7 @@ pub trait Encode {
 
 /// A value that can be decoded.
 pub trait Decode: Sized {
-    /// The least number of bytes that an encoded value takes. It bounds how many values the remaining bytes
+    /// The minimum number of bytes that an encoded value takes. It bounds how many values the remaining bytes
     /// can contain.
     const SIZE_MIN: usize;
 
@@ -66,7 +66,7 @@ pub trait Decode: Sized {
 pub struct Malformed {
     /// The offset in the frame.
     pub at: usize,
-    /// What was expected there.
+    /// A description of what was expected at this offset.
     pub what: &'static str,
 }
 
@@ -112,7 +112,7 @@ impl WireReader {
         self.bytes.len() - self.at
     }
 
-    /// Returns the error that `what` was expected here.
+    /// Returns an error that says that `what` was expected at the current offset.
     pub const fn malformed(&self, what: &'static str) -> Malformed {
         Malformed { at: self.at, what }
     }
@@ -180,11 +180,11 @@ impl WireReader {
     }
 
     /// Reads the number of values that follow, each of which takes at least `each` bytes. Refuses a number
-    /// that the remaining bytes cannot contain, so that a false count allocates nothing.
+    /// that the remaining bytes cannot contain, so that a corrupt count allocates nothing.
     #[inline]
     pub fn count(&mut self, each: usize) -> Result<usize, Malformed> {
         let count = self.u32()? as usize;
-        // A value of no bytes counts as one, so that a false count cannot cause billions of rounds.
+        // An empty value counts as one byte, so that a corrupt count cannot cause billions of iterations.
         if count.saturating_mul(each.max(1)) > self.remaining() {
             return Err(self.malformed("a count of what is here"));
         }
@@ -289,7 +289,7 @@ macro_rules! identities {
 
 identities!(NodeId, RequestId);
 
-/// Encoded in nanoseconds. A duration of more than 584 years is encoded as the greatest value.
+/// Encoded in nanoseconds. A duration of more than 584 years is encoded as `u64::MAX`.
 impl Encode for Duration {
     fn encode(&self, out: &mut Vec<u8>) {
         u64::try_from(self.as_nanos()).unwrap_or(u64::MAX).encode(out);

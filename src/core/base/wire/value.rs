@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::{Decode, Encode, Malformed, WireReader};
 
-/// The greatest depth of nested values. Decoding is recursive, and without a bound a peer could exhaust the
+/// The maximum depth of nested values. Decoding is recursive, and without a bound a peer could exhaust the
 /// stack.
 pub const DEPTH_MAX: usize = 64;
 
@@ -137,7 +137,7 @@ mod tag {
 
 impl Encode for WireValue {
     /// Also encodes values that are deeper than [`DEPTH_MAX`], but decoding refuses them: check
-    /// [`WireValue::depth`] before.
+    /// [`WireValue::depth`] first.
     fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::None => out.push(tag::NONE),
@@ -224,8 +224,8 @@ fn integer(input: &mut WireReader, negative: bool) -> Result<Integer, Malformed>
 }
 
 impl Display for Integer {
-    /// Writes decimal digits up to 16 bytes, and hexadecimal digits, which Python also reads, beyond: the
-    /// conversion to decimal takes quadratic time.
+    /// Writes decimal digits for up to 16 bytes. Larger numbers are written in hexadecimal, which Python also
+    /// reads, because the conversion to decimal takes quadratic time.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.negative {
             f.write_str("-")?;

@@ -11,12 +11,12 @@ use crate::lease::{LeaseStatus, Renewal};
 use crate::raft::{self, RaftRole, Term};
 use crate::state::LeaseId;
 
-/// The greatest number of lease requests in one message.
+/// The maximum number of lease requests in one message.
 const ASKS_MAX: usize = 1024;
 
 impl Replica {
-    /// Tells the clocks of leases and history whether this member leads, because only the leader measures
-    /// time.
+    /// Tells the trackers of leases and of history whether this member leads, because only the leader
+    /// measures time.
     #[inline]
     pub(super) fn update_leadership(&mut self, now: Instant) {
         let leads = self.raft.role() == RaftRole::Leader;
@@ -31,8 +31,8 @@ impl Replica {
         !self.leases.is_empty()
     }
 
-    /// Gives the holders of leases time to come back after an outage, which the driver must notice. Leases only end later
-    /// by this, so the timer that is set remains early enough.
+    /// Gives lease holders time to reconnect after an outage, which the driver must detect. This only extends
+    /// leases, so the timer that is already set fires early enough.
     pub fn resume_leases(&mut self, now: Instant) {
         self.update_leadership(now);
         self.leases.resume(now, self.raft.last().index, self.settings.grace);
@@ -56,7 +56,7 @@ impl Replica {
         self.arm_deadline(deadline, out);
     }
 
-    /// Takes the lease requests of a peer's clients.
+    /// Accepts the lease requests of a peer's clients.
     pub(super) fn take_lease_asks(
         &mut self,
         now: Instant,
@@ -65,7 +65,7 @@ impl Replica {
         asks: Vec<(RequestToken, (LeaseId, bool))>,
         out: &mut Outbox<Self>,
     ) {
-        // The peer repeats unanswered requests, and has deadlines of its own.
+        // The peer retries unanswered requests, and has deadlines of its own.
         let deadline = now + self.settings.raft.election_timeout * 4;
         self.arm_deadline(deadline, out);
         let leads = self.raft.role() == RaftRole::Leader && self.raft.term() == term;
@@ -104,7 +104,7 @@ impl Replica {
     /// Answers or forwards all gathered lease requests, if a leader is known.
     pub(super) fn ask_about_leases(&mut self, now: Instant, out: &mut Outbox<Self>) {
         if self.raft.role() != RaftRole::Leader {
-            // Requests that this member took as the leader start again, and go to the next one.
+            // Requests that this member accepted as the leader are queued again, for the next leader.
             let led = self.renewals.take_led();
             self.renewals.gathered.extend(led);
         }
@@ -115,8 +115,8 @@ impl Replica {
         if way != CommandRoute::Propose {
             let (term, leader) = (self.raft.term(), self.raft.leader());
             let answers = &mut self.answers;
-            // A peer that took this member for the leader is told who leads now. Passed on, a request could
-            // go round in circles.
+            // A peer that mistook this member for the leader is told who leads now. Forwarding the request
+            // again could create a loop.
             self.renewals.gathered.retain(|renewal| {
                 let CommandSource::Peer(from, token) = renewal.asker else { return true };
                 answers.pending -= 1;
@@ -139,13 +139,13 @@ impl Replica {
         }
     }
 
-    /// Asks Raft to confirm that this member still leads. Then the next leader can only come later, and keeps
-    /// what is promised to a lease's holder.
+    /// Asks Raft to confirm that this member still leads. Any next leader then starts later, so it honours
+    /// the time that is promised to a lease's holder.
     fn confirm_leases(&mut self, out: &mut Outbox<Self>, now: Instant) {
         let mut renewals = std::mem::take(&mut self.renewals.gathered);
         let latest = renewals.iter().map(|renewal| renewal.deadline).max().unwrap_or(now);
         for renewal in &mut renewals {
-            // The time counts from now, also for a request that has waited for a leader.
+            // The TTL counts from now, even for a request that has waited for a leader.
             renewal.came = now;
             if renewal.renew && !mutant!(self, RenewalIsForgotten) {
                 // The lease is extended before the leadership is confirmed, so that it does not end
@@ -176,7 +176,7 @@ impl Replica {
     ) {
         match *answer {
             Ok(raft::RaftAnswer::Read(index)) if self.raft.role() == RaftRole::Leader => {
-                // Until the read index is applied, a lease that was just granted would seem to be over.
+                // Until the read index is applied, a lease that was just granted would seem not to exist.
                 if index <= self.applied {
                     self.decide_leases(renewals, out);
                 } else {
@@ -200,8 +200,8 @@ impl Replica {
             match self.leases.standing(renewal.lease) {
                 // This member no longer leads, so the request goes to the next leader.
                 None => self.renewals.gathered.push(renewal),
-                // The proposed end may still be lost, or come after a new attachment. So neither answer is
-                // safe yet.
+                // The proposed expiry may still be lost, or be ordered after a new attachment. So neither
+                // answer is safe yet.
                 Some(LeaseStatus::Ending) => self.renewals.postpone(renewal),
                 Some(LeaseStatus::Over) => self.answers.answer_lease(&renewal, LeaseReply::Over, out),
                 Some(LeaseStatus::Alive(terms, due)) => {
@@ -217,8 +217,8 @@ impl Replica {
         }
     }
 
-    /// Takes the leases of a holder that has closed its connection to this member, and tells the member that has its other
-    /// connection. If the message is lost, the leases only last longer.
+    /// Handles the leases of a holder that has closed its connection to this member, and tells the member
+    /// that has its other connection. If the message is lost, the leases only last longer.
     pub(super) fn take_half_closed(
         &mut self,
         now: Instant,
@@ -234,7 +234,8 @@ impl Replica {
         }
     }
 
-    /// Notes that one connection of each of these attachments is closed, and detaches those whose other one is, too.
+    /// Records that one connection of each of these attachments is closed, and detaches those whose other one
+    /// is, too.
     pub(super) fn close_halves(&mut self, now: Instant, leases: &[(LeaseId, u64)], here: bool) {
         self.update_leadership(now);
         for lease in leases.iter().copied() {
@@ -250,7 +251,7 @@ impl Replica {
             return;
         }
         match self.route() {
-            // The leader has shortened the leases already, when it noted the ends.
+            // The leader has already shortened the leases, when it recorded the disconnections.
             CommandRoute::Propose => self.leases.unreported = false,
             CommandRoute::Forward(_, leader) => {
                 self.leases.unreported = false;
@@ -280,11 +281,11 @@ impl Replica {
         }
     }
 
-    /// Gathers a command that the leader itself proposes, among the commands of clients.
+    /// Queues a command that the leader itself proposes, together with the clients' commands.
     pub(super) fn propose_own(&mut self, command: &LogCommand) {
         let mut entry = Vec::new();
         command.encode(&mut entry);
-        // The command rests on this leader's clock, so it names the term and is dropped in any other.
+        // The command depends on this leader's clock, so it names the term and is dropped in any other.
         let asker = CommandSource::Own(self.raft.term());
         self.answers.pending += 1;
         self.answers.own += 1;

@@ -1,4 +1,4 @@
-//! The switch to later semantics of commands, once all members know them, and to another quota.
+//! Proposes upgrades of the command semantics, once all members support them, and changes of the quota.
 
 use super::super::LogCommand;
 use super::Replica;
@@ -6,7 +6,8 @@ use crate::base::time::Instant;
 use crate::raft::RaftRole;
 
 impl Replica {
-    /// Proposes the switch to later semantics, if this member leads and all members know them, and its quota.
+    /// If this member leads, proposes its quota, and the switch to later semantics once all members support
+    /// them.
     pub(super) fn propose_upgrade(&mut self, now: Instant) {
         if self.raft.role() != RaftRole::Leader || now < self.releases.again_at {
             return;
@@ -15,7 +16,8 @@ impl Replica {
         let next = self.releases.next((self.id(), known), self.raft.membership());
         let next = next.or_else(|| self.releases.later(known).filter(|_| mutant!(self, UpgradeOfAMajority)));
         let quota = self.releases.quota_to_set(next);
-        // Entries of earlier terms may still change the quota, and the one from before them must not come back.
+        // Unapplied entries of earlier terms may still change the quota, and proposing now could restore an
+        // outdated one.
         if quota.is_some() && self.raft.term_at(self.applied) != Some(self.raft.term()) {
             return;
         }

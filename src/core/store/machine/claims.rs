@@ -1,7 +1,7 @@
-//! Hands the items of a queue of work to consumers, and takes them back.
+//! Hands the items of a work queue to consumers, and takes them back.
 //!
-//! These commands ignore the quota, because consumers are what empties a full store. Each replaces only the first line of an
-//! item, so the keys grow by a bounded amount, and the leader compacts the history.
+//! These commands ignore the quota, because only consumers can drain a full store. Each replaces only the
+//! first line of an item, so the keys grow by a bounded amount, and the leader compacts the history.
 
 use bytes::Bytes;
 
@@ -13,7 +13,7 @@ use crate::store::{
     StoreOperation, StoreRefusal, WorkOffer,
 };
 
-/// The greatest size of the first line of an item that is returned, and of the id of a consumer, in bytes.
+/// The maximum size of the first line of an item that is returned, and of the id of a consumer, in bytes.
 const HEADER_BYTES_MAX: usize = 1024;
 
 impl Store {
@@ -34,7 +34,8 @@ impl Store {
         let Some(index) = self.work.get_mut(&live[..]) else { return Ok(WorkOffer::Empty { due: None }) };
         let ItemRequest { now, until, tries, isolates, .. } = *request;
         let mut first = index.first_free(now, None, is_alive);
-        // Suspects that ran together once more would all fail with the one that kills its consumer.
+        // Suspects must not share their last attempt: they would all fail with the one item that kills its
+        // consumer.
         if isolates
             && first.as_ref().is_some_and(|key| index.is_suspect(key, tries))
             && index.held_by(id).any(|(_, tried)| tried >= tries)
@@ -104,12 +105,13 @@ impl Store {
         now: u64,
         tries: u64,
     ) -> Result<CommandAnswer, StoreRefusal> {
-        // Members of earlier releases cannot decode this command, and refuse it. So every member must.
+        // Members of earlier releases cannot decode this command, and refuse it. So every member must refuse
+        // it.
         let id = plain_id(consumer).filter(|id| !id.is_empty() && self.semantics() >= CLAIMS_FROM);
         let id = id.ok_or(StoreRefusal::Malformed)?;
         self.build_index(live);
         let is_alive = |id: &str| self.history.get(&[live, CONSUMERS, id.as_bytes()].concat()).is_some();
-        // Without its key, the item of this consumer would be free for all others at once.
+        // Without the consumer's key, any other consumer could take its item away at once.
         let index = self.work.get_mut(live).filter(|_| is_alive(id));
         let mut entries = Vec::new();
         if let Some(key) = index.and_then(|index| index.first_free(now, None, is_alive)) {
@@ -131,14 +133,15 @@ impl Store {
 
     /// Returns the prefix of a queue's items and consumers, if the commands for items may use this queue.
     fn live_prefix(&self, queue: &[u8]) -> Result<Bytes, StoreRefusal> {
-        // Members of earlier releases cannot decode these commands, and refuse them. So every member must.
+        // Members of earlier releases cannot decode these commands, and refuse them. So every member must
+        // refuse them.
         if self.semantics() < ITEMS_FROM {
             return Err(StoreRefusal::Malformed);
         }
         if is_place(queue) { Err(StoreRefusal::ReservedKey) } else { Ok([queue, LIVE].concat().into()) }
     }
 
-    /// Sets a key, without a lease and whatever the quota.
+    /// Sets a key, without a lease and regardless of the quota.
     fn replace(&mut self, key: &[u8], value: &[u8]) {
         let lease = self.history.get(key).map_or(0, |slot| slot.latest.lease());
         self.set(key, value, 0, lease);
@@ -150,7 +153,8 @@ impl Store {
             return;
         }
         let mut index = WorkIndex::default();
-        // Not through `present`, because an index serves all callers. The right to read the whole queue is checked.
+        // Bypasses the filter of `Store::present`, because the index serves all callers. The caller's right
+        // to read the whole queue was checked before.
         for key_id in self.history.present(&KeyRange::prefix([live, ITEMS].concat().into())) {
             let slot = self.history.slot(key_id);
             if queue_of(&slot.key) == Some(live) {
@@ -162,7 +166,7 @@ impl Store {
         }
     }
 
-    /// Brings the indexes up to date with the keys that the present command has changed.
+    /// Brings the indexes up to date with the keys that the current command has changed.
     pub(super) fn index_changed_items(&mut self) {
         for &key_id in &self.changed_keys {
             let slot = self.history.slot(key_id);

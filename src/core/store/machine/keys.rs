@@ -36,8 +36,8 @@ impl Store {
                 return Err(StoreRefusal::TooMany { count, limit });
             }
         }
-        // Both branches are checked, so that a wrong transaction fails at once, not only when its conditions
-        // choose the wrong branch.
+        // Both branches are checked, so that an invalid transaction always fails, not only when its
+        // conditions choose the invalid branch.
         distinct(success)?;
         distinct(failure)?;
         // All conditions see the state before the first step.
@@ -85,7 +85,7 @@ impl Store {
             }
             None => StoreOperation::Delete { keys: KeyRange::One(key.clone()), previous: false },
         };
-        // A step that cannot be done is refused even when the key is not as expected.
+        // An invalid step is refused even when the key is not as expected.
         self.admit(&step)?;
         if as_expected {
             self.make_room(std::slice::from_ref(&step))?;
@@ -94,7 +94,7 @@ impl Store {
         Ok(CommandAnswer::Swapped { swapped: as_expected, previous })
     }
 
-    /// Refuses a step that cannot be done. A step that passes this check cannot fail later.
+    /// Refuses an invalid step. A step that passes this check cannot fail later.
     #[inline]
     fn admit(&self, step: &StoreOperation) -> Result<(), StoreRefusal> {
         match step {
@@ -122,8 +122,8 @@ impl Store {
             StoreOperation::Delete { previous: false, .. } => Ok(()),
             StoreOperation::Delete { keys, previous: true } => {
                 let weight = |slot: &KeyHistory| (slot.key.len() + slot.latest.value().len()) as u64;
-                // A range can end early and say that there is more. Deleted entries cannot be asked for
-                // again, so the deletion is refused if they do not all fit.
+                // A range query can be truncated and continued. Deleted entries cannot be queried again, so
+                // the deletion is refused if they do not all fit into the answer.
                 let bytes = self.present(keys).map(weight).sum();
                 let limit = self.limits.answer_bytes_max;
                 if bytes > limit { Err(StoreRefusal::TooLarge { bytes, limit }) } else { Ok(()) }
@@ -132,7 +132,7 @@ impl Store {
         }
     }
 
-    /// Refuses to set a reserved key, unless it gets valid roles.
+    /// Refuses to set a reserved key, unless it is the key of the roles and the value is valid.
     fn admit_roles(&self, put: &Put) -> Result<(), StoreRefusal> {
         // With a lease, the roles would vanish when it ends, and everybody would have all rights.
         if self.semantics() < CALLERS_FROM || put.key != ROLES_KEY || put.lease != PutLease::None {
@@ -149,7 +149,7 @@ impl Store {
     fn make_room(&mut self, steps: &[StoreOperation]) -> Result<(), StoreRefusal> {
         let exempts_roles = self.semantics() >= LOGGED_QUOTA_FROM;
         let weight = |step: &StoreOperation| match step {
-            // An operator must be able to take the rights from a client that has filled the store.
+            // An operator must be able to revoke the rights of a client that has filled the store.
             StoreOperation::Put(put) if exempts_roles && put.key == ROLES_KEY => 0,
             StoreOperation::Put(put) => {
                 // An estimate that is part of the semantics: it decides which commands are refused, on all
@@ -217,7 +217,7 @@ impl Store {
             let key_id = self.history.find(key);
             key_id.into_iter().filter(|key_id| !self.history.slot(*key_id).latest.is_deletion()).collect()
         } else {
-            // To delete the places of all locks must not switch the roles off.
+            // Deleting the places of all locks must not disable the roles.
             self.present_ids(keys).filter(|key_id| *self.history.slot(*key_id).key != *ROLES_KEY).collect()
         };
         for &key_id in &key_ids {
@@ -237,7 +237,7 @@ impl Store {
     /// Makes all changes of the command visible, in one new revision.
     #[inline]
     pub(in crate::store) fn commit(&mut self) {
-        // A command that changes no key takes no revision.
+        // A command that changes no key creates no revision.
         if self.changed_keys.is_empty() {
             return;
         }
@@ -255,8 +255,8 @@ impl Store {
             self.audit.note_changes(&slots);
         }
         let changes_roles = slots.clone().any(|slot| *slot.key == *ROLES_KEY);
-        // Locks are handed on in the revision that frees them, whatever deleted the holder's place: a
-        // release, the end of its lease, or a plain deletion.
+        // Locks pass to their next holders in the revision that frees them, whatever deleted the holder's
+        // place: a release, the end of its lease, or a plain deletion.
         let turns = self.locks.changed(slots, mutant!(self, UnfairQueue));
         if changes_roles {
             self.read_roles();
@@ -276,7 +276,8 @@ impl Store {
         }
         self.changed_keys.clear();
         for turn in turns {
-            // After the revision has advanced, so that the answers carry the revision of the hand-over.
+            // This comes after the revision has advanced, so that the answers carry the revision of the
+            // hand-over.
             self.answer_ended_wait(turn);
         }
         // Only version 1 has this limit. The compaction comes last, because the steps above read earlier

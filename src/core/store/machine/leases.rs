@@ -24,7 +24,7 @@ impl Store {
             return Err(StoreRefusal::LeaseExists);
         }
         self.reserve_quota(LEASE_WEIGHT)?;
-        // The index of the entry is the same on all members, and no other entry has it.
+        // The entry's index makes a good id: it is the same on all members, and unique.
         let lease = if lease == 0 { self.leases.free_name(index) } else { lease };
         let terms = LeaseTerms { ttl, home, attachment: index };
         self.leases.all.insert(lease, StoreLease { terms, keys: BTreeSet::new(), owner: self.served.id });
@@ -39,14 +39,15 @@ impl Store {
         home: u64,
     ) -> Result<CommandAnswer, StoreRefusal> {
         let terms = &mut self.leases.all.get_mut(&lease).ok_or(StoreRefusal::LeaseNotFound)?.terms;
-        // An expiry names the attachment that it ends. One that is already on its way now has no effect.
+        // An expiry names the attachment that it ends, so an expiry that is already in flight will have no
+        // effect.
         (terms.home, terms.attachment) = (home, index);
         self.lease_changes.push(LeaseChange { lease, terms: Some(*terms) });
         Ok(CommandAnswer::Attached { attachment: index })
     }
 
     pub(in crate::store) fn revoke(&mut self, lease: LeaseId) -> Result<CommandAnswer, StoreRefusal> {
-        // The lease goes first. So the commands that wait under it are told that it has ended, not that they
+        // The lease is removed first, so that its waiting commands are told that it has ended, not that they
         // were released.
         let removed = self.leases.all.remove(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
         self.lease_changes.push(LeaseChange { lease, terms: None });

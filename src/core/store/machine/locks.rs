@@ -22,7 +22,7 @@ impl Store {
         wait: bool,
     ) -> Result<Option<CommandAnswer>, StoreRefusal> {
         // The lease is checked here, where its place is created, and no earlier: it may end while a command
-        // is on its way.
+        // is in flight.
         if !self.leases.contains(lease) && !mutant!(self, LockOfADeadLease) {
             return Err(StoreRefusal::LeaseNotFound);
         }
@@ -30,14 +30,15 @@ impl Store {
         let places = self.locks.places(&self.history, name, purpose);
         if purpose == QueuePurpose::Permit {
             let wanted = permits(value).ok_or(StoreRefusal::Malformed)?;
-            // If each holder went by its own number, one program could let more in than another one expects.
+            // If each holder used its own number of permits, one program could admit more holders than
+            // another one expects.
             if let Some(permits) = places.permits().filter(|permits| *permits != wanted) {
                 return Err(StoreRefusal::Permits { permits });
             }
         }
         let there = self.history.get(&key).map(|slot| &slot.latest);
         // A lease that acquires again keeps its place and its token. A new place gets the next revision, so
-        // it is the youngest, and its token is greater than all before.
+        // it is the youngest, and its token is greater than all previous ones.
         let own = (there.map_or(self.revision() + 1, |place| place.origin().create_revision), key.clone());
         let ignored = match purpose {
             QueuePurpose::Reader => {
@@ -47,7 +48,7 @@ impl Store {
             QueuePurpose::Permit => mutant!(self, PermitsWithoutEnd),
             _ => false,
         };
-        // The barrier itself holds, so only a place that is strictly younger has to wait.
+        // The barrier itself holds the lock, so only a place that is strictly younger has to wait.
         let barrier = places.barrier(purpose).filter(|barrier| own > **barrier && !ignored);
         let holder = barrier.map(|(token, _)| *token);
         // A failed attempt without waiting leaves no place, which would later get the lock unnoticed. A
@@ -84,8 +85,8 @@ impl Store {
     pub(super) fn answer_ended_wait(&mut self, turn: EndedWait) {
         let (tickets, reply) = match turn {
             EndedWait::Holds { tickets, key, token } => (tickets, CommandAnswer::Locked { key, token }),
-            // If the lease lives, its place was released or deleted. Otherwise the place has ended with the
-            // lease.
+            // If the lease is alive, its place was released or deleted. Otherwise the place has ended with
+            // the lease.
             EndedWait::Gone { tickets, lease } if self.leases.contains(lease) => {
                 (tickets, CommandAnswer::Released { was_queued: true })
             }

@@ -1,4 +1,4 @@
-//! What remains of version 1 of the semantics, in which the places in queues were ordinary keys.
+//! Compatibility with version 1 of the semantics, in which the places in queues were ordinary keys.
 
 use bytes::Bytes;
 
@@ -49,7 +49,7 @@ impl Store {
             for waits in queue.waits.into_values() {
                 let place = self.locks.keys(&name, waits.lease).find(|key| self.history.get(key).is_some());
                 let Some(key) = place else {
-                    // The key was detached from its lease, so it is no place any more.
+                    // The key was detached from its lease, so it is no longer a place.
                     turns.push(EndedWait::Gone { tickets: waits.tickets, lease: waits.lease });
                     continue;
                 };
@@ -57,8 +57,8 @@ impl Store {
                     self.locks.wait(&self.history, &name, key.clone(), waits.lease, ticket);
                 }
             }
-            // Version 1 counts every key under the name as a place, so what a command waited for may be no
-            // place now.
+            // Version 1 counts every key under the name as a place, so the key that blocked a command may no
+            // longer be one.
             self.locks.end_waits_of_holders(&name, false, &mut turns);
         }
         for turn in turns {
@@ -69,7 +69,7 @@ impl Store {
     /// When a place ends that was an ordinary key in version 1, deletes that ordinary key as well. The common
     /// creation revision identifies it: no other revision has created both a place and a key of that name.
     pub(super) fn delete_ordinary_keys(&mut self) {
-        // By index, because the loop appends to the list. It need not reach the appended keys.
+        // Iterates by index, because the loop appends to the list. It need not visit the appended keys.
         for at in 0..self.changed_keys.len() {
             let slot = self.history.slot(self.changed_keys[at]);
             let ended = slot.latest.is_deletion().then(|| QueuePlace::read(&slot.key)).flatten();

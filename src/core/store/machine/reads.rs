@@ -1,4 +1,4 @@
-//! Reads: ranges of keys at the present or a past revision, and the events for watches.
+//! Reads: ranges of keys at the current or a past revision, and the events for watches.
 
 use bytes::Bytes;
 
@@ -21,7 +21,7 @@ impl Store {
         move |slot| all || !is_place(&slot.key)
     }
 
-    /// Returns a filter for the slots that the present caller may read.
+    /// Returns a filter for the slots that the current caller may read.
     fn readable(&self) -> impl Fn(&KeyHistory) -> bool {
         let user = self.limits_of(self.served);
         move |slot| user.is_none_or(|user| user.sees(&slot.key))
@@ -37,7 +37,7 @@ impl Store {
         self.history.present(keys).filter(move |key_id| shown(self.history.slot(*key_id)))
     }
 
-    /// Returns the past revision to read, or `None` for the present state. Refuses revisions that were
+    /// Returns the past revision to read, or `None` for the current state. Refuses revisions that were
     /// compacted or are not reached yet.
     pub(super) fn resolve_revision(&self, past: ReadAt) -> Result<Option<Revision>, StoreRefusal> {
         match past {
@@ -53,7 +53,7 @@ impl Store {
         }
     }
 
-    /// Reads the keys of a range, at the present or a past revision.
+    /// Reads the keys of a range, at the current or a past revision.
     pub(super) fn range(&self, range: &RangeQuery) -> Result<OperationResult, StoreRefusal> {
         let fits = |version: &KeyVersion| {
             let within = |bounds: Option<(u64, u64)>, what| {
@@ -66,14 +66,14 @@ impl Store {
         // A single key needs no filter for rights: a caller who may not read it was denied before.
         if let KeyRange::One(key) = &range.keys {
             let slot = self.history.find(key).map(|key_id| self.history.slot(key_id));
-            // The present is not `self.revision()`: a transaction must see the uncommitted changes of its
-            // earlier steps.
+            // The current state is not the one at `self.revision()`: a transaction must see the uncommitted
+            // changes of its earlier steps.
             let version_at = slot.and_then(|slot| Some((slot, slot.at(past.unwrap_or(Revision::MAX))?)));
             let version_at = version_at.filter(|(_, version)| !version.is_deletion() && fits(version));
             return Ok(self.gather(range, version_at.into_iter()));
         }
         let readable = self.readable();
-        // The present has an order of its own, without the deleted keys that history still holds.
+        // The current state has its own key order, without the deleted keys that history still holds.
         let Some(revision) = past else {
             let all =
                 self.present(&range.keys).filter(|slot| readable(slot)).map(|slot| (slot, &slot.latest));
@@ -157,8 +157,8 @@ impl Store {
             next = next.min(stopped_at);
         }
         if self.semantics() > 1 {
-            // Each range of keys may have stopped at another revision. Events beyond the earliest one come
-            // with the next answer, and would otherwise come twice.
+            // Each range of keys may have stopped at a different revision. Events beyond the earliest one
+            // come with the next answer, and would otherwise come twice.
             events.retain(|event| event.entry.mod_revision < next);
             // A stable sort: when a place has moved, its deletion stays before the event that sets it again.
             events.sort_by(|one, other| order_of(one).cmp(&order_of(other)));

@@ -19,11 +19,11 @@ pub struct Commit {
     id: NodeId,
     settings: CommitSettings,
     state: CommitState,
-    /// Whether the member restarted after it had voted, so that it has no say in the outcome.
+    /// Whether the member restarted after it had voted, so that it takes no part in deciding the outcome.
     was_down: bool,
     /// The participants that have voted yes, or that have acknowledged that all did.
     answered: BTreeSet<NodeId>,
-    /// The round of questions that is under way, with the states that the other members reported.
+    /// The round of state queries in progress, with the states that the other members have reported.
     asking: Option<CommitRound>,
     waiting: Option<RequestId>,
     is_set: bool,
@@ -38,8 +38,8 @@ struct CommitRound {
 
 /// How long a member waits for answers, in units of the longest delay.
 const ANSWERS: u32 = 3;
-/// How long a participant waits for a message before it asks, in units of the longest delay. A running coordinator
-/// has sent one by then.
+/// How long a participant waits for a message before it queries the others, in units of the longest delay. A
+/// running coordinator has sent a message by then.
 const SILENCE: u32 = 6;
 /// How long each participant has for ending the transaction before the next one tries, in units of the longest delay.
 const TURN: u32 = 8;
@@ -82,8 +82,8 @@ impl Commit {
         out.set(CommitTimer::Silence, now + self.settings.delay * delays);
     }
 
-    /// Waits for another member to end the transaction, for longer than all participants need that come before this
-    /// one.
+    /// Waits for another member to end the transaction. The wait covers the turns of all participants before
+    /// this one.
     fn wait_for_others(&mut self, now: Instant, out: &mut Outbox<Self>) {
         self.asking = None;
         let before = self.settings.participants.iter().filter(|other| **other < self.id).count() as u32;
@@ -126,8 +126,7 @@ impl Commit {
         }
         (self.asking, self.is_set) = (None, false);
         out.cancel(CommitTimer::Silence);
-        // The application hears of the outcome only when this message comes back, after the record is
-        // durable.
+        // The application learns the outcome only when this message comes back, after the record is durable.
         out.send_after_sync(self.id, CommitMessage::Decided(commits));
     }
 
@@ -136,8 +135,8 @@ impl Commit {
         self.answered.clear();
         if self.state == CommitState::Asked && self.settings.phases == Phases::Three {
             self.reach(CommitState::Ready, out);
-            // A promise is sent after the record is on the disk. A member that forgot what it sent could
-            // decide otherwise.
+            // The messages are sent only after the record is on the disk. A member that forgot what it sent
+            // could decide differently.
             for participant in self.settings.participants.clone() {
                 out.send_after_sync(participant, CommitMessage::Ready);
             }
@@ -166,7 +165,7 @@ impl Commit {
         self.wait(now, ANSWERS, out);
     }
 
-    /// Ends a round of questions. Members that have not answered count as crashed.
+    /// Ends a round of state queries. Members that have not answered count as crashed.
     fn conclude(&mut self, now: Instant, asking: &CommitRound, out: &mut Outbox<Self>) {
         if asking.commits {
             self.decide(true, out);
@@ -174,7 +173,8 @@ impl Commit {
         }
         let others = self.others();
         if self.was_down {
-            // If all members have been down since they voted, and none knows of a decision, there was none.
+            // If all members have restarted since they voted, and none knows of a decision, then no decision
+            // was made.
             let all_were = others.iter().all(|other| asking.heard.get(other).is_some_and(|heard| heard.1));
             if all_were {
                 self.decide(false, out);
@@ -217,9 +217,10 @@ impl Commit {
             // The coordinator will soon send the outcome itself, or it has never begun.
             return;
         }
-        // A promise, because the asker decides by this state, so a crash must not take it back.
+        // Sent only after a sync: the asking member bases its decision on this state, so a crash must not
+        // undo it.
         out.send_after_sync(from, CommitMessage::Stand { state: self.state, was_down: self.was_down });
-        // A participant with a smaller id is ending the transaction, so this one starts its wait anew.
+        // A participant with a smaller id is ending the transaction, so this one restarts its wait.
         let others_end_it = !asker_was_down && from < self.id && from != self.settings.coordinator;
         if others_end_it && self.state.outcome().is_none() && self.participates() && !self.was_down {
             self.wait_for_others(now, out);
@@ -274,7 +275,7 @@ impl Protocol for Commit {
             CommitMessage::Vote(false) if self.coordinates() && self.state == CommitState::Asked => {
                 self.decide(false, out);
             }
-            // A participant that was down has no say any more, and waits for the outcome.
+            // A participant that has restarted takes no part in the decision, and waits for the outcome.
             CommitMessage::Ready if self.participates() && !self.was_down => {
                 if matches!(self.state, CommitState::Prepared | CommitState::Ready) {
                     self.reach(CommitState::Ready, out);
@@ -287,7 +288,7 @@ impl Protocol for Commit {
             {
                 self.hear_answer(now, from, out);
             }
-            // This promise to itself shows that the decision is on the disk and may be reported.
+            // This message to itself shows that the decision is on the disk and may be reported.
             CommitMessage::Decided(commits) if from == self.id => {
                 out.notify(CommitEvent::Decided(commits));
                 if let Some(id) = self.waiting.take() {

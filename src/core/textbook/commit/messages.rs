@@ -12,7 +12,7 @@ pub enum CommitState {
     /// The coordinator has begun, or the participant was asked for its vote.
     #[tag(2)]
     Asked,
-    /// The participant has voted yes, and must keep to that.
+    /// The participant has voted yes, and can no longer abort on its own.
     #[tag(3)]
     Prepared,
     /// The member knows that all participants have voted yes.
@@ -58,7 +58,8 @@ pub enum CommitMessage {
     /// Asks for the receiver's state.
     #[tag(6)]
     Ask {
-        /// Whether the sender was down after it voted. The other participants then end the transaction without it.
+        /// Whether the sender has restarted since it voted. The other participants then end the transaction
+        /// without it.
         was_down: bool,
     },
     /// Answers [`CommitMessage::Ask`] with the sender's state.
@@ -66,7 +67,7 @@ pub enum CommitMessage {
     Stand {
         /// The sender's progress.
         state: CommitState,
-        /// Whether the sender was down after it voted, so that it has no say in the outcome.
+        /// Whether the sender has restarted since it voted, so that it takes no part in deciding the outcome.
         was_down: bool,
     },
 }
@@ -91,7 +92,7 @@ pub enum CommitEvent {
     Decided(bool),
 }
 
-/// The requests that a member takes.
+/// The requests that a member accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CommitRequest {
     /// Asks the coordinator to commit the transaction. The answer says whether it was committed.
@@ -108,7 +109,7 @@ pub enum CommitError {
     /// The node is not the coordinator, which alone begins and aborts a transaction.
     #[error("this node is not the coordinator")]
     NotTheCoordinator,
-    /// The request does not fit the state of the transaction.
+    /// The request is not valid in the transaction's current state.
     #[error("the request does not fit the state of the transaction")]
     NotAsked,
 }

@@ -1,14 +1,14 @@
-//! Leader election by weight, with terms: the heaviest member leads.
+//! Leader election by weight, with terms: the member with the highest weight leads.
 //!
 //! ```text
 //!   nobody leads, or a lighter one     Campaign term, weight ──►   others   one vote a term, for nobody lighter than oneself
 //!   a majority has voted for it        Lead term, weight     ──►   others   until they hear nothing more of it
 //! ```
 //!
-//! As in the bully algorithm (Garcia-Molina, 1982), the heaviest member that runs takes over. As in Raft, a candidate
-//! needs the votes of a majority, and no member votes twice in a term. So no term ever has two leaders, even if
-//! messages are lost or late. A leader that is cut off may believe that it still leads while a later term has another
-//! leader, so receivers of its orders must compare terms.
+//! As in the bully algorithm (Garcia-Molina, 1982), the running member with the highest weight takes over. As
+//! in Raft, a candidate needs the votes of a majority, and no member votes twice in a term. So no term ever
+//! has two leaders, even if messages are lost or late. A leader that is cut off may believe that it still
+//! leads while a later term has another leader, so receivers of its orders must compare terms.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -83,7 +83,7 @@ pub enum ElectionEvent {
     },
 }
 
-/// The requests that a member takes.
+/// The requests that a member accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ElectionRequest {
     /// Sets the member's weight.
@@ -102,7 +102,7 @@ pub enum ElectionError {
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ElectionMutant {
-    /// A member votes forevery candidate that asks.
+    /// A member votes for every candidate that asks.
     VotesTwice,
     /// A vote is sent before it is on the disk.
     VotesBeforeItsRecord,
@@ -207,7 +207,8 @@ impl Election {
     fn campaign(&mut self, now: Instant, out: &mut Outbox<Self>) {
         let term = self.term + 1;
         self.follow(now, term, out);
-        // First the candidate's own vote: the promises below leave only once its record is durable.
+        // The candidate votes for itself first, so that the messages below are sent only once that vote is
+        // durable.
         self.give_vote(self.id, out);
         for peer in self.peers() {
             out.send_after_sync(peer, ElectionMessage::Campaign { term, weight: self.weight });
@@ -302,7 +303,7 @@ impl Protocol for Election {
                 let all = self.members.len();
                 let enough =
                     if planted!(self, ElectionMutant::HalfIsEnough) { all / 2 } else { majority(all) };
-                // Votes beyond the majority find the leader named, and start nothing again.
+                // Votes beyond the majority change nothing, because the leader is already known.
                 if self.votes.len() >= enough && self.leader.is_none() {
                     self.is_waiting = false;
                     out.cancel(ElectionTimer::Election);

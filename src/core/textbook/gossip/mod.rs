@@ -5,10 +5,10 @@
 //!   one member, each round     Offer version ──►   any other    newer there: Value back · older there: Offer back
 //! ```
 //!
-//! Each write has a version: a logical clock that is ahead of all that the writer has seen (Lamport, 1978), then the
-//! writer's id. The greatest version wins, so members that have exchanged their values agree, even if messages were
-//! lost, duplicated or late. Of concurrent writes, one wins everywhere and the others are lost, since no majority is
-//! asked.
+//! Each write has a version: a logical clock that is greater than every clock that the writer has seen
+//! (Lamport, 1978), then the writer's id. The greatest version wins, so members that have exchanged their
+//! values agree, even if messages were lost, duplicated or late. Of concurrent writes, one wins everywhere
+//! and the others are lost, since no majority is asked.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use crate::base::time::Instant;
 /// The version of a write. No two writes share a version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Wire)]
 pub struct GossipVersion {
-    /// The logical clock, greater than all that the writer had seen.
+    /// The logical clock, greater than every clock that the writer had seen.
     pub clock: u64,
     /// The member that made the write.
     pub writer: NodeId,
@@ -44,7 +44,7 @@ pub enum GossipMessage {
     /// Offers the sender's value, by its version.
     #[tag(1)]
     Offer(GossipVersion),
-    /// Sends a value, which the receiver takes if it is newer than its own.
+    /// Sends a value, which the receiver adopts if it is newer than its own.
     #[tag(2)]
     Value(Versioned),
 }
@@ -68,7 +68,7 @@ pub enum GossipEvent {
     },
 }
 
-/// The requests that a member takes.
+/// The requests that a member accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum GossipRequest {
     /// Writes a value in place of the current one. The answer comes when the value is on this member's disk.
@@ -87,7 +87,7 @@ pub enum GossipError {
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum GossipMutant {
-    /// Of two values with the same clock, each member keeps its own.
+    /// If two values have the same clock, each member keeps its own.
     KeepsItsOwnOfTwo,
     /// A writer's clock ignores the versions of other writers.
     CountsItsOwnWrites,
@@ -138,8 +138,8 @@ impl Gossip {
         Self { mutant: Some(mutant), ..self }
     }
 
-    /// Adds a member. The lists of the members may differ: a value reaches every member that its holders exchange
-    /// with.
+    /// Adds a member. The members' lists may differ: a value reaches every member that is known to a member
+    /// that holds it.
     pub fn meet(&mut self, member: NodeId) {
         if !self.members.contains(&member) {
             self.members.push(member);
@@ -152,7 +152,7 @@ impl Gossip {
     }
 
     fn alarm(&mut self, now: Instant, out: &mut Outbox<Self>) {
-        // The time is random, so that members that start together do not all speak together.
+        // The time is random, so that members that start together do not all send at the same time.
         let drawn = Duration::from_nanos(self.random.below(ROUND.as_nanos() as u64 / 2));
         self.is_set = true;
         out.set(GossipTimer::Round, now + ROUND * 3 / 4 + drawn);
@@ -254,7 +254,8 @@ impl Protocol for Gossip {
         let seen = self.current.version;
         let is_own = seen.writer == self.id;
         let clock = if planted!(self, GossipMutant::CountsItsOwnWrites) && !is_own { 0 } else { seen.clock };
-        // Ahead of every version seen here, so the write wins over all that its writer may have read.
+        // The version is greater than every version seen here, so the write wins over any value that its
+        // writer may have read.
         let version = GossipVersion { clock: clock + 1, writer: self.id };
         let written = Versioned { version, value };
         self.current = written.clone();

@@ -19,7 +19,7 @@ pub struct LedgerEntry {
     pub data: Bytes,
 }
 
-/// The name of a block.
+/// The id of a block.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
 pub struct BlockId {
     /// The height: the number of the round in which the members voted on the block. Rounds without a block leave
@@ -34,7 +34,7 @@ pub struct BlockId {
 pub struct BlockHeader {
     /// The height of the block.
     pub height: u64,
-    /// The block before.
+    /// The preceding block.
     pub parent: BlockId,
     /// The root of the Merkle tree of the entries.
     pub root: Bytes,
@@ -45,7 +45,7 @@ pub struct BlockHeader {
 pub struct LedgerBlock {
     /// The height of the block.
     pub height: u64,
-    /// The block before.
+    /// The preceding block.
     pub parent: BlockId,
     /// The entries, in order.
     pub entries: Vec<LedgerEntry>,
@@ -77,20 +77,20 @@ pub struct LedgerBallot {
 }
 
 impl LedgerBallot {
-    /// Returns the name of the block that the vote is about.
+    /// Returns the id of the block that the vote is about.
     pub fn block_id(&self) -> BlockId {
         BlockId { height: self.height, hash: self.block.clone() }
     }
 }
 
-// Traces and diagrams name a vote by its kind.
+// Traces and diagrams label a vote with its kind.
 impl fmt::Debug for LedgerBallot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?} {{ height: {} }}", self.kind, self.height)
     }
 }
 
-/// The signatures of a quorum under the same ballot.
+/// The signatures of a quorum on the same ballot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub struct LedgerCertificate {
     /// The subject of the votes.
@@ -113,7 +113,7 @@ pub struct CertifiedHeight {
 pub struct LedgerProof {
     /// The entry.
     pub entry: LedgerEntry,
-    /// The hashes beside the way from the entry up to the root, each with whether it is on the left.
+    /// The sibling hashes on the path from the entry up to the root, each with whether it is on the left.
     pub path: Vec<(bool, Bytes)>,
     /// The headers from the entry's block to the block that the certificate finalizes.
     pub headers: Vec<BlockHeader>,
@@ -121,10 +121,10 @@ pub struct LedgerProof {
     pub certificate: LedgerCertificate,
 }
 
-/// Returns the hash of a text. No two texts may have the same.
+/// A collision-resistant hash function.
 pub type LedgerHash = fn(&[u8]) -> Bytes;
 
-/// The cryptography of a ledger, handed in as functions, so that simulated worlds can use a quick one.
+/// The cryptographic functions of a ledger. They are parameters so that simulations can use fast ones.
 #[derive(Clone, Copy, Debug)]
 pub struct SignatureScheme {
     /// Hashes a text.
@@ -149,7 +149,7 @@ impl PartialEq for SignatureScheme {
 pub enum LedgerMutant {
     /// A vote that occurs twice in a certificate counts twice.
     CountsAVoteTwice,
-    /// The signature does not cover the height, so a vote holds at every height.
+    /// The signature does not cover the height, so a vote is valid at every height.
     SignsNoHeight,
     /// The signature does not cover the kind of the vote.
     SignsNoKind,
@@ -162,7 +162,7 @@ pub enum LedgerMutant {
 pub struct LedgerKeys {
     /// Hashes and signatures.
     pub scheme: SignatureScheme,
-    /// The id of the chain. Votes for one chain have no value in another.
+    /// The id of the chain. Votes for one chain are invalid in another.
     pub chain: Bytes,
     /// The public key of each member.
     pub members: BTreeMap<NodeId, Bytes>,
@@ -182,15 +182,15 @@ impl LedgerKeys {
         }
     }
 
-    /// Keys with a planted bug.
+    /// Returns the keys with a planted bug.
     #[cfg(feature = "mutants")]
     #[must_use]
     pub fn with(self, mutant: LedgerMutant) -> Self {
         Self { mutant: Some(mutant), ..self }
     }
 
-    /// Returns how many members decide: two thirds. Any two quorums share more than a third of the members, so while
-    /// fewer lie, they share an honest one.
+    /// Returns the size of a quorum: two thirds of the members. Any two quorums share more than a third of
+    /// the members, so they share an honest one as long as fewer than that lie.
     pub fn quorum(&self) -> usize {
         (2 * self.members.len()).div_ceil(3)
     }
@@ -217,7 +217,8 @@ impl LedgerKeys {
         key.is_some_and(|key| (self.scheme.verify)(key, &self.signed_text(ballot), signature))
     }
 
-    /// The text names everything that gives the vote its meaning, so that no vote can pass for another one.
+    /// Returns the bytes to sign. They cover everything that gives the vote its meaning, so that no vote can
+    /// pass for another one.
     fn signed_text(&self, ballot: &LedgerBallot) -> Bytes {
         let mut text = ballot.clone();
         if planted!(self, LedgerMutant::SignsNoHeight) {
@@ -258,7 +259,7 @@ impl LedgerKeys {
 }
 
 impl BlockHeader {
-    /// Returns the name of the block.
+    /// Returns the id of the block.
     pub fn id(&self, hash: LedgerHash) -> BlockId {
         BlockId { height: self.height, hash: hash(&self.to_bytes()) }
     }
@@ -271,7 +272,7 @@ impl LedgerBlock {
         BlockHeader { height: self.height, parent: self.parent.clone(), root }
     }
 
-    /// Returns the name of the block.
+    /// Returns the id of the block.
     pub fn id(&self, hash: LedgerHash) -> BlockId {
         self.header(hash).id(hash)
     }
@@ -312,7 +313,8 @@ pub fn merkle_root(hash: LedgerHash, leaves: &[Bytes]) -> Bytes {
     }
 }
 
-/// Returns the hashes beside the way from the leaf at index `at` up to the root, each with whether it is on the left.
+/// Returns the sibling hashes on the path from the leaf at index `at` up to the root, each with whether it is
+/// on the left.
 pub fn merkle_path(hash: LedgerHash, leaves: &[Bytes], at: usize) -> Vec<(bool, Bytes)> {
     if leaves.len() < 2 {
         return Vec::new();

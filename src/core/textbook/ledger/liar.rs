@@ -1,8 +1,9 @@
-//! Members that lie, for worlds and lessons.
+//! Byzantine members, for simulations and lessons.
 //!
-//! A liar runs the honest protocol twice with one key, and shows each of its two faces to some of the others ("Twins",
-//! Bano and others, 2020). So it proposes two blocks at one height, and votes for both. It may also withhold messages,
-//! repeat old ones, and forge certificates and blocks. It has no keys but its own.
+//! A liar runs two copies of the honest protocol, its *faces*, with one key, and shows each face to some of
+//! the other members ("Twins", Bano and others, 2020). So it proposes two blocks at one height, and votes for
+//! both. It may also withhold messages, replay old ones, and forge certificates and blocks. It has no keys
+//! but its own.
 
 use std::mem;
 
@@ -22,16 +23,17 @@ use crate::base::time::Instant;
 pub enum LedgerMember {
     /// A member that follows the protocol.
     Honest(Box<Ledger>),
-    /// A member that does not.
+    /// A Byzantine member.
     Liar(Box<LedgerLiar>),
 }
 
-/// A member that lies.
+/// A Byzantine member.
 #[derive(Clone, Debug)]
 pub struct LedgerLiar {
     faces: [Ledger; 2],
     random: Random,
-    /// Each bit is a habit, or a member that sees the second face.
+    /// A bit set: the low bits enable misbehaviours, and each higher bit selects a member that sees the
+    /// second face.
     habits: u64,
     heard: Vec<LedgerMessage>,
 }
@@ -40,7 +42,7 @@ pub struct LedgerLiar {
 const WITHHOLDS: u64 = 1;
 const REPEATS: u64 = 2;
 const FORGES: u64 = 4;
-/// Sometimes the wrong face speaks.
+/// The liar sometimes sends a member the message of the wrong face.
 const MIXES_UP: u64 = 8;
 
 /// How many messages a liar remembers.
@@ -52,14 +54,14 @@ impl LedgerMember {
         Self::Honest(Box::new(Ledger::new(id, secret, keys)))
     }
 
-    /// A liar that only shows two faces: one to every other member, one to the rest.
+    /// Returns a liar that only equivocates: every second member sees one face, and the rest see the other.
     pub fn two_faced(id: NodeId, secret: Bytes, keys: LedgerKeys) -> Self {
         let others = keys.members.keys().filter(|member| **member != id);
         let habits = others.skip(1).step_by(2).fold(0, |sides, member| sides | side(*member));
         Self::liar(id, secret, keys, habits)
     }
 
-    /// A liar with random habits.
+    /// Returns a liar with random misbehaviours.
     pub fn any_liar(id: NodeId, secret: Bytes, keys: LedgerKeys, seed: u64) -> Self {
         Self::liar(id, secret, keys, Random::new(seed ^ id.0).word())
     }
@@ -79,7 +81,8 @@ impl LedgerMember {
         }
     }
 
-    /// Hands an input to the machine, or to both faces: each knows what the other members know, and so votes on.
+    /// Passes an input to an honest member's machine, or to both faces of a liar, so that both keep up and
+    /// keep voting.
     fn give(&mut self, out: &mut Outbox<Self>, input: impl Fn(&mut Ledger, &mut Outbox<Ledger>)) {
         match self {
             Self::Honest(ledger) => {
@@ -97,7 +100,7 @@ impl LedgerMember {
 }
 
 const fn side(member: NodeId) -> u64 {
-    // The lowest 8 bits are reserved for habits.
+    // The lowest 8 bits are reserved for misbehaviours.
     1 << (8 + member.0 % 56)
 }
 
@@ -169,7 +172,7 @@ impl LedgerLiar {
         out.send(to, message);
     }
 
-    /// Invents a message that must convince nobody.
+    /// Forges a message, which no honest member may accept.
     fn forge(&mut self) -> Option<LedgerMessage> {
         let ledger = &self.faces[0];
         let known = ledger.certified.values();
@@ -179,26 +182,26 @@ impl LedgerLiar {
         let block = LedgerBlock { height, parent, entries: Vec::new() };
         let mut ballot = ledger.notarizes(&block);
         Some(match self.random.below(4) {
-            // Its own vote, as often as a quorum needs votes.
+            // A certificate that repeats the liar's own vote up to the size of a quorum.
             0 => {
                 let signature = ledger.keys.sign(&ledger.secret, &ballot);
                 let signatures = vec![(ledger.id, signature); ledger.keys.quorum()];
                 certified(ballot, signatures, Some(block))
             }
-            // Real votes to notarize a block, as votes to finalize it.
+            // Real votes to notarize a block, presented as votes to finalize it.
             1 => {
                 let real = &known.clone().nth(any?)?.certificate;
                 ballot = LedgerBallot { kind: BallotKind::Finalize, ..real.ballot.clone() };
                 certified(ballot, real.signatures.clone(), None)
             }
-            // Real votes to skip a height, for another height.
+            // Real votes to skip a height, presented for another height.
             2 => {
                 let real =
                     &known.clone().find(|it| it.certificate.ballot.kind == BallotKind::Skip)?.certificate;
                 ballot = LedgerBallot { height: height - 1, ..real.ballot.clone() };
                 certified(ballot, real.signatures.clone(), None)
             }
-            // A block in the name of another leader.
+            // A proposal for a height that another member may lead.
             _ => {
                 let signature = ledger.keys.sign(&ledger.secret, &ballot);
                 LedgerMessage::Propose { block, signature, proof: Vec::new() }
@@ -218,7 +221,7 @@ const fn certified(
 impl Protocol for LedgerMember {
     type Message = LedgerMessage;
     type Record = LedgerRecord;
-    /// With the face to which the timer belongs.
+    /// A timer, with the number of the face to which it belongs.
     type Timer = (u8, LedgerTimer);
     type Event = LedgerEvent;
     type Request = LedgerRequest;

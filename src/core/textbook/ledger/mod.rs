@@ -1,4 +1,5 @@
-//! A ledger among members of whom fewer than a third may lie: Simplex (Chan and Pass, "Simplex Consensus", 2023).
+//! A ledger that tolerates Byzantine faults in fewer than a third of its members (the *liars*): Simplex (Chan
+//! and Pass, "Simplex Consensus", 2023).
 //!
 //! ```text
 //!   leader of the height   Propose block ──►  members
@@ -7,13 +8,14 @@
 //!   after a timeout       Vote skip     ──►  members    two thirds: the next height begins without a block
 //! ```
 //!
-//! An honest member notarizes one block a height, and never votes both to skip a height and to finalize its block.
-//! Any two quorums share an honest member. So a height has at most one notarized block, and once that is final, the
-//! height cannot be skipped: every later block builds on it.
+//! An honest member notarizes one block per height, and never votes both to skip a height and to finalize its
+//! block. Any two quorums share an honest member. So a height has at most one notarized block, and once that
+//! is final, the height cannot be skipped: every later block builds on it.
 //!
-//! **Deviations from the paper.** Messages may be lost and members may crash, so a member stores its votes before it
-//! sends them, and asks the others in turn for what it lacks. A leader sends the certificates on which its block builds
-//! together with the block. Members vote only while there are entries that are not final.
+//! **Deviations from the paper.** Messages may be lost and members may crash, so a member stores its votes
+//! before it sends them, and asks the others in turn for the certificates and blocks that it lacks. A leader
+//! sends the certificates on which its block builds together with the block. Members vote only while there
+//! are entries that are not final.
 
 mod block;
 mod liar;
@@ -56,20 +58,20 @@ pub enum LedgerMessage {
     /// A vote of the sender, with its signature.
     #[tag(3)]
     Vote(LedgerBallot, Bytes),
-    /// Asks foreverything from a height on.
+    /// Asks for all certificates and votes from a height on.
     #[tag(4)]
     Ask {
-        /// The first height of which the sender lacks something.
+        /// The first height for which the sender lacks a certificate or a block.
         from: u64,
         /// The height of the sender's last final block.
         last: u64,
     },
-    /// Part of the answer.
+    /// A certificate, in answer to [`LedgerMessage::Ask`].
     #[tag(5)]
     Certified(CertifiedHeight),
 }
 
-// Traces and diagrams call a vote by its kind, and show no signatures.
+// Traces and diagrams label a vote with its kind, and show no signatures.
 impl fmt::Debug for LedgerMessage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -85,7 +87,8 @@ impl fmt::Debug for LedgerMessage {
 /// The records in the write-ahead log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum LedgerRecord {
-    /// The member has voted. With a vote to notarize comes the block, so that the voters of a block have it.
+    /// The member has voted. A vote to notarize is stored with its block, so that every voter for a block has
+    /// that block.
     #[tag(1)]
     Voted(LedgerBallot, Option<LedgerBlock>),
     /// A quorum has voted.
@@ -98,7 +101,7 @@ pub enum LedgerRecord {
 pub enum LedgerTimer {
     /// Votes to skip the height.
     Skip,
-    /// Asks the next member for what this one lacks.
+    /// Asks the next member for missing certificates and blocks.
     Ask,
 }
 
@@ -109,7 +112,7 @@ pub enum LedgerEvent {
     Finalized(LedgerBlock),
 }
 
-/// The requests that a member takes.
+/// The requests that a member accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum LedgerRequest {
     /// Writes an entry, unless it is there already. The answer is the height of its block, once that is final.
@@ -127,14 +130,14 @@ pub enum LedgerError {
 /// The time without a certificate after which a member votes to skip the height. The paper needs three times the
 /// longest time that a message takes.
 const SKIP_TIMEOUT: Duration = Duration::from_millis(300);
-/// The time between two questions to other members.
+/// The time between two catch-up requests to other members.
 const ASK_EVERY: Duration = Duration::from_millis(50);
-/// Votes and blocks for heights further ahead than this are ignored, so that a liar cannot fill the memory. A member
-/// that is so late catches up by certificates.
+/// Votes and blocks for heights further ahead than this are ignored, so that a liar cannot fill the memory. A
+/// member that is further behind catches up by certificates.
 const HEIGHTS_AHEAD: u64 = 16;
-/// The most certificates in the answer to one question.
+/// The maximum number of certificates in the answer to one catch-up request.
 const ANSWER_MAX: usize = 64;
-/// The most entries in a block, and the most that wait at a member because others told it of them.
+/// The maximum number of entries in a block, and of pending entries that a member accepts from others.
 const ENTRIES_MAX: usize = 100;
 const WAITING_MAX: usize = 10_000;
 
@@ -144,7 +147,7 @@ pub struct Ledger {
     id: NodeId,
     secret: Bytes,
     keys: LedgerKeys,
-    /// The greatest number of entries in this member's own blocks.
+    /// The maximum number of entries in this member's own blocks.
     entries_max: usize,
     /// The height on which this member votes. All lower ones are certified.
     height: u64,
@@ -155,7 +158,7 @@ pub struct Ledger {
     votes: BTreeMap<(u64, BallotKind, NodeId), (Bytes, Bytes)>,
     /// This member's own votes.
     given: BTreeMap<(u64, BallotKind), LedgerBallot>,
-    /// The names of the final blocks.
+    /// The ids of the final blocks.
     chain: Vec<BlockId>,
     /// The entries of the final blocks, each with its height.
     written: BTreeMap<LedgerEntry, u64>,
@@ -207,7 +210,7 @@ impl Ledger {
         let block = self.block(self.chain.iter().find(|id| id.height == height)?)?;
         let hash = self.keys.scheme.hash;
         let at = block.entries.iter().position(|other| other == entry)?;
-        // Not every final block has a certificate of its own, but one of its successors has.
+        // Not every final block has a certificate of its own, but then one of its successors does.
         let certificate = self.chain.iter().find_map(|id| {
             (id.height >= height)
                 .then(|| self.finalization(id.height).filter(|it| it.ballot.block == id.hash))?
@@ -230,7 +233,7 @@ impl Ledger {
         self.keys.members.keys().copied().filter(|member| *member != self.id).collect()
     }
 
-    /// Returns the last final block, or where the chain begins.
+    /// Returns the id of the last final block, or the genesis id if there is none.
     pub fn last(&self) -> BlockId {
         self.chain.last().cloned().unwrap_or_else(|| self.keys.genesis())
     }
@@ -252,7 +255,8 @@ impl Ledger {
         notarized.block.as_ref().filter(|_| notarized.certificate.ballot.block == id.hash)
     }
 
-    /// Returns the blocks from `id` back to the last final one, without that, or the height of one that is missing.
+    /// Returns the blocks from `id` back to, but excluding, the last final one. Fails with the height of a
+    /// missing block.
     fn branch(&self, id: &BlockId) -> Result<Vec<&LedgerBlock>, u64> {
         let last = self.last();
         let (mut branch, mut id) = (Vec::new(), id);
@@ -264,7 +268,8 @@ impl Ledger {
         if *id == last { Ok(branch) } else { Err(id.height) }
     }
 
-    /// Returns the first height of which this member lacks a certificate, or the block on which another one builds.
+    /// Returns the first height for which this member lacks a certificate, or lacks a block on which another
+    /// one builds.
     fn first_missing(&self) -> u64 {
         let last = self.last().height;
         let later = self.certified.range((last + 1, BallotKind::Notarize)..);
@@ -314,7 +319,7 @@ impl Ledger {
         self.certified.insert((ballot.height, ballot.kind), certified);
     }
 
-    /// Handles a certificate of another member, who may lie.
+    /// Handles a certificate from another member, which may be lying.
     fn learn(&mut self, certified: CertifiedHeight, out: &mut Outbox<Self>) {
         let ballot = &certified.certificate.ballot;
         // The signatures cover only the block's hash, so the block itself must be checked against that.
@@ -330,7 +335,7 @@ impl Ledger {
         }
     }
 
-    /// Counts a vote, and certifies what it completes.
+    /// Counts a vote, and creates a certificate if the vote completes a quorum.
     fn count(&mut self, from: NodeId, ballot: LedgerBallot, signature: Bytes, out: &mut Outbox<Self>) {
         let LedgerBallot { height, kind, block } = ballot.clone();
         // Votes to finalize a height are sent when their senders leave it, so they arrive for earlier
@@ -352,18 +357,18 @@ impl Ledger {
             .collect();
         let proposed = self.proposals.get(&height).filter(|_| kind == BallotKind::Notarize);
         let proposed = proposed.filter(|it| it.id(self.keys.scheme.hash).hash == block).cloned();
-        // Without the block there is no use in its certificate. Who has both will send them.
+        // A certificate is useless without its block. A member that has both will send them.
         if signatures.len() >= self.keys.quorum() && (kind != BallotKind::Notarize || proposed.is_some()) {
             let certificate = LedgerCertificate { ballot, signatures };
             self.certify(CertifiedHeight { certificate, block: proposed }, out);
         }
     }
 
-    /// Does everything that has become possible.
+    /// Advances the protocol as far as the known certificates allow.
     fn go_on(&mut self, now: Instant, out: &mut Outbox<Self>) {
         while let Some(ballot) = self.ending(self.height) {
             let height = self.height;
-            // Never both: so no height can have a quorum to skip it and a quorum to finalize its block.
+            // A member never votes both to skip and to finalize, so no height can have a quorum for each.
             let may_finalize = !self.given.contains_key(&(height, BallotKind::Skip))
                 || planted!(self.keys, LedgerMutant::FinalizesAfterSkip);
             if ballot.kind == BallotKind::Notarize && may_finalize {
@@ -416,8 +421,8 @@ impl Ledger {
         }
     }
 
-    /// Proposes a block, if it is this member's turn. An empty one finalizes those before it, and is proposed only if
-    /// that takes long.
+    /// Proposes a block, if it is this member's turn. An empty block serves to finalize earlier ones, and is
+    /// proposed only if they stay unfinalized for long.
     fn propose(&mut self, is_late: bool, out: &mut Outbox<Self>) {
         let is_turn = self.keys.leader(self.height) == Some(self.id);
         if self.pending.is_empty() || !is_turn || self.proposals.contains_key(&self.height) {
@@ -425,7 +430,7 @@ impl Ledger {
         }
         let parent = self.tip();
         let Ok(branch) = self.branch(&parent) else { return };
-        // Entries stay pending until they are final, also those that a notarized block already holds.
+        // Entries stay pending until they are final, including those that a notarized block already holds.
         let is_new = |entry: &&LedgerEntry| !branch.iter().any(|block| block.entries.contains(entry));
         let mut entries = self.pending.iter().filter(is_new).cloned().peekable();
         if entries.peek().is_none() && !is_late {
@@ -448,7 +453,7 @@ impl Ledger {
         LedgerBallot { height, kind: BallotKind::Notarize, block }
     }
 
-    /// Votes for the leader's block, if it is valid and the first.
+    /// Votes for the leader's block, if it is valid and the first one at this height.
     fn notarize(&mut self, out: &mut Outbox<Self>) {
         if let Some(block) = self.proposals.get(&self.height)
             && !self.given.contains_key(&(self.height, BallotKind::Notarize))
@@ -470,7 +475,7 @@ impl Ledger {
             && block.entries.iter().all(|entry| !self.written.contains_key(entry) && seen.insert(entry))
     }
 
-    /// Asks the next member for what this one may lack, and repeats the entries that are not final.
+    /// Asks the next member for missing certificates and blocks, and resends the entries that are not final.
     fn ask(&mut self, now: Instant, out: &mut Outbox<Self>) {
         let peers = self.peers();
         self.questions += 1;
@@ -485,7 +490,8 @@ impl Ledger {
         out.set(LedgerTimer::Ask, now + ASK_EVERY);
     }
 
-    /// Sends what a member lacks: certificates, and this member's votes for the height at which both are.
+    /// Answers a catch-up request with certificates, and with this member's votes if both members are at the
+    /// same height.
     fn tell(&self, peer: NodeId, from: u64, last: u64, out: &mut Outbox<Self>) {
         for (_, certified) in self.certified.range((from, BallotKind::Notarize)..).take(ANSWER_MAX) {
             out.send(peer, LedgerMessage::Certified(certified.clone()));
@@ -543,7 +549,8 @@ impl Protocol for Ledger {
             }
             self.finalize(out);
             self.enter(height, out);
-            // The votes of the others come again when this member asks, but nobody else repeats its own to it.
+            // The others resend their votes on request, but nobody would resend this member's own votes to
+            // it.
             let given = self.given.range((self.last().height, BallotKind::Notarize)..);
             for ballot in given.map(|(_, ballot)| ballot.clone()).collect::<Vec<_>>() {
                 let signature = self.keys.sign(&self.secret, &ballot);
@@ -581,7 +588,7 @@ impl Protocol for Ledger {
                 self.count(leader, ballot, signature, out);
             }
             LedgerMessage::Vote(ballot, signature) => self.count(from, ballot, signature, out),
-            // A question changes nothing here, so nothing new has become possible.
+            // A catch-up request changes no state, so the protocol cannot advance.
             LedgerMessage::Ask { from: height, last } => return self.tell(from, height, last, out),
             LedgerMessage::Certified(certified) => self.learn(certified, out),
         }
@@ -620,7 +627,7 @@ impl Protocol for Ledger {
 impl Promises for Ledger {
     type Promised = usize;
 
-    /// Votes are only ever added.
+    /// Returns the number of this member's votes, which never decreases.
     fn promised(&self) -> usize {
         self.given.len()
     }

@@ -99,7 +99,7 @@ pub enum PaxosEvent {
     Chosen(Bytes),
 }
 
-/// The requests that a member takes.
+/// The requests that a member accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum PaxosRequest {
     /// Proposes a value. The answer is the value that was chosen, which may be another one.
@@ -225,7 +225,8 @@ impl Paxos {
 
     fn begin(&mut self, now: Instant, out: &mut Outbox<Self>) {
         let ballot = Ballot { round: self.seen.max(self.promised).round + 1, node: self.id };
-        // The own promise is durable before the requests leave, so no ballot is used again after a crash.
+        // The member's own promise is durable before the requests are sent, so no ballot is used again after
+        // a crash.
         self.promise(ballot, out);
         for peer in self.peers() {
             out.send_after_sync(peer, PaxosMessage::Prepare(ballot));
@@ -251,7 +252,7 @@ impl Paxos {
             self.accepted = vote;
             out.persist(PaxosRecord::Accepted(ballot, value));
         }
-        // The proposer counts this towards a majority, so it must survive a crash here.
+        // The proposer counts this acceptance towards a majority, so it must survive a crash here.
         out.send_after_sync(ballot.node, PaxosMessage::Accepted(ballot));
     }
 
@@ -387,8 +388,8 @@ impl Protocol for Paxos {
                 }
             }
             PaxosMessage::Refused { ballot, promised } => {
-                // The attempt goes on, because the others may still be a majority. The next one starts above
-                // this ballot.
+                // The attempt continues, because the others may still be a majority. The next one starts
+                // above this ballot.
                 if promised.round < ROUND_MAX && self.attempt.as_ref().is_some_and(|own| own.ballot == ballot)
                 {
                     self.seen = self.seen.max(promised);

@@ -30,7 +30,7 @@ use crate::base::time::Instant;
 pub struct PrimaryView {
     /// The number of the view, greater than that of every earlier view.
     pub epoch: u64,
-    /// The member that takes the requests.
+    /// The member that accepts the requests.
     pub primary: NodeId,
     /// The members that must store each write.
     pub backups: Vec<NodeId>,
@@ -69,7 +69,7 @@ pub enum ReplicationMessage {
 /// The records in the write-ahead log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum ReplicationRecord {
-    /// The member entered this view, and takes no writes of earlier epochs.
+    /// The member entered this view, and accepts no writes of earlier epochs.
     #[tag(1)]
     View(PrimaryView),
     /// A write.
@@ -91,7 +91,7 @@ pub enum ReplicationEvent {
     Changed(WriteVersion, Bytes),
 }
 
-/// The requests that a member takes.
+/// The requests that a member accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ReplicationRequest {
     /// Makes this member the primary of a view. The answer comes when all members of the view have the primary's
@@ -106,7 +106,7 @@ pub enum ReplicationRequest {
 /// The answer to a request that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ReplicationAnswer {
-    /// The view takes requests now.
+    /// The view accepts requests now.
     Serves,
     /// All members of the view have the write.
     Written,
@@ -134,7 +134,7 @@ pub enum ReplicationError {
 pub enum ReplicationMutant {
     /// A write is acknowledged when one backup has it.
     OneBackupIsEnough,
-    /// A backup takes writes from the primary of an earlier epoch.
+    /// A backup accepts writes from the primary of an earlier epoch.
     TakesFromEarlierEpochs,
     /// A write is confirmed before it is on the disk.
     HeldBeforeItsRecord,
@@ -168,7 +168,7 @@ struct PendingWrite {
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 impl Replication {
-    /// Creates a member that has not started. It takes no requests before it is in a view.
+    /// Creates a member that has not started. It accepts no requests before it is in a view.
     pub fn new(id: NodeId) -> Self {
         Self { id, ..Self::default() }
     }
@@ -189,7 +189,7 @@ impl Replication {
         self.view.epoch > 0 && self.view.primary == self.id
     }
 
-    /// Enters a later view. The outcome of requests that wait in the view before is unknown.
+    /// Enters a later view. The outcome of requests that are pending in the previous view is unknown.
     fn enter(&mut self, view: PrimaryView, out: &mut Outbox<Self>) {
         for waiting in self.waiting.drain(..) {
             out.answer(waiting.id, Err(ReplicationError::Unknown));

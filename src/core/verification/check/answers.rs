@@ -1,4 +1,4 @@
-//! Answers: every request to a healthy member is answered within a bound.
+//! Checks that every request to a healthy member is answered within a bound.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -12,7 +12,7 @@ use crate::base::time::Instant;
 #[derive(Clone, Debug)]
 pub struct AnswerJudge<T> {
     pending: BTreeMap<RequestId, Asked<T>>,
-    /// The members that are healthy in the end; empty if all are.
+    /// The members that are eventually healthy; empty if all are.
     core: Vec<NodeId>,
     bound: Duration,
 }

@@ -1,4 +1,5 @@
-//! Consensus on a log: the properties in the figures of Raft's papers, and those that every replicated log must have.
+//! Checks consensus on a log: the safety properties from Raft's papers, and those that every replicated log
+//! must have.
 //!
 //! The checker mirrors each member's log with one word per entry: a *chain*, the digest of the entry and all entries
 //! before it. Two logs are equal up to an entry if their chains there are equal, so each rule costs one comparison
@@ -23,7 +24,7 @@ pub struct LogEntryDigest {
 /// Checks a replicated log while it grows. Indexes count from 1.
 #[derive(Clone, Debug, Default)]
 pub struct ConsensusJudge {
-    /// By term: the member that was elected, and in which of its lives.
+    /// By term: the member that was elected, and its incarnation at the time.
     elected: BTreeMap<u64, (NodeId, u32)>,
     members: BTreeMap<NodeId, MemberLog>,
     /// By index: each entry that any log ever held there, as its term and chain.
@@ -50,15 +51,15 @@ struct MemberLog {
     base_chain: u64,
     /// The term and the chain of each entry.
     log: Vec<(u64, u64)>,
-    /// The last index that the state machine has applied in this life.
+    /// The last index that the state machine has applied since the member's last start.
     applied: u64,
     /// The term in which the member leads, if it does.
     leads: Option<u64>,
-    /// The number of times that the member has crashed.
+    /// The member's incarnation: the number of times that it has crashed.
     life: u32,
     /// The last index that the member has reported as durable, or less if entries below it were replaced since.
     acknowledged: u64,
-    /// The index and the chain of the last acknowledged entry, which the next life must find in its log.
+    /// The index and the chain of the last acknowledged entry, which must be in the log after a restart.
     owed: Option<(u64, u64)>,
 }
 
@@ -74,7 +75,8 @@ impl MemberLog {
         self.log.get(index.checked_sub(self.base + 1)? as usize).copied()
     }
 
-    /// Returns the last index through which the log is unchanged, if `replaced` were its entries from `first` on.
+    /// Returns the last index through which the log is unchanged, given that `replaced` were its earlier
+    /// entries from `first` on.
     fn agrees_through(&self, first: u64, replaced: &[(u64, u64)]) -> u64 {
         let differs = (first..).zip(replaced).find(|(index, was)| self.at(*index) != Some(**was));
         differs.map_or(u64::MAX, |(index, _)| index - 1)
@@ -98,8 +100,8 @@ impl ConsensusJudge {
     /// entries.
     pub fn elected(&mut self, leader: NodeId, term: u64) -> Result<(), Violation> {
         let member = self.members.entry(leader).or_default();
-        // The life counts, too: a member that wins the same term again after a crash may have forgotten
-        // entries that it had sent in that term.
+        // The incarnation counts, too: a member that wins the same term again after a crash may have
+        // forgotten entries that it had sent in that term.
         if let Some(&(other, life)) = self.elected.get(&term).filter(|&&other| other != (leader, member.life))
         {
             let lives =
@@ -123,7 +125,7 @@ impl ConsensusJudge {
     /// Records that `member` crashed. Its log and its state are unknown until it has recovered.
     pub fn crashed(&mut self, member: NodeId) {
         let member = self.members.entry(member).or_default();
-        // Noted before the log is cleared. The chain stands for all entries up to there.
+        // Recorded before the log is cleared. The chain covers all entries up to that index.
         member.owed = member.at(member.acknowledged).map(|(_, chain)| (member.acknowledged, chain));
         member.leads = None;
         member.life += 1;
@@ -161,7 +163,7 @@ impl ConsensusJudge {
     pub fn changes(&self, leader: NodeId, before: u64, commit: u64) -> Result<(), Violation> {
         let Some(state) = self.members.get(&leader) else { return Ok(()) };
         let Some(leads) = state.leads else { return Ok(()) };
-        // An entry that a snapshot covers has no known term here, and gets the benefit of the doubt.
+        // An entry that a snapshot covers has no known term here, so it passes the check.
         let settled = state.at(commit).is_none_or(|(term, _)| term == leads);
         if before <= commit && settled {
             return Ok(());
@@ -185,11 +187,11 @@ impl ConsensusJudge {
         let (life, acknowledged, owed) = (state.life, state.acknowledged, state.owed.take());
         let base_of = MemberLog { base, base_term, base_chain: chain, applied: base, ..MemberLog::default() };
         *state = MemberLog { life, acknowledged, ..base_of };
-        // As an append, so that the recovered entries are checked for log matching, too.
+        // Treated as an append, so that the recovered entries are checked for log matching, too.
         self.appended(member, base + 1, entries)?;
         let state = self.members.entry(member).or_default();
         match owed {
-            // Below the base, a snapshot of committed entries has replaced what was acknowledged.
+            // Below the base, a snapshot of committed entries has replaced the acknowledged entries.
             Some((index, chain)) if index >= base && state.at(index).is_none_or(|(_, now)| now != chain) => {
                 let detail = format!(
                     "{member:?} had acknowledged its log up to index {index}, but restarts with another log, up to {}",
@@ -226,8 +228,8 @@ impl ConsensusJudge {
             recognise(&mut self.known, member, index, entry, chain)?;
             state.log.push((entry.term, chain));
         }
-        // A later leader may replace entries that were acknowledged but not committed. The member no longer
-        // owes those.
+        // A later leader may replace entries that were acknowledged but not committed. The member need not
+        // keep those any longer.
         state.acknowledged = state.acknowledged.min(state.agrees_through(first, &replaced));
         self.replaced(member, first, &replaced)
     }
@@ -242,7 +244,7 @@ impl ConsensusJudge {
     /// Records that `member` starts with the state of a snapshot that covers all entries through `last`, an entry of
     /// `term`. The member's log may begin earlier.
     pub fn restored(&mut self, member: NodeId, last: u64, term: u64) -> Result<(), Violation> {
-        // Only for its check: the log stays as it was recovered.
+        // Called only to validate the snapshot: the log stays as it was recovered.
         self.snapshot_chain(member, last, term)?;
         let state = self.members.entry(member).or_default();
         state.applied = state.applied.max(last);
@@ -338,7 +340,8 @@ impl ConsensusJudge {
         Err(Violation::new("leader completeness", detail))
     }
 
-    /// Checks the overwritten entries of a member. A leader overwrites none, and no member a committed one.
+    /// Checks the overwritten entries of a member. A leader must not overwrite any entry, and no member may
+    /// overwrite a committed one.
     fn replaced(&self, member: NodeId, first: u64, replaced: &[(u64, u64)]) -> Result<(), Violation> {
         let Some(state) = self.members.get(&member) else { return Ok(()) };
         for (index, &(term, chain)) in (first..).zip(replaced) {

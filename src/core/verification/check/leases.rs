@@ -1,8 +1,8 @@
-//! Leases: a member that grants a lease votes for nobody until the lease ends, and a leader counts on its lease no
-//! longer than a quorum has promised.
+//! Checks leases: a member that grants a lease votes for nobody until the lease ends, and a leader relies on
+//! its lease no longer than a quorum has promised.
 //!
-//! All times are simulated time. The members' clocks run at different speeds, and the members allow for that. The
-//! checker reports a violation only if no clock within a tenth of the right speed can explain it.
+//! All times are simulated time. The members' clocks run at different speeds, and the members allow for that.
+//! The checker reports a violation only if no clock within 10 % of the correct speed can explain it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,16 +11,16 @@ use super::Violation;
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
 
-/// The divisor for the tenth by which a clock's speed may be off. Leases do not allow for more.
+/// The maximum error of a clock's speed, as a divisor: a tenth. Leases do not allow for more.
 const DRIFT: u32 = 10;
 
 /// Checks leases.
 #[derive(Clone, Debug, Default)]
 pub struct LeaseJudge {
     granted: BTreeMap<NodeId, GrantedLease>,
-    /// By leader: its term, and the time until which it certainly counts on its lease.
+    /// By leader: its term, and the time until which it certainly relies on its lease.
     counted: BTreeMap<NodeId, (u64, Instant)>,
-    /// The latest term and round of leases that a leader has given back.
+    /// The latest term and round of leases that a leader has relinquished.
     ended: (u64, u64),
 }
 
@@ -30,7 +30,7 @@ struct GrantedLease {
     given: (u64, u64),
     /// The member votes for nobody before this time.
     binds_until: Instant,
-    /// No leader can count on the lease after this time.
+    /// No leader can rely on the lease after this time.
     ends: Instant,
 }
 
@@ -56,7 +56,8 @@ impl LeaseJudge {
         granted.ends = granted.ends.max(fresh.ends);
     }
 
-    /// Records that the leader of `term` gives back the leases of its rounds up to `round`, so that members may vote.
+    /// Records that the leader of `term` relinquishes the leases of its rounds up to `round`, so that members
+    /// may vote.
     pub fn given_back(&mut self, term: u64, round: u64) {
         self.ended = self.ended.max((term, round));
     }
@@ -64,7 +65,7 @@ impl LeaseJudge {
     /// Checks that no lease forbids `member` to vote now.
     pub fn voted(&self, member: NodeId, at: Instant) -> Result<(), Violation> {
         match self.granted.get(&member) {
-            // A lease that its leader has given back binds nobody.
+            // A lease that its leader has relinquished binds nobody.
             Some(granted) if at < granted.binds_until && granted.given > self.ended => {
                 let detail = format!(
                     "{member:?} votes, {:?} before the end of the lease that it granted in round {:?}",
@@ -82,8 +83,8 @@ impl LeaseJudge {
         self.granted.get(&member).map_or(Instant::ZERO, |granted| granted.ends)
     }
 
-    /// Records that `leader` of `term` counts on its lease for `left` on its own clock. `promised` is the time until
-    /// which a quorum has promised to vote for nobody.
+    /// Records that `leader` of `term` relies on its lease for `left` on its own clock. `promised` is the
+    /// time until which a quorum has promised to vote for nobody.
     pub fn counts(
         &mut self,
         leader: NodeId,
@@ -105,12 +106,12 @@ impl LeaseJudge {
         Ok(())
     }
 
-    /// Records that `leader` counts on no lease.
+    /// Records that `leader` does not rely on a lease.
     pub fn counts_on_none(&mut self, leader: NodeId) {
         self.counted.remove(&leader);
     }
 
-    /// Checks that no leader of an earlier term still counts on a lease when `leader` is elected in `term`.
+    /// Checks that no leader of an earlier term still relies on a lease when `leader` is elected in `term`.
     pub fn elected(&self, leader: NodeId, term: u64, at: Instant) -> Result<(), Violation> {
         let holder = self.counted.iter().find(|(_, (earlier, until))| *earlier < term && at < *until);
         match holder {

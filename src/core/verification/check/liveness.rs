@@ -1,4 +1,4 @@
-//! Liveness: once enough members are healthy, there is progress within a bound, again and again.
+//! Checks liveness: once enough members are healthy, progress is made repeatedly, each time within a bound.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ impl ProgressJudge {
         Self { bound, from: None, last: Instant::ZERO, longest: Duration::ZERO }
     }
 
-    /// Expects progress from `at` on, because a quorum is healthy then; replaces what was expected before.
+    /// Expects progress from `at` on, because a quorum is healthy then; replaces any earlier expectation.
     pub const fn expect_from(&mut self, at: Instant) {
         self.from = Some(at);
         self.last = at;
@@ -35,7 +35,8 @@ impl ProgressJudge {
 
     /// Records progress.
     pub fn made(&mut self, at: Instant) -> Result<(), Violation> {
-        // Progress that comes too late is a violation, too. Afterwards the long wait could no longer be seen.
+        // Late progress is a violation, too. It is checked first, because updating `last` would hide the long
+        // wait.
         self.check(at)?;
         if self.from.is_some() {
             self.longest = self.longest.max(at - self.last);

@@ -1,7 +1,8 @@
 //! Checkers of the invariants that must hold in every history, over plain values.
 //!
-//! A simulated world (or the write-ahead logs of a real cluster) reports events to a checker as they happen. The checker returns
-//! a [`Violation`] as soon as an event contradicts an invariant. Nothing in here depends on a protocol.
+//! A simulation (or the write-ahead logs of a real cluster) reports events to a checker as they happen. The
+//! checker returns a [`Violation`] as soon as an event contradicts an invariant. Nothing in here depends on a
+//! protocol.
 
 mod answers;
 mod consensus;

@@ -1,4 +1,4 @@
-//! Requests: what clients are told of their commands and reads agrees with the log.
+//! Checks that the answers to clients' commands and reads agree with the log.
 //!
 //! The order of the log is the witness: a command takes effect at its index, and a read names the state that it saw.
 //! That takes one look-up per request, while a search for some order that explains all answers would be exponential.
@@ -31,7 +31,8 @@ struct JudgedCommand {
 }
 
 impl RequestJudge {
-    /// Records a request for `command`. `once`: further requests for it repeat it, and take effect only once.
+    /// Records a request for `command`. With `once`, further requests are retries, and the command may take
+    /// effect only once.
     pub fn asked(&mut self, command: u64, once: bool) {
         let state = self.commands.entry(command).or_default();
         state.asked = if once { 1 } else { state.asked + 1 };
@@ -48,7 +49,7 @@ impl RequestJudge {
     /// Records that a request for `command` was refused: it has not taken effect and never will.
     pub fn refused(&mut self, command: u64) -> Result<(), Violation> {
         let state = self.commands.entry(command).or_default();
-        // The command may have been applied before the refusal, so this side checks, too.
+        // The command may have been applied before the refusal, so a refusal is checked, too.
         state.open = state.open.saturating_sub(1);
         state.check()
     }

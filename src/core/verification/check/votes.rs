@@ -1,4 +1,4 @@
-//! Votes: a member has one vote per term, over all of its lives (thesis §3.4).
+//! Checks that a member casts one vote per term, even across restarts (thesis §3.4).
 
 use std::collections::BTreeMap;
 
@@ -14,8 +14,8 @@ pub struct VoteJudge {
 }
 
 impl VoteJudge {
-    /// Records that `member` told others that it votes for `candidate` in `term`. A candidate votes for itself by its
-    /// request.
+    /// Records that `member` told others that it votes for `candidate` in `term`. A candidate votes for
+    /// itself by requesting votes.
     pub fn voted(&mut self, member: NodeId, term: u64, candidate: NodeId) -> Result<(), Violation> {
         self.latest = Some(member);
         match self.given.get(&member) {

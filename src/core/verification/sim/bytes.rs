@@ -19,7 +19,7 @@ use crate::verification::check::Violation;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ByteMedium;
 
-/// An encoded message on its way.
+/// An encoded message in flight.
 #[derive(Clone, Debug)]
 pub struct SentFrame {
     bytes: Buffer,
@@ -29,8 +29,8 @@ pub struct SentFrame {
 
 /// The largest payload that a receiver accepts, in bytes.
 const PAYLOAD_MAX: usize = 64 << 20;
-/// The most bits that flip in a frame. CRC32C is certain to detect up to three flipped bits in frames below 256 MiB
-/// (Koopman, "32-bit cyclic redundancy codes for Internet applications", DSN 2002).
+/// The maximum number of bits that flip in a frame. CRC32C is certain to detect up to three flipped bits in
+/// frames below 256 MiB (Koopman, "32-bit cyclic redundancy codes for Internet applications", DSN 2002).
 const FLIPS_MAX: u64 = 3;
 
 impl<P> Medium<P> for ByteMedium
@@ -47,7 +47,7 @@ where
     }
 
     fn pack(message: P::Message) -> SentFrame {
-        // Room for most messages.
+        // Enough capacity for most messages.
         let mut out = Vec::with_capacity(128);
         frame::write(0, 0, &mut out, |payload| message.encode(payload));
         SentFrame { bytes: out.into(), damaged: false }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// The clients of a replicated store. Each client has one operation under way, and may ask any member.
+/// The clients of a replicated store. Each client has one operation in progress at a time, and may send it to
+/// any member.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ClientWorkload {
     /// The number of clients. Default 3.
@@ -29,7 +30,7 @@ pub enum ClientOperation {
     Put,
     /// Reads a key. The result includes all writes that were acknowledged before.
     Get,
-    /// Reads a key like [`Get`](ClientOperation::Get), by the leader's lease if there is one.
+    /// Reads a key like [`Get`](ClientOperation::Get), under the leader's lease if there is one.
     LeaseGet,
     /// Reads a key from the state that the member has applied, which may be stale.
     StaleGet,

@@ -18,7 +18,7 @@ pub(super) struct Clock {
 const MILLION: i128 = 1_000_000;
 
 impl Clock {
-    /// Creates a clock that shows `local` when the world begins.
+    /// Creates a clock that shows `local` when the simulation begins.
     pub(super) const fn new(local: u64) -> Self {
         Self { world: 0, local, drift: 0, latest: local }
     }

@@ -69,7 +69,7 @@ pub enum FaultKind {
     },
     /// Messages on these links take longer.
     SlowLink {
-        /// The time that each message takes longer.
+        /// The extra delay of each message.
         by: Duration,
         /// The links that are affected.
         on: Links,
@@ -79,65 +79,67 @@ pub enum FaultKind {
     FalseEvidence {
         /// The member whose connections are reported as lost.
         about: NodeId,
-        /// Whether the others are told that nobody listens there, instead of that the connection has ended.
+        /// Whether the others are told that the connection was refused, instead of that it has ended.
         refused: bool,
     },
     /// The process crashes at a random point of its next effects, and starts again when the fault ends.
     Crash {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
     },
-    /// The process stands still. Its inputs wait until the fault ends.
+    /// The process is suspended. Its inputs wait until the fault ends.
     Pause {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
     },
     /// The clock of the process jumps ahead, once.
     Jump {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
         /// How far the clock jumps.
         by: Duration,
     },
     /// The clock of the process runs too fast or too slow.
     Drift {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
         /// The drift in parts per million; negative if the clock runs too slow.
         ppm: i64,
     },
     /// The syncs of the process's disk take longer.
     SlowDisk {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
-        /// The time that each sync takes longer.
+        /// The extra delay of each sync.
         by: Duration,
     },
     /// The next sync of the process fails. The driver drops the machine, which starts again when the fault ends.
     FailSync {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
     },
     /// The disk is full: no sync begins until the fault ends.
     FullDisk {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
     },
     /// The disk does not answer: no sync ends until the fault ends.
     StalledDisk {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
     },
-    /// At these processes and on the links among them, all active faults end permanently, and so do those before this one
-    /// in the plan that have not begun yet. The other processes stay as they are. An empty list means all processes.
+    /// Heals these processes and the links among them: all active faults end permanently, and so do earlier
+    /// faults in the plan that have not begun yet. The other processes are unaffected. An empty list means
+    /// all processes.
     Heal {
         /// The members that are healed.
         core: Vec<NodeId>,
     },
-    /// A bit flips in a part of the write-ahead log that was on the disk before the last sync. The process notices when it
-    /// starts again, and then stays down permanently. Only in worlds that run [through bytes](super::ByteMedium).
+    /// A bit flips in a part of the write-ahead log that was on the disk before the last sync. The process
+    /// notices when it starts again, and then stays down permanently. Only in simulations that run [through
+    /// bytes](super::ByteMedium).
     Rot {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
     },
 }
@@ -169,10 +171,11 @@ impl Links {
     }
 }
 
-/// Stands for the process that leads when the fault begins, as reported by
-/// [`WorldWatch::target`](super::WorldWatch::target). If there is no leader, the fault draws a process.
+/// A placeholder for the process that leads when the fault begins, as reported by
+/// [`WorldWatch::target`](super::WorldWatch::target). If there is no leader, the fault picks a random
+/// process.
 pub const LEADER: NodeId = NodeId(u64::MAX);
-/// Stands for the process that voted last when the fault begins.
+/// A placeholder for the process that has voted most recently when the fault begins.
 pub const VOTER: NodeId = NodeId(u64::MAX - 1);
 
 impl FaultKind {
@@ -291,13 +294,13 @@ impl FaultKind {
 /// A fault with its start and its length.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fault {
-    /// The start, as simulated time since the beginning of the world.
+    /// The start, as simulated time since the beginning of the simulation.
     pub start: Instant,
     /// The length; [`Fault::FOR_EVER`] for a fault that never ends.
     pub length: Duration,
     /// The kind of fault, with its parameters.
     pub kind: FaultKind,
-    /// The seed of the fault's random generator. Faults with equal keys draw alike.
+    /// The seed of the fault's random generator. Faults with equal keys draw the same numbers.
     pub key: u64,
 }
 
@@ -322,7 +325,8 @@ impl Fault {
     }
 }
 
-/// The faults that a [`FaultKind::Heal`] has ended. Later ones have an effect again, such as those that a user adds.
+/// The faults that a [`FaultKind::Heal`] has ended. Later faults, such as those that a user adds, take effect
+/// again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct HealedFaults {
     /// The index of the heal in the plan: it ends all faults before it permanently, even those that have not begun.
@@ -341,7 +345,7 @@ impl HealedFaults {
 /// A list of faults, in any order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FaultPlan {
-    /// The faults. Each can be removed without a change in what the others draw.
+    /// The faults. Each can be removed without changing the random draws of the others.
     pub faults: Vec<Fault>,
 }
 
@@ -385,7 +389,8 @@ impl FaultPlan {
 pub struct Swarm {
     /// The number of processes. Their ids count from 1.
     pub members: u64,
-    /// The time after which no fault begins. A drawn quorum heals permanently then, and the rest may stay broken.
+    /// The time after which no fault begins. A random quorum then heals permanently, and the rest may stay
+    /// broken.
     pub horizon: Duration,
     /// Whether a quorum heals at the horizon.
     pub heals: bool,
@@ -395,9 +400,9 @@ pub struct Swarm {
     pub interval: Duration,
     /// The mean length of a fault.
     pub length: Duration,
-    /// The greatest drift of a clock in parts per million; 0 for clocks without drift.
+    /// The maximum drift of a clock in parts per million; 0 for clocks without drift.
     pub drift_ppm_max: i64,
-    /// The greatest jump of a clock; zero for clocks that do not jump.
+    /// The maximum jump of a clock; zero for clocks that do not jump.
     pub jump_max: Duration,
     /// The share of the faults that are aimed at the current leader or the last voter, in thousandths.
     pub aimed: u64,
@@ -443,8 +448,8 @@ impl Swarm {
                 self.strike(kind, &mut random, &mut plan);
             }
         }
-        // Last in the plan, because a heal ends the faults before it permanently, even those that have not
-        // begun.
+        // The heal comes last in the plan, because it permanently ends the faults before it, even those that
+        // have not begun.
         if self.heals {
             self.heal(&mut root, &mut plan);
         }
@@ -461,7 +466,8 @@ impl Swarm {
             if at >= self.horizon {
                 return;
             }
-            // Independent crashes would rarely take a quorum down at once, which is when lost records show.
+            // Independent crashes would rarely take a quorum down at once, which is what exposes lost
+            // records.
             if kind == CRASH && random.below(3) == 0 {
                 self.die_together(at, length, random, plan);
                 continue;
@@ -594,7 +600,7 @@ impl Swarm {
             (true, 0) => VOTER,
             (true, _) => LEADER,
         };
-        // The target and at most one other process, which is a minority of five.
+        // The side has the target and at most one other process, which is a minority in a cluster of five.
         let first = |mut nodes: Vec<NodeId>| {
             nodes.truncate(2);
             nodes[0] = whom;

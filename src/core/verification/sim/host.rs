@@ -51,7 +51,7 @@ pub struct ProcessView<'a, P, H> {
     pub host: &'a H,
 }
 
-/// Checks invariants while a world runs. `()` checks nothing and costs nothing.
+/// Checks invariants while a simulation runs. `()` checks nothing and costs nothing.
 pub trait WorldWatch<P: Protocol, H> {
     /// Called before a process starts from these records.
     fn recovered(&mut self, at: Instant, node: NodeId, records: &[P::Record]) -> Result<(), Violation> {
@@ -83,7 +83,7 @@ pub trait WorldWatch<P: Protocol, H> {
         Ok(())
     }
 
-    /// Called when a promise is sent, since the records before it are durable.
+    /// Called when a message that waited for a sync is sent, because the records before it are now durable.
     fn promised(
         &mut self,
         seen: &ProcessView<'_, P, H>,
@@ -112,7 +112,7 @@ impl<P: Protocol, H> WorldWatch<P, H> for () {}
 
 /// Makes requests to the processes. `()` makes none.
 pub trait WorldLoad<P: Protocol> {
-    /// Called when the world begins.
+    /// Called when the simulation begins.
     fn begin(&mut self, asks: &mut LoadRequests<'_, P>) {
         let _ = asks;
     }
@@ -136,7 +136,7 @@ pub trait WorldLoad<P: Protocol> {
 
 impl<P: Protocol> WorldLoad<P> for () {}
 
-/// The actions that are open to a [`WorldLoad`].
+/// The actions that are available to a [`WorldLoad`].
 pub struct LoadRequests<'a, P: Protocol> {
     pub(super) now: u64,
     pub(super) requests: &'a mut Vec<u8>,
@@ -173,12 +173,12 @@ impl<P: Protocol> LoadRequests<'_, P> {
         // generator.
         self.requests.push(0);
         let id = RequestId(self.requests.len() as u64 - 1);
-        // The world is borrowed while the load generator runs, so it sends the request afterwards.
+        // The simulation is borrowed while the load generator runs, so it sends the request afterwards.
         self.wishes.push(LoadAction::Request(node.0.wrapping_sub(1) as usize, id, request));
         id
     }
 
-    /// Requests a wake-up at `at`, which gets `token`.
+    /// Requests a call of [`WorldLoad::wake`] with `token` at the time `at`.
     pub fn wake_at(&mut self, at: Instant, token: u64) {
         self.wishes.push(LoadAction::Wake(at, token));
     }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-/// A distribution of durations: never below `min`, then an exponential tail of mean `tail`, cut at `max`.
+/// A distribution of durations: never below `min`, then an exponential tail of mean `tail`, capped at `max`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Latency {
     /// The minimum.
@@ -20,7 +20,8 @@ impl Latency {
         Self { min: duration, tail: Duration::ZERO, max: duration }
     }
 
-    /// A latency of at least `min` plus an exponential tail with a mean of `tail`, cut at 20 times the mean.
+    /// A latency of at least `min` plus an exponential tail with a mean of `tail`, capped at 20 times the
+    /// mean.
     pub const fn new(min: Duration, tail: Duration) -> Self {
         Self { min, tail, max: min.saturating_add(tail.saturating_mul(20)) }
     }

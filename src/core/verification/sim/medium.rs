@@ -8,12 +8,12 @@ use crate::verification::check::Violation;
 
 /// The layer between a protocol machine and the simulated network and disk.
 pub trait Medium<P: Protocol> {
-    /// A message on its way.
+    /// A message in flight.
     type Parcel: Clone;
     /// The write-ahead log of a process; it outlives the process.
     type Journal: SimulatedJournal<P>;
 
-    /// Creates an empty write-ahead log. Properties that differ between write-ahead logs follow from `word`.
+    /// Creates an empty write-ahead log. Its randomized properties are derived from `word`.
     fn journal(word: u64) -> Self::Journal;
 
     /// Packs a message for the network.
@@ -22,19 +22,19 @@ pub trait Medium<P: Protocol> {
     /// Unpacks a message that arrived.
     fn open(parcel: Self::Parcel) -> Result<P::Message, Damage>;
 
-    /// Returns the size of a message on its way, in bytes; 0 if messages have no size.
+    /// Returns the size of a message in flight, in bytes; 0 if messages have no size.
     fn size(parcel: &Self::Parcel) -> usize {
         let _ = parcel;
         0
     }
 
-    /// Damages a message on its way, as drawn by `word`. Returns `None` if nothing in it would be recognizable, so
-    /// that it is lost.
+    /// Damages a message in flight, in a way that the random `word` determines. Returns `None` if the message
+    /// is lost instead.
     fn damage(parcel: Self::Parcel, word: u64) -> Option<Self::Parcel>;
 }
 
-/// The write-ahead log of a process. A sync covers all records that were appended before it began; the world decides when a
-/// sync begins and ends.
+/// The write-ahead log of a process. A sync covers all records that were appended before it began; the
+/// simulation decides when a sync begins and ends.
 pub trait SimulatedJournal<P: Protocol> {
     /// Appends a record, which is not durable yet.
     fn append(&mut self, record: P::Record);
@@ -42,12 +42,13 @@ pub trait SimulatedJournal<P: Protocol> {
     /// Appends a record that replaces all records before it once it is durable.
     fn checkpoint(&mut self, record: P::Record);
 
-    /// Begins a sync. No other sync is under way.
+    /// Begins a sync. No other sync is in progress.
     #[inline]
     fn begin_sync(&mut self) {}
 
-    /// Ends the sync under way, which covers the first `count` appends of this life. With a word in `failing`, the
-    /// sync fails as that word draws. Returns how many appends of this life are durable.
+    /// Ends the sync in progress, which covers the first `count` appends since the process started. If
+    /// `failing` holds a random word, the sync fails in a way that the word determines. Returns how many of
+    /// these appends are durable.
     fn end_sync(&mut self, count: u64, failing: Option<u64>) -> Result<u64, DiskFailed>;
 
     /// Handles a crash of the process: records that are not durable survive in part, or not at all.
@@ -113,7 +114,7 @@ pub struct ValueJournal<R> {
     pub(super) durable: Vec<R>,
     /// Records that are not durable yet; `true` marks a checkpoint.
     pub(super) queued: VecDeque<(R, bool)>,
-    /// The number of appends of this life that are durable.
+    /// The number of appends of this incarnation that are durable.
     synced: u64,
 }
 
@@ -124,7 +125,7 @@ impl<R> Default for ValueJournal<R> {
 }
 
 impl<R> ValueJournal<R> {
-    /// Makes the first `count` appends of this life durable. Returns how many are durable.
+    /// Makes the first `count` appends of this incarnation durable. Returns how many are durable.
     #[inline]
     pub(super) fn confirm(&mut self, count: u64) -> u64 {
         let fresh = count.saturating_sub(self.synced);
@@ -133,7 +134,7 @@ impl<R> ValueJournal<R> {
         self.synced
     }
 
-    /// Ends a life: the records that are not durable are lost.
+    /// Ends an incarnation: the records that are not durable are lost.
     pub(super) fn reset(&mut self) {
         self.queued.clear();
         self.synced = 0;

@@ -23,8 +23,8 @@ pub struct NetworkSettings {
     pub duplicate: f64,
     /// Whether processes get a hint when the connection to a peer ends or is up again.
     pub hints: bool,
-    /// How many bytes per second each link carries. Messages that may pass others do not wait for them. `None`: a
-    /// message of any size arrives at once. Messages have a size only in worlds that run
+    /// How many bytes per second each link carries. Messages that may overtake others do not wait for them.
+    /// `None`: a message of any size arrives at once. Messages have a size only in simulations that run
     /// [through bytes](super::ByteMedium).
     pub bandwidth: Option<u64>,
 }
@@ -61,7 +61,8 @@ struct LinkState {
     random: Random,
     /// When the last message arrives, if messages stay in order.
     last: u64,
-    /// When the link has sent all messages so far that keep their order, and when the last of them arrives.
+    /// For the messages that keep their order: when the link has finished sending them, and when the last one
+    /// arrives.
     busy: (u64, u64),
     /// The number of active partitions that cut this link.
     cuts: u32,
@@ -146,7 +147,8 @@ impl LinkTable {
                 let Some(trouble) = &mut self.troubles[fault as usize] else { continue };
                 overtakes |= trouble.apply(&mut route, &self.quantiles, self.latency)?;
             }
-            // After the other faults have drawn, so that removing a partition leaves their draws unchanged.
+            // Checked after the other faults have drawn, so that removing a partition leaves their draws
+            // unchanged.
             if link.cuts > 0 {
                 return None;
             }
@@ -161,7 +163,7 @@ impl LinkTable {
         Some(route)
     }
 
-    /// Returns after how long a message of `bytes` bytes arrives, if an empty one takes `after`.
+    /// Returns the delay of a message of `bytes` bytes, given that an empty message takes `after`.
     #[inline]
     pub(super) fn carry(
         &mut self,
@@ -201,7 +203,7 @@ impl LinkTable {
     pub(super) fn begin(&mut self, fault_index: usize, start: Instant, kind: &FaultKind, random: Random) {
         let fault = LinkFault::of(kind);
         for (from, to, link) in self.each().filter(|(.., link)| !link.healed.has(fault_index, start)) {
-            // A count and no flag: partitions overlap, and a link opens only when the last of them ends.
+            // A count, not a flag: partitions overlap, and a link opens only when the last of them ends.
             link.cuts += u32::from(cuts(kind, from, to));
             if fault.as_ref().is_some_and(|(on, _)| on.contains(from, to)) {
                 link.faults.push(fault_index as u32);
@@ -216,7 +218,7 @@ impl LinkTable {
     /// Ends the fault at index `fault_index` of the plan.
     pub(super) fn end(&mut self, fault_index: usize, start: Instant, kind: &FaultKind) {
         for (from, to, link) in self.each() {
-            // A heal has reset the count, so what is left of it belongs to later partitions.
+            // If a heal has ended this fault, it has reset the count, which now belongs to later partitions.
             if cuts(kind, from, to) && !link.healed.has(fault_index, start) {
                 link.cuts = link.cuts.saturating_sub(1);
             }
@@ -267,7 +269,7 @@ impl LinkFault {
     }
 }
 
-/// A delay that is longer than any world lasts, and far from overflow.
+/// A delay that is longer than any simulation lasts, and far from overflow.
 const FOR_EVER: u64 = 1 << 62;
 
 impl LinkTrouble {

@@ -11,10 +11,11 @@ use crate::base::protocol::Protocol;
 use crate::base::random::Random;
 use crate::base::time::Instant;
 
-/// A simulated process. Each start begins a new life, which ends with a crash.
+/// A simulated process. Each start begins a new incarnation (`life`), which ends with a crash.
 pub(super) struct SimulatedProcess<P: Protocol, H: SimulatedHost<P>, M: Medium<P>, Input> {
     pub(super) id: NodeId,
-    /// The number of the current life, or of the last life while the process is down; counted from 1.
+    /// The number of the current incarnation, or of the last incarnation while the process is down; counted
+    /// from 1.
     pub(super) life: u32,
     /// The machine and the application; `None` while the process is down.
     pub(super) alive: Option<(P, H)>,
@@ -23,9 +24,9 @@ pub(super) struct SimulatedProcess<P: Protocol, H: SimulatedHost<P>, M: Medium<P
     pub(super) alarms: ProcessAlarms<P::Timer>,
     pub(super) journal: M::Journal,
     pub(super) disk: DiskState,
-    /// Promises that wait for a sync, each with the number of records that must be durable first.
+    /// Messages that wait for a sync, each with the number of records that must be durable first.
     pub(super) promises: VecDeque<(u64, NodeId, P::Message)>,
-    /// When the application makes the last request that it has decided on. Later requests come no earlier.
+    /// The time of the application's latest scheduled request. Later requests come no earlier.
     pub(super) applied: u64,
     pub(super) batches: Random,
     pub(super) hints: Random,
@@ -35,7 +36,7 @@ pub(super) struct SimulatedProcess<P: Protocol, H: SimulatedHost<P>, M: Medium<P
     pub(super) inbox: Vec<Input>,
     /// The number of active faults that keep the process down.
     pub(super) outages: u32,
-    /// If set, the process crashes at its next effects; the word draws at which of them.
+    /// If set, the process crashes during its next effects; the random word selects at which one.
     pub(super) doomed: Option<u64>,
     /// The faults that no longer affect the process.
     pub(super) healed: HealedFaults,
@@ -45,7 +46,7 @@ pub(super) struct SimulatedProcess<P: Protocol, H: SimulatedHost<P>, M: Medium<P
     pub(super) part: Option<ProcessRole>,
 }
 
-/// The state of a disk. Records are counted from the start of the current life.
+/// The state of a disk. Records are counted from the start of the current incarnation.
 pub(super) struct DiskState {
     pub(super) random: Random,
     pub(super) appended: u64,
@@ -77,15 +78,15 @@ impl DiskState {
         }
     }
 
-    /// Resets the disk after a crash, which also ends a sync that is under way.
+    /// Resets the disk after a crash, which also ends a sync that is in progress.
     pub(super) const fn reset(&mut self) {
         (self.appended, self.durable, self.syncing, self.held) = (0, 0, false, None);
     }
 }
 
-/// The timers of one life, sorted by name. A timer that is set again to a later time keeps its event in the queue;
-/// the event notices the new time when it is handled. Most timers are set again long before they expire, and then
-/// nothing is pushed.
+/// The timers of one incarnation, sorted by name. A timer that is set again to a later time keeps its event
+/// in the queue; the event notices the new time when it is handled. Most timers are set again long before
+/// they expire, and then no new event is pushed.
 pub(super) struct ProcessAlarms<T> {
     alarms: Vec<ProcessAlarm<T>>,
     generation: u32,
@@ -134,8 +135,8 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
         if alarm.event.is_some_and(|(_, comes)| comes <= due) {
             return None;
         }
-        // An event cannot be taken out of the queue. One that was pushed for a later time is ignored by its
-        // old number.
+        // An event cannot be removed from the queue. An event that was pushed for a later time is ignored,
+        // because its generation is outdated.
         self.generation = self.generation.wrapping_add(1);
         alarm.event = Some((self.generation, due));
         Some(self.generation)
@@ -144,7 +145,8 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
     #[inline]
     pub(super) fn cancel(&mut self, timer: T) {
         if let Ok(position) = self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer)) {
-            // The entry stays until its event comes, so that a timer which is set again can use that event.
+            // The entry stays until its event is handled, so that a timer which is set again can use that
+            // event.
             self.alarms[position].at = None;
         }
     }
@@ -159,7 +161,8 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
         if alarm.event.is_none_or(|(number, _)| number != generation) {
             return AlarmResult::Never;
         }
-        // The event is used up, so the next `set` pushes a new one, also that for `Later`.
+        // The event is consumed, so the next `set` pushes a new one, including the `set` that follows
+        // `Later`.
         alarm.event = None;
         match alarm.at {
             Some(at) if at <= now => {

@@ -3,16 +3,18 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// A key consists of the time, the number of items pushed so far, and in these low bits the item's slot.
+/// The number of low bits of a key that hold the item's slot. Above them are the count of items pushed so
+/// far, and then the time.
 const SLOT_BITS: u32 = 24;
 const SLOT_MASK: u128 = (1 << SLOT_BITS) - 1;
-/// The greatest length of `soon`, which is searched linearly.
+/// The maximum length of `soon`, which is searched linearly.
 const SOON_MAX: usize = 32;
 
 /// A priority queue of `T`. Only keys are moved; the items themselves stay in slots, which are reused.
 pub(super) struct EventQueue<T> {
-    /// Keys that are less than all in `later`, the least one last. Most events are messages that arrive before the
-    /// next timer or fault. In the heap, each of them would climb past all of those and push them back down.
+    /// The keys that are smaller than all keys in `later`, in descending order. Most events are messages that
+    /// arrive before the next timer or fault. In the heap, each would be sifted up past those later events,
+    /// and push them back down.
     soon: Vec<u128>,
     later: BinaryHeap<Reverse<u128>>,
     slots: Vec<Option<T>>,
@@ -25,7 +27,7 @@ impl<T> EventQueue<T> {
         Self { soon: Vec::new(), later: BinaryHeap::new(), slots: Vec::new(), free: Vec::new(), pushed: 0 }
     }
 
-    /// Adds `item` behind all items that are due at `at`.
+    /// Adds `item` after all items that are due at `at`.
     #[inline]
     pub(super) fn push(&mut self, at: u64, item: T) {
         let slot = self.free.pop().unwrap_or_else(|| {
@@ -44,14 +46,14 @@ impl<T> EventQueue<T> {
         }
         let mut position = self.soon.len();
         self.soon.push(key);
-        // The least key is last, so that `pop` moves nothing.
+        // The smallest key is last, so that `pop` moves nothing.
         while position > 0 && self.soon[position - 1] < key {
             self.soon[position] = self.soon[position - 1];
             position -= 1;
         }
         self.soon[position] = key;
         if self.soon.len() > SOON_MAX {
-            // The greatest key leaves, so the others are still below all in `later`.
+            // The greatest key is moved, so the others are still below all keys in `later`.
             self.later.push(Reverse(self.soon.remove(0)));
         }
     }

@@ -1,4 +1,5 @@
-//! Runs a world twice to check that it is deterministic: the first step that differs shows where the cause is.
+//! Runs a simulation twice to check that it is deterministic: the first step that differs shows where the
+//! cause is.
 
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use super::medium::Medium;
 use super::trace::{Fingerprint, Row, Trace};
 use super::world::World;
 
-/// A difference between two runs of the same world.
+/// A difference between two runs of the same simulation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("two runs of the same world differ at step {step}: first {}, then {}", words(one.as_deref()), words(two.as_deref()))]
 pub struct Divergence {
@@ -23,8 +24,8 @@ fn words(row: Option<&Row>) -> String {
     row.map_or_else(|| "nothing".to_owned(), ToString::to_string)
 }
 
-/// Runs the world that `build` creates twice, side by side, for `length`. Returns the common digest, or the first
-/// difference.
+/// Runs the simulation that `build` creates twice, side by side, for `length`. Returns the common digest, or
+/// the first difference.
 pub fn replay<P, H, W, L, M>(
     mut build: impl FnMut() -> World<P, H, W, L, M>,
     length: Duration,

@@ -1,4 +1,5 @@
-//! Draws bit rot. It is separate from [`Swarm`](super::Swarm), because only worlds that run through bytes have it.
+//! Adds random bit rot to a fault plan. This is separate from [`Swarm`](super::Swarm), because only
+//! simulations that run through bytes have bit rot.
 
 use std::time::Duration;
 
@@ -12,9 +13,10 @@ const SHARE: f64 = 0.5;
 impl FaultPlan {
     /// Adds bit rot to a plan of `members` processes that heals a core of them.
     ///
-    /// A process with a rotten write-ahead log never starts again, so only processes outside the core are affected, each with
-    /// a probability of one half: the core must make progress in the end. Half of the time a crash follows soon,
-    /// because only a start reveals rot. A plan that heals no core, or all processes, stays unchanged.
+    /// A process with a corrupt write-ahead log never starts again, so only processes outside the core are
+    /// affected, each with a probability of one half: the core must make progress in the end. Half of the
+    /// time a crash follows soon, because only a restart detects the damage. A plan that heals no core, or
+    /// all processes, stays unchanged.
     pub fn add_rot(&mut self, members: u64, horizon: Duration, seed: u64) {
         let mut random = Random::new(seed);
         for node in self.spared(members) {
@@ -39,7 +41,7 @@ impl FaultPlan {
     }
 
     fn rot_one(&mut self, node: NodeId, horizon: Duration, random: &mut Random) {
-        /// How long the process stays down before it starts and notices the rot.
+        /// How long the process stays down before it restarts and detects the damage.
         const DOWN: Duration = Duration::from_millis(300);
         let at = Duration::from_nanos(random.below(horizon.as_nanos() as u64));
         self.push(Fault::new(at, Duration::ZERO, FaultKind::Rot { node }).keyed(random.word()));

@@ -1,4 +1,4 @@
-//! The properties of a world without faults.
+//! The properties of a simulation without faults.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use super::faults::FaultPlan;
 use super::latency::Latency;
 use super::network::NetworkSettings;
 
-/// The settings of a world.
+/// The settings of a simulation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct WorldSettings {
     /// The seed of all random draws.
@@ -19,17 +19,17 @@ pub struct WorldSettings {
     pub disk: DiskSettings,
     /// The clocks of the processes.
     pub clock: ClockSettings,
-    /// The time from an event to the requests that the application makes because of it. Default: no time.
+    /// The time from an event to the requests that the application makes because of it. Default: zero.
     pub apply: Latency,
     /// The interval at which a process polls for inputs, rounded up to a power of two in nanoseconds, so that several
     /// inputs may be due at once. Zero: each input is handled at once. Default 16 µs.
     pub poll: Duration,
-    /// The most inputs that a process handles before `flush`. Each batch draws its limit from 1 to this number.
-    /// Default 8.
+    /// The maximum number of inputs that a process handles before `flush`. Each batch draws its limit from 1
+    /// to this number. Default 8.
     pub batch_max: u64,
     /// The planned faults.
     pub faults: FaultPlan,
-    /// The number of last events that the trace keeps. Default 256.
+    /// The number of recent events that the trace keeps. Default 256.
     pub trace_rows: usize,
     /// Whether the trace keeps all events, with their texts. Slow.
     pub record: bool,
@@ -45,9 +45,10 @@ pub struct DiskSettings {
 /// The properties of clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockSettings {
-    /// The latest time that a clock may show when the world begins; each clock draws its own. Default one hour.
+    /// The maximum time that a clock may show when the simulation begins; each clock draws its own. Default
+    /// one hour.
     pub skew_max: Duration,
-    /// The greatest drift of a clock in parts per million, fast or slow; each clock draws its own. Default 0.
+    /// The maximum drift of a clock in parts per million, fast or slow; each clock draws its own. Default 0.
     pub drift_ppm_max: i64,
 }
 
@@ -64,7 +65,7 @@ impl Default for ClockSettings {
 }
 
 impl WorldSettings {
-    /// Creates the default settings of a world of `members` processes without faults.
+    /// Creates the default settings of a simulation of `members` processes without faults.
     pub fn new(seed: u64, members: u64) -> Self {
         Self {
             seed,

@@ -1,12 +1,14 @@
 //! Shrinks a failing run: fewer faults, a shorter time and rounder numbers, but still the *same* failure.
 //!
-//! A plan is a list of choices, and a run is a function of its plan. So this module knows no protocol: the caller's
-//! `trial` says whether a plan still fails in the same way, and when. The order of the passes is Hypothesis's
-//! (`MacIver` and Donaldson, "Test-case reduction via test-case generation", ECOOP 2020): delete first, by halves
-//! (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002), then lower what is left.
+//! A plan is a list of choices, and a run is a function of its plan. So this module knows no protocol: the
+//! caller's `trial` says whether a plan still fails in the same way, and when. The order of the passes is
+//! Hypothesis's (`MacIver` and Donaldson, "Test-case reduction via test-case generation", ECOOP 2020): delete
+//! first, by halves (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002), then
+//! reduce the remaining values.
 //!
-//! A change is kept only if the run fails no later than before, so the time to the failure only decreases. It is also
-//! bisected: all faults move forward together, and faults that begin after the failure are removed.
+//! A change is kept only if the run fails no later than before, so the time to the failure only decreases. It
+//! is also bisected: all faults are moved earlier together, and faults that begin after the failure are
+//! removed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -95,7 +97,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     fn run(&mut self) {
         loop {
             let before = (self.plan.clone(), self.length);
-            // One pass may make room for another, so all are repeated until none changes anything.
+            // One pass may enable another, so all are repeated until none changes anything.
             self.cut_off();
             self.delete();
             self.bisect();
@@ -112,7 +114,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
                 break;
             }
         }
-        // These two make the plan readable, not smaller, so they run once at the end.
+        // These two passes make the plan readable, not smaller, so they run once at the end.
         self.rename();
         self.round();
     }
@@ -179,7 +181,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         }
     }
 
-    /// Moves all faults forward together, so that the run takes only a fraction of its time.
+    /// Moves all faults earlier by the same factor, so that the run takes only a fraction of its time.
     fn bisect(&mut self) {
         for eighths in [1, 2, 3, 4, 5, 6, 7] {
             if self.stopped || self.length < AT_ONCE {
@@ -189,8 +191,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
             for fault in &mut plan.faults {
                 fault.start = Instant::from_nanos(part(fault.start.as_nanos(), eighths));
             }
-            // An eighth more time than the faults have now, but always less than before, or nothing is
-            // gained.
+            // The trial gets an eighth more time than the scaled faults need, but always less than before, or
+            // nothing is gained.
             let within = Duration::from_nanos(part(nanos(self.length), (eighths + 1).min(7)));
             self.try_plan(plan, within);
         }
@@ -214,7 +216,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         }
     }
 
-    /// Moves the faults from index `index` on forward by `by` nanoseconds.
+    /// Moves the faults from `index` on earlier by `by` nanoseconds.
     fn moves(&mut self, index: usize, by: u64) -> bool {
         let mut plan = self.plan.clone();
         for fault in &mut plan.faults[index..] {
@@ -230,7 +232,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
             if self.stopped || self.plan.faults.len() <= FEW {
                 return;
             }
-            // About a half and three quarters of the faults stay, in turn.
+            // Alternately keeps about a half and three quarters of the faults.
             let kept = if throw % 2 == 0 { 2 } else { 3 };
             let mut plan = self.plan.clone();
             plan.faults.retain(|_| self.random.below(4) < kept);
@@ -282,8 +284,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         for index in 0..self.plan.faults.len() {
             loop {
                 let fault = &self.plan.faults[index];
-                // What lies after the failure does not matter, so even a fault without an end is short after
-                // one step.
+                // The time after the failure does not matter, so even an endless fault is short after one
+                // step.
                 let left = (Instant::ZERO + self.length).since(fault.start);
                 let shorter = fault.length.min(left) / 2;
                 if self.stopped
@@ -309,7 +311,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     fn round(&mut self) {
         const STEPS: [u64; 4] = [1_000_000_000, 100_000_000, 10_000_000, 1_000_000];
         for index in 0..self.plan.faults.len() {
-            // The roundest number first.
+            // Tries the roundest number first.
             for step in STEPS {
                 let start = self.plan.faults[index].start.as_nanos();
                 let (below, above) = (start / step * step, start.div_ceil(step) * step);

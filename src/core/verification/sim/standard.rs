@@ -1,4 +1,5 @@
-//! The common parts of the standard worlds: clients, an operator, and checkers for any protocol that contains Raft.
+//! The common parts of the standard simulations: clients, an operator, and checkers for any protocol that
+//! contains Raft.
 //!
 //! There are five members, three clients, ten keys, and a hundred operations per second in all. The seed switches
 //! each kind of fault and of operation on or off. At the horizon a drawn quorum heals permanently while the other
@@ -29,8 +30,8 @@ pub const EPILOGUE: Duration = Duration::from_secs(10);
 /// The longest time for which the healed quorum may go without an acknowledged write.
 pub const PROGRESS_BOUND: Duration = Duration::from_secs(6);
 
-/// A value for some processes of a world. Watchers look one up after each batch of inputs, and the ids in a world are
-/// small, so they are indexes here.
+/// A map from process ids to values. Watchers look up a value after each batch of inputs, and a simulation's
+/// ids are small, so they serve as indexes into a vector.
 #[derive(Clone, Debug)]
 struct ByProcess<T>(Vec<Option<T>>);
 

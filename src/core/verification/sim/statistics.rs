@@ -1,8 +1,8 @@
-//! The counters of a world.
+//! The counters of a simulation.
 
 use super::faults::FaultKind;
 
-/// Counts since the beginning of the world.
+/// Counts since the beginning of the simulation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorldStatistics {
     /// Batches of inputs: the calls of `flush`, except those at the start of a process.
@@ -11,13 +11,14 @@ pub struct WorldStatistics {
     pub sent: u64,
     /// Messages that were handed to a process.
     pub delivered: u64,
-    /// Messages that were lost on their way.
+    /// Messages that were lost in flight.
     pub lost: u64,
     /// Messages that were duplicated.
     pub duplicated: u64,
     /// Messages whose damage was noticed.
     pub corrupted: u64,
-    /// Messages that met a fault: they were lost, duplicated, damaged or delayed, or their receiver was down or paused.
+    /// Messages that a fault affected: they were lost, duplicated, damaged or delayed, or their receiver was
+    /// down or paused.
     pub disturbed: u64,
     /// Inputs of processes that were down, and messages to processes that do not exist.
     pub astray: u64,

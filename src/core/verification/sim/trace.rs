@@ -1,4 +1,5 @@
-//! The trace of a world: a digest of all events, the last events, and a full recording if the settings ask for one.
+//! The trace of a simulation: a digest of all events, the last events, and a full recording if the settings
+//! ask for one.
 //!
 //! The digest covers the events, not how they are displayed. Tests compare digests with stored values, so
 //! data that only diagrams need must stay out of the digest.
@@ -252,7 +253,7 @@ pub struct Row {
     pub at: Instant,
     /// The number of inputs that had been handled.
     pub step: u64,
-    /// The process to which the event belongs; `None` for the world.
+    /// The process to which the event belongs; `None` for the simulation.
     pub node: Option<NodeId>,
     /// The kind of the event.
     pub verb: TraceVerb,
@@ -264,8 +265,8 @@ pub struct Row {
     pub sent: Option<Instant>,
     /// The new role of the process, in a row of the kind [`TraceVerb::Become`].
     pub part: Option<ProcessRole>,
-    /// The event in words. Empty unless the world records all events; only the begin and the end of faults always
-    /// have a text.
+    /// The event as text. Empty unless the simulation records all events; only the beginning and the end of a
+    /// fault always have a text.
     pub text: String,
 }
 
@@ -291,7 +292,7 @@ impl fmt::Display for Row {
     }
 }
 
-/// The last events of a world, or all of them in a recording.
+/// The last events of a simulation, or all of them in a recording.
 #[derive(Clone, Debug, Default)]
 pub struct Trace {
     /// Once there are `kept` rows, a new one overwrites the one at `oldest`.
@@ -308,7 +309,7 @@ pub struct Trace {
 impl Trace {
     pub(super) fn new(kept: usize, recording: bool) -> Self {
         Self {
-            // The limit may be millions of rows, which a short world never fills.
+            // The limit may be millions of rows, which a short simulation never fills.
             rows: Vec::with_capacity(if recording { 0 } else { kept.min(1024) }),
             oldest: 0,
             kept,
@@ -371,7 +372,7 @@ impl Trace {
                 }
                 return;
             }
-            // A process starts without a role, and its role ends with the crash.
+            // A start or a crash makes the process's earlier rows obsolete: its role does not survive either.
             TraceVerb::Start | TraceVerb::Crash => {
                 self.before.retain(|other| other.node.is_none() || other.node != row.node);
             }

@@ -1,4 +1,4 @@
-//! A simulated world: one thread, one event queue, virtual time.
+//! A simulation: one thread, one event queue, virtual time.
 
 mod breakage;
 mod effects;
@@ -25,10 +25,10 @@ use crate::base::random::{GOLDEN, Random, mix};
 use crate::base::time::Instant;
 use crate::verification::check::Violation;
 
-/// Simulated processes that run the protocol `P` with the application `H`, checked by the watcher `W`, loaded by the
-/// load generator `L`, over the medium `M`.
+/// Simulated processes that run the protocol `P` with the application `H`, over the medium `M`. The watcher
+/// `W` checks them, and the load generator `L` sends them requests.
 ///
-/// The same settings give the same world, event by event, on every platform.
+/// The same settings give the same simulation, event by event, on every platform.
 pub struct World<
     P: Fingerprint,
     H: SimulatedHost<P> = NoApplication,
@@ -70,11 +70,11 @@ pub struct World<
     begun: bool,
 }
 
-/// A violated invariant, with the time and the place at which the violation was noticed.
+/// A violated invariant, with the time and the process at which the violation was noticed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("seed {seed}, step {step}, {:?} after the start, {node:?}: {violation}", at.since(Instant::ZERO))]
 pub struct WorldFailure {
-    /// The seed of the world.
+    /// The seed of the simulation.
     pub seed: u64,
     /// The number of inputs that had been handled.
     pub step: u64,
@@ -116,8 +116,8 @@ const HOST: u64 = 1 << 63;
 const DIRECT: u8 = 1;
 const ANSWERED: u8 = 4;
 
-/// The purposes of the random streams. A stream is keyed by the world's seed, its purpose, and the process or fault
-/// that it serves.
+/// The purposes of the random streams. A stream is keyed by the simulation's seed, its purpose, and the
+/// process or fault that it serves.
 #[derive(Clone, Copy)]
 enum RandomStream {
     Links = 1,
@@ -177,7 +177,7 @@ fn clock(settings: &WorldSettings, index: u64) -> Clock {
 }
 
 impl<P: Fingerprint> World<P> {
-    /// Creates a world whose processes have no application, without a watcher and a load generator.
+    /// Creates a simulation whose processes have no application, without a watcher and a load generator.
     pub fn new(settings: WorldSettings, factory: impl FnMut(NodeId) -> P + Send + 'static) -> Self {
         Self::with(settings, factory, (), ())
     }
@@ -191,7 +191,7 @@ where
     L: WorldLoad<P>,
     M: Medium<P>,
 {
-    /// Creates a world with applications, a watcher, a load generator and a medium.
+    /// Creates a simulation with applications, a watcher, a load generator and a medium.
     pub fn with(
         settings: WorldSettings,
         factory: impl FnMut(NodeId) -> P + Send + 'static,
@@ -279,7 +279,7 @@ where
         self.failure.is_none() && self.advance(u64::MAX)
     }
 
-    /// Handles the next event if it is due within `length` of the start of the world.
+    /// Handles the next event if it is due within `length` of the start of the simulation.
     pub fn step_within(&mut self, length: Duration) -> bool {
         self.failure.is_none() && self.advance(nanos(length))
     }
@@ -295,7 +295,7 @@ where
         last: impl FnOnce(&W, Instant) -> Result<(), Violation>,
     ) -> Result<(), WorldFailure> {
         let verdict = last(&self.watch, Instant::from_nanos(self.now));
-        // A final check belongs to no process, so the failure names the first.
+        // A final check belongs to no process, so the failure names the first process.
         self.judge(0, verdict);
         self.check()
     }
@@ -363,7 +363,8 @@ where
             if self.processes[index].pauses > 0 {
                 self.record_row(TraceVerb::End, None, Some(node), kind.number() as u64, None, &kind);
             }
-            // There is no fault whose key could draw the order of the waiting inputs, so the step does.
+            // There is no fault whose key could seed the order of the waiting inputs, so the step number
+            // seeds it.
             self.end_process_fault(index, &kind, self.step);
         }
     }
@@ -372,7 +373,8 @@ where
     pub fn cut(&mut self, kind: FaultKind) {
         let fault_index = self.plan.faults.len();
         self.plan.push(Fault::new(Instant::from_nanos(self.now) - Instant::ZERO, Fault::FOR_EVER, kind));
-        // At once and not through the queue, so that events which are due now already meet the fault.
+        // Begun directly, not through the queue, so that the fault already affects the events that are due
+        // now.
         self.begin_fault(fault_index);
     }
 
@@ -385,7 +387,8 @@ where
                 FaultKind::Partition { .. } | FaultKind::OneWay { .. } | FaultKind::Bridge { .. }
             );
             if parts && fault.start.as_nanos() <= self.now && fault.end() == Instant::NEVER {
-                // The plan gets the real length, so that a world made from the plan heals at the same time.
+                // The plan gets the real length, so that a simulation made from the plan heals at the same
+                // time.
                 fault.length = Instant::from_nanos(self.now) - fault.start;
                 if self.active.contains_key(&fault_index) {
                     self.end_fault(fault_index);
@@ -397,7 +400,8 @@ where
         }
     }
 
-    /// Returns the number of inputs handled so far: calls of a machine's verbs, without `flush`.
+    /// Returns the number of inputs handled so far: calls of a machine's [`Protocol`] methods, except
+    /// `flush`.
     pub const fn steps(&self) -> u64 {
         self.step
     }
@@ -433,7 +437,7 @@ where
         self.processes.get(self.index(node)?)?.alive.as_ref().map(|(_, host)| host)
     }
 
-    /// The watcher that checks this world.
+    /// The watcher that checks this simulation.
     pub const fn watch(&self) -> &W {
         &self.watch
     }
@@ -448,7 +452,7 @@ where
         &self.load
     }
 
-    /// Returns a digest of all events so far. Equal worlds have equal digests.
+    /// Returns a digest of all events so far. Equal simulations have equal digests.
     pub const fn digest(&self) -> u64 {
         self.digest.word()
     }
@@ -462,12 +466,12 @@ where
         self.trace.keep_effects();
     }
 
-    /// The counts since the world began.
+    /// The counts since the simulation began.
     pub const fn statistics(&self) -> &WorldStatistics {
         &self.statistics
     }
 
-    /// Returns the fault plan, with the faults that were added while the world ran.
+    /// Returns the fault plan, with the faults that were added while the simulation ran.
     pub const fn plan(&self) -> &FaultPlan {
         &self.plan
     }

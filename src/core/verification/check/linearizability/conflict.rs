@@ -1,4 +1,4 @@
-//! The smallest conflict: a few operations that no order explains, whatever all others did.
+//! Finds a minimal conflict: a few operations that no order explains, whatever all others did.
 //!
 //! The history is only ever made *weaker*: an answer is forgotten, so that the operation may have taken effect at any
 //! time after its call or never; or an operation that changes nothing is dropped. If no order explains the weaker
@@ -7,8 +7,8 @@
 //! explains, then answers are forgotten in ever smaller chunks (Zeller and Hildebrandt, "Simplifying and isolating
 //! failure-inducing input", 2002).
 //!
-//! Finally, operations that may not have happened are left out, if all answers but the last can still be explained
-//! without them. What remains is a story in which only the last answer cannot be true.
+//! Finally, operations that may not have happened are left out, if all answers but the last can still be
+//! explained without them. The result is a short history in which only the last answer cannot be true.
 
 use super::judge::{JudgeLimits, JudgeProgress, ObjectTrial, UnknownReason, Verdict};
 use super::{Model, NEVER, Operation};
@@ -37,16 +37,17 @@ pub struct Conflict<M: Model> {
     last: usize,
     limits: JudgeLimits,
     stage: ConflictStage,
-    /// The check of the current proposal.
+    /// The check of the current candidate history.
     trial: Option<ObjectTrial<M::Action>>,
     /// The steps that are left for this check.
     steps_left: u64,
-    /// Whether the check of some proposal ended without a verdict.
+    /// Whether the check of some candidate ended without a verdict.
     was_inconclusive: bool,
 }
 
-/// The steps after which the check of a proposal is given up. A history with many forgotten answers can be far harder
-/// than the original. Without a verdict the proposal is rejected, and the next smaller chunk is tried.
+/// The number of steps after which the check of a candidate is abandoned. A history with many forgotten
+/// answers can be far harder than the original. Without a verdict the candidate is rejected, and the next
+/// smaller chunk is tried.
 const TRIAL_STEPS: u64 = 5_000;
 /// The additional steps for each operation.
 const TRIAL_STEPS_EACH: u64 = 50;
@@ -97,8 +98,8 @@ impl Chunks {
             self.at += self.size;
         }
         while self.at >= self.items.len() {
-            // Single items are tried until a whole round accepts none, because each one that goes may let
-            // another go.
+            // Single items are tried until a whole round accepts none, because removing one may allow another
+            // to be removed.
             if self.items.is_empty() || self.size == 1 && !self.changed {
                 return false;
             }
@@ -123,8 +124,9 @@ impl<M: Model> Conflict<M> {
         ends.retain(|&end| end != NEVER);
         ends.sort_unstable();
         let count = operations.len();
-        // The search that found `position` also knew later answers of operations that were pending then. Without
-        // them the history up to `position` may be explained, but each shorter history certainly is.
+        // The search that found `position` also knew later answers of operations that were pending then.
+        // Without those answers, the history up to `position` may be linearizable; every shorter history
+        // certainly is.
         let low = ends.partition_point(|&end| position.is_some_and(|position| end < position));
         // With a known position the cut is probably near, so the steps begin small and double. Without one this
         // is a bisection.
@@ -150,7 +152,7 @@ impl<M: Model> Conflict<M> {
         loop {
             if self.trial.is_none() {
                 let Some(history) = self.proposal() else { return true };
-                // Making a proposal is work, too. If it were free, proposals that are decided by sorting
+                // Building a candidate counts as work, too. Otherwise, candidates that are decided by sorting
                 // would never end a slice.
                 steps = steps.saturating_sub(history.len() as u64);
                 self.steps_left = TRIAL_STEPS + TRIAL_STEPS_EACH * history.len() as u64;
@@ -164,8 +166,8 @@ impl<M: Model> Conflict<M> {
             self.steps_left -= before - slice;
             let verdict = match progress {
                 JudgeProgress::Done(verdict) => verdict,
-                // A check that takes too long rejects the proposal. The conflict is then larger than necessary,
-                // but still a conflict.
+                // A check that takes too long rejects the candidate. The conflict is then larger than
+                // necessary, but still a conflict.
                 JudgeProgress::Working if self.steps_left == 0 => Verdict::Unknown(UnknownReason::Steps),
                 JudgeProgress::Working => return false,
             };
@@ -178,7 +180,8 @@ impl<M: Model> Conflict<M> {
         }
     }
 
-    /// Returns whether no answer in the conflict can be spared: the search is done, and every check had a verdict.
+    /// Returns whether no answer in the conflict can be omitted: the search is done, and every check had a
+    /// verdict.
     pub const fn is_smallest(&self) -> bool {
         matches!(self.stage, ConflictStage::Done) && !self.was_inconclusive
     }
@@ -200,7 +203,7 @@ impl<M: Model> Conflict<M> {
                 end if end > last || self.forgotten[index] => ConflictRole::Perhaps,
                 _ => ConflictRole::Answered,
             };
-            // An operation that has no answer here and cannot have changed anything says nothing to the
+            // An operation that has no answer here and cannot have changed anything is irrelevant to the
             // reader.
             let explains = role != ConflictRole::Perhaps || self.forget(index, last).is_some();
             explains.then_some((*operation, role))
@@ -286,7 +289,7 @@ impl<M: Model> Conflict<M> {
         ConflictStage::Drop(Chunks::new((0..self.operations.len()).filter(perhaps).collect()))
     }
 
-    /// Accepts or rejects the last proposal, as its verdict demands.
+    /// Accepts or rejects the last candidate, according to its verdict.
     fn learn(&mut self, verdict: Verdict) {
         let is_wrong = matches!(verdict, Verdict::Violation { .. });
         match &mut self.stage {
@@ -310,7 +313,7 @@ impl<M: Model> Conflict<M> {
                 }
             }
             ConflictStage::Drop(chunks) => {
-                // Not `!is_wrong`: a check without a verdict must reject the proposal in this stage, too.
+                // Not `!is_wrong`: a check without a verdict must reject the candidate in this stage, too.
                 let is_explained = verdict == Verdict::Linearizable;
                 if is_explained {
                     chunks.chunk().iter().for_each(|&index| self.dropped[index] = true);

@@ -10,7 +10,7 @@ use super::{Model, Operation};
 /// The limits of a checker.
 #[derive(Clone, Copy, Debug)]
 pub struct JudgeLimits {
-    /// The most memory that the checker may use, in bytes; approximate.
+    /// The maximum memory that the checker may use, in bytes; approximate.
     pub memory: usize,
 }
 
@@ -61,7 +61,7 @@ pub enum JudgeProgress {
     Done(Verdict),
 }
 
-/// The most operations that the widest search can distinguish.
+/// The maximum number of operations that the widest search can distinguish.
 const WIDTH_MAX: usize = 64 * 16;
 
 /// A search whose sets of operations are as narrow as the history allows, because they are copied at each step.
@@ -101,10 +101,11 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
             Some(false) => return Self::Decided(Verdict::Violation { position: None }),
             None => {}
         }
-        // Each operation of unknown outcome takes a bit of the width permanently, so useless ones go before the
-        // plan is made.
+        // Each operation of unknown outcome permanently occupies a bit of the search's sets, so useless ones
+        // are removed before the plan is made.
         model.prune(&mut operations);
-        // An entry of the lists takes four bytes, so they may fill half of the memory.
+        // An entry in the lists of pending operations takes four bytes, so the lists may use half of the
+        // memory.
         let Some(plan) = HistoryPlan::new(model, &operations, limits.memory / 8) else {
             return Self::Decided(Verdict::Unknown(UnknownReason::Memory));
         };
@@ -170,8 +171,8 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
 
 /// Checks a history, in slices.
 ///
-/// The parts of the history take turns, and each turn of a part is longer than the one before. So a part that is
-/// clearly wrong is found soon, however hard the other parts are.
+/// The parts of the history take turns, and each turn of a part is longer than the one before. So an obvious
+/// violation in one part is found soon, however hard the other parts are.
 #[derive(Clone, Debug)]
 pub struct Judge<M: Model> {
     model: M,
@@ -239,7 +240,8 @@ impl<M: Model> Judge<M> {
         }
     }
 
-    /// Works for about `steps` steps of some 50 ns each. A part that is decided by sorting takes a single slice.
+    /// Works for about `steps` steps of about 50 ns each. A part that is decided by sorting takes a single
+    /// slice.
     pub fn advance(&mut self, mut steps: u64) -> JudgeProgress {
         loop {
             let Some(mut turn) = self.current.take().or_else(|| self.take_turn()) else {

@@ -42,7 +42,7 @@ pub type StateNumber = u32;
 /// The end of an operation whose outcome is unknown.
 pub const NEVER: u32 = u32::MAX;
 
-/// An operation: the request, the answer, and the time of both.
+/// An operation: the request, the answer, and their positions in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation<A> {
     /// The number of the object. Operations on different objects do not affect each other.
@@ -63,7 +63,7 @@ impl<A> Operation<A> {
     }
 }
 
-/// The behavior of an object when operations come one after the other.
+/// A sequential specification: the behavior of an object when operations come one after the other.
 pub trait Model {
     /// An operation together with its answer.
     type Action: Copy + Ord + std::fmt::Debug;
@@ -92,29 +92,30 @@ pub trait Model {
     /// Removes operations of unknown outcome that cannot explain any answer.
     fn prune(&self, _operations: &mut Vec<Operation<Self::Action>>) {}
 
-    /// Decides in `n log n` whether a history is linearizable, if each value is written once. `operations` are in the
-    /// order of their calls. Returns `None` if the history is not of that kind.
+    /// Decides in `O(n log n)` time whether a history is linearizable, if each value is written once.
+    /// `operations` are in the order of their calls. Returns `None` if the history is not of that kind.
     fn by_values(&self, _operations: &[Operation<Self::Action>]) -> Option<bool> {
         None
     }
 
-    /// Returns whether states grow: each state contains the one before, unless an operation [`Model::resets`] it. The
-    /// search then looks ahead to later reads.
+    /// Returns whether states grow: each state contains the previous one, unless an operation
+    /// [resets](Model::resets) it. The search then looks ahead to later reads.
     fn grows(&self) -> bool {
         false
     }
 
-    /// Returns whether the state after `action` may lack what the state before contained.
+    /// Returns whether the state after `action` may lack some of the previous state's contents.
     fn resets(&self, _action: Self::Action) -> bool {
         true
     }
 
-    /// Returns whether `state` can grow to the state that `read` saw; always true if the action is no read.
+    /// Returns whether `state` can grow to the state that `read` saw; always true if the action is not a
+    /// read.
     fn grows_to(&self, _state: StateNumber, _read: Self::Action) -> bool {
         true
     }
 
-    /// Returns the size of the state that `read` saw; `u64::MAX` if the action is no read.
+    /// Returns the size of the state that `read` saw; `u64::MAX` if the action is not a read.
     fn size(&self, _read: Self::Action) -> u64 {
         u64::MAX
     }

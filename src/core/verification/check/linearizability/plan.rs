@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Model, NEVER, Operation};
 
-/// Stands for no operation or no state.
+/// A sentinel for no operation or no state.
 pub(super) const NONE: u32 = u32::MAX;
 
 /// An operation that was answered.
@@ -57,18 +57,18 @@ pub(super) struct HistoryPlan<A> {
 /// The reads that come after each event, for models whose states grow.
 #[derive(Clone, Debug)]
 struct Foresight {
-    /// The pure operations in the order of their answers, each with the event from which on no reset can come before
-    /// it.
+    /// The pure operations in the order of their answers. Each comes with the first event at which no reset
+    /// can precede it any more.
     reads: Vec<(u32, u32)>,
     /// By event: the index in `reads` of the first read that is answered then or later.
     from: Vec<u32>,
     /// By event: of the reads that begin after it, the one that saw the smallest state.
     least: Vec<u32>,
-    /// The event from which on no operation resets the state any more.
+    /// The first event after which no operation resets the state.
     clear: u32,
 }
 
-/// The number of coming reads that the search considers.
+/// The number of upcoming reads that the search considers.
 const LOOK_AHEAD: usize = 8;
 
 impl<A: Copy + Ord> HistoryPlan<A> {
@@ -114,14 +114,14 @@ impl<A: Copy + Ord> HistoryPlan<A> {
     }
 
     fn resets_ahead<M: Model<Action = A>>(&self, model: &M) -> Foresight {
-        // The resets in the order of their calls, each with the event from which on it is past.
+        // The resets in the order of their calls, each with the first event by which it has completed.
         let mut resets: Vec<(u32, u32)> = Vec::new();
         for (event, known) in (0..).zip(&self.known) {
             if !known.is_pure && model.resets(known.action) {
                 resets.push((known.call, event + 1));
             }
         }
-        // A reset of unknown outcome is never past, since it may take effect at any later time.
+        // A reset of unknown outcome never completes, since it may take effect at any later time.
         resets.extend(self.unknown.iter().filter(|it| model.resets(it.action)).map(|it| (it.call, u32::MAX)));
         resets.sort_unstable();
         let (mut reads, mut from) = (Vec::new(), Vec::with_capacity(self.known.len()));
@@ -154,15 +154,16 @@ impl<A: Copy + Ord> HistoryPlan<A> {
         Foresight { reads, from, least, clear }
     }
 
-    /// Returns coming reads before which no operation resets the state: the next ones, and of those that have not
-    /// begun the one that saw the smallest state. A read that may be placed already comes with its slot.
+    /// Returns upcoming reads that no reset can precede: the next few, and, of those that have not begun, the
+    /// one that saw the smallest state. A read that may already be placed comes with its slot.
     #[inline]
     pub(super) fn ahead(&self, event: u32) -> impl Iterator<Item = (A, Option<u32>)> + '_ {
         let now = self.known[event as usize].end;
         self.foresight.iter().flat_map(move |foresight| {
             let from = foresight.from[event as usize] as usize;
             let next = foresight.reads[from..].iter().take(LOOK_AHEAD);
-            // `clear` only grows along the reads, so none after the first that a reset may precede is of use.
+            // `clear` never decreases along the reads, so the first read that a reset may precede ends the
+            // search.
             let next = next.take_while(move |&&(_, clear)| clear <= event).map(|&(read, _)| read);
             let least = foresight.least[event as usize];
             let least = (least != NONE && foresight.clear <= event).then_some(least);
@@ -173,8 +174,8 @@ impl<A: Copy + Ord> HistoryPlan<A> {
         })
     }
 
-    /// Finds the operations that are pending at each event, and assigns the slots. Returns false above `pending_max`
-    /// entries.
+    /// Finds the operations that are pending at each event, and assigns the slots. Returns false if the lists
+    /// would exceed `pending_max` entries.
     fn overlap(&mut self, pending_max: usize) -> bool {
         let mut order: Vec<u32> = (0..self.known.len() as u32).collect();
         order.sort_unstable_by_key(|&index| self.known[index as usize].call);
@@ -188,8 +189,8 @@ impl<A: Copy + Ord> HistoryPlan<A> {
             let end = self.known[event].end;
             while let Some(index) = calls.next_if(|&index| self.known[index as usize].call < end) {
                 let kind = usize::from(self.known[index as usize].is_pure);
-                // Slots are used again, so the sets of the search need a bit for each operation that is
-                // pending at once, and not for each of the history.
+                // Slots are reused, so the sets of the search need one bit per concurrently pending
+                // operation, not one per operation in the history.
                 self.known[index as usize].slot = free[kind].pop().unwrap_or_else(|| {
                     slots[kind] += 1;
                     slots[kind] - 1
@@ -207,7 +208,8 @@ impl<A: Copy + Ord> HistoryPlan<A> {
             let impure = self.others.len();
             let pure = impure + waiting[0].len();
             let last = pure + waiting[1].len();
-            // The lists grow with the events times the operations that overlap, which can be quadratic.
+            // The size of the lists is the number of events times the number of overlapping operations, which
+            // can be quadratic.
             if last > pending_max {
                 return false;
             }
@@ -220,7 +222,7 @@ impl<A: Copy + Ord> HistoryPlan<A> {
                 unknown: begun as u32,
             });
         }
-        // The three sets of a node are apart, so the widest decides and not their sum.
+        // A node's three sets are separate, so the width is that of the widest set, not their sum.
         self.width = self.width.max(slots[0].max(slots[1]) as usize);
         true
     }

@@ -1,10 +1,12 @@
-//! The search for an order: Wing and Gong's algorithm, with Lowe's memory and just-in-time linearization.
+//! The search for an order: Wing and Gong's algorithm, with Lowe's memoization and just-in-time
+//! linearization.
 //!
-//! The search places one operation after the other. A *configuration* describes its progress: the next answer to
-//! explain (all earlier ones are explained), the pending operations that are already placed, and the state. An
-//! operation is placed only when an answer needs it (Lowe, "Testing for linearizability", 2017, "just-in-time"), and
-//! no configuration is visited twice (Wing and Gong, 1993, with Lowe's memory). There are seven further reductions,
-//! each of which drops an order only if one that is at least as good remains:
+//! The search places one operation after the other. A *configuration* describes its progress: the next answer
+//! to explain (all earlier ones are explained), the pending operations that are already placed, and the
+//! state. An operation is placed only when an answer needs it (Lowe, "Testing for linearizability", 2017,
+//! "just-in-time"), and no configuration is visited twice (Wing and Gong, 1993, with Lowe's memoization).
+//! There are seven further reductions, each of which drops an order only if one that is at least as good
+//! remains:
 //!
 //! 1. **Pure operations first.** A pending operation that changes no state and can have its answer now is placed now.
 //!    An order that places it later explains nothing more, so nothing is lost. Pure operations never branch.
@@ -16,12 +18,12 @@
 //!    end goes first; an unknown outcome counts as the latest end. Both have begun, so they can be swapped in any
 //!    order that has them the other way round. Of two unknown operations, the one that began earlier goes first, for
 //!    the same reason.
-//! 5. **An unknown operation must matter to the next one.** If the operation that is placed after it leads to the
-//!    same state without it, and no pure operation was placed in between, leaving the unknown operation out
-//!    dominates.
+//! 5. **An unknown operation must matter to the next one.** If the next operation leads to the same state
+//!    without the unknown one, and no pure operation was placed in between, then omitting the unknown
+//!    operation dominates.
 //! 6. **Unknown operations whose effect nobody can have seen** are removed beforehand: [`Model::prune`].
-//! 7. **Looking ahead.** If states only grow (as text does by appends), a state that is no prefix of what a coming
-//!    read saw is a dead end, unless an operation that resets the state can come in between.
+//! 7. **Looking ahead.** If states only grow (as text does by appends), a state that is not a prefix of what
+//!    an upcoming read saw is a dead end, unless an operation that resets the state can come in between.
 //!
 //! `tests/rust/linearizability.rs` compares the search with a naive implementation.
 
@@ -217,8 +219,8 @@ impl<const N: usize> Search<N> {
         steps: &mut u64,
     ) -> bool {
         loop {
-            // A read that fits the state changes nothing, so it can be placed now: a later place would not
-            // open any other way.
+            // A read that fits the state changes nothing, so it can be placed now: placing it later would
+            // allow no additional order.
             for &other in plan.pure(node.event) {
                 let known = &plan.known[other as usize];
                 if !node.seen.has(known.slot) && model.step(node.state, known.action).is_some() {
@@ -250,7 +252,7 @@ impl<const N: usize> Search<N> {
         }
         // If the search fails, this is the first answer that no order has got past.
         self.deepest = self.deepest.max(node.event);
-        // If states only grow, a coming read that cannot be reached from this state makes it a dead end.
+        // If states only grow, an upcoming read that cannot be reached from this state makes it a dead end.
         let is_ahead = |slot: Option<u32>| slot.is_none_or(|slot| !node.seen.has(slot));
         let mut ahead = plan.ahead(node.event).filter(|(_, slot)| is_ahead(*slot));
         if ahead.all(|(read, _)| model.grows_to(node.state, read)) {
@@ -262,7 +264,7 @@ impl<const N: usize> Search<N> {
     /// Puts `node` on the stack, unless an earlier node dominates it.
     #[inline]
     fn remember(&mut self, mut node: SearchNode<N>, steps: &mut u64) {
-        // `used` and `seen` are no part of the key, so that nodes which differ only in them share a list and
+        // `used` and `seen` are not part of the key, so that nodes which differ only in them share a list and
         // can be compared for domination (reduction 3).
         let hash = hash(&node);
         let nodes = &mut self.nodes;
@@ -297,7 +299,7 @@ impl<const N: usize> Search<N> {
             }
             cursor = other.next;
         }
-        // Behind the head, so that the entry in the table stays valid.
+        // Inserted after the head, so that the entry in the table stays valid.
         node.next = nodes[head as usize].next;
         nodes[head as usize].next = index;
         nodes.push(node);

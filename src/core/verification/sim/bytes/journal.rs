@@ -16,9 +16,9 @@ use crate::verification::check::Violation;
 
 /// The write-ahead log of [`wal`](crate::base::wal) on files in memory.
 ///
-/// The file operations of a sync are done when the sync ends. If a crash comes first, a random number of them has been
-/// done. The recovered records are compared with those that were written: all durable records must be there, then
-/// perhaps some of the others in order, and nothing else.
+/// The file operations of a sync are performed when the sync ends. If a crash comes first, only a random
+/// number of them are performed. The recovered records are compared with those that were written: all durable
+/// records must be there, then perhaps some of the others in order, and nothing else.
 #[derive(Debug)]
 pub struct ByteJournal<R> {
     files: MemoryFiles,
@@ -80,8 +80,9 @@ impl<R> ByteJournal<R> {
         self.written = None;
     }
 
-    /// Makes rot [destroy the end of the log](MemoryFiles::lose_end) at the next crash, instead of flipping a bit. That
-    /// crash kills only the process, because after a power failure the high-water mark may lag behind.
+    /// Makes a `Rot` fault [destroy the end of the log](MemoryFiles::lose_end) at the next crash, instead of
+    /// flipping a bit. That crash kills only the process, because after a power failure the high-water mark
+    /// may lag behind.
     pub const fn rot_at_the_end(&mut self) {
         self.end = EndFault::AfterRot;
     }
@@ -165,8 +166,8 @@ where
 
     fn crash(&mut self, random: &mut Random) {
         if let Some(mut sync) = self.sync_plan.take() {
-            // Anything from none to all of the operations, since a crash may also come between the last one
-            // and the report of its completion.
+            // Runs from none to all of the operations, since a crash may also come between the last one and
+            // the report of its completion.
             let done = random.below(sync.operations().len() as u64 + 1);
             for _ in 0..done {
                 if sync.step(&mut self.files).is_err() {
@@ -242,8 +243,8 @@ const fn action(operation: &FileOperation) -> FileAction {
 /// restart, all of them count as durable.
 fn check_recovered(written: &mut ValueJournal<u64>, recovered: &[u64]) -> Result<(), Violation> {
     let durable = written.durable.len();
-    // One record at a time, because a checkpoint among them replaces those before it: `recovered` need not begin
-    // with the durable records.
+    // Compares after each record, because a checkpoint replaces the records before it: `recovered` need not
+    // begin with the durable records.
     while written.durable != recovered {
         if written.queued.is_empty() {
             let detail = format!(

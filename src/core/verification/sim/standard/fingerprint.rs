@@ -1,4 +1,4 @@
-//! Digests of the protocols that worlds can run, and the roles of their processes.
+//! Digests of the protocols that simulations can run, and the roles of their processes.
 
 use super::super::trace::{Fingerprint, ProcessRole};
 use crate::raft::{Raft, RaftEvent, RaftRole};

@@ -1,4 +1,4 @@
-//! The replicated state of the standard world: the last operation on each key.
+//! The replicated state of the standard simulation: the last operation on each key.
 
 use std::collections::BTreeMap;
 
@@ -79,8 +79,8 @@ impl KeyWrites {
 
     fn write(&mut self, snapshot: SnapshotId, offset: u64, data: &[u8]) -> RaftRequest {
         let there = self.snapshots.entry(snapshot).or_default();
-        // A chunk that is repeated or leaves a gap is ignored. The answer names the offset from which to go
-        // on.
+        // A chunk that is repeated or leaves a gap is ignored. The answer names the offset from which to
+        // continue.
         if offset == there.len() as u64 {
             there.extend_from_slice(data);
         }

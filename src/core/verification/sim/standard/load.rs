@@ -1,4 +1,4 @@
-//! The load of a simulated cluster: clients with one request under way each, and an operator.
+//! The load of a simulated cluster: clients with one request in progress each, and an operator.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub trait SimulatedClient {
     type Error;
     /// The purpose of a request, which is kept until the answer arrives.
     type Intent;
-    /// The state that all clients of a world share.
+    /// The state that all clients of a simulation share.
     type Shared;
 
     /// Returns the client's own random generator.
@@ -27,13 +27,13 @@ pub trait SimulatedClient {
 
     /// Draws the time for which the client waits for an answer: from a quarter of `timeout` to twice as long.
     fn draw_timeout(&mut self, timeout: Duration) -> Duration {
-        // On both sides of the request's deadline: some clients give up while the member still works on the
+        // The range spans the request's deadline: some clients give up while the member still works on the
         // request, and others wait for its error.
         let timeout = timeout.as_nanos() as u64;
         Duration::from_nanos(timeout / 4 + self.random().below((timeout / 4 * 7).max(1)))
     }
 
-    /// Called when the world begins, for clients that also act outside of their regular requests.
+    /// Called when the simulation begins, for clients that also act outside of their regular requests.
     fn begin<P: Serves<Self>>(&mut self, _shared: &mut Self::Shared, _asks: &mut LoadRequests<'_, P>) {}
 
     /// Makes the next request. Returns `None` if there is no answer to wait for.
@@ -46,7 +46,7 @@ pub trait SimulatedClient {
     /// Called with the answer to a request.
     fn answered(&mut self, request: PendingRequest<Self::Intent>, answer: Result<Self::Answer, Self::Error>);
 
-    /// Called when the client has waited long enough. It does not know the outcome of the request.
+    /// Called when the client times out. It does not know the outcome of the request.
     fn timed_out<P: Serves<Self>>(
         &mut self,
         request: PendingRequest<Self::Intent>,
@@ -77,7 +77,7 @@ pub trait SimulatedClient {
     }
 }
 
-/// A protocol that the clients `C` speak.
+/// A protocol that serves the clients `C`.
 pub trait Serves<C: SimulatedClient + ?Sized>:
     Protocol<Request = C::Request, Answer = C::Answer, Error = C::Error>
 {

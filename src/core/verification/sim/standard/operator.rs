@@ -122,7 +122,7 @@ impl Operator {
 
     fn draw(&mut self, drawn: NodeId) -> Vec<OperatorOrder> {
         let to = NodeId(1 + self.random.below(self.members));
-        // Sometimes there are two changes at once, as by an impatient operator or by two operators.
+        // Sometimes there are two changes at once, as from an impatient operator or from two operators.
         let times = if self.random.below(3) == 0 { 2 } else { 1 };
         match self.random.below(3) {
             0 if self.orders.transfers => vec![OperatorOrder::Transfer(to)],

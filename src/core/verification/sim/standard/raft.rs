@@ -1,4 +1,4 @@
-//! The checks forevery world whose protocol contains Raft.
+//! The checks for every simulation whose protocol contains Raft.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub struct RaftJudge {
     pub consensus: ConsensusJudge,
     /// Checks the votes of the members.
     pub votes: VoteJudge,
-    /// Checks the leases that members grant and that leaders count on.
+    /// Checks the leases that members grant and that leaders rely on.
     pub leases: LeaseJudge,
     roles: ByProcess<LastSeen>,
     /// By member: the index of the entry that set its membership.
@@ -140,8 +140,8 @@ impl RaftJudge {
                 self.gives(at, node, P::inner_message(message))?;
                 self.promised(seen, *to, message)
             }
-            // A lease forbids a vote from the moment at which it is decided. The promise itself is checked in
-            // `promised`, because a crash may still drop it, and then it binds nobody.
+            // A vote is checked against leases as soon as it is decided. The vote itself is recorded in
+            // `promised`, because a crash may still drop the message, and then it binds nobody.
             Effect::SendAfterSync(_, message) => self.gives(at, node, P::inner_message(message)),
             Effect::Notify(event) => {
                 let event = P::log_event(event);
@@ -210,7 +210,7 @@ impl RaftJudge {
         self.counts(at, node, machine)
     }
 
-    /// Checks that a leader counts on its lease no longer than a quorum has promised.
+    /// Checks that a leader relies on its lease no longer than a quorum has promised.
     fn counts(&mut self, at: Instant, node: NodeId, machine: &Raft) -> Result<(), Violation> {
         let Some(left) = machine.lease_left() else {
             if machine.settings().lease.is_some() {
@@ -224,7 +224,7 @@ impl RaftJudge {
         self.leases.counts(node, machine.term(), at, left, promised)
     }
 
-    /// Reports a message that is sent, because no restart may forget what the message promises.
+    /// Reports a sent message to the checkers, because no restart may forget what the message promises.
     fn message_sent(
         &mut self,
         at: Instant,
@@ -251,7 +251,7 @@ impl RaftJudge {
                 }
                 Ok(())
             }
-            // A leader that transfers its leadership gives its leases back, or nobody could vote for its
+            // A leader that transfers its leadership relinquishes its leases, or nobody could vote for its
             // successor.
             RaftMessage::TimeoutNow { term, round } => {
                 self.leases.given_back(term, round);

@@ -1,4 +1,4 @@
-//! The standard world of a replica: a store, and clients with sessions and timeouts.
+//! The standard simulation of a replica: a store, and clients with sessions and timeouts.
 
 mod client;
 mod judge;
@@ -28,7 +28,7 @@ use crate::replica::{
 use crate::store::{CALLERS_FROM, Store, StoreLimits};
 use crate::verification::check::ProgressJudge;
 
-/// The world of a replicated store.
+/// The simulation of a replicated store.
 pub type Replicated<M = ValueMedium> = World<Replica, Machine<Store>, ReplicatedJudge, StoreClients, M>;
 
 /// The clients of a replicated store, and the operator.
@@ -38,10 +38,11 @@ pub type StoreClients = LoadGenerator<StoreClient>;
 pub const LIMITS: SessionLimits =
     SessionLimits { sessions_max: 8, results_max: 8192, result_bytes_max: 64 << 20 };
 
-/// The settings of a world. They differ from seed to seed, and can be changed before the world is built.
+/// The settings of a simulation. They differ from seed to seed, and can be changed before the simulation is
+/// built.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReplicatedScenario {
-    /// The world: its seed, network, disks, clocks and faults.
+    /// The simulation: its seed, network, disks, clocks and faults.
     pub world: WorldSettings,
     /// The settings of the members.
     pub replica: replica::ReplicaSettings,
@@ -57,7 +58,7 @@ impl ReplicatedScenario {
         self.replica.raft.pre_vote && self.replica.raft.check_quorum
     }
 
-    /// Builds the world.
+    /// Builds the simulation.
     ///
     /// # Panics
     ///
@@ -66,7 +67,7 @@ impl ReplicatedScenario {
         self.build_over()
     }
 
-    /// Builds the world over the medium `M`.
+    /// Builds the simulation over the medium `M`.
     ///
     /// # Panics
     ///
@@ -75,7 +76,7 @@ impl ReplicatedScenario {
         self.build_with(|id, settings| Replica::new(id, settings).expect("settings that work"))
     }
 
-    /// Builds the world with members made by `make`. Serves tests that plant a bug in a member.
+    /// Builds the simulation with members made by `make`. For tests that plant a bug in a member.
     pub fn build_with<P, H, M>(
         self,
         make: impl Fn(NodeId, replica::ReplicaSettings) -> P + Send + 'static,
@@ -111,14 +112,15 @@ impl ReplicatedScenario {
         }
         let answer = self.clients.timeout * 2 + Duration::from_secs(4);
         let judge = ReplicatedJudge::new(StoreLimits::default(), progress, core, answer);
-        // A member that is alone logs its semantics, so later ones would change the digests that users have stored.
+        // A sole member writes its semantics version to the log, so a later version would change the digests
+        // that users have stored.
         let settings =
             replica::ReplicaSettings { semantics: self.replica.semantics.min(CALLERS_FROM), ..self.replica };
         World::with(self.world, move |id| make(id, settings.clone()), judge, callers)
     }
 }
 
-/// Builds the world of a replicated store with these clients. `settings` has the faults. If they include
+/// Builds the simulation of a replicated store with these clients. `settings` has the faults. If they include
 /// a heal, or if there are no faults at all, there must be progress from then on.
 pub fn world(
     settings: WorldSettings,
@@ -129,8 +131,8 @@ pub fn world(
     Ok(ReplicatedScenario { world: settings, replica, clients, orders: None }.build())
 }
 
-/// Runs a standard world to its end, and makes the checks that are possible only there: that there was progress, and
-/// that every request to a healthy member was answered.
+/// Runs a standard simulation to its end, and makes the checks that are possible only there: that there was
+/// progress, and that every request to a healthy member was answered.
 pub fn finish<P, H, M>(world: &mut World<P, H, ReplicatedJudge, StoreClients, M>) -> Result<(), WorldFailure>
 where
     P: Replicates + Fingerprint,
@@ -140,7 +142,7 @@ where
     finish_within(world, HORIZON + EPILOGUE)
 }
 
-/// Runs a world for `length` only, and makes the same checks as [`finish`].
+/// Runs a simulation for `length` only, and makes the same checks as [`finish`].
 pub fn finish_within<P, H, M>(
     world: &mut World<P, H, ReplicatedJudge, StoreClients, M>,
     length: Duration,

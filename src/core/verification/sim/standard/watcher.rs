@@ -1,4 +1,4 @@
-//! A watcher forevery world in which Raft is spoken, even beside other protocols.
+//! A watcher for every simulation that runs Raft, even alongside other protocols.
 
 use super::ByProcess;
 use crate::base::id::NodeId;

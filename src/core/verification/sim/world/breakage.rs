@@ -1,4 +1,4 @@
-//! How faults begin and end in a world.
+//! How faults begin and end in a simulation.
 
 use super::{PlannedEvent, RandomStream, World, WorldEvent, stream};
 use crate::base::id::NodeId;
@@ -22,7 +22,8 @@ where
     /// Begins the fault at this index of the plan.
     pub(super) fn begin_fault(&mut self, index: usize) {
         let (kind, start) = (self.aim(index), self.plan.faults[index].start);
-        // Another process may lead when the fault ends, and it must end where it began.
+        // The resolved target is stored: another process may lead when the fault ends, and the fault must end
+        // where it began.
         self.active.insert(index, kind.clone());
         let node = kind.node().and_then(|node| self.index(node));
         // The process does not exist, or a heal has ended this fault before it began.
@@ -71,7 +72,7 @@ where
         let Some(kind) = self.active.remove(&index) else { return };
         let start = self.plan.faults[index].start;
         let node = kind.node().and_then(|node| self.index(node));
-        // A heal has reset the counts of faults, so this end would be taken for that of a later fault.
+        // A heal has reset the counts of faults, so ending this fault would wrongly end a later one.
         if kind.node().is_some() && node.is_none_or(|node| self.processes[node].healed.has(index, start)) {
             return;
         }
@@ -79,8 +80,8 @@ where
         match (&kind, node) {
             (FaultKind::Heal { .. } | FaultKind::Jump { .. }, _) => {}
             (FaultKind::FalseEvidence { .. }, Some(node)) => self.hint_peers(node, PeerLink::Up),
-            // Subtracted and not reset, because the clock has a drift of its own and other faults may add
-            // theirs.
+            // The drift is subtracted, not reset, because the clock has a drift of its own and other faults
+            // may add theirs.
             (FaultKind::Drift { ppm, .. }, Some(node)) => self.drift(node, -ppm),
             (_, Some(node)) => self.end_process_fault(node, &kind, self.plan.faults[index].key),
             (_, None) => self.links.end(index, start, &kind),
@@ -214,7 +215,8 @@ where
         let healed = HealedFaults { before: index, began_before: Instant::from_nanos(self.now) };
         let members: Vec<bool> =
             (0..self.processes.len()).map(|node| core.is_empty() || core.contains(&node)).collect();
-        // The links first: a process that starts below tells only the peers that it can reach.
+        // The links are healed first, because a process that starts below notifies only the peers that it can
+        // reach.
         self.links.heal(&members, healed);
         for node in (0..members.len()).filter(|&node| members[node]) {
             let process = &mut self.processes[node];
@@ -225,7 +227,8 @@ where
             // This also removes the drift that the clock had from the beginning.
             let drift = -self.clocks[node].drift();
             self.drift(node, drift);
-            // The ends of the healed faults will be ignored, so all that they would set going is done here.
+            // The healed faults' end events will be ignored, so everything that they would restart is
+            // restarted here.
             self.resume(node, key);
             self.end_stall(node);
             self.begin_sync(node);

@@ -1,4 +1,4 @@
-//! The effects of processes on the world.
+//! The effects of processes on the simulation.
 
 use std::fmt::Debug;
 
@@ -22,16 +22,16 @@ where
     L: WorldLoad<P>,
     M: Medium<P>,
 {
-    /// Performs the effects in the outbox, in order. If the process crashes on the way, the remaining effects are
-    /// dropped.
+    /// Performs the effects in the outbox, in order. If the process crashes partway through, the remaining
+    /// effects are dropped.
     #[inline]
     pub(super) fn perform(&mut self, node: usize, out: &mut Outbox<P>) {
-        // Even without effects, because the state of the machine may have changed.
+        // The watcher is called even without effects, because the state of the machine may have changed.
         self.watched(node, |watch, seen| watch.handled(seen, out.as_slice()));
         if out.is_empty() {
             return;
         }
-        // A doomed process crashes before one of its effects or after the last, as the word draws.
+        // A doomed process crashes before one of its effects or after the last, as the random word selects.
         let doom = self.processes[node].doomed;
         let mut left = doom.map_or(out.len(), |word| scale(word, out.len() as u64 + 1) as usize);
         for effect in out.drain() {
@@ -46,7 +46,7 @@ where
         if doom.is_some() {
             self.end_life(node);
         } else {
-            // Once after all effects, so that the records of a batch share one sync.
+            // The sync begins after all effects, so that the records of a batch share it.
             self.begin_sync(node);
         }
     }
@@ -126,13 +126,13 @@ where
             return;
         };
         if to == node {
-            // No fault of the network meets a message to the process itself, but a crash loses it.
+            // Network faults do not affect a message to the process itself, but a crash loses it.
             let life = self.processes[node].life;
             self.push(self.now, node, WorldEvent::Own { life, message });
             return;
         }
         self.statistics.sent += 1;
-        // Before the message is packed: encoding one that is lost would be wasted.
+        // Routed before it is packed, to avoid encoding a message that is lost.
         let Some(mut route) = self.links.route(self.now, node, to) else {
             self.statistics.disturbed += 1;
             self.statistics.lost += 1;
@@ -150,7 +150,7 @@ where
         let passes = P::may_pass(&message);
         let mut parcel = M::pack(message);
         route.after = self.links.carry(self.now, (node, to), route.after, M::size(&parcel), passes);
-        // Before the damage, so that the second copy arrives intact.
+        // Duplicated before the damage, so that the second copy arrives intact.
         if let Some(after) = route.again {
             self.statistics.duplicated += 1;
             let pending = WorldEvent::Message { from, sent, parcel: parcel.clone() };
@@ -183,7 +183,7 @@ where
             return;
         }
         if process.disk.stalled > 0 {
-            // The records are on the disk, which says so only when the fault ends.
+            // The records are on the disk, but the disk confirms that only when the fault ends.
             process.disk.held = Some(count);
             return;
         }
@@ -206,12 +206,12 @@ where
             let Some((_, to, message)) = self.processes[node].promises.pop_front() else { break };
             self.release(node, to, message);
         }
-        // For the records that were appended while this sync was under way.
+        // Syncs the records that were appended while this sync was in progress.
         self.begin_sync(node);
     }
 
-    /// Begins a sync of all records appended so far, if there are new ones, no sync is under way and the disk has
-    /// room.
+    /// Begins a sync of all records appended so far, if there are new ones, no sync is in progress and the
+    /// disk has room.
     #[inline]
     pub(super) fn begin_sync(&mut self, node: usize) {
         let process = &mut self.processes[node];
@@ -224,7 +224,7 @@ where
         let (life, count) = (process.life, disk.appended);
         let takes = self.links.quantiles().draw(self.sync, disk.random.word()).saturating_add(disk.slow);
         let at = self.now.saturating_add(takes);
-        // Not through `push`: the end of a sync is no input of the machine, and waits for no poll.
+        // Bypasses `push`: the end of a sync is not an input of the machine, and waits for no poll.
         self.queue.push(at, PlannedEvent { node: node as u32, pending: WorldEvent::Synced { life, count } });
     }
 
@@ -235,7 +235,7 @@ where
             return;
         }
         let node = Some(process.id);
-        // Not in the digest, which has the event that announced the role.
+        // The row is not part of the digest, which already covers the event that announced the role.
         self.trace.push(Row { part: Some(part), ..self.row(TraceVerb::Become, node, None, part.term) });
     }
 
@@ -252,7 +252,7 @@ where
             self.host_requests += 1;
             let takes = self.links.quantiles().draw(self.apply, mix(id.0 ^ self.seed));
             let process = &mut self.processes[node];
-            // An application handles events in order, so a quick one does not overtake a slow one.
+            // An application handles events in order, so a fast request does not overtake a slow one.
             process.applied = process.applied.max(self.now.saturating_add(takes));
             let at = process.applied;
             self.push(at, node, WorldEvent::Applied { life, id, request });
@@ -284,7 +284,7 @@ where
 
     /// Calls the load generator, then carries out the requests and wake-ups that it asked for.
     pub(super) fn ask(&mut self, speak: impl FnOnce(&mut L, &mut LoadRequests<'_, P>)) {
-        // The list is taken out and put back, so that its memory serves every call.
+        // The list is taken out and put back, so that every call reuses its memory.
         let mut wishes = std::mem::take(&mut self.load_actions);
         let mut asks = LoadRequests {
             now: self.now,
@@ -326,7 +326,7 @@ where
         self.judge(node, verdict);
     }
 
-    /// Keeps the first violation. The world stops there.
+    /// Keeps the first violation. The simulation stops there.
     #[inline]
     pub(super) fn judge(&mut self, node: usize, verdict: Result<(), Violation>) {
         if let Err(violation) = verdict {

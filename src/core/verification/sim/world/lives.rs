@@ -15,14 +15,15 @@ where
     L: WorldLoad<P>,
     M: Medium<P>,
 {
-    /// Starts a process from what its last life left on the disk, unless it runs, a fault keeps it down or its
+    /// Starts a process from the data on its disk, unless it is running, a fault keeps it down, or its
     /// write-ahead log is damaged.
     pub(super) fn begin_life(&mut self, node: usize) {
         let process = &mut self.processes[node];
         if process.alive.is_some() || process.outages > 0 || process.damaged {
             return;
         }
-        // Keyed by process and life, so that what a life draws does not depend on how much earlier ones drew.
+        // Keyed by process and incarnation, so that an incarnation's draws do not depend on how much earlier
+        // ones drew.
         let mut random =
             stream(self.seed, RandomStream::Recovery, (process.id.0 << 32) | u64::from(process.life));
         let records = match process.journal.recover(&mut random) {
@@ -34,11 +35,13 @@ where
         let random = stream(self.seed, RandomStream::Machine, (id.0 << 32) | life);
         self.take(TraceVerb::Start, node, None, life, None, &format_args!("life {life}, {count} records"));
         self.statistics.starts += 1;
-        // Before the machine starts, so that the watcher knows the log to which its first effects refer.
+        // Called before the machine starts, so that the watcher knows the log to which its first effects
+        // refer.
         let verdict = self.watch.recovered(Instant::from_nanos(self.now), id, &records);
         self.judge(node, verdict);
         let process = &mut self.processes[node];
-        // A new machine for each life: only the write-ahead log and the application's disk outlive a crash.
+        // A new machine for each incarnation: only the write-ahead log and the application's disk outlive a
+        // crash.
         process.alive = Some(((self.factory)(id), H::open(id, process.host_disk.clone())));
         let now = self.clocks[node].read(self.now);
         let mut out = std::mem::take(&mut self.outbox);
@@ -81,7 +84,7 @@ where
         process.doomed = None;
         self.statistics.crashes += 1;
         self.note(TraceVerb::Crash, Some(id), None, life, None, &format_args!(""));
-        // What waited during a pause is lost with the process.
+        // Inputs that waited during a pause are lost with the process.
         for cell in inbox {
             if let WorldEvent::Message { from, sent, parcel } = cell.pending {
                 self.record_lost(node, from, sent, parcel);
@@ -89,7 +92,8 @@ where
         }
         let verdict = self.watch.crashed(Instant::from_nanos(self.now), id);
         self.judge(node, verdict);
-        // As after the end of a real process, whose connections the operating system closes.
+        // The peers are notified, as when the operating system closes the connections of a real process that
+        // has died.
         self.announce_down(node);
     }
 
@@ -101,8 +105,8 @@ where
         }
     }
 
-    /// Tells the reachable peers that their connection to `node` has ended, and about 1 ms later that nobody listens
-    /// there.
+    /// Tells the reachable peers that their connection to `node` has ended, and about 1 ms later that
+    /// reconnecting is refused.
     fn announce_down(&mut self, node: usize) {
         for peer in self.peers(node) {
             self.hint(peer, node, PeerLink::Down, 0);

@@ -1,4 +1,4 @@
-//! The event loop of a world.
+//! The event loop of a simulation.
 
 use std::fmt::Debug;
 
@@ -48,7 +48,8 @@ where
         match cell.pending {
             WorldEvent::Start => self.begin_life(node),
             WorldEvent::Crash { life } => {
-                // Otherwise the process has crashed at one of its effects, or a heal has spared it.
+                // If this is false, the process has already crashed at one of its effects, or a heal has
+                // spared it.
                 if process.life == life && process.doomed.is_some() {
                     self.end_life(node);
                 }
@@ -73,15 +74,15 @@ where
     /// effects.
     #[inline]
     fn batch(&mut self, node: usize, first: WorldEvent<P, M>) {
-        // The outbox is taken out and put back, so that the world can be changed while it is drained, and no
-        // batch allocates a new one.
+        // The outbox is taken out and put back, so that the simulation can be changed while it is drained,
+        // and no batch allocates a new one.
         let mut out = std::mem::take(&mut self.outbox);
         let now = self.clocks[node].read(self.now);
         let before = self.step;
         self.deliver(node, now, first, &mut out);
         if self.batch_max > 1 && self.is_next(node) {
-            // A real driver ends a batch wherever its queue happens to be empty, so a protocol must not count on any
-            // size.
+            // A real driver ends a batch wherever its queue happens to be empty, so a protocol must not rely
+            // on any batch size.
             let mut left = self.processes[node].batches.below(self.batch_max);
             while left > 0 && self.is_next(node) {
                 let Some((_, cell)) = self.queue.pop() else { break };
@@ -89,7 +90,7 @@ where
                 left -= 1;
             }
         }
-        // An input for an earlier life is no step, and then there is nothing to flush.
+        // An input for an earlier incarnation does not count as a step, and then there is nothing to flush.
         if self.step > before {
             self.machine_of(node, |machine| machine.flush(now, &mut out));
             self.statistics.batches += 1;
@@ -118,8 +119,8 @@ where
     fn deliver(&mut self, node: usize, now: Instant, input: WorldEvent<P, M>, out: &mut Outbox<P>) {
         let current = self.processes[node].life;
         match input {
-            // No life is compared: the network may deliver a message that was sent before the receiver's last
-            // crash.
+            // The incarnation is not checked: the network may deliver a message that was sent before the
+            // receiver's last crash.
             WorldEvent::Message { from, sent, parcel } => {
                 let (from, sent) = (NodeId(u64::from(from) + 1), Instant::from_nanos(sent));
                 let message = match M::open(parcel) {
@@ -142,7 +143,7 @@ where
                         self.take(TraceVerb::Expire, node, None, P::of_timer(timer), None, &timer);
                         self.machine_of(node, |machine| machine.expire(now, timer, out));
                     }
-                    // The timer was put off after this event was pushed, or the clock has slowed down.
+                    // The timer was postponed after this event was pushed, or the clock has slowed down.
                     AlarmResult::Later(at) => self.set(node, timer, at),
                     AlarmResult::Never => {}
                 }
@@ -163,7 +164,7 @@ where
                 self.take(TraceVerb::Link, node, Some(peer), link as u64, None, &link);
                 self.machine_of(node, |machine| machine.link(now, peer, link, out));
             }
-            // Inputs that were meant for an earlier life, and events that are no inputs.
+            // Inputs that were meant for an earlier incarnation, and events that are not inputs.
             _ => {}
         }
     }

@@ -78,7 +78,8 @@ impl Model for Counter {
             Add(amount, reported) => amount > 0 && reported.is_some() && operation.is_known(),
             Read(_) => true,
         };
-        // Two cases need no search: all additions are alike, or each one says where it is in the order.
+        // Two cases need no search: all additions are identical, or each one's result shows its position in
+        // the order.
         if operations.iter().all(is_unreported) {
             return Some(counts(self.initial, operations));
         }
@@ -100,11 +101,11 @@ fn reads(operations: &[Operation<CounterAction>]) -> Vec<(i64, &Operation<Counte
     reads
 }
 
-/// Checks additions of one without known answers, which are all alike. Step `k` of the counter comes after the calls
-/// of all reads that saw less than `k`, and before the ends of all reads that saw `k` or more; these windows move
-/// forward with `k`. So each addition can be any step in a range, and the addition with the earliest last step goes
-/// first (Glover 1967, "Maximum matching in a convex bipartite graph"). Once windows and additions are matched, the
-/// order follows: two that cross can be swapped.
+/// Checks a history in which every addition adds one and reports no result. Step `k` of the counter comes
+/// after the calls of all reads that saw less than `k`, and before the ends of all reads that saw `k` or
+/// more; these windows move forward with `k`. So each addition can be any step in a range, and the addition
+/// with the earliest last step goes first (Glover 1967, "Maximum matching in a convex bipartite graph"). Once
+/// windows and additions are matched, an order exists, because two crossing pairs can be swapped.
 fn counts(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
     let mut adds: Vec<_> =
         operations.iter().filter(|operation| matches!(operation.action, Add(..))).collect();
@@ -142,7 +143,7 @@ fn counts(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
     let mut open: BinaryHeap<Reverse<usize>> = BinaryHeap::new();
     for (step, &until) in until.iter().enumerate().take(steps + 1).skip(1) {
         while let Some(add) = adds.next_if(|add| add.call < until) {
-            // The last step that this addition can be: later ones begin after its end.
+            // The last step to which this addition can be matched: later steps begin after its end.
             let high = from[1..].partition_point(|&from| from < add.end);
             open.push(Reverse(high));
         }
@@ -186,6 +187,6 @@ fn ascends(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
             return false;
         }
     }
-    // A read that is left saw a value that the counter never had.
+    // Any remaining read saw a value that the counter never had.
     reads.peek().is_none()
 }

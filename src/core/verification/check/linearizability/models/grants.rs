@@ -55,9 +55,9 @@ struct Grant {
     process: u32,
     token: u32,
     span: OperationSpan,
-    /// No order has the grant before this moment.
+    /// The earliest moment at which any order can place the grant.
     earliest: u32,
-    /// Every order has the next grant before this position; [`NEVER`] if there is none.
+    /// Every order places the next grant before this position; [`NEVER`] if there is none.
     next_before: u32,
 }
 
@@ -71,8 +71,8 @@ fn grants(operations: &[Operation<LockAction>]) -> Option<Vec<Grant>> {
         }
     }
     grants.sort_unstable_by_key(|grant| (grant.token, grant.span.call));
-    // Grants happen in the order of their tokens. So each comes after the calls of all with smaller tokens,
-    // and the next one before the ends of all with greater tokens.
+    // Grants happen in the order of their tokens. So each grant comes after the calls of all grants with
+    // smaller tokens, and its successor comes before the ends of all grants with greater tokens.
     let (mut earliest, mut next_before) = (0, NEVER);
     for grant in &mut grants {
         earliest = earliest.max(grant.span.call);
@@ -147,7 +147,7 @@ impl LockClient {
     /// Returns whether some known release has no acquire: neither a grant that may last until the release, nor an
     /// acquire of unknown outcome. Returns false if releases overlap.
     fn lacks_acquires(&self, grants: &[Grant]) -> bool {
-        // The greedy matching needs the releases in one order by call and by end.
+        // The greedy matching needs the releases to be in the same order by call and by end.
         if !self.releases.windows(2).all(|pair| pair[0].end < pair[1].call) {
             return false;
         }
@@ -155,14 +155,14 @@ impl LockClient {
         !are_matched(self.releases.iter().copied(), self.sections(grants).chain(perhaps).collect())
     }
 
-    /// Returns for each of its grants the span within which every order has the section.
+    /// Returns, for each of the process's grants, the span that contains its section in every order.
     fn sections(&self, grants: &[Grant]) -> impl Iterator<Item = OperationSpan> {
         self.grants.iter().map(|&it| OperationSpan { call: grants[it].earliest, end: grants[it].next_before })
     }
 
-    /// Returns the earliest moment from `at` on at which a section can begin whose release is called at `released`. A
-    /// refused release that ended before that must have come before the section, so the section begins after its
-    /// call.
+    /// Returns the earliest moment, from `at` on, at which a section can begin if its release is called at
+    /// `released`. A refused release that ended before that call must have preceded the section, so the
+    /// section begins after the refusal's call.
     fn earliest_start(&self, at: u32, released: u32) -> u32 {
         let from = self.refusals.partition_point(|refusal| refusal.call <= at);
         let within = self.refusals[from..].iter().take_while(|refusal| refusal.call < released);
@@ -172,7 +172,7 @@ impl LockClient {
     /// Returns the last moment of a section: before `next`, and before the end of a refused release within the
     /// section. `None` if its own release comes too late for that.
     fn until(&self, since: u32, release: OperationSpan, next: u32) -> Option<u32> {
-        // A moment lies right after its position, so the last one within an operation is `end - 1`.
+        // A moment is right after its position, so the last one within an operation is `end - 1`.
         let latest = next.min(release.end - 1);
         let from = self.refusals.partition_point(|refusal| refusal.call <= since);
         let within = self.refusals[from..].iter().take_while(|refusal| refusal.call < latest);
@@ -221,7 +221,7 @@ struct Sections {
 }
 
 impl Sections {
-    /// Assigns the releases. Returns `None` if a process had several operations under way at once.
+    /// Assigns the releases. Returns `None` if a process had several operations in progress at once.
     fn of(clients: &LockClients, grants: &[Grant]) -> Option<Self> {
         let mut sections = Self { releases: vec![None; grants.len()], unmatched: Vec::new() };
         for (&process, client) in clients {
@@ -318,9 +318,9 @@ impl<'a> Sweep<'a> {
         if is_late { None } else { self.close(release, NEVER) }
     }
 
-    /// Returns whether a release with an unknown acquire comes before `grant`: because it would be too late
-    /// afterwards, because it does not delay the grant, or because its section explains refused acquires. After the
-    /// grant it fits from `room` on.
+    /// Returns whether a release whose acquire has an unknown outcome comes before `grant`. It does if it
+    /// would be too late afterwards, if it does not delay the grant, or if its section explains refused
+    /// acquires. After the grant it fits from `room` on.
     fn comes_first(
         &self,
         (first, process): (OperationSpan, u32),
@@ -361,7 +361,8 @@ impl<'a> Sweep<'a> {
         client.perhaps_released.get(next).copied().unwrap_or(NEVER)
     }
 
-    /// Returns the release of the current section, from the first moment on at which it can take effect.
+    /// Returns the span of the current section's release, starting at the first moment at which it can take
+    /// effect.
     fn release(&self) -> OperationSpan {
         let Some(Section { process, since, release }) = self.held else {
             return OperationSpan { call: 0, end: NEVER };
@@ -435,7 +436,7 @@ impl<'a> Sweep<'a> {
     /// the first end of the refused acquires until their last call.
     fn between(&mut self, free: u32, refused: OperationSpan, next: u32) -> Option<()> {
         self.token = (self.token + 1 < self.next_token).then_some(self.token + 1)?;
-        // The first process that can is taken. That may be the wrong choice for later refusals, and then the
+        // The first suitable process is chosen. That may be the wrong choice for later refusals, and then the
         // search decides.
         let (_, client) = self.clients.iter_mut().find(|(_, client)| client.can_hold(free, refused, next))?;
         client.acquired += 1;

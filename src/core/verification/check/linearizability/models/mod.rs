@@ -1,4 +1,4 @@
-//! The models of objects that are built in.
+//! The built-in models of objects.
 
 pub(super) mod counter;
 mod grants;
@@ -89,7 +89,7 @@ impl Earliest {
     /// Places operations that do not affect each other, such as reads of one state: each as early as possible, and
     /// the next operation after all of them. Returns false if one had ended by then.
     fn place_beside<'a, A: 'a>(&mut self, alike: impl Iterator<Item = &'a Operation<A>>) -> bool {
-        // Each begins from the same moment, since they may come in any order among themselves.
+        // All start from the same moment, since they may occur in any order among themselves.
         let since = *self;
         for operation in alike {
             let mut own = since;

@@ -50,12 +50,12 @@ impl Model for Queue {
     }
 
     fn forget(&self, action: QueueAction) -> Option<QueueAction> {
-        // Even a dequeue that found nothing: without its answer, it may have taken a value.
+        // This includes a dequeue that found nothing: without its answer, it may have taken a value.
         Some(if matches!(action, Enqueue(_)) { action } else { DequeueUnheard })
     }
 
-    /// Removes enqueues of unknown outcome whose values were never dequeued, as far as is known. They could only be
-    /// in the way.
+    /// Removes enqueues of unknown outcome whose values were never dequeued, as far as is known. They cannot
+    /// help to explain any answer.
     fn prune(&self, operations: &mut Vec<Operation<QueueAction>>) {
         let taken = |operation: &Operation<_>| match operation.action {
             Dequeue(value) if operation.is_known() => Some(value),
@@ -69,13 +69,14 @@ impl Model for Queue {
         });
     }
 
-    /// If each value is enqueued once, a history is wrong exactly if it has one of four patterns (Henzinger, Sezgin
-    /// and Vafeiadis, "Aspect-oriented linearizability proofs", 2013): a value is dequeued that was never enqueued,
-    /// or not yet; a value is dequeued twice; two values are dequeued in the wrong order; a dequeue finds the queue
-    /// empty although it held some value during the whole operation.
+    /// If each value is enqueued once, a history is not linearizable if and only if it has one of four
+    /// patterns (Henzinger, Sezgin and Vafeiadis, "Aspect-oriented linearizability proofs", 2013): a value is
+    /// dequeued that was never enqueued, or not yet; a value is dequeued twice; two values are dequeued in
+    /// the wrong order; a dequeue finds the queue empty although it held some value during the whole
+    /// operation.
     ///
-    /// The values that dequeues of unknown outcome removed are found by deadlines. If that does not explain
-    /// everything, only the search can decide.
+    /// Dequeues of unknown outcome are matched to values by deadline (see `take_away`). If that does not
+    /// explain everything, only the search can decide.
     fn by_values(&self, operations: &[Operation<QueueAction>]) -> Option<bool> {
         let mut lives: BTreeMap<ValueNumber, ValueLifetime> = BTreeMap::new();
         let mut perhaps = Vec::new();
@@ -112,7 +113,8 @@ impl Model for Queue {
         if perhaps.is_empty() {
             return Some(is_explained(&lives));
         }
-        // A contradiction among the values that known dequeues took is there whatever the unknown ones did.
+        // A contradiction among the values that known dequeues took remains, whatever the unknown dequeues
+        // did.
         let taken: Vec<ValueLifetime> =
             lives.iter().filter(|life| life.dequeued.is_some()).copied().collect();
         if !is_explained(&taken) || !take_away(&mut lives, operations, &perhaps) {
@@ -153,7 +155,8 @@ fn take_away(lives: &mut [ValueLifetime], operations: &[Operation<QueueAction>],
     let mut after: Vec<(u32, u32)> = found_empty(operations).collect();
     after.extend(lives.iter().filter_map(|life| Some((life.enqueued?.0, life.dequeued?.1))));
     after.sort_unstable();
-    // The deadline of a value is the earliest end among all of these that began after it was enqueued.
+    // The deadline of a value is the earliest end among the entries of `after` that began after the value was
+    // enqueued.
     let mut earliest = u32::MAX;
     for (_, end) in after.iter_mut().rev() {
         earliest = earliest.min(*end);
@@ -183,8 +186,8 @@ fn is_in_order(lives: &[ValueLifetime]) -> bool {
         lives.iter().filter_map(|life| Some((life.enqueued?.0, life.dequeued?.1))).collect();
     by_call.sort_unstable();
     let mut earlier = by_end.into_iter().peekable();
-    // Of the values that were certainly enqueued earlier, the latest call of a dequeue. A value that never
-    // came out counts as infinitely late.
+    // The latest dequeue call among the values that were certainly enqueued earlier. A value that was never
+    // dequeued counts as infinitely late.
     let mut latest = 0;
     by_call.into_iter().all(|(call, out)| {
         while let Some(life) = earlier.next_if(|life| life.put_in_before() < call) {
@@ -202,7 +205,7 @@ fn empty_was_possible(lives: &[ValueLifetime], operations: &[Operation<QueueActi
         .filter(|(from, to)| from < to)
         .collect();
     inside.sort_unstable();
-    // The joined times at which the queue was certainly not empty: moments `from..to`, each right after a
+    // The merged intervals in which the queue was certainly not empty: moments `from..to`, each right after a
     // position.
     let mut full: Vec<(u32, u32)> = Vec::new();
     for (from, to) in inside {
@@ -212,7 +215,7 @@ fn empty_was_possible(lives: &[ValueLifetime], operations: &[Operation<QueueActi
         }
     }
     found_empty(operations).all(|(call, end)| {
-        // The times are joined, so a single one must cover the whole dequeue to contradict it.
+        // The intervals are merged, so a single one must cover the whole dequeue to contradict it.
         let next = full.partition_point(|&(from, _)| from <= call);
         next == 0 || full[next - 1].1 < end
     })

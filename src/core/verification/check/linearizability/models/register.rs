@@ -75,7 +75,7 @@ impl Model for Register {
     fn forget(&self, action: RegisterAction) -> Option<RegisterAction> {
         match action {
             Write(_) => Some(action),
-            // Only a swap that succeeded has an effect. One that failed is as good as one that never
+            // Only a swap that succeeded has an effect. One that failed is equivalent to one that never
             // happened.
             CompareAndSwap { expected, new, .. } if expected != new => {
                 Some(CompareAndSwap { expected, new, swapped: true })
@@ -173,10 +173,10 @@ struct Cluster {
     is_read: bool,
 }
 
-/// Checks a register whose values are written once each (Gibbons and Korach 1997, §4). Each value has a *zone*, the
-/// time between the first end and the last call of its operations. If the end comes first, the register must have the
-/// value during the whole zone (a *forward* zone). Otherwise one moment in the zone is enough. So no two forward
-/// zones may overlap, and no other zone may lie within a forward zone.
+/// Checks a register whose values are written once each (Gibbons and Korach 1997, §4). Each value has a
+/// *zone*, the time between the first end and the last call of its operations. If the end comes first, the
+/// register must have the value during the whole zone (a *forward* zone). Otherwise one moment in the zone is
+/// enough. So no two forward zones may overlap, and no other zone may fall within a forward zone.
 fn zones(initial: ValueNumber, operations: &[Operation<RegisterAction>]) -> Option<bool> {
     let value_of = |action| match action {
         Read(value) | Write(value) => value,
@@ -184,7 +184,7 @@ fn zones(initial: ValueNumber, operations: &[Operation<RegisterAction>]) -> Opti
     };
     let highest = operations.iter().map(|operation| value_of(operation.action)).fold(initial, u32::max);
     // Values are numbered over the whole history. A table of all numbers for each of many keys would take
-    // quadratic time, so a key that has few of them numbers its values anew.
+    // quadratic time, so the values of a key that has few of them are renumbered.
     if highest as usize > 16 * operations.len() {
         let mut numbers = BTreeMap::from([(initial, 0)]);
         let mut renumbered = operations.to_vec();
@@ -236,15 +236,15 @@ fn zones(initial: ValueNumber, operations: &[Operation<RegisterAction>]) -> Opti
     forward.sort_unstable();
     let apart = forward.windows(2).all(|pair| pair[0].1 < pair[1].0);
     let is_free = |&(call, end): &(u32, u32)| {
-        // If the forward zones are apart, only the last one that begins before this zone can contain it.
+        // If the forward zones are disjoint, only the last one that begins before this zone can contain it.
         let next = forward.partition_point(|&(start, _)| start < call);
         next == 0 || forward[next - 1].1 < end
     };
     Some(apart && backward.iter().all(is_free))
 }
 
-/// Checks a list to which each item is appended once. The longest read has the order of the items, and each operation
-/// is placed as early as possible. Items that no read saw come after all reads.
+/// Checks a list to which each item is appended once. The longest read gives the order of the items, and each
+/// operation is placed as early as possible. Items that no read saw come after all reads.
 fn growing_list(sequences: &Sequences, operations: &[Operation<RegisterAction>]) -> Option<bool> {
     let item = |piece: ValueNumber| sequences.symbols(piece)[0];
     let mut appends = BTreeMap::new();
@@ -286,7 +286,7 @@ fn growing_list(sequences: &Sequences, operations: &[Operation<RegisterAction>])
     Some(appends.values().all(|unseen| earliest.now < unseen.end))
 }
 
-/// A register before the first write.
+/// Creates a register whose value is [`NOTHING`].
 impl Default for Register {
     fn default() -> Self {
         Self::new(NOTHING, None)

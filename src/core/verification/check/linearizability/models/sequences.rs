@@ -1,4 +1,4 @@
-//! Values that grow at their end (strings, bytes and lists), by number.
+//! Interned values that grow by appends: strings, bytes and lists.
 //!
 //! An append does not copy the state: the new state refers to its predecessor and the appended piece. States that
 //! were built from different pieces are equal if their symbols are equal; a rolling hash (Karp and Rabin 1987) tells
@@ -25,7 +25,8 @@ pub enum SequenceKind {
 #[derive(Clone, Debug)]
 struct SequenceEntry {
     kind: SequenceKind,
-    /// The state and the piece that was appended to it. For a given value these are 0 and the value itself.
+    /// The previous state, and the piece that was appended to it. For a value that the caller gave, these are
+    /// 0 and the value itself.
     parent: StateNumber,
     piece: ValueNumber,
     length: u64,
@@ -34,7 +35,7 @@ struct SequenceEntry {
     shift: u64,
 }
 
-/// The given values by number, and the states that appends produce from them.
+/// The values that the caller gave, by number, and the states that appends produce from them.
 #[derive(Clone, Debug)]
 pub struct Sequences {
     entries: Vec<SequenceEntry>,
@@ -50,8 +51,8 @@ pub struct Sequences {
 const MULTIPLIER: u64 = 0x5851_f42d_4c95_7f2d;
 
 impl Sequences {
-    /// Creates the table from the given values and their symbols. Value 0 stands for nothing and must be opaque. All
-    /// values must differ.
+    /// Creates the table from the given values and their symbols. Value 0 is the absent value, and must be
+    /// opaque. All values must differ.
     ///
     /// # Panics
     ///
@@ -70,7 +71,7 @@ impl Sequences {
             let (mut hash, mut shift) = (0_u64, 1_u64);
             let mut beginnings = vec![0];
             for &symbol in &symbols {
-                // Plus one, because leading symbols 0 would otherwise leave the hash unchanged.
+                // Plus one, because leading zero symbols would otherwise leave the hash unchanged.
                 hash = hash.wrapping_mul(MULTIPLIER).wrapping_add(u64::from(symbol) + 1);
                 shift = shift.wrapping_mul(MULTIPLIER);
                 beginnings.push(hash);
@@ -100,8 +101,8 @@ impl Sequences {
         self.entries[state as usize].length
     }
 
-    /// Returns `state` with the given value `piece` appended. Nothing with a piece appended is the piece itself.
-    /// Returns `None` if the kinds do not match.
+    /// Returns `state` with the given value `piece` appended. Appending to the absent value yields the piece
+    /// itself. Returns `None` if the kinds do not match.
     pub fn append(&mut self, state: StateNumber, piece: ValueNumber) -> Option<StateNumber> {
         if state == 0 {
             return Some(piece);
@@ -110,7 +111,7 @@ impl Sequences {
         if left.kind == SequenceKind::Opaque || left.kind != right.kind {
             return None;
         }
-        // The search tries the same append many times. Finding it by its parts spares the comparison of
+        // The search tries the same append many times. Finding it by its parts avoids the comparison of
         // contents below.
         let parts = parts_hash(state, piece);
         let entries = &self.entries;
@@ -142,8 +143,8 @@ impl Sequences {
         Some(index)
     }
 
-    /// Returns whether the given value may begin with `state`, according to the hash: a true result may be wrong, a
-    /// false one is certain. Nothing is a prefix of every value.
+    /// Returns whether the given value may begin with `state`, according to the hash: a true result may be
+    /// wrong, a false one is certain. The absent value is a prefix of every value.
     pub(super) fn may_begin(&self, state: StateNumber, value: ValueNumber) -> bool {
         let (start, whole) = (&self.entries[state as usize], &self.entries[value as usize]);
         if state == 0 || state == value {
@@ -167,7 +168,7 @@ impl Sequences {
 
     fn is_equal(&self, index: StateNumber, entry: &SequenceEntry) -> bool {
         let other = &self.entries[index as usize];
-        // The symbols are compared last, and they must be: a collision of hashes would otherwise change a
+        // The symbols are compared last, but they must be compared: a hash collision would otherwise change a
         // verdict.
         other.kind == entry.kind
             && other.length == entry.length
@@ -192,7 +193,8 @@ impl Sequences {
     }
 }
 
-// Both hashes are mixed, because `HashTable` takes the highest bits and the lowest, which are often the same here.
+// Both hashes are mixed, because `HashTable` uses the highest and the lowest bits, which would often collide
+// here.
 const fn parts_hash(parent: StateNumber, piece: ValueNumber) -> u64 {
     mix((parent as u64) << 32 | piece as u64)
 }

@@ -132,7 +132,7 @@ fn grows(mut inserts: Inserts<'_>, mut reads: Vec<(&[ValueNumber], &Operation<Se
     let mut earliest = Earliest::default();
     let mut before: &[ValueNumber] = &[];
     for (seen, read) in reads {
-        // A set that only grows keeps all that a smaller read saw.
+        // A set that only grows keeps every element that a smaller read saw.
         if !before.iter().all(|element| seen.binary_search(element).is_ok()) {
             return false;
         }

@@ -17,7 +17,7 @@ use crate::store::{
     StoreCommand, StoreQuery,
 };
 
-/// The length from which on an appended value begins anew, in bytes.
+/// The length in bytes at which an append starts a new value instead.
 const APPENDED_MAX: usize = 64;
 
 /// A client with sessions and timeouts.
@@ -37,16 +37,17 @@ pub struct StoreClient {
     seen: BTreeMap<Bytes, Option<Bytes>>,
 }
 
-/// The state that all clients of a world share.
+/// The state that all clients of a simulation share.
 #[derive(Clone, Debug)]
 pub struct StoreClientScript {
     /// The operations, keys and timeouts of the clients.
     pub clients: ClientWorkload,
     /// The number of members.
     pub members: u64,
-    /// Whether some clients tell the member when they stop waiting. In users' own worlds clients never do.
+    /// Whether some clients tell the member when they stop waiting. In users' own simulations clients never
+    /// do.
     pub abandons: bool,
-    /// The number of values written so far. Each value is a number of its own.
+    /// The number of values written so far. Each value is a unique number.
     pub tags: u64,
 }
 
@@ -63,7 +64,7 @@ pub enum StoreIntent {
     Value(Bytes),
 }
 
-/// Creates the clients for the world of `seed`.
+/// Creates the clients for the simulation of `seed`.
 pub(super) fn clients(seed: u64, count: u64) -> impl Iterator<Item = StoreClient> {
     let mut random = Random::new(mix(seed ^ 0x6361_6c6c_6572_7321));
     (0..count).map(move |_| StoreClient {
@@ -94,7 +95,7 @@ impl SimulatedClient for StoreClient {
         asks: &mut LoadRequests<'_, P>,
     ) -> Option<PendingRequest<StoreIntent>> {
         let drawn = NodeId(1 + self.random.below(script.members));
-        // Half of the time any member, so that followers get requests, too.
+        // Half of the requests go to a random member, so that followers get requests, too.
         let node = self.favourite.filter(|_| self.random.below(2) == 0).unwrap_or(drawn);
         // Clocks are offset from each other, so a deadline must be on the clock of the member that is asked.
         let deadline = asks.clock(node) + script.clients.timeout;
@@ -151,7 +152,7 @@ impl StoreClient {
         tags: &mut u64,
         deadline: Instant,
     ) -> (ReplicaRequest, StoreIntent) {
-        // Under the same stamp, so that the command takes effect at most once.
+        // The retry has the same stamp, so that the command takes effect at most once.
         if let Some((stamp, command)) = self.again.take() {
             return request(Some(stamp), command, deadline);
         }
@@ -192,7 +193,8 @@ impl StoreClient {
                 return Some((ReplicaRequest::CloseSession { session, deadline }, StoreIntent::Closing));
             }
             Some(session) if self.random.below(80) == 0 => {
-                // The client leaves without a word, so the session may expire before it comes back.
+                // The client leaves without closing the session, which may expire before the client comes
+                // back.
                 self.left.push((session, self.sequence));
                 self.session = None;
             }
@@ -216,13 +218,14 @@ impl StoreClient {
         kinds().nth(drawn).copied().unwrap_or(ClientOperation::Put)
     }
 
-    /// Returns a command that writes a value of its own, unless it deletes the key.
+    /// Returns a command that writes a unique value, unless it deletes the key.
     fn write(&self, kind: ClientOperation, key: Bytes, tags: &mut u64) -> StoreCommand {
         // Each value is unique, so a read shows which write it saw.
         *tags += 1;
         let seen = self.seen.get(&key).cloned().flatten();
         let value = match (kind, &seen) {
-            // A long value begins anew: the command holds all of it, and would outgrow the limits of a small log.
+            // A long value is started afresh: the command holds all of it, and would outgrow the limits of a
+            // small log.
             (ClientOperation::Append, Some(seen)) if seen.len() < APPENDED_MAX => {
                 format!("{} {tags}", String::from_utf8_lossy(seen))
             }
@@ -243,7 +246,7 @@ impl StoreClient {
     fn stamp(&mut self, session: SessionId) -> SessionStamp {
         let sequence = self.sequence;
         self.sequence += 1;
-        // The client may report late which answers it has received.
+        // The client may lag in acknowledging the answers that it has received.
         let answered_below = sequence.saturating_sub(self.random.below(4));
         SessionStamp { session, sequence, answered_below }
     }

@@ -54,11 +54,11 @@ pub struct ReplicatedJudge {
 pub struct AskedRequest {
     /// The request.
     pub request: ReplicaRequest,
-    /// For a query: the least revision that the answer may show.
+    /// For a query: the lowest revision that the answer may show.
     pub since: Revision,
 }
 
-/// The numbers of things that were checked, by kind.
+/// The number of checks that were made, by kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JudgedCounts {
     /// Commands that a session recognized as retries or refused.
@@ -67,7 +67,7 @@ pub struct JudgedCounts {
     pub stale_reads: u64,
     /// Sessions that clients opened.
     pub sessions: u64,
-    /// Answers that a session had expired.
+    /// Answers that reported an expired session.
     pub expired: u64,
     /// Comparisons of a member's state with the reference store.
     pub states: u64,
@@ -94,7 +94,7 @@ impl ReplicatedJudge {
         }
     }
 
-    /// Returns the numbers of things that were checked besides the requests.
+    /// Returns the number of checks that were made besides those of requests.
     pub const fn counts(&self) -> JudgedCounts {
         self.counts
     }
@@ -126,7 +126,7 @@ impl ReplicatedJudge {
     /// Splits off the entries that no member has applied before, as runs of one entry.
     pub fn fresh(&self, entries: &Entries) -> impl Iterator<Item = Run> + use<> {
         let next = self.digests.len() as Index;
-        // All members but the first to apply an entry find nothing here, and so copy nothing.
+        // Only the first member to apply an entry finds it here, so the others copy nothing.
         let runs: Vec<_> = entries.runs().iter().filter(|run| run.last() >= next).cloned().collect();
         runs.into_iter()
             .flat_map(move |run| (run.first.max(next)..=run.last()).map(move |index| run.slice(index, index)))
@@ -139,7 +139,7 @@ impl ReplicatedJudge {
             RunPayload::Commands(batch) => batch.shared().next(),
             RunPayload::Blank | RunPayload::Membership(_) => None,
         };
-        // One entry at a time, because a member's state may be compared with the digest at any index.
+        // Applies one entry at a time, because a member's state may be compared with the digest at any index.
         let event = ReplicaEvent::Apply { entries: Entries::one(run), wanted: true };
         let mut outcome = EntryAnswer::Nothing;
         for request in Application::<Replica>::hear(&mut self.reference, event) {
@@ -163,7 +163,7 @@ impl ReplicatedJudge {
                 self.ungiven.insert(index);
                 None
             }
-            // Entries of the leader itself, and ends of sessions.
+            // The leader's own entries, and entries that close sessions.
             Some(_) => None,
             None => {
                 let detail = format!("no client has requested the entry at index {index}");
@@ -192,7 +192,7 @@ impl ReplicatedJudge {
         let (index, revision) = (host.applied().index, host.state().revision());
         // This runs after each batch, and most batches apply nothing.
         let Some(known) = self.members.get(node).filter(|known| known.0 != index) else { return Ok(()) };
-        // An installed snapshot may replace everything that a member knows, but never by an older state.
+        // An installed snapshot may replace a member's whole state, but never with an older one.
         if known.1 > revision {
             let detail = format!("{node:?} was at revision {}, and is at {revision}", known.1);
             return Err(Violation::new("revisions only grow", detail));
@@ -282,7 +282,7 @@ impl ReplicatedJudge {
             (ReplicaRequest::Query { query, consistency, .. }, Ok(MemberAnswer::Queried(result))) => {
                 let answer = read_answer(id, result)?;
                 self.requests.read(asked.what.since, answer.revision)?;
-                // Only a read that is linearizable binds later reads.
+                // Only a linearizable read constrains later reads.
                 match consistency {
                     Consistency::Stale => self.counts.stale_reads += 1,
                     _ => self.requests.saw(answer.revision),
@@ -315,7 +315,7 @@ impl ReplicatedJudge {
         let (Ok(StoreQuery::Range(mut range)), CommandAnswer::Done(_)) = (query, &answer.reply) else {
             return Ok(());
         };
-        // The reference store may be ahead by now, so it is asked for the past.
+        // The reference store may be ahead by now, so it is queried at the answer's revision.
         if range.past == ReadAt::Now {
             range.past = ReadAt::At(answer.revision);
         }
@@ -328,7 +328,7 @@ impl ReplicatedJudge {
         Err(Violation::new("reads return what was written", detail))
     }
 
-    /// Checks that a session is closed of which a client was told so.
+    /// Checks that a session is closed, because a client was told so.
     fn is_closed(&self, session: SessionId) -> Result<(), Violation> {
         if self.reference.sessions().is_open(session) {
             let detail = format!("a client was told that {session} is closed, but it is open");
@@ -372,8 +372,8 @@ impl<P: Replicates, H: SimulatedHost<P> + AsRef<Machine<Store>>> WorldWatch<P, H
     }
 
     fn effect(&mut self, seen: &ProcessView<'_, P, H>, effect: &Effect<P>) -> Result<(), Violation> {
-        // Raft's checks come first: they ensure that entries are applied in order and alike on all members,
-        // on which `fresh` relies.
+        // Raft's checks come first: they ensure that entries are applied in order and identically on all
+        // members, which `fresh` relies on.
         self.raft.effect(seen, effect)?;
         match effect {
             Effect::Notify(ReplicaEvent::Apply { entries, .. }) => {
