@@ -13,8 +13,8 @@ pub(crate) fn expand(declaration: &Declaration) -> Result<TokenStream> {
     let Some(module) = option(&declaration.attributes, "python", "module")? else {
         return Err(Error::new(name.span(), "#[python(module = \"…\")] is missing"));
     };
-    let crossings = declaration.variants.iter().map(|variant| crossing(variant, &module));
-    let (shown, read): (Vec<_>, Vec<_>) = crossings.collect::<Result<Vec<_>>>()?.into_iter().unzip();
+    let conversions = declaration.variants.iter().map(|variant| conversion(variant, &module));
+    let (shown, read): (Vec<_>, Vec<_>) = conversions.collect::<Result<Vec<_>>>()?.into_iter().unzip();
     let classes = declaration.variants.iter().map(class).collect::<Result<Vec<_>>>()?;
     let (docs, wanted) = (documentation(&declaration.attributes), format!("{title} of {module}"));
     let is_family = declaration.is_enumeration;
@@ -57,7 +57,7 @@ pub(crate) fn expand(declaration: &Declaration) -> Result<TokenStream> {
 }
 
 /// Returns the code that converts a variant to Python, and the code that converts the variant back.
-fn crossing(variant: &Variant, module: &str) -> Result<(TokenStream, TokenStream)> {
+fn conversion(variant: &Variant, module: &str) -> Result<(TokenStream, TokenStream)> {
     let pattern = variant.pattern();
     let bindings = variant.fields.iter().map(|field| &field.binding);
     if option(&variant.attributes, "python", "itself")?.is_some() {
@@ -106,12 +106,12 @@ fn class(variant: &Variant) -> Result<TokenStream> {
 
 /// Returns a field's default in Python, which may follow from the field's `#[line(…)]` options.
 fn default(field: &Field) -> Result<String> {
-    let says = |wanted: &str| option(&field.attributes, "line", wanted);
+    let line_option = |wanted: &str| option(&field.attributes, "line", wanted);
     let given = option(&field.attributes, "python", "default")?;
     Ok(match given {
         Some(given) => given,
-        None if says("usual")?.is_some() => "0".to_owned(),
-        None if field.is_bool() && says("otherwise")?.is_none() => "False".to_owned(),
+        None if line_option("usual")?.is_some() => "0".to_owned(),
+        None if field.is_bool() && line_option("otherwise")?.is_none() => "False".to_owned(),
         None => String::new(),
     })
 }

@@ -38,19 +38,19 @@ fn line(variant: &Variant, is_enumeration: bool) -> Result<TokenStream> {
 }
 
 fn field(field: &Field) -> Result<TokenStream> {
-    let says = |wanted: &str| option(&field.attributes, "line", wanted);
+    let line_option = |wanted: &str| option(&field.attributes, "line", wanted);
     let binding = &field.binding;
     let name = match &field.member {
-        syn::Member::Named(name) if says("bare")?.is_none() => name.to_string(),
+        syn::Member::Named(name) if line_option("bare")?.is_none() => name.to_string(),
         _ => String::new(),
     };
-    if says("hidden")?.is_some() {
+    if line_option("hidden")?.is_some() {
         return Ok(TokenStream::new());
     }
     if field.is_bool() {
-        let otherwise = says("otherwise")?.unwrap_or_default();
+        let otherwise = line_option("otherwise")?.unwrap_or_default();
         return Ok(quote!(line.word(if *#binding { #name } else { #otherwise })?;));
     }
     let written = quote!(line.field(#name, #binding)?;);
-    if says("usual")?.is_some() { Ok(quote!(if *#binding != 0 { #written })) } else { Ok(written) }
+    if line_option("usual")?.is_some() { Ok(quote!(if *#binding != 0 { #written })) } else { Ok(written) }
 }

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   start receive expire request link ──► Executor ──► next: send · answer · notify
-//!                                          │    ▲      (alarms, promises and what comes back at once stay inside)
+//!                                          │    ▲      (timers, promises and self-messages stay inside)
 //!                                       Journal │
 //!                                          └────┘ synced
 //! ```

@@ -1,10 +1,10 @@
 //! The building blocks that all protocols share.
 //!
 //! ```text
-//!   protocol   the interface of a pure state machine     executor   runs it: timers, log, sends after a sync
-//!   wire  wal  messages as bytes; the write-ahead log
-//!   id  time  random  quorum                             names, instants that are handed in, seeded randomness, majorities
-//!   line  declaration                                    what messages say in one line; what Python's classes are written from
+//!   protocol  executor        the interface of a pure state machine; a driver for its timers and its log
+//!   wire  wal                 the binary encoding of messages; the write-ahead log
+//!   id  time  random  quorum  ids, instants, seeded random numbers, majorities
+//!   line  declaration         the one-line text of messages; the source of their Python classes
 //! ```
 
 pub mod declaration;

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn any_word_can_be_had_without_those_before_it() {
+    fn nth_returns_a_later_word_without_drawing() {
         let mut random = Random::new(9).split();
         let still = random.clone();
         for position in 0..100 {

@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn strange_seconds_are_zero() {
+    fn negative_and_nan_seconds_are_zero() {
         assert_eq!(Instant::from_seconds(f64::NAN), Instant::ZERO);
         assert_eq!(Instant::from_seconds(-3.0), Instant::ZERO);
         assert_eq!(Instant::from_seconds(1.5), Instant::from_nanos(1_500_000_000));

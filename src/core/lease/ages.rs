@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_reached_long_ago_is_old() {
+    fn revisions_are_compacted_after_the_retention_period() {
         let kept = Some(Duration::from_secs(64));
         let mut ages = RevisionAges::default();
         ages.note(at(0), 5, kept);
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn recent_history_without_room_waits_for_watches_once_and_also_goes_under_a_new_leader() {
+    fn excess_history_waits_for_watches_once_even_under_a_new_leader() {
         let kept = Some(Duration::from_secs(64));
         let excess = |revision, latest| HistoryExcess { revision, awaited: Some(latest) };
         let mut ages = RevisionAges::default();
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_knows_what_is_old() {
+    fn a_new_leader_knows_the_age_of_revisions() {
         let kept = Some(Duration::from_secs(64));
         let mut ages = RevisionAges::default();
         for second in 1..=1000 {

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_connection_keeps_its_living_leases_and_few_others() {
+    fn a_long_connection_keeps_its_live_leases_and_few_outdated_ones() {
         let mut leases = ConnectionLeases::default();
         for latest in 0..10_000 {
             leases.insert(latest, latest, |lease, _| lease != 0 && lease != latest);

@@ -2,9 +2,9 @@
 //! expires.
 //!
 //! ```text
-//!   granted, attached, renewed, or come to lead ──► ttl ────┐
-//!                                                           ├──► over: proposed, and asked about in vain meanwhile
-//!   evidence that the holder is dead ─────────────► grace ──┘
+//!   granted, attached, renewed, or new leader ──► ttl ────┐
+//!                                                         ├──► expiry proposed; requests wait for its outcome
+//!   evidence that the holder is dead ───────────► grace ──┘
 //! ```
 //!
 //! There are two kinds of evidence that a holder is dead. Either the holder has closed every connection by
@@ -226,14 +226,14 @@ impl LeaseTimes {
         if self.detached.get(&lease).is_some_and(|later| *later > attachment) {
             return;
         }
-        let news = self.detached.insert(lease, attachment) != Some(attachment);
+        let is_new = self.detached.insert(lease, attachment) != Some(attachment);
         if here {
             self.ended_here.insert(lease, attachment);
             self.unreported = true;
         }
         // A repeated report changes nothing, and neither does one about an attachment that is not applied
         // yet: `count` starts that one's grace period.
-        if news
+        if is_new
             && let (Some(terms), Some(grace)) = (known, grace)
             && terms.attachment == attachment
             && let Some(lead) = &mut self.lead
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_over_when_it_was_not_renewed_for_its_time_to_live() {
+    fn a_lease_expires_unless_it_is_renewed_within_its_ttl() {
         let mut leases = leading();
         leases.renew(at(9_000), 7);
         assert_eq!(leases.take_due(at(10_000), AGAIN_AFTER), []);
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_grants_full_time() {
+    fn a_new_leader_grants_the_full_ttl() {
         let mut leases = leading();
         leases.lead(at(9_999), None, GRACE, false);
         assert_eq!((leases.standing(7), leases.next_due()), (None, None));
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_resumes_grants_full_time() {
+    fn a_leader_that_resumes_grants_the_full_ttl() {
         let mut leases = leading();
         leases.resume(at(60_000), 3, GRACE);
         assert_eq!(leases.take_due(at(60_000), AGAIN_AFTER), []);
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn who_went_without_goodbye_has_the_grace_to_come_back() {
+    fn a_disconnected_holder_may_attach_again_within_the_grace_period() {
         let mut leases = leading();
         leases.detach(at(100), (7, 3), true, GRACE);
         assert_eq!(leases.next_due(), Some(at(130)));
@@ -461,14 +461,14 @@ mod tests {
         leases.note(at(120), false, vec![granted(7, 5)], GRACE);
         assert_eq!(leases.next_due(), Some(at(10_120)));
         leases.detach(at(200), (7, 3), false, GRACE);
-        assert_eq!(leases.next_due(), Some(at(10_120)), "that is an old story");
+        assert_eq!(leases.next_due(), Some(at(10_120)), "the attachment is outdated");
         leases.detach(at(300), (7, 9), false, GRACE);
         leases.note(at(310), false, vec![granted(7, 9)], GRACE);
         assert_eq!(leases.next_due(), Some(at(340)), "it ended before the leader knew that it began");
     }
 
     #[test]
-    fn every_new_leader_hears_of_what_ended_here() {
+    fn local_disconnections_are_reported_to_every_new_leader() {
         let mut leases = LeaseTimes::default();
         leases.note(at(0), false, vec![granted(7, 3), granted(8, 4)], GRACE);
         leases.detach(at(5), (7, 3), true, GRACE);
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn leases_that_ended_before_their_connection_take_no_room() {
+    fn disconnections_of_ended_leases_are_not_remembered() {
         let mut leases = leading();
         for lease in 10..10 + DETACHED_MAX as u64 {
             let changes = vec![granted(lease, lease), LeaseChange { lease, terms: None }];
@@ -524,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn leases_in_the_process_of_a_dead_member_end_unless_it_is_heard_of() {
+    fn leases_in_the_process_of_a_dead_member_end_unless_it_is_heard_from() {
         let mut leases = leading();
         leases.link(at(1_000), (HOME, PeerLink::Refused), 3, GRACE);
         assert_eq!(leases.next_due(), Some(at(1_030)));
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn clients_of_a_lost_member_have_the_time_that_they_need() {
+    fn clients_of_a_dead_member_get_its_reported_grace_period() {
         let mut leases = leading();
         leases.graces.insert(HOME, Duration::from_millis(200));
         leases.link(at(1_000), (HOME, PeerLink::Refused), 3, GRACE);
@@ -549,7 +549,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_grace_only_time_counts() {
+    fn without_a_grace_period_only_the_ttl_ends_a_lease() {
         let mut leases = leading();
         leases.detach(at(100), (7, 3), true, None);
         leases.link(at(100), (HOME, PeerLink::Refused), 3, None);

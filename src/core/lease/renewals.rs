@@ -4,7 +4,7 @@
 //!   request ──► gathered ──► asked (Raft: do I still lead?) ──► barriers (applied so far?) ──► answered
 //!                 ▲  │
 //!                 │  └─► forwarded (to the leader)
-//!                 └────────┘ lost, refused, or another leads
+//!                 └────────┘ lost, refused, or the leader has changed
 //! ```
 
 use std::collections::BTreeMap;

@@ -64,14 +64,14 @@ impl Raft {
         // The whole change is checked first, even if only its learners are added for now.
         let joint = membership.begin(changes).map_err(RaftError::InvalidChange)?;
         self.learners_have_caught_up(changes)?;
-        let strangers = Self::strangers(&membership, changes);
+        let new_learners = Self::new_learners(&membership, changes);
         let voters = joint.voters().len();
         // New members may be unreachable. If the other voters could not form a quorum without them, nothing
         // could be committed any more, not even their removal. So new members first catch up as learners, and
         // only then vote.
-        let joint = if strangers.len() > (voters - 1) / 2 {
+        let joint = if new_learners.len() > (voters - 1) / 2 {
             self.deferred_changes = changes.to_vec();
-            membership.begin(&strangers).map_err(RaftError::InvalidChange)?
+            membership.begin(&new_learners).map_err(RaftError::InvalidChange)?
         } else {
             joint
         };
@@ -82,14 +82,14 @@ impl Raft {
     }
 
     /// Returns an `AddLearner` change for each new voter that is not a member yet.
-    fn strangers(membership: &Membership, changes: &[MembershipChange]) -> Vec<MembershipChange> {
-        let stranger = |change: &MembershipChange| match *change {
+    fn new_learners(membership: &Membership, changes: &[MembershipChange]) -> Vec<MembershipChange> {
+        let as_learner = |change: &MembershipChange| match *change {
             MembershipChange::AddVoter(id, _) if !membership.contains(id) => {
                 Some(MembershipChange::AddLearner(id))
             }
             _ => None,
         };
-        changes.iter().filter_map(stranger).collect()
+        changes.iter().filter_map(as_learner).collect()
     }
 
     /// Continues a deferred change if its new voters have caught up as learners.
@@ -226,7 +226,7 @@ impl Raft {
     /// Repeats `TimeoutNow` to the target of a transfer, with each heartbeat, because the message may be
     /// lost. The round must not advance meanwhile, because votes for the target must not break the leases of
     /// later rounds. Returns whether such a transfer is in progress.
-    pub(super) fn tell_target_again(&self, out: &mut Outbox<Self>) -> bool {
+    pub(super) fn repeat_timeout_now(&self, out: &mut Outbox<Self>) -> bool {
         let announced = self.transfer.filter(|transfer| transfer.sent_timeout_now);
         if let Some(transfer) = announced {
             out.send(transfer.to, RaftMessage::TimeoutNow { term: self.hard.term, round: self.round });
@@ -247,7 +247,7 @@ impl Raft {
     }
 
     /// Answers the request for a transfer once the next leader is known.
-    pub(super) fn tell_of_handover(&mut self, out: &mut Outbox<Self>) {
+    pub(super) fn answer_transfer(&mut self, out: &mut Outbox<Self>) {
         let Some(leader) = self.leader else { return };
         if let Some(id) = self.transfer_request.take() {
             self.unset(RaftTimer::Transfer);

@@ -92,7 +92,7 @@ mod tests {
     use crate::raft::{HardState, RaftEvent, RaftMessage, RaftRecord, RaftRole};
 
     #[test]
-    fn an_append_says_what_is_unusual_about_it() {
+    fn a_line_omits_fields_with_default_values() {
         let run = Run { term: 2, first: 2, payload: RunPayload::Commands(CommandBatch::new(["x", "y\n"])) };
         let plain = RaftMessage::Append {
             term: 2,

@@ -46,9 +46,9 @@ impl Raft {
         let heaviest = u64::from(self.membership().weight_max());
         // The voters of the highest weight get no extra delay, so they tend to campaign first. `heaviest` is
         // 0 for a member that knows no membership yet.
-        let lightness = (heaviest - weight) * timeout / heaviest.max(1);
-        self.election_wait_min = Duration::from_nanos(timeout + lightness);
-        Duration::from_nanos(drawn + lightness)
+        let weight_delay = (heaviest - weight) * timeout / heaviest.max(1);
+        self.election_wait_min = Duration::from_nanos(timeout + weight_delay);
+        Duration::from_nanos(drawn + weight_delay)
     }
 
     /// Draws a back-off: a sixtieth to a fifteenth of an election timeout (5 to 20 ms of 300), doubled after
@@ -93,7 +93,7 @@ impl Raft {
     /// followers have heard from it recently, so they vote for nobody else for an election timeout (§4.2.3),
     /// and the candidate that started the new term cannot win. If there is a new leader, the followers hear
     /// from that leader and refuse the pre-vote.
-    pub(super) fn seek_office_again(&mut self, out: &mut Outbox<Self>) {
+    pub(super) fn campaign_again_soon(&mut self, out: &mut Outbox<Self>) {
         self.attempts = 0;
         let pause = self.backoff();
         self.set(RaftTimer::Election, self.now + pause, out);
@@ -316,7 +316,7 @@ impl Raft {
 
     /// Answers a request for a pre-vote, whatever this member's own view of the membership: a learner may
     /// have become a voter without knowing yet (raft-rs PR 58).
-    pub(super) fn asked_for_pre_vote(
+    pub(super) fn pre_vote_requested(
         &mut self,
         from: NodeId,
         term: Term,
@@ -330,7 +330,7 @@ impl Raft {
             && !self.is_sticky(from)
             && !self.is_leased(None);
         if granted {
-            self.step_back(term, out);
+            self.yield_to_candidate(term, out);
             // Two members that request pre-votes from each other at the same time would both campaign, and
             // split the vote. So one yields, but only once per term: the other may be unable to receive
             // answers, and keep asking forever.
@@ -353,7 +353,7 @@ impl Raft {
     /// time for slow disks is granted only at the candidate's first request. Otherwise a candidate that
     /// receives no answers, and so keeps asking, would block all other elections for as long as the members
     /// believe their disks to be slow.
-    fn step_back(&mut self, term: Term, out: &mut Outbox<Self>) {
+    fn yield_to_candidate(&mut self, term: Term, out: &mut Outbox<Self>) {
         let mut pause = self.backoff();
         if term <= self.pre_voted && !mutant!(self, EveryPreVoteCountsAsAnElection) {
             pause -= self.vote_round();
@@ -363,7 +363,7 @@ impl Raft {
         }
     }
 
-    pub(super) fn asked_for_vote(
+    pub(super) fn vote_requested(
         &mut self,
         from: NodeId,
         term: Term,
@@ -471,7 +471,7 @@ impl Raft {
 
     /// Forbids votes for the length of a lease after a start, because this member may have granted a lease
     /// before.
-    pub(super) fn wait_out_the_lease(&mut self) {
+    pub(super) fn assume_granted_lease(&mut self) {
         if let Some(lease) = self.settings.lease
             && !mutant!(self, RestartForgetsTheLease)
         {
@@ -507,7 +507,7 @@ impl Raft {
 
     /// Campaigns because the leader transfers its leadership (§3.10). There is no pre-vote, and the voters
     /// may ignore their leases up to `round`.
-    pub(super) fn told_to_campaign(&mut self, from: NodeId, round: Round, out: &mut Outbox<Self>) {
+    pub(super) fn handle_timeout_now(&mut self, from: NodeId, round: Round, out: &mut Outbox<Self>) {
         let transfer = Some((self.hard.term, round));
         let follows = self.role == RaftRole::Follower && self.leader == Some(from);
         // If leases are enabled, a late `TimeoutNow` of an aborted transfer is stopped here by the lease of a

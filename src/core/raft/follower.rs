@@ -139,7 +139,7 @@ impl Raft {
             fresh.push(run);
         }
         if changed {
-            self.tell_membership(out);
+            self.notify_membership(out);
         }
         if !fresh.is_empty() {
             // The term is persisted first: no write-ahead log may hold an entry of a term that its member seems not

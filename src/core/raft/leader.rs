@@ -231,7 +231,7 @@ impl Raft {
         out.persist(RaftRecord::Append(Entries::one(run)));
         if changed {
             self.sync_peers();
-            self.tell_membership(out);
+            self.notify_membership(out);
         }
     }
 
@@ -251,7 +251,7 @@ impl Raft {
         }
         // Reads do not wait for the next heartbeat: one extra round serves all reads of this batch (§6.4).
         if self.begin_read_round() {
-            self.ask_all(out);
+            self.broadcast_beat(out);
         }
         for at in 0..self.peers.len() {
             self.replicate(at, out);
@@ -359,27 +359,27 @@ impl Raft {
         self.forget_slow_vote();
         // No new round begins while the target of a transfer may campaign: the leases of that round would
         // keep the voters from voting for it.
-        if !self.tell_target_again(out) {
+        if !self.repeat_timeout_now(out) {
             self.round += 1;
         }
         for at in 0..self.peers.len() {
             self.snapshot_waits(at, out);
         }
-        self.ask_all(out);
+        self.broadcast_beat(out);
     }
 
     /// Sends the heartbeat of the current round to every member.
-    fn ask_all(&mut self, out: &mut Outbox<Self>) {
+    fn broadcast_beat(&mut self, out: &mut Outbox<Self>) {
         let beat = Heartbeat { round: self.round, sent: self.now };
         for at in 0..self.peers.len() {
-            self.ask(at, beat, out);
+            self.send_beat(at, beat, out);
         }
     }
 
     /// Sends a heartbeat to one peer. Its append names the last entry sent, so that the answer shows whether
     /// that entry has arrived. A peer that needs a snapshot gets an append that names no entry. So does a
     /// peer with many bytes in flight, because such an append may overtake them.
-    fn ask(&mut self, at: usize, beat: Heartbeat, out: &mut Outbox<Self>) {
+    fn send_beat(&mut self, at: usize, beat: Heartbeat, out: &mut Outbox<Self>) {
         let peer = &self.peers[at];
         let in_reach =
             !matches!(peer.stage, ProgressState::Snapshot { .. }) && peer.next > self.log.base().index;
@@ -413,7 +413,7 @@ impl Raft {
         out.send(peer.id, RaftMessage::Append { term, previous, commit: 0, matched, joined, beat, entries });
     }
 
-    pub(super) fn own_disk_has(&mut self, last: Index) {
+    pub(super) fn handle_stored(&mut self, last: Index) {
         if self.role != RaftRole::Leader {
             return;
         }
@@ -507,7 +507,7 @@ impl Raft {
 
     /// Check-quorum (§6.2): steps down if no quorum has answered since the last check, because a leader
     /// without a quorum must not keep accepting requests.
-    pub(super) fn ask_for_quorum(&mut self, out: &mut Outbox<Self>) {
+    pub(super) fn quorum_expired(&mut self, out: &mut Outbox<Self>) {
         if self.role != RaftRole::Leader {
             return;
         }
@@ -522,7 +522,7 @@ impl Raft {
             return;
         }
         self.set(RaftTimer::Quorum, self.now + self.settings.election_timeout, out);
-        self.hand_over_if_the_disk_stalls(out);
+        self.transfer_if_disk_stalls(out);
     }
 
     /// Returns until when a quorum has promised to vote for nobody. `None` without such promises, and during
@@ -555,7 +555,7 @@ impl Raft {
     /// Transfers leadership if the local disk has not confirmed a write for an election timeout, although a
     /// majority has stored the same entries without it. If all disks are equally slow, another leader would
     /// do no better.
-    fn hand_over_if_the_disk_stalls(&mut self, out: &mut Outbox<Self>) {
+    fn transfer_if_disk_stalls(&mut self, out: &mut Outbox<Self>) {
         let timeout = self.settings.election_timeout;
         let stalled = self
             .storing_since

@@ -60,7 +60,7 @@ pub struct Raft {
     /// The index of the last committed entry that was delivered to the application.
     pub(super) last_applied: Index,
     /// The size of the delivered entries that no snapshot covers, in bytes.
-    handed_bytes: usize,
+    delivered_bytes: usize,
     /// When the application was last asked for a snapshot, and the applied index at the time of the first
     /// request.
     pub(super) snapshot_asked: Option<(Instant, Index)>,
@@ -188,7 +188,7 @@ impl Raft {
             announced_role: (RaftRole::Follower, 0, None),
             commit: 0,
             last_applied: 0,
-            handed_bytes: 0,
+            delivered_bytes: 0,
             snapshot_asked: None,
             snapshot_needed: false,
             due: [Instant::NEVER; TIMERS],
@@ -357,7 +357,7 @@ impl Protocol for Raft {
             out.persist(RaftRecord::Identity { cluster: self.settings.cluster, id: self.id });
         }
         for record in records {
-            if let Err(complaint) = self.recall(record) {
+            if let Err(complaint) = self.replay(record) {
                 self.halted = Some(complaint);
                 out.notify(RaftEvent::Halted(complaint));
                 return;
@@ -372,15 +372,15 @@ impl Protocol for Raft {
             out.notify(RaftEvent::Restore(Arc::clone(snapshot)));
         }
         if !self.membership().is_empty() {
-            self.tell_membership(out);
+            self.notify_membership(out);
         }
-        self.wait_out_the_lease();
+        self.assume_granted_lease();
         self.await_leader(out);
     }
 
     fn receive(&mut self, now: Instant, from: NodeId, message: RaftMessage, out: &mut Outbox<Self>) {
-        // `sensible` bounds terms and indexes, so the handlers may add to them without overflow.
-        if !self.begin_input(now) || !sensible(&message) {
+        // `is_valid` bounds terms and indexes, so the handlers may add to them without overflow.
+        if !self.begin_input(now) || !is_valid(&message) {
             return;
         }
         // A message from this member to itself confirms that the records persisted before it are durable.
@@ -393,13 +393,13 @@ impl Protocol for Raft {
     }
 
     fn expire(&mut self, now: Instant, timer: RaftTimer, out: &mut Outbox<Self>) {
-        if !self.begin_input(now) || !self.rings(timer, out) {
+        if !self.begin_input(now) || !self.is_due(timer, out) {
             return;
         }
         match timer {
             RaftTimer::Election => self.election_expired(out),
             RaftTimer::Heartbeat => self.send_heartbeats(out),
-            RaftTimer::Quorum => self.ask_for_quorum(out),
+            RaftTimer::Quorum => self.quorum_expired(out),
             RaftTimer::Transfer => self.transfer_expired(out),
             RaftTimer::Deadline => self.deadline_expired(out),
         }
@@ -471,7 +471,7 @@ impl Protocol for Raft {
         }
         // This comes last, because a leader advances its commit index in `lead`. One event covers the whole
         // batch.
-        self.hand_over_committed(out);
+        self.deliver_committed(out);
         self.end_input(out);
     }
 }
@@ -515,7 +515,7 @@ impl Promises for Raft {
 }
 
 /// Returns whether a correct member could send this message. All other messages are ignored.
-fn sensible(message: &RaftMessage) -> bool {
+fn is_valid(message: &RaftMessage) -> bool {
     let position = |position: &Position| position.term < INDEX_LIMIT && position.index < INDEX_LIMIT;
     let snapshot = |id: &SnapshotId| position(&id.last) && id.last.index > 0;
     message.term() < INDEX_LIMIT
@@ -577,7 +577,7 @@ impl Raft {
         if role != self.announced_role {
             self.announced_role = role;
             out.notify(RaftEvent::Role { role: role.0, term: role.1, leader: role.2 });
-            self.tell_of_handover(out);
+            self.answer_transfer(out);
         }
     }
 
@@ -625,7 +625,7 @@ impl Raft {
         self.leader = leader;
         self.votes.clear();
         if deposed && !hands_over && self.settings.pre_vote {
-            self.seek_office_again(out);
+            self.campaign_again_soon(out);
         } else if deposed || !waits {
             self.await_leader(out);
         }
@@ -634,7 +634,7 @@ impl Raft {
     fn receive_from_oneself(&mut self, message: &RaftMessage, out: &mut Outbox<Self>) {
         match message {
             // The entries that the disk confirms for an earlier term may have been overwritten since.
-            RaftMessage::Stored { term, last } if *term == self.hard.term => self.own_disk_has(*last),
+            RaftMessage::Stored { term, last } if *term == self.hard.term => self.handle_stored(*last),
             RaftMessage::Superseded { snapshot, .. } => out.notify(RaftEvent::Discard(*snapshot)),
             RaftMessage::Vote { term, granted: true } if *term == self.hard.term => {
                 self.count_vote(self.id, true, out);
@@ -650,10 +650,10 @@ impl Raft {
             self.suspected.retain(|gone| *gone != from);
         }
         match message {
-            RaftMessage::RequestPreVote { term, last } => self.asked_for_pre_vote(from, term, last, out),
+            RaftMessage::RequestPreVote { term, last } => self.pre_vote_requested(from, term, last, out),
             RaftMessage::PreVote { term, granted } => self.pre_vote_answered(from, term, granted, out),
             RaftMessage::RequestVote { term, last, transfer } => {
-                self.asked_for_vote(from, term, last, transfer, out);
+                self.vote_requested(from, term, last, transfer, out);
             }
             RaftMessage::Vote { term, granted } => self.vote_answered(from, term, granted, out),
             RaftMessage::Append { term, previous, commit, matched, joined, beat, entries } => {
@@ -673,7 +673,7 @@ impl Raft {
                 self.become_follower(term, None, out);
             }
             RaftMessage::TimeoutNow { term, round } if term == self.hard.term => {
-                self.told_to_campaign(from, round, out);
+                self.handle_timeout_now(from, round, out);
             }
             // The term does not matter: a quorum confirmed the sender as leader after these reads had begun.
             RaftMessage::Read { token, index, .. } => self.forwarded_read_answered(token, index, out),
@@ -706,35 +706,35 @@ impl Raft {
     }
 
     /// Restores the state from one record of the write-ahead log.
-    fn recall(&mut self, record: RaftRecord) -> Result<(), &'static str> {
+    fn replay(&mut self, record: RaftRecord) -> Result<(), &'static str> {
         match record {
-            RaftRecord::Identity { cluster, id } => self.recall_identity(cluster, id),
+            RaftRecord::Identity { cluster, id } => self.replay_identity(cluster, id),
             RaftRecord::HardState(hard) => {
                 self.hard = hard;
                 Ok(())
             }
-            RaftRecord::Append(entries) => self.recall_entries(entries),
+            RaftRecord::Append(entries) => self.replay_entries(entries),
             RaftRecord::Checkpoint(checkpoint) => {
                 let Checkpoint { cluster, id, hard, snapshot, base, membership, entries } = *checkpoint;
-                self.recall_identity(cluster, id)?;
+                self.replay_identity(cluster, id)?;
                 self.hard = hard;
                 self.snapshot = snapshot.map(Arc::new);
                 // A checkpoint replaces all records before it, so nothing that they restored is kept.
                 self.log = Log::after(base);
                 self.memberships = VecDeque::from([membership]);
-                self.recall_entries(entries)
+                self.replay_entries(entries)
             }
         }
     }
 
-    const fn recall_identity(&self, cluster: u64, id: NodeId) -> Result<(), &'static str> {
+    const fn replay_identity(&self, cluster: u64, id: NodeId) -> Result<(), &'static str> {
         if cluster != self.settings.cluster {
             return Err("the write-ahead log is another cluster's");
         }
         if id.0 == self.id.0 { Ok(()) } else { Err("the write-ahead log is another member's") }
     }
 
-    fn recall_entries(&mut self, entries: Entries) -> Result<(), &'static str> {
+    fn replay_entries(&mut self, entries: Entries) -> Result<(), &'static str> {
         let Some(first) = entries.first() else { return Ok(()) };
         if !entries.well_formed() || first <= self.log.base().index || first > self.log.last().index + 1 {
             return Err("the write-ahead log has a gap");
@@ -773,7 +773,7 @@ impl Raft {
         false
     }
 
-    pub(super) fn tell_membership(&self, out: &mut Outbox<Self>) {
+    pub(super) fn notify_membership(&self, out: &mut Outbox<Self>) {
         let (index, membership) = self.membership_entry().clone();
         out.notify(RaftEvent::Membership(index, membership));
     }
@@ -783,10 +783,10 @@ impl Raft {
         // have.
         let base = self.log.base();
         let fresh = self.hard.term == base.term && self.log.last() == base && self.membership().is_empty();
-        let sensible =
+        let is_valid =
             !membership.is_joint() && membership.weight_max() > 0 && membership.len() <= MEMBERS_MAX;
         // A member that has seen a term or an entry belongs to a cluster, and would create a second one.
-        if !fresh || !sensible {
+        if !fresh || !is_valid {
             out.answer(id, Err(RaftError::Bootstrapped));
             return;
         }
@@ -797,19 +797,19 @@ impl Raft {
         self.note_membership(&run);
         self.log.append(Arc::clone(&run));
         out.persist(RaftRecord::Append(Entries::one(run)));
-        self.tell_membership(out);
+        self.notify_membership(out);
         out.answer(id, Ok(RaftAnswer::Done));
         self.campaign_after(self.now, out);
     }
 
     /// Delivers newly committed entries to the application, and asks for a snapshot when the log has grown
     /// long.
-    fn hand_over_committed(&mut self, out: &mut Outbox<Self>) {
+    fn deliver_committed(&mut self, out: &mut Outbox<Self>) {
         if self.commit > self.last_applied {
             let through = self.commit.min(self.log.last().index);
             let entries = self.log.entries(self.last_applied + 1, through, usize::MAX);
             let bytes = entries.bytes();
-            self.handed_bytes += bytes;
+            self.delivered_bytes += bytes;
             // Only a leader counts these bytes, and only those of its own term, so the count may be smaller.
             self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(bytes);
             self.last_applied = through;
@@ -849,7 +849,7 @@ impl Raft {
         let snapshotted = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.id.last.index);
         let settings = &self.settings;
         let due = self.snapshot_needed
-            || self.handed_bytes >= self.scaled(settings.snapshot_log_bytes)
+            || self.delivered_bytes >= self.scaled(settings.snapshot_log_bytes)
             || self.last_applied - snapshotted >= self.scaled(settings.snapshot_log_entries as usize) as u64;
         // An application cannot report that a snapshot failed, so the request is repeated after a while.
         let asked = self.snapshot_asked.is_some_and(|(asked, _)| self.now < asked + SNAPSHOT_TIMEOUT);
@@ -865,7 +865,7 @@ impl Raft {
     pub(super) fn snapshot_made(&mut self, last: Index) {
         (self.snapshot_asked, self.snapshot_needed) = (None, false);
         // The count need not be 0: the application kept applying entries while it wrote the snapshot.
-        self.handed_bytes = self.log.entries(last + 1, self.last_applied, usize::MAX).bytes();
+        self.delivered_bytes = self.log.entries(last + 1, self.last_applied, usize::MAX).bytes();
     }
 
     /// Sets `timer` to fire at `at`. If the driver's alarm is set for an earlier time, it is left alone and
@@ -890,7 +890,7 @@ impl Raft {
     }
 
     /// Returns whether `timer` is due. If its alarm fires too early, sets the alarm again.
-    fn rings(&mut self, timer: RaftTimer, out: &mut Outbox<Self>) -> bool {
+    fn is_due(&mut self, timer: RaftTimer, out: &mut Outbox<Self>) -> bool {
         let slot = timer as usize;
         // A driver may deliver an alarm that was replaced or has already fired. That must have no effect.
         if self.now < self.alarm[slot] || self.alarm[slot] == Instant::NEVER {

@@ -116,19 +116,19 @@ impl FollowerProgress {
             self.in_flight.pop_front();
             self.in_flight_bytes -= bytes;
         }
-        let news = matched > self.matched;
+        let has_advanced = matched > self.matched;
         // Acknowledgements may arrive out of order, and an older one must not lower the index.
         self.matched = self.matched.max(matched);
         self.acknowledged = self.acknowledged.max(matched);
         match self.stage {
             // An old acknowledgement below the probed entry does not show where the logs agree.
-            ProgressState::Probe { .. } if news || matched + 1 >= self.next => self.replicate(),
+            ProgressState::Probe { .. } if has_advanced || matched + 1 >= self.next => self.replicate(),
             // Replication from the log resumes once the member has all entries that the snapshot covers,
             // whether they came by the snapshot or by appends.
             ProgressState::Snapshot { snapshot, .. } if matched >= snapshot.last.index => self.replicate(),
             _ => self.next = self.next.max(self.matched + 1),
         }
-        news
+        has_advanced
     }
 
     fn replicate(&mut self) {

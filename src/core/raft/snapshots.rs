@@ -134,13 +134,13 @@ impl Raft {
     pub(super) fn discard_unused(&mut self, out: &mut Outbox<Self>) {
         let (peers, own, term) = (&self.peers, self.id, self.hard.term);
         self.older_snapshots.retain(|older| {
-            let travels = peers.iter().any(
+            let is_in_use = peers.iter().any(
                 |peer| matches!(peer.stage, ProgressState::Snapshot { snapshot, .. } if snapshot == older.id),
             );
-            if !travels {
+            if !is_in_use {
                 out.send_after_sync(own, RaftMessage::Superseded { term, snapshot: older.id });
             }
-            travels
+            is_in_use
         });
     }
 
@@ -277,8 +277,13 @@ impl Raft {
     }
 
     /// Lets the application delete the chunks of an incoming snapshot if `is_obsolete` returns true for it.
-    pub(super) fn give_up_installing(&mut self, vain: impl Fn(SnapshotId) -> bool, out: &mut Outbox<Self>) {
-        let id = self.installing.as_ref().map(|installing| installing.snapshot.id).filter(|id| vain(*id));
+    pub(super) fn give_up_installing(
+        &mut self,
+        is_obsolete: impl Fn(SnapshotId) -> bool,
+        out: &mut Outbox<Self>,
+    ) {
+        let id =
+            self.installing.as_ref().map(|installing| installing.snapshot.id).filter(|id| is_obsolete(*id));
         if let Some(id) = id {
             self.installing = None;
             // The same id may belong to a snapshot that is installed or being sent, which must stay.
@@ -342,7 +347,7 @@ impl Raft {
         self.checkpoint(out);
         out.notify(RaftEvent::Install(snapshot));
         self.discard_unused(out);
-        self.tell_membership(out);
+        self.notify_membership(out);
         // This member may have led before, and the snapshot may cover proposals that still wait.
         self.answer_decided(out);
     }

@@ -84,27 +84,17 @@ impl<'a> LogCommand<'a> {
                 Some(Self::Stamped(SessionStamp { session, sequence, answered_below }, command))
             }
             (VERSION, OPEN) => rest.is_empty().then_some(Self::Open),
-            (VERSION, CLOSE) => {
-                let (session, rest) = word(rest)?;
-                rest.is_empty().then_some(Self::Close(session))
-            }
+            (VERSION, CLOSE) => last_word(rest).map(Self::Close),
             (VERSION, EXPIRE) => {
                 let (lease, rest) = word(rest)?;
-                let (attachment, rest) = word(rest)?;
-                rest.is_empty().then_some(Self::Expire { lease, attachment })
+                Some(Self::Expire { lease, attachment: last_word(rest)? })
             }
-            (VERSION, COMPACT) => {
-                let (revision, rest) = word(rest)?;
-                rest.is_empty().then_some(Self::Compact(revision))
-            }
+            (VERSION, COMPACT) => last_word(rest).map(Self::Compact),
             (VERSION, UPGRADE) => {
                 let semantics = rest.try_into().ok().map(u16::from_le_bytes)?;
                 Some(Self::Upgrade { semantics })
             }
-            (VERSION, QUOTA) => {
-                let (bytes, rest) = word(rest)?;
-                rest.is_empty().then_some(Self::Quota(bytes))
-            }
+            (VERSION, QUOTA) => last_word(rest).map(Self::Quota),
             _ => None,
         }
     }
@@ -127,12 +117,16 @@ fn word(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((u64::from_le_bytes(*word), rest))
 }
 
+fn last_word(bytes: &[u8]) -> Option<u64> {
+    bytes.try_into().ok().map(u64::from_le_bytes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn entries_are_read_as_they_were_written_and_nothing_else_is_one() {
+    fn entries_round_trip_and_malformed_ones_are_refused() {
         let stamp = SessionStamp { session: 7, sequence: 8, answered_below: 6 };
         for command in [
             LogCommand::Plain(b"x"),
@@ -157,10 +151,10 @@ mod tests {
                 assert_eq!(LogCommand::decode(&bytes[..cut]), None, "{command:?} cut to {cut} bytes");
             }
         }
-        for nonsense in
+        for malformed in
             [&b"\x02\x00x"[..], b"\x01\x07", b"\x01\x06\x02\x00\x02", b"\x01\x02x", b"\x01\x0312345678x"]
         {
-            assert_eq!(LogCommand::decode(nonsense), None);
+            assert_eq!(LogCommand::decode(malformed), None);
         }
     }
 }

@@ -54,7 +54,7 @@ pub struct Replica {
     forwards: Forwards,
     forwarded: ForwardDedup,
     /// The first token since the start of this member, and the next token.
-    life: RequestToken,
+    first_token: RequestToken,
     token: RequestToken,
     /// The leader of a term, as reported by another member that refused a request.
     hint: Option<(Term, NodeId)>,
@@ -69,7 +69,7 @@ pub struct Replica {
     lease_at: Option<Instant>,
     history_at: Option<Instant>,
     halted: Option<&'static str>,
-    nonsense: u64,
+    malformed_count: u64,
     /// A reused buffer for encoding entries; empty between two calls.
     scratch: Vec<u8>,
 }
@@ -130,7 +130,7 @@ impl Replica {
             releases: MemberReleases::default(),
             forwards: Forwards::default(),
             forwarded: ForwardDedup::default(),
-            life: 0,
+            first_token: 0,
             token: 0,
             hint: None,
             blocked: false,
@@ -141,7 +141,7 @@ impl Replica {
             lease_at: None,
             history_at: None,
             halted: None,
-            nonsense: 0,
+            malformed_count: 0,
             scratch: Vec::new(),
         })
     }
@@ -200,7 +200,7 @@ impl Replica {
 
     /// The number of malformed messages received.
     pub const fn nonsense(&self) -> u64 {
-        self.nonsense
+        self.malformed_count
     }
 }
 
@@ -221,10 +221,10 @@ impl Protocol for Replica {
         out: &mut Outbox<Self>,
     ) {
         // The first token is in the lower half of the range, so that tokens never run out.
-        self.life = random.word() >> 1;
-        self.token = self.life;
+        self.first_token = random.word() >> 1;
+        self.token = self.first_token;
         self.queries = PendingQueries::starting_at(random.word() >> 1);
-        self.renewals = Renewals::starting_at(mix(self.life) >> 1);
+        self.renewals = Renewals::starting_at(mix(self.first_token) >> 1);
         self.raft.start(now, random.split(), records, &mut self.inner.0);
         // Raft knows its stored term only after its start.
         self.forwarded = ForwardDedup::after(self.raft.term());
@@ -405,10 +405,10 @@ impl Protocol for Replica {
         }
         loop {
             self.update_leadership(now);
-            // The leader's own commands are gathered before `depart`, so that they are proposed in this
+            // The leader's own commands are gathered before `dispatch_commands`, so that they are proposed in this
             // batch.
             self.propose_upgrade(now);
-            self.depart(now, out);
+            self.dispatch_commands(now, out);
             self.ask_raft_for_reads(now, out);
             self.ask_about_leases(now, out);
             self.report_detached(out);
@@ -418,7 +418,7 @@ impl Protocol for Replica {
             self.relay(out);
             // Raft's latest effects may let waiting requests proceed. A refusal blocks them until something
             // changes, so this loop ends.
-            if self.halted.is_some() || !self.may_depart() {
+            if self.halted.is_some() || !self.can_dispatch() {
                 break;
             }
         }
@@ -542,7 +542,7 @@ impl Replica {
         }
     }
 
-    fn may_depart(&self) -> bool {
+    fn can_dispatch(&self) -> bool {
         (!self.gathered.is_empty() && self.route() != CommandRoute::Wait)
             || (self.queries.is_any_gathered() && !self.queries.blocked)
             || (!self.renewals.gathered.is_empty()
@@ -551,23 +551,23 @@ impl Replica {
     }
 
     /// Proposes or forwards all gathered commands, if a leader is known.
-    fn depart(&mut self, now: Instant, out: &mut Outbox<Self>) {
+    fn dispatch_commands(&mut self, now: Instant, out: &mut Outbox<Self>) {
         if self.gathered.is_empty() {
             return;
         }
-        let way = self.route();
+        let route = self.route();
         // The count saves a pass over the gathered commands in the usual case.
         if self.answers.own > 0 {
             self.drop_stale(out);
         }
-        if way != CommandRoute::Propose {
+        if route != CommandRoute::Propose {
             self.refuse_peers(out);
         }
-        if way == CommandRoute::Wait {
+        if route == CommandRoute::Wait {
             return;
         }
         let Some(mut parcel) = self.gathered.seal() else { return };
-        if let CommandRoute::Forward(term, leader) = way {
+        if let CommandRoute::Forward(term, leader) = route {
             while let Some(head) = parcel.split_head(self.settings.raft.message_bytes_max) {
                 self.forward(now, term, leader, head, out);
             }
@@ -652,7 +652,8 @@ impl Replica {
         self.forwards.push(first, ForwardedParcel::new(to, term, now, parcel));
         // The clocks of members are not compared, so the deadline is sent as a duration.
         let timeout = latest.since(now);
-        out.send(to, ReplicaMessage::Forward { term, life: self.life, settled, first, timeout, commands });
+        let life = self.first_token;
+        out.send(to, ReplicaMessage::Forward { term, life, settled, first, timeout, commands });
     }
 }
 
@@ -677,7 +678,7 @@ impl Replica {
         // The sender believes that this member leads `term`, which it cannot have done without reaching that
         // term.
         if !ordered || !sound || term > self.raft.term() {
-            self.nonsense += 1;
+            self.malformed_count += 1;
             return;
         }
         if !self.forwarded.claim(term, from, life, settled, (first, count)) {
@@ -883,7 +884,7 @@ impl Replica {
                 Effect::Set(timer, at) => out.set(ReplicaTimer::Raft(timer), at),
                 Effect::Cancel(timer) => out.cancel(ReplicaTimer::Raft(timer)),
                 Effect::Answer(id, answer) => self.raft_answered(id, answer, out),
-                Effect::Notify(event) => self.raft_tells(event, out),
+                Effect::Notify(event) => self.handle_raft_event(event, out),
             }
         }
         self.inner = inner;
@@ -907,7 +908,7 @@ impl Replica {
         }
     }
 
-    fn raft_tells(&mut self, event: raft::RaftEvent, out: &mut Outbox<Self>) {
+    fn handle_raft_event(&mut self, event: raft::RaftEvent, out: &mut Outbox<Self>) {
         if let raft::RaftEvent::Committed(entries) = event {
             return self.hand_entries(entries, out);
         }
@@ -921,7 +922,7 @@ impl Replica {
                 self.reclaim_forwarded();
             }
             raft::RaftEvent::Restore(snapshot) => self.handed = snapshot.id.last.index,
-            raft::RaftEvent::Install(snapshot) => self.log_is_gone(snapshot, out),
+            raft::RaftEvent::Install(snapshot) => self.snapshot_installed(snapshot, out),
             _ => {}
         }
         out.notify(ReplicaEvent::Raft(event));
@@ -937,7 +938,7 @@ impl Replica {
         out.notify(ReplicaEvent::Apply { entries, wanted: self.committed.len() > before });
     }
 
-    fn log_is_gone(&mut self, snapshot: &Snapshot, out: &mut Outbox<Self>) {
+    fn snapshot_installed(&mut self, snapshot: &Snapshot, out: &mut Outbox<Self>) {
         self.handed = snapshot.id.last.index;
         self.results_missed = true;
         let (gathered, answers) = (&mut self.gathered, &mut self.answers);
@@ -1011,7 +1012,7 @@ impl Replica {
 
     fn expire_deadlines(&mut self, now: Instant, out: &mut Outbox<Self>) {
         self.deadline_at = None;
-        let next = self.end_what_waits(now, &ReplicaError::TimedOut, out);
+        let next = self.expire_requests(now, &ReplicaError::TimedOut, out);
         self.arm_deadline(next, out);
     }
 
@@ -1032,7 +1033,7 @@ impl Replica {
 
     /// Answers all requests whose deadline is not after `now`, and returns the next deadline. Queries, and
     /// commands that have not left this member, fail with `error`; the outcome of other commands is unknown.
-    fn end_what_waits(&mut self, now: Instant, error: &ReplicaError, out: &mut Outbox<Self>) -> Instant {
+    fn expire_requests(&mut self, now: Instant, error: &ReplicaError, out: &mut Outbox<Self>) -> Instant {
         let mut next = Instant::NEVER;
         let answers = &mut self.answers;
         let mut end = |waiter: &mut CommandWaiter, completion: Completion| {
@@ -1045,7 +1046,7 @@ impl Replica {
         // A gathered command is in no log, so it fails with `error`, unless an earlier attempt is uncertain.
         // All others may still take effect.
         self.gathered.waiters_mut().for_each(|waiter| end(waiter, Err(error.clone())));
-        self.gathered.forget_the_gone();
+        self.gathered.drop_answered();
         self.proposals.waiters_mut().for_each(|waiter| end(waiter, Err(ReplicaError::Unknown)));
         self.committed.iter_mut().for_each(|(_, waiter)| end(waiter, Err(ReplicaError::Unknown)));
         self.forwards.waiters_mut().for_each(|waiter| end(waiter, Err(ReplicaError::Unknown)));
@@ -1078,7 +1079,7 @@ impl Replica {
     fn halt(&mut self, why: &'static str, out: &mut Outbox<Self>) {
         self.halted = Some(why);
         // No deadline is after `NEVER`, so every request ends.
-        self.end_what_waits(Instant::NEVER, &ReplicaError::Stopped(why.into()), out);
+        self.expire_requests(Instant::NEVER, &ReplicaError::Stopped(why.into()), out);
         // Raft is not called again, but a change or a transfer that it has begun may still succeed.
         while let Some((_, asker)) = self.passed.pop_first() {
             out.answer(asker, Err(ReplicaError::Unknown));

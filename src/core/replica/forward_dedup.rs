@@ -27,12 +27,12 @@ impl ForwardDedup {
     }
 
     /// Claims `count` tokens of `from` for the leader of `term`. Returns whether they are new. The tokens
-    /// from `life` to `settled` are never new, because `from` no longer waits for them.
+    /// from `first_token` to `settled` are never new, because `from` no longer waits for them.
     pub(super) fn claim(
         &mut self,
         term: Term,
         from: NodeId,
-        life: RequestToken,
+        first_token: RequestToken,
         settled: RequestToken,
         (first, count): (RequestToken, u64),
     ) -> bool {
@@ -43,7 +43,7 @@ impl ForwardDedup {
             *self = Self { term, ranges: BTreeMap::new() };
         }
         // Settled tokens merge many ranges into one, so they are added before the limit is checked.
-        self.cover(from, life, settled);
+        self.cover(from, first_token, settled);
         // Forgetting a range could apply a command twice. Refusing new ones looks to the sender like a lost
         // message.
         if self.ranges.len() >= RANGES_MAX {
@@ -52,7 +52,7 @@ impl ForwardDedup {
         let end = first + count;
         // The ranges do not overlap, so only the last one that begins before `end` need be checked.
         let last = self.ranges.range(..(from, end)).next_back();
-        if last.is_some_and(|((who, _), known)| *who == from && *known > first) {
+        if last.is_some_and(|((member, _), known)| *member == from && *known > first) {
             return false;
         }
         self.cover(from, first, end);
@@ -65,11 +65,11 @@ impl ForwardDedup {
             return;
         }
         let (mut start, mut end) = (start, end);
-        while let Some((&(who, first), &last)) = self.ranges.range(..=(from, end)).next_back() {
-            if who != from || last < start {
+        while let Some((&(member, first), &last)) = self.ranges.range(..=(from, end)).next_back() {
+            if member != from || last < start {
                 break;
             }
-            self.ranges.remove(&(who, first));
+            self.ranges.remove(&(member, first));
             start = start.min(first);
             end = end.max(last);
         }
@@ -87,32 +87,32 @@ mod tests {
     const PEER: NodeId = NodeId(2);
 
     #[test]
-    fn a_term_that_an_earlier_life_may_have_led_is_not_led_again() {
-        let mut taken = ForwardDedup::after(3);
-        assert!(!taken.claim(3, PEER, 100, 100, (100, 1)));
-        assert!(taken.claim(4, PEER, 100, 100, (100, 1)));
-        assert!(taken.claim(5, PEER, 100, 100, (100, 1)), "another term's leader takes it anew");
-        assert!(!taken.claim(4, PEER, 100, 100, (101, 1)), "that term is over");
+    fn tokens_for_terms_from_before_a_restart_are_refused() {
+        let mut dedup = ForwardDedup::after(3);
+        assert!(!dedup.claim(3, PEER, 100, 100, (100, 1)));
+        assert!(dedup.claim(4, PEER, 100, 100, (100, 1)));
+        assert!(dedup.claim(5, PEER, 100, 100, (100, 1)), "another term's leader takes it anew");
+        assert!(!dedup.claim(4, PEER, 100, 100, (101, 1)), "that term is over");
     }
 
     #[test]
-    fn each_token_is_new_once_in_any_order_and_what_is_remembered_does_not_grow() {
+    fn each_token_is_accepted_once_in_any_order_with_bounded_memory() {
         let mut random = Random::new(1);
-        let mut taken = ForwardDedup::after(0);
+        let mut dedup = ForwardDedup::after(0);
         let mut seen: BTreeMap<NodeId, BTreeSet<RequestToken>> = BTreeMap::new();
         for step in 0..20_000u64 {
             let from = NodeId(random.below(3));
-            let life = 1_000_000 * from.0;
-            let now = life + step / 3;
-            let first = (now + random.below(40)).max(life);
-            let settled = now.max(life).min(first);
+            let first_token = 1_000_000 * from.0;
+            let now = first_token + step / 3;
+            let first = (now + random.below(40)).max(first_token);
+            let settled = now.max(first_token).min(first);
             let (seen, range) = (seen.entry(from).or_default(), first..first + 1 + random.below(3));
             let fresh = range.clone().all(|token| !seen.contains(&token));
-            let claimed = taken.claim(1, from, life, settled, (first, range.end - range.start));
+            let claimed = dedup.claim(1, from, first_token, settled, (first, range.end - range.start));
             assert_eq!(claimed, fresh, "{from} {range:?}");
             seen.extend(if claimed { range } else { 0..0 });
             seen.extend(settled.saturating_sub(30)..settled);
-            assert!(taken.ranges.len() < 3 * 45);
+            assert!(dedup.ranges.len() < 3 * 45);
         }
     }
 }

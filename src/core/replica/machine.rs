@@ -217,12 +217,12 @@ impl<S: StateMachine> Application<Replica> for Machine<S> {
             ReplicaEvent::Raft(raft::RaftEvent::Restore(snapshot)) => {
                 // The member may have crashed before it could delete older snapshots.
                 self.snapshots.discard_before(snapshot.id.last);
-                self.become_snapshot(&snapshot)
+                self.load_snapshot(&snapshot)
             }
             ReplicaEvent::Raft(raft::RaftEvent::Install(snapshot)) => {
                 // Complete snapshots stay until Raft discards them: the write-ahead log may still name one of them.
                 self.snapshots.discard_parts_before(snapshot.id.last);
-                self.become_snapshot(&snapshot)
+                self.load_snapshot(&snapshot)
             }
             ReplicaEvent::Raft(raft::RaftEvent::MakeSnapshot) => self.make_snapshot(),
             ReplicaEvent::Raft(raft::RaftEvent::Read { snapshot, offset, length, to }) => {
@@ -280,7 +280,7 @@ impl<S: StateMachine> Machine<S> {
         }
         self.applied = last;
         let mut requests = Vec::with_capacity(1);
-        requests.extend(self.works_by());
+        requests.extend(self.report_semantics());
         // Leases come first: once the replica knows that an entry is applied, it must know the leases that
         // the entry granted.
         requests.extend(self.note(false));
@@ -405,7 +405,7 @@ impl<S: StateMachine> Machine<S> {
     }
 
     /// Reports the semantics in use, if the replica does not know them yet.
-    fn works_by(&mut self) -> Option<ReplicaRequest> {
+    fn report_semantics(&mut self) -> Option<ReplicaRequest> {
         let semantics = self.state.semantics().filter(|now| Some(*now) != self.announced_semantics)?;
         self.announced_semantics = Some(semantics);
         Some(ReplicaRequest::WorksBy(semantics))
@@ -430,7 +430,7 @@ impl<S: StateMachine> Machine<S> {
         bytes
     }
 
-    fn become_snapshot(&mut self, snapshot: &Snapshot) -> Vec<ReplicaRequest> {
+    fn load_snapshot(&mut self, snapshot: &Snapshot) -> Vec<ReplicaRequest> {
         let bytes = self.snapshots.finished(snapshot);
         self.install(snapshot, bytes)
     }
@@ -450,7 +450,8 @@ impl<S: StateMachine> Machine<S> {
             Err(_) => return self.damaged("the snapshot is damaged"),
         }
         self.applied = snapshot.id.last;
-        let mut requests: Vec<ReplicaRequest> = self.works_by().into_iter().chain(self.note(true)).collect();
+        let mut requests: Vec<ReplicaRequest> =
+            self.report_semantics().into_iter().chain(self.note(true)).collect();
         requests.push(ReplicaRequest::Applied { through: self.applied.index, outcomes: Vec::new() });
         requests.extend(self.watched());
         requests

@@ -29,16 +29,9 @@
 
 /// Whether this replica has the given bug planted. Always false without the feature `mutants`.
 macro_rules! mutant {
-    ($replica:expr, $name:ident) => {{
-        #[cfg(feature = "mutants")]
-        {
-            $replica.settings.mutant == Some($crate::replica::ReplicaMutant::$name)
-        }
-        #[cfg(not(feature = "mutants"))]
-        {
-            false
-        }
-    }};
+    ($replica:expr, $name:ident) => {
+        crate::base::protocol::planted!($replica.settings, crate::replica::ReplicaMutant::$name)
+    };
 }
 
 mod answers;

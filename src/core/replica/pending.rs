@@ -55,12 +55,12 @@ impl GatheredCommands {
     }
 
     /// Drops commands without a waiting caller, once they are the majority.
-    pub(super) fn forget_the_gone(&mut self) {
+    pub(super) fn drop_answered(&mut self) {
         let gone = self.waiters.iter().filter(|waiter| waiter.is_gone()).count();
         // Dropping copies all other commands. Waiting for a majority keeps the cost for each command
         // constant.
         if gone > self.waiters.len() / 2 {
-            self.keep_the_awaited();
+            self.retain_awaited();
         }
     }
 
@@ -68,12 +68,12 @@ impl GatheredCommands {
     pub(super) fn seal(&mut self) -> Option<CommandParcel> {
         // A caller that is gone may have been told that nothing happened, so its command must not be sent.
         if self.waiters.iter().any(CommandWaiter::is_gone) {
-            self.keep_the_awaited();
+            self.retain_awaited();
         }
         (!self.is_empty()).then(|| self.take_all())
     }
 
-    fn keep_the_awaited(&mut self) {
+    fn retain_awaited(&mut self) {
         for (command, waiter) in self.take_all().iter().filter(|(_, waiter)| !waiter.is_gone()) {
             self.push(command, *waiter);
         }

@@ -76,21 +76,17 @@ mod tests {
         let membership = Membership::new([(OWN, 1), (NodeId(2), 1)], [NodeId(3)]);
         releases.met(NodeId(2), 2);
         releases.met(NodeId(3), 2);
-        assert_eq!(releases.next((OWN, 2), &membership), None, "the application has not said where it is");
+        assert_eq!(releases.next((OWN, 2), &membership), None, "the application has reported no semantics");
         releases.works_by(1);
         assert_eq!(releases.next((OWN, 2), &membership), Some(2));
-        assert_eq!(
-            releases.next((OWN, 1), &membership),
-            None,
-            "this member is told to keep the way back open"
-        );
+        assert_eq!(releases.next((OWN, 1), &membership), None, "this member keeps a downgrade possible");
         releases.met(NodeId(3), 1);
         assert_eq!(releases.next((OWN, 2), &membership), None, "an observer went back");
         assert_eq!(releases.next((OWN, 2), &Membership::of([OWN, NodeId(2)])), Some(2));
         assert_eq!(
             releases.next((OWN, 2), &Membership::of([OWN, NodeId(9)])),
             None,
-            "who was not met may be old"
+            "an unknown member may run an old release"
         );
         releases.works_by(2);
         assert_eq!(releases.next((OWN, 2), &Membership::of([OWN])), None);

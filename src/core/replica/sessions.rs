@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_duplicate_of_a_command_that_waits_waits_for_the_same() {
+    fn a_duplicate_of_a_waiting_command_waits_for_the_same_result() {
         let mut sessions = SessionTable::new(SessionLimits::default());
         sessions.open(1);
         assert_eq!(sessions.admit(2, stamp(1, 1, 0)), StampVerdict::Fresh);
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn results_are_bounded_and_none_is_dropped_while_it_may_be_asked_for() {
+    fn results_are_bounded_without_dropping_unacknowledged_ones() {
         let mut sessions = SessionTable::new(SessionLimits { results_max: 2, ..SessionLimits::default() });
         sessions.open(1);
         apply(&mut sessions, 2, stamp(1, 1, 0));
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_results_are_bounded_at_the_expense_of_who_was_silent_longest() {
+    fn the_limit_on_result_bytes_expires_the_least_recently_used_session() {
         let mut sessions =
             SessionTable::new(SessionLimits { result_bytes_max: 100, ..SessionLimits::default() });
         sessions.open(1);
@@ -491,7 +491,7 @@ mod tests {
 
     /// Found by the fuzz target `what_a_replica_keeps`.
     #[test]
-    fn a_table_has_one_order() {
+    fn sessions_out_of_order_are_malformed() {
         let mut sessions = SessionTable::new(SessionLimits::default());
         for index in [1, 2] {
             sessions.open(index);

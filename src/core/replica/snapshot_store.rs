@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_may_come_twice_and_out_of_order_and_the_rest_after_a_crash() {
+    fn duplicate_and_out_of_order_chunks_do_not_damage_a_snapshot() {
         let (mut snapshots, snapshot) = (SnapshotStore::new(), snapshot(6));
         assert_eq!(snapshots.write(&snapshot, 2, b"cd"), 0, "a gap");
         assert_eq!(snapshots.write(&snapshot, 0, b"abc"), 3);
@@ -110,7 +110,7 @@ mod tests {
         assert_eq!(snapshots.finished(&snapshot), None);
         assert_eq!(snapshots.write(&snapshot, 2, b"cdef"), 6);
         assert_eq!(snapshots.finished(&snapshot), Some(Bytes::from_static(b"abcdef")));
-        assert_eq!(snapshots.write(&snapshot, 0, b"xxxxxx"), 6, "what is whole stays as it is");
+        assert_eq!(snapshots.write(&snapshot, 0, b"xxxxxx"), 6, "a complete snapshot does not change");
         assert_eq!(snapshots.read(snapshot.id, 4, 100), Some(Bytes::from_static(b"ef")));
         assert_eq!(snapshots.read(snapshot.id, 7, 1), None);
         snapshots.discard(snapshot.id);

@@ -1,7 +1,7 @@
 //! Consistent hashing and related algorithms, which assign keys to nodes.
 //!
 //! ```text
-//!             0 ≡ 2^128                a node stands on the circle as many points (its virtual nodes);
+//!             0 ≡ 2^128                a node has many points on the circle (its virtual nodes);
 //!          c₂ ·──•──· a₁               a key belongs to the first point at or after its own hash:
 //!        ·    key ↷     ·              here to a₁, and to the next point, b₀, once `a` has left.
 //!     b₁ ·              · b₀           Only the keys of a node that leaves, or that a new node takes

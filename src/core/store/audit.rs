@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_those_of_the_calendar() {
+    fn timestamps_match_the_calendar() {
         // From Python's `datetime`.
         for (milliseconds, time) in [
             (0, "1970-01-01T00:00:00.000Z"),
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gap_leads_to_the_head_that_it_names() {
+    fn the_chain_continues_from_the_head_in_a_gap_marker() {
         let head = AuditHead { line: 9, revision: 12, hash: AuditHead::hash_of(b"any") };
         let gap = head.gap_after(&AuditHead::default());
         assert_eq!(AuditHead::after(gap.trim_ascii_end()), Some(head));

@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_store_has_all_keys_and_nothing_that_ends() {
+    fn a_restored_store_has_no_leases_locks_or_leased_keys() {
         let before = store();
         let after = Store::from_backup(&backup(&before), 1 << 20).expect("a backup");
         assert_eq!(after.revision(), before.revision() + RESTORED_BY);
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn decoded_entries_give_the_same_backup_and_impossible_ones_none() {
+    fn backups_round_trip_and_invalid_entries_are_refused() {
         let sound = backup(&store());
         let (revision, entries) = decode_backup(&sound).expect("a backup");
         assert_eq!(encode_backup(revision, entries.clone()).as_deref(), Ok(&sound[..]));
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_damaged_is_refused() {
+    fn a_damaged_or_truncated_backup_is_refused() {
         let sound = backup(&store());
         for at in 0..sound.len() {
             let mut damaged = sound.to_vec();

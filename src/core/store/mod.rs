@@ -2,10 +2,9 @@
 //! model is etcd's.
 //!
 //! ```text
-//!                       ┌──────────── history: what was under each key, by revision ◄── watches, reads of the past
-//!   command ──► Store ──┤
-//!                       ├──────────── leases: when one ends, its keys go, in one revision
-//!                       └──────────── locks: the oldest place in a queue holds; a deletion hands on at once
+//!                       ┌── history: each key's versions, by revision ◄── watches, reads of past revisions
+//!   command ──► Store ──┼── leases: when one ends, its keys are deleted in one revision
+//!                       └── locks: the oldest place in a queue holds the lock; deleting it passes the lock on
 //! ```
 //!
 //! **Revisions.** An empty store is at revision 1. A log entry that changes at least one key increases the
@@ -29,16 +28,9 @@
 
 /// Returns whether a test has planted this bug in the store. Always `false` without the feature `mutants`.
 macro_rules! mutant {
-    ($store:expr, $name:ident) => {{
-        #[cfg(feature = "mutants")]
-        {
-            $store.limits.mutant == Some($crate::store::StoreMutant::$name)
-        }
-        #[cfg(not(feature = "mutants"))]
-        {
-            false
-        }
-    }};
+    ($store:expr, $name:ident) => {
+        crate::base::protocol::planted!($store.limits, crate::store::StoreMutant::$name)
+    };
 }
 
 mod audit;

@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn it_has_the_order_of_a_tree_while_chunks_split_and_vanish() {
+    fn the_order_matches_a_btree_while_chunks_split_and_vanish() {
         let slot = |number: u64| {
             KeyHistory::new(&xxh3_64(&number.to_le_bytes()).to_be_bytes()[..4], KeyVersion::deletion(1))
         };

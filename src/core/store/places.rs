@@ -10,7 +10,7 @@
 //!
 //! ```text
 //!   \0queue/lock/ name \0 lease          \0queue/election/ name \0 lease
-//!   \0queue/any/ name \0 lease           of a client of version 1, which cannot say which of the two it means
+//!   \0queue/any/ name \0 lease           from a version 1 client, which does not say which it means
 //! ```
 //!
 //! Version 3 adds `reader`, `writer` and `permit`.

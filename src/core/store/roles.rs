@@ -195,7 +195,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_search_among_prefixes_finds_what_trying_all_of_them_finds(
+        fn the_prefix_search_matches_a_linear_scan(
             prefixes in prop::collection::vec(key(), 0..5),
             keys in prop_oneof![
                 key().prop_map(KeyRange::One),
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn text_that_is_no_roles_is_refused() {
+    fn malformed_roles_are_refused() {
         for text in
             ["", "yes", "on\n", "on\nx  ann", "on\nr 6 ann", "on\nr zz ann", "on\nr ä ann", "on\nr 61"]
         {

@@ -5,10 +5,11 @@
 //! are kept for the snapshot.
 //!
 //! ```text
-//!   header:  the version of wire, from 2 on that of the semantics, revision, compacted, alarm, limits, leases, who waits for locks, what history's digest must be;
-//!            from semantics 4 on, the end of the audit trail and the owners of leases
-//!   1, key, versions …     for each key, in order, the oldest first
-//!   2, key, version        what a compaction took
+//!   header                 wire version, semantics (from wire version 2 on), revision, compacted, alarm,
+//!                          the history's digest, limits, leases, and the commands that wait for locks;
+//!                          from semantics 4 on, also the leases' owners and the head of the audit trail
+//!   1, key, versions …     for each key, in order; the oldest version first
+//!   2, key, version        a version that a compaction removed while the snapshot was being written
 //!   0                      the end
 //! ```
 

@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_keeps_what_it_is_given_and_shares_long_values() {
+    fn a_version_round_trips_and_shares_long_values() {
         for length in [0, 1, SHARED_FROM - 1, SHARED_FROM, SHARED_FROM + 1] {
             let value = vec![7; length];
             for (create_revision, count, lease) in

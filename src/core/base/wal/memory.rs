@@ -25,7 +25,7 @@ pub struct MemoryFiles {
     high_water: HighWater,
     /// The high-water mark that certainly survives a power failure.
     durable_high_water: HighWater,
-    born: u64,
+    last_file_id: u64,
     preallocates: bool,
     capacity: Option<u64>,
     failing: BTreeSet<FileAction>,
@@ -92,7 +92,7 @@ impl MemoryFiles {
         }
         self.durable_high_water = self.high_water;
         self.names = self.durable.clone();
-        self.forget_the_unnamed();
+        self.drop_unlinked();
         self.resume();
     }
 
@@ -229,7 +229,7 @@ impl MemoryFiles {
     }
 
     /// Drops the files that have no directory entry, and would have none after a power failure either.
-    fn forget_the_unnamed(&mut self) {
+    fn drop_unlinked(&mut self) {
         let renamed = self.name_changes.iter().filter_map(|(_, file)| *file);
         let named: BTreeSet<FileId> =
             self.names.values().chain(self.durable.values()).copied().chain(renamed).collect();
@@ -263,13 +263,13 @@ impl DirectoryAccess for MemoryFiles {
         if reserved > self.free() {
             return Err(full(FileAction::Create, file));
         }
-        self.born += 1;
+        self.last_file_id += 1;
         self.files.insert(
-            self.born,
+            self.last_file_id,
             MemoryFile { room: room as usize, reserved: reserved as usize, ..MemoryFile::default() },
         );
-        self.names.insert(file.to_owned(), self.born);
-        self.name_changes.push((file.to_owned(), Some(self.born)));
+        self.names.insert(file.to_owned(), self.last_file_id);
+        self.name_changes.push((file.to_owned(), Some(self.last_file_id)));
         Ok(())
     }
 
@@ -286,7 +286,7 @@ impl DirectoryAccess for MemoryFiles {
     }
 
     fn sync(&mut self, file: &str) -> Result<(), FileError> {
-        let (halted, lies) = (self.is_halted(), self.ignored.contains(&FileAction::Sync));
+        let (halted, is_ignored) = (self.is_halted(), self.ignored.contains(&FileAction::Sync));
         let begun = self.begin(FileAction::Sync, file);
         let stored = self.find(FileAction::Sync, file)?;
         if let Err(error) = begun {
@@ -296,7 +296,7 @@ impl DirectoryAccess for MemoryFiles {
             }
             return Err(error);
         }
-        if lies {
+        if is_ignored {
             return Ok(());
         }
         // This sync skips the writes before a failed sync, because their pages count as clean.
@@ -313,7 +313,7 @@ impl DirectoryAccess for MemoryFiles {
         for (name, file) in std::mem::take(&mut self.name_changes) {
             set(&mut self.durable, name, file);
         }
-        self.forget_the_unnamed();
+        self.drop_unlinked();
         Ok(())
     }
 

@@ -4,9 +4,9 @@
 //!
 //! ```text
 //!   append append checkpoint append …      the queue, in memory
-//!        └─────── begin_sync ──► Sync      file operations, a value: the driver does them, one after the other,
-//!                                 │        where and when it likes (a thread of its own, virtual time)
-//!   durable: 1 … n  ◄── end_sync ─┘        what it covered is safe: promises may leave
+//!        └─────── begin_sync ──► Sync      a list of file operations, which the driver runs in order,
+//!                                 │        in a thread of its own or in virtual time
+//!   durable: 1 … n  ◄── end_sync ─┘        the covered records are durable: promises may be sent
 //! ```
 //!
 //! **Operations are values.** After [`Wal::open`], the write-ahead log itself never touches a file.
@@ -24,8 +24,8 @@
 //!  │ "coterwal" │ CRC32C │ version u16 │ 0 u16 │ segment u64 │ first batch u64 │     a header of 32 bytes
 //!  │ number u64 │ length u32 │ count u32 │ CRC32C of the body │ CRC32C of the 20 bytes before it │
 //!  │ length u32, record │ length u32, record │ … zeros, to a multiple of 8 │         batches, one for each sync
-//!  │ number u64 │ 0 │ 0 │ … │           a mark: the header of the next batch, empty, until that takes its place
-//!  │ zeros: room that was reserved ahead, 24 bytes at least
+//!  │ number u64 │ 0 │ 0 │ … │           a mark: an empty header, which the next batch overwrites
+//!  │ zeros: preallocated space, at least 24 bytes
 //! ```
 //!
 //! The checksum of a batch's header is seeded with the number of its segment, and the batches are numbered
@@ -33,7 +33,7 @@
 //! are never read as valid. The top bit of `count` says that the batch begins with a checkpoint; such a batch
 //! always opens a segment.
 //!
-//! # What recovery may conclude
+//! # How recovery tells a torn write from corruption
 //!
 //! A batch is written only when all batches before it are durable. Therefore:
 //! - a damaged batch that is followed by the header of a later batch had been durable: this is
@@ -104,7 +104,7 @@ pub struct Wal {
     /// The number of these records that are durable.
     durable: u64,
     /// The number of records that will be durable after the running sync; `None` if no sync is running.
-    under_way: Option<u64>,
+    syncing: Option<u64>,
     poisoned: bool,
 }
 
@@ -152,7 +152,7 @@ impl Wal {
             queue: NextBatch::new(),
             appended: 0,
             durable: 0,
-            under_way: None,
+            syncing: None,
             poisoned: false,
         };
         Ok((wal, recovery))
@@ -191,7 +191,7 @@ impl Wal {
     /// another sync is running, or the write-ahead log is poisoned.
     pub fn begin_sync(&mut self) -> Option<SyncPlan> {
         // One plan at a time: recovery relies on a batch being written only when all before it are durable.
-        if self.poisoned || self.under_way.is_some() || self.queue.count == 0 {
+        if self.poisoned || self.syncing.is_some() || self.queue.count == 0 {
             return None;
         }
         // The next batch is likely to have about the same size.
@@ -232,7 +232,7 @@ impl Wal {
         // The mark claims that the batch is durable, so it must be written after the sync.
         let mark = Bytes::copy_from_slice(&segment::mark(self.disk.newest, self.disk.batch));
         sync.push(FileOperation::Mark { at: self.disk.high_water(), bytes: mark, syncs: opens });
-        self.under_way = Some(self.appended);
+        self.syncing = Some(self.appended);
         Some(sync)
     }
 
@@ -243,7 +243,7 @@ impl Wal {
             return Err(WalError::Poisoned);
         }
         // Records that were appended while the sync ran are not covered by it.
-        let covered = self.under_way.take();
+        let covered = self.syncing.take();
         if let Err(error) = outcome {
             self.poisoned = true;
             return Err(error.into());

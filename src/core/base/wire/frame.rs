@@ -3,7 +3,7 @@
 //! ```text
 //!  0        4        8         10     11      12
 //!  │ length │ CRC32C │ version │ kind │ flags │ payload … │
-//!           └ of all that follows it, and so says `length`
+//!           └ covers the `length` bytes that follow it
 //! ```
 //!
 //! After a bad frame the rest of the stream cannot be read, because the start of the next frame is unknown.

@@ -111,8 +111,8 @@ impl Replica {
         if self.renewals.gathered.is_empty() || self.renewals.blocked {
             return;
         }
-        let way = self.route();
-        if way != CommandRoute::Propose {
+        let route = self.route();
+        if route != CommandRoute::Propose {
             let (term, leader) = (self.raft.term(), self.raft.leader());
             let answers = &mut self.answers;
             // A peer that mistook this member for the leader is told who leads now. Forwarding the request
@@ -124,7 +124,7 @@ impl Replica {
                 false
             });
         }
-        match way {
+        match route {
             CommandRoute::Propose => self.confirm_leases(out, now),
             CommandRoute::Forward(term, to) => {
                 let mut renewals = std::mem::take(&mut self.renewals.gathered);

@@ -131,7 +131,7 @@ impl Commit {
     }
 
     /// Continues after all participants have answered: with the next phase, or with the commit.
-    fn go_on(&mut self, now: Instant, out: &mut Outbox<Self>) {
+    fn advance(&mut self, now: Instant, out: &mut Outbox<Self>) {
         self.answered.clear();
         if self.state == CommitState::Asked && self.settings.phases == Phases::Three {
             self.reach(CommitState::Ready, out);
@@ -153,7 +153,7 @@ impl Commit {
         self.answered.insert(from);
         let missing = usize::from(planted!(self.settings, CommitMutant::OneVoteIsMissing));
         if self.answered.len() + missing >= self.settings.participants.len() {
-            self.go_on(now, out);
+            self.advance(now, out);
         }
     }
 

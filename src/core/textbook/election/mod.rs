@@ -1,8 +1,8 @@
 //! Leader election by weight, with terms: the member with the highest weight leads.
 //!
 //! ```text
-//!   nobody leads, or a lighter one     Campaign term, weight ──►   others   one vote a term, for nobody lighter than oneself
-//!   a majority has voted for it        Lead term, weight     ──►   others   until they hear nothing more of it
+//!   no leader, or a lighter one   Campaign term, weight ──►  others   one vote per term, never for a lighter member
+//!   elected by a majority         Lead term, weight     ──►  others   they follow until the announcements stop
 //! ```
 //!
 //! As in the bully algorithm (Garcia-Molina, 1982), the running member with the highest weight takes over. As

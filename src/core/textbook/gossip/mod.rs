@@ -2,7 +2,7 @@
 //! algorithms for replicated database maintenance", PODC 1987).
 //!
 //! ```text
-//!   one member, each round     Offer version ──►   any other    newer there: Value back · older there: Offer back
+//!   one member, each round     Offer version ──►   a peer    replies Value if newer, Offer if older
 //! ```
 //!
 //! Each write has a version: a logical clock that is greater than every clock that the writer has seen

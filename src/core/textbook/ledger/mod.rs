@@ -5,7 +5,7 @@
 //!   leader of the height   Propose block ──►  members
 //!   each member            Vote notarize ──►  members    two thirds: the block is notarized, the next height begins
 //!                          Vote finalize ──►  members    two thirds: the block and all before it are final
-//!   after a timeout       Vote skip     ──►  members    two thirds: the next height begins without a block
+//!   after a timeout        Vote skip     ──►  members    two thirds: the next height begins without a block
 //! ```
 //!
 //! An honest member notarizes one block per height, and never votes both to skip a height and to finalize its
@@ -365,7 +365,7 @@ impl Ledger {
     }
 
     /// Advances the protocol as far as the known certificates allow.
-    fn go_on(&mut self, now: Instant, out: &mut Outbox<Self>) {
+    fn advance(&mut self, now: Instant, out: &mut Outbox<Self>) {
         while let Some(ballot) = self.ending(self.height) {
             let height = self.height;
             // A member never votes both to skip and to finalize, so no height can have a quorum for each.
@@ -556,7 +556,7 @@ impl Protocol for Ledger {
                 let signature = self.keys.sign(&self.secret, &ballot);
                 self.count(self.id, ballot, signature, out);
             }
-            self.go_on(now, out);
+            self.advance(now, out);
             out.set(LedgerTimer::Ask, now + ASK_EVERY);
         }
     }
@@ -592,7 +592,7 @@ impl Protocol for Ledger {
             LedgerMessage::Ask { from: height, last } => return self.tell(from, height, last, out),
             LedgerMessage::Certified(certified) => self.learn(certified, out),
         }
-        self.go_on(now, out);
+        self.advance(now, out);
     }
 
     fn expire(&mut self, now: Instant, timer: LedgerTimer, out: &mut Outbox<Self>) {
@@ -619,7 +619,7 @@ impl Protocol for Ledger {
             }
             self.asked.entry(entry.clone()).or_default().push(id);
             self.pending.insert(entry);
-            self.go_on(now, out);
+            self.advance(now, out);
         }
     }
 }

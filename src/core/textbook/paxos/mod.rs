@@ -1,7 +1,7 @@
 //! Single-decree Paxos (Lamport, "Paxos Made Simple", 2001): a group chooses one value, which never changes.
 //!
 //! ```text
-//!   proposer    Prepare ballot ──►  acceptors    Prepared: none below this ballot, and what was accepted before
+//!   proposer    Prepare ballot ──►  acceptors    Prepared: a promise, with any value accepted before
 //!               Accept value   ──►               Accepted
 //!               Chosen value   ──►  everybody    a majority has accepted it, so no other value can be chosen
 //! ```
@@ -142,7 +142,7 @@ pub struct Paxos {
     attempt: Option<PaxosAttempt>,
     attempts: u32,
     /// The members that may not know the chosen value.
-    untold: BTreeSet<NodeId>,
+    uninformed: BTreeSet<NodeId>,
     is_set: bool,
     #[cfg(feature = "mutants")]
     mutant: Option<PaxosMutant>,
@@ -179,7 +179,7 @@ impl Paxos {
             waiting: Vec::new(),
             attempt: None,
             attempts: 0,
-            untold: BTreeSet::new(),
+            uninformed: BTreeSet::new(),
             is_set: false,
             #[cfg(feature = "mutants")]
             mutant: None,
@@ -296,7 +296,7 @@ impl Paxos {
         for id in std::mem::take(&mut self.waiting) {
             out.answer(id, Ok(value.clone()));
         }
-        self.untold = self.peers().collect();
+        self.uninformed = self.peers().collect();
         self.attempts = 0;
         self.tell(now, out);
     }
@@ -304,10 +304,10 @@ impl Paxos {
     /// Sends the chosen value to the members that may not know it.
     fn tell(&mut self, now: Instant, out: &mut Outbox<Self>) {
         let Some(chosen) = self.chosen.clone() else { return };
-        for peer in &self.untold {
+        for peer in &self.uninformed {
             out.send(*peer, PaxosMessage::Chosen(chosen.clone()));
         }
-        if !self.untold.is_empty() {
+        if !self.uninformed.is_empty() {
             self.alarm(now, out);
         }
     }
@@ -334,7 +334,7 @@ impl Protocol for Paxos {
                 PaxosRecord::Chosen(value) => {
                     out.notify(PaxosEvent::Chosen(value.clone()));
                     self.chosen = Some(value);
-                    self.untold = self.peers().collect();
+                    self.uninformed = self.peers().collect();
                 }
             }
         }
@@ -404,7 +404,7 @@ impl Protocol for Paxos {
             // Only `Learned` shows that a member has the value on its disk. A sender of `Chosen` may still
             // lose the value.
             PaxosMessage::Learned => {
-                if self.untold.remove(&from) && self.untold.is_empty() {
+                if self.uninformed.remove(&from) && self.uninformed.is_empty() {
                     self.cancel_retry(out);
                 }
             }

@@ -56,7 +56,7 @@ struct MemberLog {
     /// The term in which the member leads, if it does.
     leads: Option<u64>,
     /// The member's incarnation: the number of times that it has crashed.
-    life: u32,
+    incarnation: u32,
     /// The last index that the member has reported as durable, or less if entries below it were replaced since.
     acknowledged: u64,
     /// The index and the chain of the last acknowledged entry, which must be in the log after a restart.
@@ -102,15 +102,19 @@ impl ConsensusJudge {
         let member = self.members.entry(leader).or_default();
         // The incarnation counts, too: a member that wins the same term again after a crash may have
         // forgotten entries that it had sent in that term.
-        if let Some(&(other, life)) = self.elected.get(&term).filter(|&&other| other != (leader, member.life))
+        if let Some(&(other, incarnation)) =
+            self.elected.get(&term).filter(|&&other| other != (leader, member.incarnation))
         {
-            let lives =
-                if other == leader { format!(" (lives {life} and {})", member.life) } else { String::new() };
+            let lives = if other == leader {
+                format!(" (lives {incarnation} and {})", member.incarnation)
+            } else {
+                String::new()
+            };
             let detail = format!("{other:?} and {leader:?} both lead term {term}{lives}");
             return Err(Violation::new("election safety", detail));
         }
         let newest = self.elected.last_key_value().is_none_or(|(&latest, _)| latest < term);
-        self.elected.insert(term, (leader, member.life));
+        self.elected.insert(term, (leader, member.incarnation));
         member.leads = Some(term);
         // A candidate of an old term may still be elected by a delayed vote. Its log need not have the
         // entries that later terms have committed.
@@ -128,7 +132,7 @@ impl ConsensusJudge {
         // Recorded before the log is cleared. The chain covers all entries up to that index.
         member.owed = member.at(member.acknowledged).map(|(_, chain)| (member.acknowledged, chain));
         member.leads = None;
-        member.life += 1;
+        member.incarnation += 1;
         member.log.clear();
         member.applied = 0;
     }
@@ -184,9 +188,9 @@ impl ConsensusJudge {
     ) -> Result<(), Violation> {
         let chain = self.snapshot_chain(member, base, base_term)?;
         let state = self.members.entry(member).or_default();
-        let (life, acknowledged, owed) = (state.life, state.acknowledged, state.owed.take());
+        let (incarnation, acknowledged, owed) = (state.incarnation, state.acknowledged, state.owed.take());
         let base_of = MemberLog { base, base_term, base_chain: chain, applied: base, ..MemberLog::default() };
-        *state = MemberLog { life, acknowledged, ..base_of };
+        *state = MemberLog { incarnation, acknowledged, ..base_of };
         // Treated as an append, so that the recovered entries are checked for log matching, too.
         self.appended(member, base + 1, entries)?;
         let state = self.members.entry(member).or_default();

@@ -85,7 +85,7 @@ mod tests {
     use crate::base::random::Random;
 
     #[test]
-    fn when_is_the_first_moment_at_which_it_shows_that_time() {
+    fn when_returns_the_first_moment_at_which_the_clock_shows_a_time() {
         let mut random = Random::new(11);
         for _ in 0..2_000 {
             let mut clock = Clock::new(random.below(1_000_000));

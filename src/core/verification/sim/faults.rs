@@ -469,7 +469,7 @@ impl Swarm {
             // Independent crashes would rarely take a quorum down at once, which is what exposes lost
             // records.
             if kind == CRASH && random.below(3) == 0 {
-                self.die_together(at, length, random, plan);
+                self.crash_together(at, length, random, plan);
                 continue;
             }
             let lasting = share(length, 20, 1_980, random);
@@ -490,7 +490,7 @@ impl Swarm {
 
     /// Adds crashes of several processes at once or soon after each other, as after a power failure or by a common
     /// bug.
-    fn die_together(&self, at: Duration, length: Duration, random: &mut Random, plan: &mut FaultPlan) {
+    fn crash_together(&self, at: Duration, length: Duration, random: &mut Random, plan: &mut FaultPlan) {
         let mut nodes = self.shuffled(random);
         nodes.truncate(1 + random.below(self.members) as usize);
         if random.below(1_000) < self.aimed {

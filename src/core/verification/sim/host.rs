@@ -140,7 +140,7 @@ impl<P: Protocol> WorldLoad<P> for () {}
 pub struct LoadRequests<'a, P: Protocol> {
     pub(super) now: u64,
     pub(super) requests: &'a mut Vec<u8>,
-    pub(super) wishes: &'a mut Vec<LoadAction<P>>,
+    pub(super) actions: &'a mut Vec<LoadAction<P>>,
     pub(super) clocks: &'a mut [super::clock::Clock],
 }
 
@@ -174,12 +174,12 @@ impl<P: Protocol> LoadRequests<'_, P> {
         self.requests.push(0);
         let id = RequestId(self.requests.len() as u64 - 1);
         // The simulation is borrowed while the load generator runs, so it sends the request afterwards.
-        self.wishes.push(LoadAction::Request(node.0.wrapping_sub(1) as usize, id, request));
+        self.actions.push(LoadAction::Request(node.0.wrapping_sub(1) as usize, id, request));
         id
     }
 
     /// Requests a call of [`WorldLoad::wake`] with `token` at the time `at`.
     pub fn wake_at(&mut self, at: Instant, token: u64) {
-        self.wishes.push(LoadAction::Wake(at, token));
+        self.actions.push(LoadAction::Wake(at, token));
     }
 }

@@ -1,7 +1,7 @@
 //! A deterministic simulator: networks, disks, clocks and their faults, in virtual time.
 //!
 //! ```text
-//!   Settings ─► World ── verbs ──► machines ── effects ──► network, disks, applications
+//!   Settings ─► World ── input ──► machines ── effects ──► network, disks, applications
 //!   Plan ──────►  │                                              │
 //!                 └── digest, trace, statistics ◄── watchers ◄───┘
 //! ```

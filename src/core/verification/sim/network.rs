@@ -73,7 +73,7 @@ struct LinkState {
 }
 
 /// An active fault on links, with its random generator.
-struct LinkTrouble {
+struct ActiveLinkFault {
     random: Random,
     what: LinkFault,
 }
@@ -91,7 +91,7 @@ pub(super) struct LinkTable {
     members: usize,
     links: Vec<LinkState>,
     /// The faults on links that have begun, by index in the plan.
-    troubles: Vec<Option<LinkTrouble>>,
+    active_faults: Vec<Option<ActiveLinkFault>>,
     quantiles: Quantiles,
     latency: Draw,
     drop: u64,
@@ -113,7 +113,7 @@ impl LinkTable {
         Self {
             members,
             links: (0..members * members).map(link).collect(),
-            troubles: Vec::new(),
+            active_faults: Vec::new(),
             quantiles: Quantiles::new(),
             latency: network.latency.into(),
             drop: threshold(network.drop),
@@ -144,8 +144,8 @@ impl LinkTable {
         if link.cuts > 0 || !link.faults.is_empty() {
             let usual = route;
             for &fault in &link.faults {
-                let Some(trouble) = &mut self.troubles[fault as usize] else { continue };
-                overtakes |= trouble.apply(&mut route, &self.quantiles, self.latency)?;
+                let Some(active) = &mut self.active_faults[fault as usize] else { continue };
+                overtakes |= active.apply(&mut route, &self.quantiles, self.latency)?;
             }
             // Checked after the other faults have drawn, so that removing a partition leaves their draws
             // unchanged.
@@ -209,10 +209,10 @@ impl LinkTable {
                 link.faults.push(fault_index as u32);
             }
         }
-        if self.troubles.len() <= fault_index {
-            self.troubles.resize_with(fault_index + 1, || None);
+        if self.active_faults.len() <= fault_index {
+            self.active_faults.resize_with(fault_index + 1, || None);
         }
-        self.troubles[fault_index] = fault.map(|(_, what)| LinkTrouble { random, what });
+        self.active_faults[fault_index] = fault.map(|(_, what)| ActiveLinkFault { random, what });
     }
 
     /// Ends the fault at index `fault_index` of the plan.
@@ -272,7 +272,7 @@ impl LinkFault {
 /// A delay that is longer than any simulation lasts, and far from overflow.
 const FOR_EVER: u64 = 1 << 62;
 
-impl LinkTrouble {
+impl ActiveLinkFault {
     /// Applies the fault to a message. Returns `None` if the message is lost, otherwise whether later messages may
     /// overtake it.
     fn apply(&mut self, route: &mut Route, quantiles: &Quantiles, latency: Draw) -> Option<bool> {

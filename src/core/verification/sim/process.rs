@@ -11,12 +11,12 @@ use crate::base::protocol::Protocol;
 use crate::base::random::Random;
 use crate::base::time::Instant;
 
-/// A simulated process. Each start begins a new incarnation (`life`), which ends with a crash.
+/// A simulated process. Each start begins a new incarnation (`incarnation`), which ends with a crash.
 pub(super) struct SimulatedProcess<P: Protocol, H: SimulatedHost<P>, M: Medium<P>, Input> {
     pub(super) id: NodeId,
     /// The number of the current incarnation, or of the last incarnation while the process is down; counted
     /// from 1.
-    pub(super) life: u32,
+    pub(super) incarnation: u32,
     /// The machine and the application; `None` while the process is down.
     pub(super) alive: Option<(P, H)>,
     /// The application's data that survives a crash.

@@ -89,7 +89,7 @@ const FEW: usize = 24;
 /// Runs shorter than this are not shortened any further.
 const AT_ONCE: Duration = Duration::from_millis(2);
 /// The number of trials in a randomised pass.
-const THROWS: u32 = 96;
+const RANDOM_TRIALS: u32 = 96;
 /// The number of faults that `draw` puts into a plan.
 const DRAWN: u64 = 8;
 
@@ -228,12 +228,12 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     /// Removes many random faults at once. If each fault shifts the moment of the failure a little, no single fault
     /// can be removed, but half of the faults may still lead to a similar moment.
     fn thin(&mut self) {
-        for throw in 0..THROWS {
+        for attempt in 0..RANDOM_TRIALS {
             if self.stopped || self.plan.faults.len() <= FEW {
                 return;
             }
             // Alternately keeps about a half and three quarters of the faults.
-            let kept = if throw % 2 == 0 { 2 } else { 3 };
+            let kept = if attempt % 2 == 0 { 2 } else { 3 };
             let mut plan = self.plan.clone();
             plan.faults.retain(|_| self.random.below(4) < kept);
             self.tries(plan);
@@ -243,14 +243,14 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     /// Draws new start times. Most failures need certain faults and an unlucky moment, and with other start times
     /// such a moment may come sooner. Each trial must fail within three quarters of the current time.
     fn shuffle(&mut self) {
-        for throw in 0..THROWS {
+        for attempt in 0..RANDOM_TRIALS {
             if self.stopped || self.length < AT_ONCE {
                 return;
             }
             let mut plan = self.plan.clone();
             // More faults make an unlucky moment more likely, whether drawn from the current plan or the
             // original one.
-            match throw % 4 {
+            match attempt % 4 {
                 1 => plan.faults = self.draw(&plan.faults),
                 3 => plan.faults = self.draw(&self.original.faults.clone()),
                 _ => {}
@@ -301,7 +301,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     /// Replaces the kind of each fault by a simpler version, if the failure stays the same.
     fn simplify(&mut self) {
         for index in 0..self.plan.faults.len() {
-            for kind in plainer(&self.plan.faults[index].kind) {
+            for kind in simpler_kinds(&self.plan.faults[index].kind) {
                 self.changes(index, |fault| fault.kind = kind);
             }
         }
@@ -365,7 +365,7 @@ const fn part(of: u64, eighths: u64) -> u64 {
 
 /// Returns simpler versions of a kind: one process instead of several, all messages instead of some, all links
 /// instead of one.
-fn plainer(kind: &FaultKind) -> Vec<FaultKind> {
+fn simpler_kinds(kind: &FaultKind) -> Vec<FaultKind> {
     let one_of = |nodes: &[NodeId]| -> Vec<Vec<NodeId>> {
         if nodes.len() > 1 { nodes.iter().map(|&node| vec![node]).collect() } else { Vec::new() }
     };

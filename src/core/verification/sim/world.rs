@@ -1,8 +1,8 @@
 //! A simulation: one thread, one event queue, virtual time.
 
-mod breakage;
 mod effects;
-mod lives;
+mod injection;
+mod lifecycle;
 mod run;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -97,14 +97,14 @@ const WORLD: u32 = u32::MAX;
 
 enum WorldEvent<P: Protocol, M: Medium<P>> {
     Message { from: u32, sent: u64, parcel: M::Parcel },
-    Own { life: u32, message: P::Message },
-    Expire { life: u32, timer: P::Timer, generation: u32 },
+    Own { incarnation: u32, message: P::Message },
+    Expire { incarnation: u32, timer: P::Timer, generation: u32 },
     Request { id: RequestId, request: P::Request },
-    Applied { life: u32, id: RequestId, request: P::Request },
+    Applied { incarnation: u32, id: RequestId, request: P::Request },
     Hint { peer: u32, link: PeerLink },
-    Synced { life: u32, count: u64 },
+    Synced { incarnation: u32, count: u64 },
     Start,
-    Crash { life: u32 },
+    Crash { incarnation: u32 },
     Begin(u32),
     End(u32),
     Wake(u64),
@@ -148,7 +148,7 @@ fn process<P: Protocol, H: SimulatedHost<P>, M: Medium<P>, I>(
 ) -> SimulatedProcess<P, H, M, I> {
     SimulatedProcess {
         id: NodeId(index + 1),
-        life: 0,
+        incarnation: 0,
         alive: None,
         host_disk: H::Disk::default(),
         alarms: ProcessAlarms::new(),
@@ -333,7 +333,7 @@ where
     /// Crashes `node` now, between two inputs.
     pub fn crash(&mut self, node: NodeId) {
         if let Some(index) = self.index(node) {
-            self.end_life(index);
+            self.crash_process(index);
         }
     }
 
@@ -341,7 +341,7 @@ where
     pub fn restart(&mut self, node: NodeId) {
         if let Some(index) = self.index(node) {
             self.processes[index].outages = 0;
-            self.begin_life(index);
+            self.start_process(index);
         }
     }
 

@@ -44,7 +44,7 @@ where
             self.perform_one(node, effect);
         }
         if doom.is_some() {
-            self.end_life(node);
+            self.crash_process(node);
         } else {
             // The sync begins after all effects, so that the records of a batch share it.
             self.begin_sync(node);
@@ -127,8 +127,8 @@ where
         };
         if to == node {
             // Network faults do not affect a message to the process itself, but a crash loses it.
-            let life = self.processes[node].life;
-            self.push(self.now, node, WorldEvent::Own { life, message });
+            let incarnation = self.processes[node].incarnation;
+            self.push(self.now, node, WorldEvent::Own { incarnation, message });
             return;
         }
         self.statistics.sent += 1;
@@ -176,10 +176,10 @@ where
     }
 
     /// Ends a sync: the records that it covers are durable, and the promises that waited for them are sent.
-    pub(super) fn synced(&mut self, node: usize, life: u32, count: u64) {
+    pub(super) fn synced(&mut self, node: usize, incarnation: u32, count: u64) {
         let process = &mut self.processes[node];
         // The process has crashed meanwhile, and the crash has decided what is durable.
-        if process.life != life {
+        if process.incarnation != incarnation {
             return;
         }
         if process.disk.stalled > 0 {
@@ -197,7 +197,7 @@ where
         let Ok(durable) = process.journal.end_sync(count, failing) else {
             // A failed sync leaves the content of the disk unknown, so it is never retried: the driver drops
             // the machine.
-            self.end_life(node);
+            self.crash_process(node);
             return;
         };
         process.disk.durable = durable;
@@ -221,11 +221,12 @@ where
         }
         disk.syncing = true;
         process.journal.begin_sync();
-        let (life, count) = (process.life, disk.appended);
+        let (incarnation, count) = (process.incarnation, disk.appended);
         let takes = self.links.quantiles().draw(self.sync, disk.random.word()).saturating_add(disk.slow);
         let at = self.now.saturating_add(takes);
         // Bypasses `push`: the end of a sync is not an input of the machine, and waits for no poll.
-        self.queue.push(at, PlannedEvent { node: node as u32, pending: WorldEvent::Synced { life, count } });
+        self.queue
+            .push(at, PlannedEvent { node: node as u32, pending: WorldEvent::Synced { incarnation, count } });
     }
 
     /// Records a change of a process's role in the trace.
@@ -245,7 +246,7 @@ where
             self.play(node, part);
         }
         let process = &mut self.processes[node];
-        let life = process.life;
+        let incarnation = process.incarnation;
         let Some((_, host)) = &mut process.alive else { return };
         for request in host.hear(event) {
             let id = RequestId(HOST | self.host_requests);
@@ -255,7 +256,7 @@ where
             // An application handles events in order, so a fast request does not overtake a slow one.
             process.applied = process.applied.max(self.now.saturating_add(takes));
             let at = process.applied;
-            self.push(at, node, WorldEvent::Applied { life, id, request });
+            self.push(at, node, WorldEvent::Applied { incarnation, id, request });
         }
     }
 
@@ -285,16 +286,16 @@ where
     /// Calls the load generator, then carries out the requests and wake-ups that it asked for.
     pub(super) fn ask(&mut self, speak: impl FnOnce(&mut L, &mut LoadRequests<'_, P>)) {
         // The list is taken out and put back, so that every call reuses its memory.
-        let mut wishes = std::mem::take(&mut self.load_actions);
+        let mut actions = std::mem::take(&mut self.load_actions);
         let mut asks = LoadRequests {
             now: self.now,
             requests: &mut self.requests,
-            wishes: &mut wishes,
+            actions: &mut actions,
             clocks: &mut self.clocks,
         };
         speak(&mut self.load, &mut asks);
-        for wish in wishes.drain(..) {
-            match wish {
+        for action in actions.drain(..) {
+            match action {
                 LoadAction::Request(node, id, request) if node < self.processes.len() => {
                     self.asked(node, id, request);
                 }
@@ -302,7 +303,7 @@ where
                 LoadAction::Wake(at, token) => self.schedule(at, WorldEvent::Wake(token)),
             }
         }
-        self.load_actions = wishes;
+        self.load_actions = actions;
     }
 
     /// Shows a request from outside to the watcher, and schedules it as an input of `node`.

@@ -46,12 +46,12 @@ where
         let node = cell.node as usize;
         let process = &mut self.processes[node];
         match cell.pending {
-            WorldEvent::Start => self.begin_life(node),
-            WorldEvent::Crash { life } => {
+            WorldEvent::Start => self.start_process(node),
+            WorldEvent::Crash { incarnation } => {
                 // If this is false, the process has already crashed at one of its effects, or a heal has
                 // spared it.
-                if process.life == life && process.doomed.is_some() {
-                    self.end_life(node);
+                if process.incarnation == incarnation && process.doomed.is_some() {
+                    self.crash_process(node);
                 }
             }
             WorldEvent::Message { from, sent, parcel } if process.alive.is_none() => {
@@ -65,7 +65,7 @@ where
                 self.statistics.disturbed += u64::from(matches!(cell.pending, WorldEvent::Message { .. }));
                 process.inbox.push(cell);
             }
-            WorldEvent::Synced { life, count } => self.synced(node, life, count),
+            WorldEvent::Synced { incarnation, count } => self.synced(node, incarnation, count),
             input => self.batch(node, input),
         }
     }
@@ -117,7 +117,7 @@ where
     /// Hands one input to a machine.
     #[inline]
     fn deliver(&mut self, node: usize, now: Instant, input: WorldEvent<P, M>, out: &mut Outbox<P>) {
-        let current = self.processes[node].life;
+        let current = self.processes[node].incarnation;
         match input {
             // The incarnation is not checked: the network may deliver a message that was sent before the
             // receiver's last crash.
@@ -132,12 +132,12 @@ where
                 self.take(TraceVerb::Receive, node, Some(from), word, Some(sent), &message);
                 self.machine_of(node, |machine| machine.receive(now, from, message, out));
             }
-            WorldEvent::Own { life, message } if life == current => {
+            WorldEvent::Own { incarnation, message } if incarnation == current => {
                 let id = self.processes[node].id;
                 self.take(TraceVerb::Receive, node, Some(id), P::of_message(&message), None, &message);
                 self.machine_of(node, |machine| machine.receive(now, id, message, out));
             }
-            WorldEvent::Expire { life, timer, generation } if life == current => {
+            WorldEvent::Expire { incarnation, timer, generation } if incarnation == current => {
                 match self.processes[node].alarms.ring(timer, generation, now) {
                     AlarmResult::Now => {
                         self.take(TraceVerb::Expire, node, None, P::of_timer(timer), None, &timer);
@@ -154,7 +154,7 @@ where
                 self.statistics.requests += 1;
                 self.machine_of(node, |machine| machine.request(now, id, request, out));
             }
-            WorldEvent::Applied { life, id, request } if life == current => {
+            WorldEvent::Applied { incarnation, id, request } if incarnation == current => {
                 let host = Some(self.processes[node].id);
                 self.take(TraceVerb::Request, node, host, P::of_request(&request), None, &request);
                 self.machine_of(node, |machine| machine.request(now, id, request, out));
@@ -286,7 +286,7 @@ where
         let due = self.due(node, self.clocks[node].when(self.now, at));
         let process = &mut self.processes[node];
         if let Some(generation) = process.alarms.set(timer, at, due) {
-            let pending = WorldEvent::Expire { life: process.life, timer, generation };
+            let pending = WorldEvent::Expire { incarnation: process.incarnation, timer, generation };
             self.queue.push(due, PlannedEvent { node: node as u32, pending });
         }
     }

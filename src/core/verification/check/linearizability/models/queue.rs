@@ -78,14 +78,14 @@ impl Model for Queue {
     /// Dequeues of unknown outcome are matched to values by deadline (see `take_away`). If that does not
     /// explain everything, only the search can decide.
     fn by_values(&self, operations: &[Operation<QueueAction>]) -> Option<bool> {
-        let mut lives: BTreeMap<ValueNumber, ValueLifetime> = BTreeMap::new();
+        let mut spans: BTreeMap<ValueNumber, ValueSpan> = BTreeMap::new();
         let mut perhaps = Vec::new();
         for operation in operations {
             match operation.action {
                 Enqueue(value) => {
-                    let life = lives.entry(value).or_default();
+                    let span = spans.entry(value).or_default();
                     // The value is enqueued twice, so it is not known which enqueue a dequeue belongs to.
-                    if life.enqueued.replace((operation.call, operation.end)).is_some() {
+                    if span.enqueued.replace((operation.call, operation.end)).is_some() {
                         return None;
                     }
                 }
@@ -96,32 +96,30 @@ impl Model for Queue {
         }
         for operation in operations.iter().filter(|operation| operation.is_known()) {
             if let Dequeue(value) = operation.action {
-                let Some(life) = lives.get_mut(&value) else { return Some(false) };
-                let early = life.enqueued.is_none_or(|(call, _)| operation.end < call);
-                if early || life.dequeued.replace((operation.call, operation.end)).is_some() {
+                let Some(span) = spans.get_mut(&value) else { return Some(false) };
+                let early = span.enqueued.is_none_or(|(call, _)| operation.end < call);
+                if early || span.dequeued.replace((operation.call, operation.end)).is_some() {
                     return Some(false);
                 }
             }
         }
         // An enqueue of unknown outcome whose value was never dequeued counts as not done.
-        lives.retain(|_, life| {
-            life.dequeued.is_some() || life.enqueued.is_some_and(|(_, end)| end != u32::MAX)
+        spans.retain(|_, span| {
+            span.dequeued.is_some() || span.enqueued.is_some_and(|(_, end)| end != u32::MAX)
         });
-        let mut lives: Vec<ValueLifetime> = lives.into_values().collect();
-        let is_explained =
-            |lives: &[ValueLifetime]| is_in_order(lives) && empty_was_possible(lives, operations);
+        let mut spans: Vec<ValueSpan> = spans.into_values().collect();
+        let is_explained = |spans: &[ValueSpan]| is_in_order(spans) && empty_was_possible(spans, operations);
         if perhaps.is_empty() {
-            return Some(is_explained(&lives));
+            return Some(is_explained(&spans));
         }
         // A contradiction among the values that known dequeues took remains, whatever the unknown dequeues
         // did.
-        let taken: Vec<ValueLifetime> =
-            lives.iter().filter(|life| life.dequeued.is_some()).copied().collect();
-        if !is_explained(&taken) || !take_away(&mut lives, operations, &perhaps) {
+        let taken: Vec<ValueSpan> = spans.iter().filter(|span| span.dequeued.is_some()).copied().collect();
+        if !is_explained(&taken) || !take_away(&mut spans, operations, &perhaps) {
             return Some(false);
         }
         // `take_away` has tried only one assignment, so a failure here proves nothing.
-        is_explained(&lives).then_some(true)
+        is_explained(&spans).then_some(true)
     }
 
     fn memory(&self) -> usize {
@@ -131,12 +129,12 @@ impl Model for Queue {
 
 /// The times at which a value was enqueued and dequeued: the call and the end of each operation.
 #[derive(Clone, Copy, Debug, Default)]
-struct ValueLifetime {
+struct ValueSpan {
     enqueued: Option<(u32, u32)>,
     dequeued: Option<(u32, u32)>,
 }
 
-impl ValueLifetime {
+impl ValueSpan {
     /// Returns the position from which on the value was certainly enqueued.
     fn put_in_before(&self) -> u32 {
         self.enqueued.map_or(u32::MAX, |(_, end)| end)
@@ -151,9 +149,9 @@ impl ValueLifetime {
 /// Matches dequeues of unknown outcome, whose calls are `perhaps`, with values that must be gone although no known
 /// dequeue took them: a value that was enqueued later came out, or a dequeue found the queue empty. Returns whether
 /// there are enough dequeues in time. The value with the earliest deadline gets the dequeue with the earliest call.
-fn take_away(lives: &mut [ValueLifetime], operations: &[Operation<QueueAction>], perhaps: &[u32]) -> bool {
+fn take_away(spans: &mut [ValueSpan], operations: &[Operation<QueueAction>], perhaps: &[u32]) -> bool {
     let mut after: Vec<(u32, u32)> = found_empty(operations).collect();
-    after.extend(lives.iter().filter_map(|life| Some((life.enqueued?.0, life.dequeued?.1))));
+    after.extend(spans.iter().filter_map(|span| Some((span.enqueued?.0, span.dequeued?.1))));
     after.sort_unstable();
     // The deadline of a value is the earliest end among the entries of `after` that began after the value was
     // enqueued.
@@ -162,46 +160,46 @@ fn take_away(lives: &mut [ValueLifetime], operations: &[Operation<QueueAction>],
         earliest = earliest.min(*end);
         *end = earliest;
     }
-    let mut left: Vec<(u32, &mut ValueLifetime)> = Vec::new();
-    for life in lives.iter_mut().filter(|life| life.dequeued.is_none()) {
-        let next = after.partition_point(|&(call, _)| call < life.put_in_before());
+    let mut left: Vec<(u32, &mut ValueSpan)> = Vec::new();
+    for span in spans.iter_mut().filter(|span| span.dequeued.is_none()) {
+        let next = after.partition_point(|&(call, _)| call < span.put_in_before());
         if let Some(&(_, deadline)) = after.get(next) {
-            left.push((deadline, life));
+            left.push((deadline, span));
         }
     }
     left.sort_unstable_by_key(|(deadline, _)| *deadline);
     let enough = left.len() <= perhaps.len();
     enough
-        && left.into_iter().zip(perhaps).all(|((deadline, life), &call)| {
-            life.dequeued = Some((call, u32::MAX));
+        && left.into_iter().zip(perhaps).all(|((deadline, span), &call)| {
+            span.dequeued = Some((call, u32::MAX));
             call < deadline
         })
 }
 
 /// Returns whether no value was dequeued before another that was enqueued earlier.
-fn is_in_order(lives: &[ValueLifetime]) -> bool {
-    let mut by_end: Vec<&ValueLifetime> = lives.iter().collect();
-    by_end.sort_unstable_by_key(|life| life.put_in_before());
+fn is_in_order(spans: &[ValueSpan]) -> bool {
+    let mut by_end: Vec<&ValueSpan> = spans.iter().collect();
+    by_end.sort_unstable_by_key(|span| span.put_in_before());
     let mut by_call: Vec<(u32, u32)> =
-        lives.iter().filter_map(|life| Some((life.enqueued?.0, life.dequeued?.1))).collect();
+        spans.iter().filter_map(|span| Some((span.enqueued?.0, span.dequeued?.1))).collect();
     by_call.sort_unstable();
     let mut earlier = by_end.into_iter().peekable();
     // The latest dequeue call among the values that were certainly enqueued earlier. A value that was never
     // dequeued counts as infinitely late.
     let mut latest = 0;
     by_call.into_iter().all(|(call, out)| {
-        while let Some(life) = earlier.next_if(|life| life.put_in_before() < call) {
-            latest = latest.max(life.taken_out_after());
+        while let Some(span) = earlier.next_if(|span| span.put_in_before() < call) {
+            latest = latest.max(span.taken_out_after());
         }
         latest <= out
     })
 }
 
 /// Returns whether each dequeue that found the queue empty had a moment at which the queue may have been empty.
-fn empty_was_possible(lives: &[ValueLifetime], operations: &[Operation<QueueAction>]) -> bool {
-    let mut inside: Vec<(u32, u32)> = lives
+fn empty_was_possible(spans: &[ValueSpan], operations: &[Operation<QueueAction>]) -> bool {
+    let mut inside: Vec<(u32, u32)> = spans
         .iter()
-        .map(|life| (life.put_in_before(), life.taken_out_after()))
+        .map(|span| (span.put_in_before(), span.taken_out_after()))
         .filter(|(from, to)| from < to)
         .collect();
     inside.sort_unstable();

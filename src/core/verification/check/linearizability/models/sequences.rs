@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_put_together_differently_is_equal_when_it_reads_the_same() {
+    fn equal_contents_from_different_pieces_have_the_same_number() {
         let nothing = (SequenceKind::Opaque, [].into());
         let mut sequences = Sequences::new(vec![
             nothing,
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn only_like_is_appended_to_like() {
+    fn values_of_different_kinds_cannot_be_appended() {
         let bytes = (SequenceKind::Bytes, [97].into());
         let mut sequences = Sequences::new(vec![
             (SequenceKind::Opaque, [].into()),

@@ -261,10 +261,10 @@ impl ReplicatedJudge {
             ) => {
                 self.progress.made(at)?;
                 self.requests.acknowledged(name_of(*session, command), *index)?;
-                let meant = self.results.get(index);
-                if meant != Some(result) {
+                let expected = self.results.get(index);
+                if expected != Some(result) {
                     let detail =
-                        format!("{id:?} got {result:?} of index {index}, where the log gives {meant:?}");
+                        format!("{id:?} got {result:?} of index {index}, where the log gives {expected:?}");
                     return Err(Violation::new("results match the log", detail));
                 }
                 self.requests.saw(read_answer(id, result)?.revision);
@@ -319,12 +319,14 @@ impl ReplicatedJudge {
         if range.past == ReadAt::Now {
             range.past = ReadAt::At(answer.revision);
         }
-        let meant = self.store().query(&StoreQuery::Range(range)).reply;
+        let expected = self.store().query(&StoreQuery::Range(range)).reply;
         // History that the reference store has compacted since then can no longer be compared.
-        if meant == answer.reply || matches!(meant, CommandAnswer::Refused(StoreRefusal::Compacted { .. })) {
+        if expected == answer.reply
+            || matches!(expected, CommandAnswer::Refused(StoreRefusal::Compacted { .. }))
+        {
             return Ok(());
         }
-        let detail = format!("a read saw {answer:?} instead of {meant:?}");
+        let detail = format!("a read saw {answer:?} instead of {expected:?}");
         Err(Violation::new("reads return what was written", detail))
     }
 

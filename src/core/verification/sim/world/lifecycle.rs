@@ -17,7 +17,7 @@ where
 {
     /// Starts a process from the data on its disk, unless it is running, a fault keeps it down, or its
     /// write-ahead log is damaged.
-    pub(super) fn begin_life(&mut self, node: usize) {
+    pub(super) fn start_process(&mut self, node: usize) {
         let process = &mut self.processes[node];
         if process.alive.is_some() || process.outages > 0 || process.damaged {
             return;
@@ -25,15 +25,22 @@ where
         // Keyed by process and incarnation, so that an incarnation's draws do not depend on how much earlier
         // ones drew.
         let mut random =
-            stream(self.seed, RandomStream::Recovery, (process.id.0 << 32) | u64::from(process.life));
+            stream(self.seed, RandomStream::Recovery, (process.id.0 << 32) | u64::from(process.incarnation));
         let records = match process.journal.recover(&mut random) {
             Ok(records) => records,
             Err(damage) => return self.keep_down(node, damage),
         };
-        process.life += 1;
-        let (id, life, count) = (process.id, u64::from(process.life), records.len());
-        let random = stream(self.seed, RandomStream::Machine, (id.0 << 32) | life);
-        self.take(TraceVerb::Start, node, None, life, None, &format_args!("life {life}, {count} records"));
+        process.incarnation += 1;
+        let (id, incarnation, count) = (process.id, u64::from(process.incarnation), records.len());
+        let random = stream(self.seed, RandomStream::Machine, (id.0 << 32) | incarnation);
+        self.take(
+            TraceVerb::Start,
+            node,
+            None,
+            incarnation,
+            None,
+            &format_args!("life {incarnation}, {count} records"),
+        );
         self.statistics.starts += 1;
         // Called before the machine starts, so that the watcher knows the log to which its first effects
         // refer.
@@ -59,20 +66,20 @@ where
     fn keep_down(&mut self, node: usize, damage: Damage) {
         let process = &mut self.processes[node];
         process.damaged = true;
-        let (id, life) = (process.id, u64::from(process.life));
+        let (id, incarnation) = (process.id, u64::from(process.incarnation));
         self.statistics.damaged += 1;
-        self.note(TraceVerb::Start, Some(id), None, life, None, &format_args!("{damage}"));
+        self.note(TraceVerb::Start, Some(id), None, incarnation, None, &format_args!("{damage}"));
         if let Damage::Missed(violation) = damage {
             self.judge(node, Err(violation));
         }
     }
 
     /// Crashes a process. Promises that wait for a sync are dropped, and records that are not durable may be lost.
-    pub(super) fn end_life(&mut self, node: usize) {
+    pub(super) fn crash_process(&mut self, node: usize) {
         let process = &mut self.processes[node];
         let Some((_, host)) = process.alive.take() else { return };
-        let (id, life) = (process.id, u64::from(process.life));
-        let mut random = stream(self.seed, RandomStream::Crash, (id.0 << 32) | life);
+        let (id, incarnation) = (process.id, u64::from(process.incarnation));
+        let mut random = stream(self.seed, RandomStream::Crash, (id.0 << 32) | incarnation);
         process.journal.crash(&mut random);
         process.host_disk = host.crash(&mut random);
         process.alarms.clear();
@@ -83,7 +90,7 @@ where
         process.disk.reset();
         process.doomed = None;
         self.statistics.crashes += 1;
-        self.note(TraceVerb::Crash, Some(id), None, life, None, &format_args!(""));
+        self.note(TraceVerb::Crash, Some(id), None, incarnation, None, &format_args!(""));
         // Inputs that waited during a pause are lost with the process.
         for cell in inbox {
             if let WorldEvent::Message { from, sent, parcel } = cell.pending {

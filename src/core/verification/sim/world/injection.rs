@@ -113,9 +113,9 @@ where
                 process.outages = process.outages.saturating_sub(1);
                 // The fault was so short that the process has not crashed yet.
                 if process.doomed.is_some() {
-                    self.end_life(node);
+                    self.crash_process(node);
                 }
-                self.begin_life(node);
+                self.start_process(node);
             }
             FaultKind::Pause { .. } => {
                 // The counts saturate, because `World::go_on` and `World::restart` may have lowered them
@@ -129,7 +129,7 @@ where
             FaultKind::FailSync { .. } => {
                 process.disk.failing = false;
                 process.outages = process.outages.saturating_sub(1);
-                self.begin_life(node);
+                self.start_process(node);
             }
             FaultKind::FullDisk { .. } => {
                 process.disk.full = process.disk.full.saturating_sub(1);
@@ -153,7 +153,7 @@ where
             // A crash between two inputs would never separate the effects of one batch, such as a record from
             // the message after it.
             process.doomed = Some(word);
-            let pending = WorldEvent::Crash { life: process.life };
+            let pending = WorldEvent::Crash { incarnation: process.incarnation };
             self.queue.push(self.now.saturating_add(IDLE), PlannedEvent { node: node as u32, pending });
         }
     }
@@ -182,7 +182,7 @@ where
             return;
         }
         if let Some(count) = process.disk.held.take() {
-            let pending = WorldEvent::Synced { life: process.life, count };
+            let pending = WorldEvent::Synced { incarnation: process.incarnation, count };
             self.queue.push(self.now, PlannedEvent { node: node as u32, pending });
         }
     }
@@ -232,7 +232,7 @@ where
             self.resume(node, key);
             self.end_stall(node);
             self.begin_sync(node);
-            self.begin_life(node);
+            self.start_process(node);
         }
     }
 }
