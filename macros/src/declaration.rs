@@ -107,8 +107,7 @@ pub(crate) fn option(attributes: &[Attribute], name: &str, option: &str) -> Resu
     for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident(name)) {
         attribute.parse_nested_meta(|meta| {
             let has_text = meta.input.peek(syn::Token![=]);
-            // Every option's text is parsed, even if the option is not the requested one, to advance the
-            // parser.
+            // Every option's text is parsed, even that of other options, to advance the parser.
             let text = if has_text { meta.value()?.parse::<syn::LitStr>()?.value() } else { String::new() };
             if meta.path.is_ident(option) {
                 setting = Some(text);

@@ -2,8 +2,8 @@
 //! in Rust, a type gets its wire format ([`Wire`](macro@Wire)), its one-line text ([`Line`](macro@Line)) and
 //! its dataclass in Python ([`Dataclass`](macro@Dataclass)).
 //!
-//! Only the bindings depend on PyO3. So `Dataclass` and `Settings` put their code for Python into a macro with the
-//! type's name, which the bindings expand.
+//! Only the bindings depend on PyO3. So `Dataclass` and `Settings` put their code for Python into a macro
+//! with the type's name, which the bindings expand.
 
 #![forbid(unsafe_code)]
 

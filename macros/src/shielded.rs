@@ -23,8 +23,8 @@ pub(crate) fn expand(item: Item) -> Result<proc_macro2::TokenStream> {
 }
 
 fn shield(signature: &mut Signature, body: &mut syn::Block) {
-    // The garbage collector calls `__traverse__`, which has an error type of its own and may raise nothing. A
-    // `const` function only reads a field.
+    // `__traverse__` has its own error type, because the garbage collector allows no exceptions. A `const`
+    // function only reads a field.
     if signature.ident == "__traverse__" || signature.constness.is_some() {
         return;
     }

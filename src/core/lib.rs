@@ -3,14 +3,12 @@
 //! Nothing here reads a clock, opens a file or a socket, or starts a thread, and all randomness comes from a
 //! seed. So each part can be used alone, with any runtime and any transport.
 //!
-//! | Modules | Contents |
-//! |---|---|
-//! | [`ring`], [`balance`] | consistent hashing and client-side load balancing |
-//! | [`raft`], [`textbook`] | consensus; small protocols for teaching and first experiments |
-//! | [`replica`], [`state`] | a replicated state machine on Raft, with client sessions and leases |
-//! | [`store`] | the replicated keys, locks, leases and queues |
-//! | [`verification`] | a deterministic simulator, and checkers of its histories |
-//! | [`base`] | ids, instants, random numbers, the wire format and the write-ahead log |
+//! - [`ring`], [`balance`]: consistent hashing and client-side load balancing
+//! - [`raft`], [`textbook`]: consensus; small protocols for teaching and first experiments
+//! - [`replica`], [`state`]: a replicated state machine on Raft, with client sessions and leases
+//! - [`store`]: the replicated keys, locks, leases and queues
+//! - [`verification`]: a deterministic simulator, and checkers of its histories
+//! - [`base`]: ids, instants, random numbers, the wire format and the write-ahead log
 //!
 //! # A ring
 //!
@@ -56,7 +54,6 @@
 //! let mut timers: BTreeMap<(NodeId, RaftTimer), Instant> = BTreeMap::new();
 //! let mut proposal = Some(CommandBatch::new(["x = 1"]));
 //! let mut applied: Vec<(NodeId, Vec<u8>)> = Vec::new();
-//!
 //! for millisecond in 0..2000 {
 //!     let now = Instant::ZERO + Duration::from_millis(millisecond);
 //!     for (raft, out) in &mut members {

@@ -55,7 +55,7 @@ pub struct LeaseChange {
 pub struct HistoryExcess {
     /// The revision before which history should be dropped.
     pub revision: Revision,
-    /// The latest revision, if the compaction can wait until watches have had time to deliver it.
+    /// The latest revision, if the compaction can wait for watches to deliver it; `None` if it is urgent.
     pub awaited: Option<Revision>,
 }
 

@@ -35,8 +35,8 @@ impl Alias {
         Self { columns }
     }
 
-    /// Returns the outcome for two random words, of which one selects the column and the other a height in it; `None`
-    /// if the table is empty.
+    /// Returns the outcome for two random words, of which one selects the column and the other a height in
+    /// it; `None` if the table is empty.
     #[inline]
     pub fn draw(&self, column: u64, height: u64) -> Option<usize> {
         let column = scale(column, self.columns.len() as u64) as usize;

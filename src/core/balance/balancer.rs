@@ -121,10 +121,10 @@ pub enum BalancerEvent {
 
 /// The request counters of a backend.
 ///
-/// The atomic operations of `begin` and `in_flight` are sequentially consistent. A pick without a lock first calls
-/// `begin`, and then checks whether the table has changed; a removal first changes the table, and then calls
-/// `in_flight`. So at least one of the two sees the other, and a draining backend is never dropped while it has a new
-/// request.
+/// The atomic operations of `begin` and `in_flight` are sequentially consistent. A pick without a lock first
+/// calls `begin`, and then checks whether the table has changed; a removal first changes the table, and then
+/// calls `in_flight`. So at least one of the two sees the other, and a draining backend is never dropped
+/// while it has a new request.
 #[derive(Debug, Default)]
 pub struct RequestCounters {
     picks: AtomicU64,
@@ -162,8 +162,8 @@ impl RequestCounters {
         self.failures.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of requests that have not ended. It never falls below zero, even if `done` is called without
-    /// `pick`.
+    /// Returns the number of requests that have not ended. It never falls below zero, even if `done` is
+    /// called without `pick`.
     pub fn in_flight(&self) -> u64 {
         // `ends` is read first: a request that begins and ends between the two loads then counts as open, and
         // never hides another one.
@@ -274,8 +274,8 @@ impl Balancer {
         view.healthy.iter().map(|&layer| &self.healthy[layer])
     }
 
-    /// Adds a backend, and returns its slot. `first` marks the backends that a balancer starts with, which need no
-    /// warm-up.
+    /// Adds a backend, and returns its slot. `first` marks the backends that a balancer starts with, which
+    /// need no warm-up.
     pub fn add(&mut self, now: Instant, weight: f64, first: bool) -> BackendIndex {
         // Reuse a free slot only after `take_gone` has returned it: until then the caller still maps the slot
         // to the old backend.
@@ -316,9 +316,9 @@ impl Balancer {
         self.policy.reseed(seed);
     }
 
-    /// Stops new requests for `slot`. Afterwards [`Balancer::remove_if_drained`] removes the backend once its last request has
-    /// ended. A caller that picks [without a lock](Balancer::stateless) has to publish the change between the two
-    /// calls.
+    /// Stops new requests for `slot`. Afterwards [`Balancer::remove_if_drained`] removes the backend once its
+    /// last request has ended. A caller that picks [without a lock](Balancer::stateless) has to publish the
+    /// change between the two calls.
     pub fn drain(&mut self, slot: BackendIndex) {
         self.active.retain(|&active| active != slot);
         if let Some(backend) = self.backend_mut(slot) {
@@ -456,8 +456,8 @@ impl Balancer {
         Some(Arc::clone(&backend.counters))
     }
 
-    /// Returns the state of all backends for `view`: first those in service, in the order in which they were added,
-    /// then the draining ones.
+    /// Returns the state of all backends for `view`: first those in service, in the order in which they were
+    /// added, then the draining ones.
     pub fn slots(&mut self, now: Instant, view: &LayerView) -> Vec<SlotState> {
         let now = self.advance(now);
         let draining = self.known().filter(|(_, backend)| backend.draining).map(|(slot, _)| slot);
@@ -465,8 +465,8 @@ impl Balancer {
         order.into_iter().filter_map(|slot| self.state(now, slot, view)).collect()
     }
 
-    /// Prepares for times from another clock. Returns false, and changes nothing, while there are leases with times
-    /// from the old clock.
+    /// Prepares for times from another clock. Returns false, and changes nothing, while there are leases with
+    /// times from the old clock.
     pub fn restart_clock(&mut self) -> bool {
         if self.leases.is_empty() {
             self.now = Instant::ZERO;

@@ -53,8 +53,7 @@ fn first_candidate(
     if let Some(slot) = ring.owner(key).and_then(slot) {
         return Some(slot);
     }
-    // The owner is not a candidate. Choose the node that would own the key if the owner were removed from the
-    // ring.
+    // The owner is not a candidate. Choose the node that would own the key if the owner were removed.
     let mut count = 2;
     loop {
         let positions = ring.several(key, count);
@@ -87,8 +86,8 @@ impl Stateless for Hashed {
     }
 }
 
-/// Like [`Hashed`], on a ring with bounded loads: an open request counts as load of its node, and keys of a full node
-/// go to the next one.
+/// Like [`Hashed`], on a ring with bounded loads: an open request counts as load of its node, and keys of a
+/// full node go to the next one.
 #[derive(Debug)]
 struct BoundedHashed {
     ring: BoundedLoad,
@@ -104,7 +103,7 @@ impl BoundedHashed {
 impl Policy for BoundedHashed {
     fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         let slot = first_candidate((&self.ring, request.key?), &self.slots, candidates)?;
-        // Not `acquire`: the node that takes the request may differ from the one that the ring would choose.
+        // `acquire` is not used, because the node that takes the request may differ from the ring's choice.
         if let Some(position) = self.position(slot) {
             self.ring.charge(position);
         }

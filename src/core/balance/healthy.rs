@@ -13,8 +13,8 @@ use crate::base::time::Instant;
 pub struct HealthSettings {
     /// Number of failures in a row that eject a backend; 0 turns this rule off.
     pub consecutive_failures: u32,
-    /// A backend is ejected if a smaller share than this of its requests in the window succeeded; 0.0 turns this rule
-    /// off.
+    /// A backend is ejected if a smaller share than this of its requests in the window succeeded; 0.0 turns
+    /// this rule off.
     pub success_rate_min: f64,
     /// Length of the sliding window over which the success rate is measured.
     pub window: Duration,
@@ -35,9 +35,9 @@ pub struct HealthSettings {
 /// A layer that ejects failing backends. It reports an event when its ejection limit or its panic threshold
 /// takes effect.
 ///
-/// The rules are those of Envoy's outlier detection, with two differences: a limit below one backend never disables
-/// ejection (envoyproxy/envoy#12076), and the success rate is measured over a sliding window, because a moving average
-/// misjudges rare traffic (linkerd/linkerd2-proxy#4561).
+/// The rules are those of Envoy's outlier detection, with two differences: a limit below one backend never
+/// disables ejection (envoyproxy/envoy#12076), and the success rate is measured over a sliding window,
+/// because a moving average misjudges rare traffic (linkerd/linkerd2-proxy#4561).
 #[derive(Clone, Debug)]
 pub struct Healthy {
     settings: HealthSettings,
@@ -74,8 +74,8 @@ struct Ejection {
 /// The numbers of successes and failures in a sliding window.
 #[derive(Clone, Debug, Default)]
 struct Window {
-    /// A ring of pieces, each with its number (counted since time zero), its successes and its failures. A piece is
-    /// cleared when a later piece reuses its place.
+    /// A ring of pieces, each with its number (counted since time zero), its successes and its failures. A
+    /// piece is cleared when a later piece reuses its place.
     pieces: [(u64, u32, u32); PIECES],
 }
 
@@ -111,8 +111,8 @@ impl Healthy {
         self.panicking
     }
 
-    /// Returns how often the limit has kept a failing backend in service. A backend counts again only after it has
-    /// succeeded or was removed.
+    /// Returns how often the limit has kept a failing backend in service. A backend counts again only after
+    /// it has succeeded or was removed.
     pub fn not_ejected(&self) -> u64 {
         self.not_ejected
     }
@@ -155,8 +155,8 @@ impl Healthy {
         self.hold_back_the_warming(now, candidates);
     }
 
-    /// Records the outcome of a request, and ejects its backend if a rule says so. The limit on ejected backends
-    /// applies to `backends`.
+    /// Records the outcome of a request, and ejects its backend if a rule says so. The limit on ejected
+    /// backends applies to `backends`.
     pub(super) fn done(
         &mut self,
         now: Instant,
@@ -211,14 +211,15 @@ impl Healthy {
         let Some(ejection) = health.ejected.take_if(|ejection| ejection.until <= now) else { return };
         // The warm-up counts from the end of the ejection, however late a call notices it.
         health.returned = Some(ejection.until);
-        // Otherwise the failures that caused this ejection would cause the next one at the first error.
+        // The counters are reset, or the failures behind this ejection would cause the next one at the first
+        // error.
         health.failures_in_a_row = 0;
         health.window = Window::default();
         events.push(BalancerEvent::Returned { slot });
     }
 
-    /// Removes each warming backend from `candidates` at random, so that it stays with the probability of its warmth.
-    /// This scales its share of requests under every policy, weighted or not.
+    /// Removes each warming backend from `candidates` at random, so that it stays with the probability of its
+    /// warmth. This scales its share of requests under every policy, weighted or not.
     fn hold_back_the_warming(&mut self, now: Instant, candidates: &mut Vec<BackendIndex>) {
         if self.settings.slow_start.is_zero() {
             return;

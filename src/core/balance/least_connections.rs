@@ -8,14 +8,14 @@ use crate::base::time::Instant;
 
 /// The number of open requests of each slot.
 ///
-/// A failed request counts as open for some more picks: otherwise a backend that fails at once would always look idle,
-/// and attract all requests. It counts for eight picks per candidate. Counting picks needs no clock, and the failure
-/// expires even if no other request ends.
+/// A failed request counts as open for some more picks: otherwise a backend that fails at once would always
+/// look idle, and attract all requests. It counts for eight picks per candidate. Counting picks needs no
+/// clock, and the failure expires even if no other request ends.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OpenRequestCounts {
     open: Vec<SlotLoad>,
-    /// The load of each slot with one more request, divided by its weight. Policies compare these values, so they are
-    /// computed in advance.
+    /// The load of each slot with one more request, divided by its weight. Policies compare these values, so
+    /// they are computed in advance.
     next_load: Vec<f64>,
     /// Slots of the failed requests that still count, in the order of the picks at which they expire.
     failed: VecDeque<(u64, BackendIndex)>,
@@ -49,7 +49,8 @@ impl OpenRequestCounts {
     pub(super) fn forget(&mut self, slot: BackendIndex) {
         *cell(&mut self.open, slot) = SlotLoad::default();
         *cell(&mut self.next_load, slot) = 0.0;
-        // Otherwise these failures would expire later, and lower the load of the next backend in this slot.
+        // The slot's failures are dropped, or their expiry would lower the load of the next backend in this
+        // slot.
         self.failed.retain(|&(_, other)| other != slot);
     }
 
@@ -119,8 +120,8 @@ impl OpenRequestCounts {
     }
 }
 
-/// Chooses the backend with the fewest open requests relative to its weight. Ties are resolved in turn; idle backends
-/// take turns in proportion to their weights.
+/// Chooses the backend with the fewest open requests relative to its weight. Ties are resolved in turn; idle
+/// backends take turns in proportion to their weights.
 #[derive(Clone, Debug, Default)]
 pub struct LeastConnections {
     load: OpenRequestCounts,

@@ -7,10 +7,10 @@
 //!   done(slot, outcome) ──► the policy learns the load, the layers learn the health
 //! ```
 //!
-//! A [`Balancer`] has a table of backends, a [`Policy`], and any number of layers. Each call says which layers apply to
-//! it (its *view*), so a policy can be used both directly and through `Healthy`, with common counters. Backends are
-//! identified by *slot*, a small number that is reused only after its backend was removed. The caller keeps the mapping
-//! from slots to the actual backends.
+//! A [`Balancer`] has a table of backends, a [`Policy`], and any number of layers. Each call says which
+//! layers apply to it (its *view*), so a policy can be used both directly and through `Healthy`, with common
+//! counters. Backends are identified by *slot*, a small number that is reused only after its backend was
+//! removed. The caller keeps the mapping from slots to the actual backends.
 //!
 //! Callers pass the time, and random numbers are seeded, so simulated requests always give the same result.
 use std::time::Duration;

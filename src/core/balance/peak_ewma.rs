@@ -11,9 +11,9 @@ use crate::base::time::Instant;
 /// Draws two random backends, and chooses the one with the smaller product of expected latency and open
 /// requests.
 ///
-/// The expected latency is a moving average that rises to each peak at once and decays exponentially, as in Twitter's
-/// Finagle (`PeakEwma`, 2015). The latency of a failure counts as at least `penalty`, so that a backend that fails fast
-/// does not look fast (linkerd/linkerd2-proxy#4537).
+/// The expected latency is a moving average that rises to each peak at once and decays exponentially, as in
+/// Twitter's Finagle (`PeakEwma`, 2015). The latency of a failure counts as at least `penalty`, so that a
+/// backend that fails fast does not look fast (linkerd/linkerd2-proxy#4537).
 #[derive(Clone, Debug)]
 pub struct PeakEwma {
     slots: Vec<Expectation>,
@@ -33,8 +33,8 @@ struct Expectation {
 }
 
 impl PeakEwma {
-    /// Returns a policy whose random choices depend on `seed`. The weight of an observation falls to 1/e after `decay`;
-    /// a failure counts as a latency of at least `penalty`.
+    /// Returns a policy whose random choices depend on `seed`. The weight of an observation falls to 1/e
+    /// after `decay`; a failure counts as a latency of at least `penalty`.
     pub fn new(seed: u64, decay: Duration, penalty: Duration) -> Self {
         Self {
             slots: Vec::new(),

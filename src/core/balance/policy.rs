@@ -29,8 +29,8 @@ pub enum RequestOutcome {
     Answered(Duration),
     /// The request failed after this time.
     Failed(Duration),
-    /// The outcome is unknown, because the request was cancelled or its lease was never closed. It would have taken
-    /// longer than this time.
+    /// The outcome is unknown, because the request was cancelled or its lease was never closed. It would have
+    /// taken longer than this time.
     Abandoned(Duration),
 }
 
@@ -42,8 +42,8 @@ pub trait Policy: Debug + Send {
     /// Forgets a removed backend. Its slot may be reused for another backend.
     fn forget(&mut self, _slot: BackendIndex) {}
 
-    /// Chooses one of `candidates`, which are slots in the order in which their backends were added, at least one.
-    /// Returns `None` if the request lacks the key that the policy needs.
+    /// Chooses one of `candidates`, which are slots in the order in which their backends were added, at least
+    /// one. Returns `None` if the request lacks the key that the policy needs.
     fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex>;
 
     /// Records the end of a request that was picked for `slot`.
@@ -65,8 +65,8 @@ pub trait Policy: Debug + Send {
         None
     }
 
-    /// Returns a lock-free form of the policy that makes the same choices, if the policy keeps no state between picks
-    /// except a counter.
+    /// Returns a lock-free form of the policy that makes the same choices, if the policy keeps no state
+    /// between picks except a counter.
     fn stateless(&self) -> Option<Arc<dyn Stateless>> {
         None
     }

@@ -47,8 +47,8 @@ impl<S: Stateless + Clone + 'static> Policy for S {
 
 /// A seeded random generator that threads share.
 ///
-/// `SplitMix64` applies a mixing function to a counter, so each draw needs only one atomic addition. `Relaxed` ordering
-/// is enough, because no other data is published through the counter.
+/// `SplitMix64` applies a mixing function to a counter, so each draw needs only one atomic addition.
+/// `Relaxed` ordering is enough, because no other data is published through the counter.
 #[derive(Debug)]
 struct Draws(AtomicU64);
 

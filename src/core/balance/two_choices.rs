@@ -8,8 +8,8 @@ use crate::base::time::Instant;
 
 /// Draws two different backends and chooses the less loaded one.
 ///
-/// The load is nearly as even as if all backends were compared, but a pick takes constant time, and several clients do
-/// not all choose the same least loaded backend.
+/// The load is nearly as even as if all backends were compared, but a pick takes constant time, and several
+/// clients do not all choose the same least loaded backend.
 ///
 /// M. Mitzenmacher (2001), "The power of two choices in randomized load balancing".
 #[derive(Clone, Debug)]

@@ -3,13 +3,13 @@
 use super::BackendIndex;
 use super::policy::{BackendRequest, Policy, cell};
 
-/// Chooses each backend in turn, in proportion to its weight, and spreads its turns: weights 5, 1, 1 give a a b a c a
-/// a.
+/// Chooses each backend in turn, in proportion to its weight, and spreads its turns: weights 5, 1, 1 give a a
+/// b a c a a.
 ///
-/// At each pick the current value of every candidate grows by its weight. The candidate with the highest value is
-/// chosen, and its value is reduced by the sum of all weights. The sequence is the same as nginx's
-/// (`ngx_http_upstream_get_peer`, commit 52327e0627f4, 2012), including ties, which go to the backend that was added
-/// first.
+/// At each pick the current value of every candidate grows by its weight. The candidate with the highest
+/// value is chosen, and its value is reduced by the sum of all weights. The sequence is the same as nginx's
+/// (`ngx_http_upstream_get_peer`, commit 52327e0627f4, 2012), including ties, which go to the backend that
+/// was added first.
 #[derive(Clone, Debug, Default)]
 pub struct WeightedRoundRobin {
     standings: Vec<BackendTurn>,

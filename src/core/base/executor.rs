@@ -220,8 +220,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
             Effect::Checkpoint(record) => self.journal.checkpoint(&record)?,
             Effect::SendAfterSync(to, message) => {
                 let after = self.journal.appended();
-                // The message must not overtake waiting ones, even if the write-ahead log has nothing left to
-                // sync.
+                // The message must not overtake waiting ones, even if nothing is left to sync.
                 if self.journal.durable() == after && self.promises.is_empty() {
                     return self.perform(Effect::Send(to, message));
                 }

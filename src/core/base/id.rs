@@ -7,7 +7,7 @@ use std::fmt;
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u64);
 
-/// The id of a request to a state machine. The driver assigns the ids, and never the same id to two pending
+/// The id of a request to a state machine. The driver assigns the ids, which are unique among pending
 /// requests.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);

@@ -1,8 +1,8 @@
 //! The one-line text of protocol messages: compact, stable, and the same in Rust and Python.
 //!
 //! `derive(Line)` writes the text of most types. Types with a notation of their own, such as `2/9` for a
-//! position in a log, implement [`LineValue`] themselves. The conversations in `tests/raft-scenarios` use the same
-//! notation.
+//! position in a log, implement [`LineValue`] themselves. The conversations in `tests/raft-scenarios` use the
+//! same notation.
 
 use std::fmt::{Display, Formatter, Result};
 use std::sync::Arc;

@@ -65,8 +65,8 @@ pub trait Protocol: Sized {
     /// The errors of requests that failed.
     type Error: Clone + Debug + PartialEq + Hash;
 
-    /// Starts the machine from the records in the write-ahead log (none at the very first start). Called once, before
-    /// all other methods.
+    /// Starts the machine from the records in the write-ahead log (none at the very first start). Called
+    /// once, before all other methods.
     fn start(&mut self, now: Instant, random: Random, records: Vec<Self::Record>, out: &mut Outbox<Self>);
 
     /// Handles a message from `from`: a peer, or this machine itself, after an [`Effect::SendAfterSync`] to itself.
@@ -79,7 +79,7 @@ pub trait Protocol: Sized {
     /// other than "unknown" means that the request had no effect and never will.
     fn request(&mut self, now: Instant, id: RequestId, request: Self::Request, out: &mut Outbox<Self>);
 
-    /// Handles a hint about the connection to `peer`. Hints are often wrong: use them for liveness, never for
+    /// Handles a hint about the connection to `peer`. Hints may be wrong: use them for liveness, never
     /// safety.
     fn link(&mut self, now: Instant, peer: NodeId, link: PeerLink, out: &mut Outbox<Self>) {
         let _ = (now, peer, link, out);
@@ -91,8 +91,7 @@ pub trait Protocol: Sized {
         let _ = (now, peer, out);
     }
 
-    /// Whether a message may overtake larger messages that were sent earlier. All other messages keep their
-    /// order.
+    /// Whether a message may overtake larger ones that were sent earlier. All others keep their order.
     fn may_pass(message: &Self::Message) -> bool {
         let _ = message;
         false

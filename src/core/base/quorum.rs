@@ -31,8 +31,8 @@ pub fn reached_by_majority<V: Ord + Copy>(
 ) -> Option<V> {
     const STACK: usize = 9;
     let count = voters.len();
-    // In ascending order, the values from this rank on are those of a majority. Without voters, the
-    // subtraction fails.
+    // The values from this rank on, in ascending order, form a majority. Returns `None` if there are no
+    // voters.
     let rank = count.checked_sub(majority(count))?;
     if count <= STACK {
         // For so few values, an insertion sort is faster than any library's sort, and allocates nothing.

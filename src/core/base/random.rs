@@ -1,8 +1,8 @@
 //! Seeded, splittable random numbers: the same seed gives the same numbers on every platform.
 //!
-//! `SplitMix64` (Steele, Lea and Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014, figure 16):
-//! a Weyl sequence whose terms are mixed. It passes `BigCrush`, needs one addition and a mix for each draw, and
-//! `split` gives an independent stream, so that one component's draws never shift another's.
+//! `SplitMix64` (Steele, Lea and Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014, figure
+//! 16): a Weyl sequence whose terms are mixed. It passes `BigCrush`, needs one addition and a mix for each
+//! draw, and `split` gives an independent stream, so that one component's draws never shift another's.
 
 /// The odd integer nearest to 2^64 divided by the golden ratio: the default step of the sequence.
 pub const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;

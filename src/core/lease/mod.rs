@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   granted, attached, renewed, or new leader ──► ttl ────┐
-//!                                                         ├──► expiry proposed; requests wait for its outcome
+//!                                                         ├──► expiry proposed; requests wait for it
 //!   evidence that the holder is dead ───────────► grace ──┘
 //! ```
 //!
@@ -47,14 +47,14 @@ pub(crate) struct LeaseTimes {
     ended_here: BTreeMap<LeaseId, u64>,
     /// Whether the leader is yet to be told of `ended_here`.
     pub(crate) unreported: bool,
-    /// For each lease whose holder has closed one of its two connections: the attachment, and whether it was the
-    /// connection to this member.
+    /// For each lease whose holder has closed one of its two connections: the attachment, and whether it was
+    /// the connection to this member.
     half_closed: BTreeMap<LeaseId, (u64, bool)>,
-    /// The members whose process has ended, each with the commit index at that time. A later attachment may belong to
-    /// the member's next process.
+    /// The members whose process has ended, each with the commit index at that time. A later attachment may
+    /// belong to the member's next process.
     dead: BTreeMap<NodeId, u64>,
-    /// The longest time that a client of each member needs to connect again, as members of release 0.4.0 report it. They
-    /// name themselves as the home of their clients' leases.
+    /// The longest time that a client of each member needs to connect again, as members of release 0.4.0
+    /// report it. They name themselves as the home of their clients' leases.
     pub(crate) graces: BTreeMap<NodeId, Duration>,
     /// When the latest outage ended, and the last index of the log then, which no earlier attachment exceeds.
     resumed: Option<(Instant, u64)>,
@@ -188,7 +188,7 @@ impl LeaseTimes {
 
     /// Whether a lease has ended, or has a later attachment. A lease that is not applied yet has not ended.
     pub(crate) fn is_outdated(&self, lease: LeaseId, attachment: u64) -> bool {
-        // Attachments are indexes of the log, so an unknown lease with an old one has ended.
+        // Attachments are log indexes, so an unknown lease whose attachment is already applied has ended.
         self.attachment(lease).map_or(attachment <= self.attachment_max, |latest| attachment < latest)
     }
 
@@ -218,8 +218,8 @@ impl LeaseTimes {
         grace: Option<Duration>,
     ) {
         let known = self.terms.get(&lease).copied();
-        // A connection also reports leases that have ended. Nothing would ever remove them here, and they would
-        // fill `detached`.
+        // A connection also reports leases that have ended. Nothing would ever remove them here, and they
+        // would fill `detached`.
         if self.is_outdated(lease, attachment) || self.detached.len() >= DETACHED_MAX {
             return;
         }
@@ -268,8 +268,7 @@ impl LeaseTimes {
                 self.dead.insert(peer, commit);
                 self.lose(now, peer, grace);
             }
-            // A connection also ends when the network fails, and then the peer's process keeps using its
-            // locks.
+            // A connection also ends when the network fails, while the peer's process keeps using its locks.
             PeerLink::Refused | PeerLink::Down => {}
         }
     }

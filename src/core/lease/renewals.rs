@@ -27,8 +27,7 @@ pub(crate) struct Renewal<A> {
     pub(crate) deadline: Instant,
     /// When the request reached the member that decides.
     pub(crate) came: Instant,
-    /// When the lease was to expire at that time. Later extensions may come from a member that no longer
-    /// leads.
+    /// The lease's deadline when the request arrived. Later extensions may come from a deposed leader.
     pub(crate) due: Option<Instant>,
 }
 

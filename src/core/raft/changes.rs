@@ -28,8 +28,7 @@ impl Raft {
             out.answer(id, Err(RaftError::ChangeInProgress));
             return;
         }
-        // Computed before the deferred changes are taken, because the error names the new member that is
-        // behind.
+        // Must precede taking the deferred changes, because the error names the lagging new member.
         let why = self.timeout_error();
         let given_up = std::mem::take(&mut self.deferred_changes);
         match self.begin_change(changes, out) {
@@ -56,7 +55,7 @@ impl Raft {
         self.check_leadership()?;
         let (index, membership) = self.membership_entry().clone();
         // One change at a time, and only once an entry of this term is committed: then no change of an
-        // earlier leader can come back (Ongaro's correction of the single-server change, raft-dev 2015).
+        // earlier leader can reappear (Ongaro's correction of the single-server change, raft-dev 2015).
         let settled = !membership.is_joint() && index <= self.commit && self.commit >= self.term_start;
         if !settled && !mutant!(self, ChangeOverChange) {
             return Err(RaftError::ChangeInProgress);
@@ -100,7 +99,8 @@ impl Raft {
         let changes = std::mem::take(&mut self.deferred_changes);
         match self.begin_change(&changes, out) {
             Ok(()) => {}
-            // Tried again when the learners have more entries, or when the earlier entry is committed.
+            // The change is retried when the learners have more entries, or when the earlier entry is
+            // committed.
             Err(RaftError::Behind { .. } | RaftError::ChangeInProgress | RaftError::Transferring { .. }) => {
                 self.deferred_changes = changes;
             }
@@ -132,7 +132,7 @@ impl Raft {
         for change in changes {
             let MembershipChange::AddVoter(id, _) = *change else { continue };
             let Some(peer) = self.peer(id) else { continue };
-            // `matched` says little before the peer has accepted an append, so a learner must also be
+            // `matched` is unreliable before the peer has accepted an append, so a learner must also be
             // replicating.
             let entries = self.log.last().index - peer.matched;
             // A peer that reconnects with the whole log acknowledges no probe, so its answer to the last
@@ -169,7 +169,8 @@ impl Raft {
     /// voter to take over.
     pub(super) fn leave_if_removed(&mut self, out: &mut Outbox<Self>) {
         let (index, membership) = self.membership_entry();
-        // A leader that left earlier might be the only member that can win the next election (§4.2.2).
+        // If the leader stepped down earlier, it might be the only member that can win the next election
+        // (§4.2.2).
         if *index > self.commit || membership.is_voter(self.id) {
             return;
         }
@@ -186,8 +187,7 @@ impl Raft {
         } else if to == self.id || self.membership().weight(to).is_none_or(|weight| weight == 0) {
             out.answer(id, Err(RaftError::NoTarget { to }));
         } else {
-            // Only one request can wait for the next leader to be known, so an earlier request is answered
-            // now.
+            // Only one request can wait for the next leader, so an earlier request is answered now.
             if let Some(before) = self.transfer_request.take() {
                 out.answer(before, Err(RaftError::Unknown));
             }

@@ -62,8 +62,8 @@ impl Raft {
         Duration::from_nanos((drawn << self.attempts.min(5)).min(timeout * 2)) + self.vote_round()
     }
 
-    /// Returns how long a candidate and its voters need to store their votes, if their disks are as slow as this
-    /// member's was at its latest vote.
+    /// Returns how long a candidate and its voters need to store their votes, if their disks are as slow as
+    /// this member's was at its latest vote.
     fn vote_round(&self) -> Duration {
         self.vote_stored_in * 2
     }
@@ -81,8 +81,8 @@ impl Raft {
         self.set(RaftTimer::Election, self.now + wait, out);
     }
 
-    /// Lets this member campaign soon after `earliest`. The pause is random, because other members may have the
-    /// same evidence at the same moment, or wait for the end of the same lease.
+    /// Lets this member campaign soon after `earliest`. The pause is random, because other members may have
+    /// the same evidence at the same moment, or wait for the end of the same lease.
     pub(super) fn campaign_after(&mut self, earliest: Instant, out: &mut Outbox<Self>) {
         let window = self.settings.election_timeout.as_nanos() as u64 / 30;
         let pause = Duration::from_nanos(self.random.below(window));
@@ -151,7 +151,7 @@ impl Raft {
         self.role = RaftRole::PreCandidate;
         self.leader = None;
         self.forwarded_reads.forward_again(&mut self.local_reads);
-        // A pre-vote changes no term and no vote, so nothing is persisted and the requests leave at once.
+        // A pre-vote changes no term and no vote, so nothing is persisted and the requests are sent at once.
         let message = RaftMessage::RequestPreVote { term: self.hard.term + 1, last: self.log.last() };
         for voter in self.other_voters() {
             out.send(voter, message.clone());
@@ -183,12 +183,11 @@ impl Raft {
         out: &mut Outbox<Self>,
     ) {
         if !granted && term > self.hard.term {
-            // A restarted member with a lower term would never learn of the later term otherwise
+            // A restarted member with a lower term would otherwise never learn of the later term
             // (openraft#1796).
             self.become_follower(term, None, out);
         } else if self.role == RaftRole::PreCandidate && (!granted || term == self.hard.term + 1) {
-            // A granted pre-vote names the requested term. A grant for another term answers an earlier
-            // request.
+            // A grant names the requested term, so a grant for another term answers an earlier request.
             self.count_pre_vote(from, granted, out);
         }
     }
@@ -203,8 +202,7 @@ impl Raft {
         self.vote_for(self.id);
         self.votes.clear();
         self.campaigns_since = self.now;
-        // Persisted here, not at the end of the input, because `send_after_sync` waits only for earlier
-        // records.
+        // Persisted now, because `send_after_sync` waits only for the records before it.
         self.persist_hard_state(out);
         let term = self.hard.term;
         let message = RaftMessage::RequestVote { term, last: self.log.last(), transfer };
@@ -390,8 +388,8 @@ impl Raft {
         // One vote for each term (§3.4). The same candidate gets it again, because the answer may have been
         // lost.
         let free = self.hard.vote.is_none() && self.leader.is_none() || self.hard.vote == Some(from);
-        // The election restriction (§3.6.1): each committed entry is on a majority, so a candidate that lacks
-        // one finds no majority of logs that are no more up-to-date than its own.
+        // The election restriction (§3.6.1): each committed entry is on a majority, and that majority refuses
+        // a candidate that lacks the entry.
         let granted = free && last >= self.log.last().max(self.lost);
         if !granted {
             out.send(from, RaftMessage::Vote { term, granted });
@@ -402,15 +400,14 @@ impl Raft {
         self.votes.clear();
         self.vote_for(from);
         self.persist_hard_state(out);
-        // The vote leaves only once it is durable. Otherwise this member could vote again after a crash, and
+        // The vote is sent only once it is durable. Otherwise this member could vote again after a crash, and
         // the term could have two leaders (§3.8).
         if mutant!(self, VoteBeforeItsRecord) {
             out.send(from, RaftMessage::Vote { term, granted });
         } else {
             out.send_after_sync(from, RaftMessage::Vote { term, granted });
         }
-        // Twice the usual wait: the candidate has yet to receive the vote, which this member's disk may store
-        // slowly.
+        // The wait is doubled: the candidate has yet to receive the vote, which this disk may store slowly.
         let wait = self.election_wait() * 2;
         self.set(RaftTimer::Election, self.now + wait, out);
     }
@@ -475,7 +472,7 @@ impl Raft {
         if let Some(lease) = self.settings.lease
             && !mutant!(self, RestartForgetsTheLease)
         {
-            // Promises are not persisted, which would cost a sync for each heartbeat. So the longest one is
+            // Granted leases are not persisted, to avoid a sync per heartbeat. So the longest possible one is
             // assumed.
             self.lease_promise.forgotten_until = self.now + lease.length + lease.drift;
         }
@@ -488,7 +485,7 @@ impl Raft {
             self.suspected.push(peer);
         }
         if self.role == RaftRole::Candidate {
-            // The suspect counts as a refusal, which may decide that this election is lost.
+            // The suspected peer counts as a refusal, which may decide that this election is lost.
             self.settle_vote(out);
         }
         if self.role == RaftRole::Leader {

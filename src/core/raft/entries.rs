@@ -263,7 +263,7 @@ impl Run {
         match &self.payload {
             RunPayload::Blank => 1,
             RunPayload::Membership(membership) => 16 * membership.len().max(1),
-            // Equals the sum over the pieces that the run may be cut into, so that byte counts never drift.
+            // This size is additive over the slices of a run, so that byte counts never drift.
             RunPayload::Commands(batch) => batch.bytes().len(),
         }
     }

@@ -23,8 +23,7 @@ impl Raft {
     ) {
         // The consistency check of §3.5: if this entry matches, so do all entries before it.
         let agrees = self.has(previous);
-        // The leader echoes the index that this member has acknowledged, which reveals entries that the disk
-        // has lost.
+        // The leader echoes this member's acknowledged index, which reveals entries that the disk has lost.
         let has_lost = matched > self.log.last().index || !agrees && matched >= previous.index;
         if has_lost && !mutant!(self, LostEntriesAreForgotten) {
             self.lost = self.lost.max(Position { term: self.hard.term, index: matched });
@@ -36,8 +35,7 @@ impl Raft {
         if let Some(beat) = beat {
             // The answer does not wait for the disk, so a slow disk does not look like a dead member.
             self.answer_beat(from, beat, out);
-            // Heartbeats also trigger the retries of forwarded reads, which therefore need no timer of their
-            // own.
+            // Heartbeats also trigger the retries of forwarded reads, which thus need no timer.
             self.forwarded_reads.forward_late(self.now, self.settings.election_timeout / 2);
         }
         let end = entries.last().map_or(previous.index, |last| last.index);
@@ -142,8 +140,8 @@ impl Raft {
             self.notify_membership(out);
         }
         if !fresh.is_empty() {
-            // The term is persisted first: no write-ahead log may hold an entry of a term that its member seems not
-            // to have reached.
+            // The term is persisted first: a write-ahead log must never hold an entry of a term later than
+            // its stored term.
             self.persist_hard_state(out);
             out.persist(RaftRecord::Append(fresh));
         }

@@ -44,8 +44,7 @@ impl PendingProposal {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Transfer {
     pub(super) to: NodeId,
-    /// The request for the transfer; `None` if the leader transfers leadership because its own disk has
-    /// stalled.
+    /// The request for the transfer; `None` if the leader began it because its own disk has stalled.
     pub(super) request: Option<RequestId>,
     /// Whether the target was told to campaign.
     pub(super) sent_timeout_now: bool,
@@ -125,8 +124,7 @@ impl Raft {
         // A read changes nothing, so it need not fail: the next leader can confirm it.
         self.reads_to_local();
         self.peers.clear();
-        // Must come after the peers are cleared, because their snapshot transfers kept older snapshots in
-        // use.
+        // Must come after the peers are cleared, whose transfers kept older snapshots in use.
         self.discard_unused(out);
         self.unset(RaftTimer::Heartbeat);
         self.unset(RaftTimer::Quorum);
@@ -171,8 +169,7 @@ impl Raft {
         if commands.is_empty() {
             return too_large(0);
         }
-        // Nearly all batches are within the limit for a single command, so their commands need no individual
-        // check.
+        // Nearly all batches are within the limit for one command, and need no check of each command.
         if bytes > limit
             && let Some(size) = commands.iter().map(<[u8]>::len).find(|&size| size > limit)
         {
@@ -181,8 +178,8 @@ impl Raft {
         if deadline <= self.now {
             return Err(RaftError::TimedOut);
         }
-        // A command that is larger than a limit is accepted if nothing else is pending: otherwise it never
-        // could be.
+        // A command that is larger than a limit is accepted if nothing else is pending: otherwise it could
+        // never be accepted.
         let uncommitted = self.uncommitted_bytes + self.gathered_bytes;
         let overloaded = |limit| Err(RaftError::Overloaded { limit });
         if uncommitted > 0 && uncommitted + bytes > settings.uncommitted_bytes_max {
@@ -225,7 +222,7 @@ impl Raft {
     pub(super) fn append_entry(&mut self, payload: RunPayload, out: &mut Outbox<Self>) {
         let run = Arc::new(Run { term: self.hard.term, first: self.log.last().index + 1, payload });
         self.uncommitted_bytes += run.bytes();
-        // A new membership decides the quorum from its own entry on, before that is committed (§4.1).
+        // A new membership determines the quorum as soon as it is appended, before it is committed (§4.1).
         let changed = self.note_membership(&run);
         self.log.append(Arc::clone(&run));
         out.persist(RaftRecord::Append(Entries::one(run)));
@@ -474,8 +471,7 @@ impl Raft {
         let late = mutant!(self, LeaseCountsFromTheAnswer);
         let Some(peer) = self.peer_mut(from) else { return };
         peer.active = true;
-        // This leader cannot have sent a heartbeat of a later round or time, so such an answer confirms
-        // nothing.
+        // An answer to a heartbeat from a future round or time is invalid, and confirms nothing.
         let Some(beat) = beat.filter(|beat| beat.round <= round && beat.sent <= now) else { return };
         peer.round = peer.round.max(beat.round);
         // The peer is alive, so an unanswered probe was lost.
@@ -525,8 +521,8 @@ impl Raft {
         self.transfer_if_disk_stalls(out);
     }
 
-    /// Returns until when a quorum has promised to vote for nobody. `None` without such promises, and during
-    /// a transfer.
+    /// Returns until when a quorum has promised to vote for nobody; `None` without a lease, and during a
+    /// transfer.
     pub(super) fn lease_end(&self) -> Option<Instant> {
         let lease = self.settings.lease?;
         if self.role != RaftRole::Leader || self.transfer.is_some() {
@@ -572,8 +568,7 @@ impl Raft {
     /// matching log.
     pub(super) fn best_successor(&self) -> Option<NodeId> {
         let membership = self.membership();
-        // A voter of weight 0 never campaigns, and an outgoing voter would soon have to transfer leadership
-        // again.
+        // A voter of weight 0 never campaigns, and an outgoing voter would soon have to step down.
         let candidates =
             self.peers.iter().filter(|peer| membership.weight(peer.id).is_some_and(|weight| weight > 0));
         candidates

@@ -366,7 +366,7 @@ impl Protocol for Raft {
         // The write-ahead log does not hold the commit index: only the snapshot is known to be committed.
         self.commit = self.snapshot.as_ref().map_or(self.log.base().index, |snapshot| snapshot.id.last.index);
         self.last_applied = self.commit;
-        // A restored term is no change of role, so the first input reports none.
+        // A restored term is not a change of role, so the first input reports none.
         self.announced_role = (RaftRole::Follower, self.hard.term, None);
         if let Some(snapshot) = &self.snapshot {
             out.notify(RaftEvent::Restore(Arc::clone(snapshot)));
@@ -436,7 +436,7 @@ impl Protocol for Raft {
                 self.suspected.retain(|gone| *gone != peer);
                 self.peer_is_back(peer);
             }
-            // Both are only hints. They may speed up an election, but never end a lease.
+            // Lost connections are only hints. They may speed up an election, but never end a lease.
             PeerLink::Down | PeerLink::Refused => self.suspect_peer(peer, out),
         }
         self.end_input(out);
@@ -469,8 +469,7 @@ impl Protocol for Raft {
         } else {
             self.follow(out);
         }
-        // This comes last, because a leader advances its commit index in `lead`. One event covers the whole
-        // batch.
+        // Must follow `lead`, which advances a leader's commit index. One event covers the whole batch.
         self.deliver_committed(out);
         self.end_input(out);
     }
@@ -607,8 +606,7 @@ impl Raft {
     /// Follows `leader` (`None`: not known yet) in `term`, which is at least the current term (thesis §3.3).
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<NodeId>, out: &mut Outbox<Self>) {
         let deposed = self.role == RaftRole::Leader && term > self.hard.term && leader.is_none();
-        // The target of a leadership transfer needs time to win: its disk and those of its voters may be
-        // slow.
+        // The target of a transfer needs time to win: its disk and those of its voters may be slow.
         let hands_over = self.transfer.is_some_and(|transfer| transfer.sent_timeout_now);
         if self.role == RaftRole::Leader {
             self.step_down(out);
@@ -667,8 +665,7 @@ impl Raft {
                     self.install(snapshot, offset, data, joined, out);
                 }
             }
-            // Members answer a leader of an earlier term with this message, from which it learns that it was
-            // deposed.
+            // A member sends this to a leader of an earlier term, which thus learns that it was deposed.
             RaftMessage::HeartbeatResponse { term, .. } if term > self.hard.term => {
                 self.become_follower(term, None, out);
             }
@@ -755,7 +752,7 @@ impl Raft {
             self.log.truncate(from);
         }
         let before = self.memberships.len();
-        // A membership takes effect before it is committed, so the one before it returns if its entry is
+        // A membership takes effect before it is committed, so the previous one is restored if its entry is
         // overwritten (§4.1). The first one belongs to the base, and is committed.
         while self.memberships.len() > 1 && self.membership_entry().0 >= from {
             self.memberships.pop_back();
@@ -779,8 +776,7 @@ impl Raft {
     }
 
     fn bootstrap(&mut self, id: RequestId, membership: Membership, out: &mut Outbox<Self>) {
-        // The log is empty. It begins at 0 or, after a restore, after a snapshot that all initial members
-        // have.
+        // The log is empty. It begins at 0, or after a restored snapshot that all initial members have.
         let base = self.log.base();
         let fresh = self.hard.term == base.term && self.log.last() == base && self.membership().is_empty();
         let is_valid =
@@ -790,8 +786,8 @@ impl Raft {
             out.answer(id, Err(RaftError::Bootstrapped));
             return;
         }
-        // The entry has the term before any election, so that all members with the same initial membership
-        // start with the same log.
+        // The entry gets the term from before any election, so that all members with the same initial
+        // membership start with the same log.
         let payload = RunPayload::Membership(Arc::new(membership));
         let run = Arc::new(Run { term: base.term, first: base.index + 1, payload });
         self.note_membership(&run);
@@ -810,7 +806,8 @@ impl Raft {
             let entries = self.log.entries(self.last_applied + 1, through, usize::MAX);
             let bytes = entries.bytes();
             self.delivered_bytes += bytes;
-            // Only a leader counts these bytes, and only those of its own term, so the count may be smaller.
+            // The subtraction saturates: only a leader counts uncommitted bytes, and only those of its own
+            // term.
             self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(bytes);
             self.last_applied = through;
             out.notify(RaftEvent::Committed(entries));
@@ -822,8 +819,7 @@ impl Raft {
         // A snapshot is no longer needed once appends have delivered all entries that it covers.
         self.give_up_installing(|arriving| arriving.last.index <= commit, out);
         self.ask_for_snapshot(out);
-        // Must come after the request for a snapshot, which retains the entries that its checkpoint will
-        // need.
+        // Must follow the request for a snapshot, which retains the entries that its checkpoint will need.
         self.release_applied();
     }
 

@@ -95,8 +95,7 @@ impl Membership {
         outgoing: impl IntoIterator<Item = NodeId>,
         learners: impl IntoIterator<Item = NodeId>,
     ) -> Self {
-        // Sorted and deduplicated: look-ups use binary search, and a voter that was listed twice would vote
-        // twice.
+        // Sorted for binary search, and deduplicated because a voter listed twice would vote twice.
         let voters: BTreeMap<NodeId, Weight> = voters.into_iter().collect();
         let outgoing: BTreeSet<NodeId> = outgoing.into_iter().collect();
         let learners: BTreeSet<NodeId> =
@@ -241,8 +240,7 @@ impl Membership {
         if next == *self {
             return Err(InvalidChange::Nothing);
         }
-        // Even a change of learners or weights goes through a joint membership, so there is one kind of
-        // change.
+        // Even changes of learners or weights use a joint membership, so that all changes take the same path.
         Ok(Self { outgoing: self.voters.iter().map(|(id, _)| *id).collect(), ..next })
     }
 

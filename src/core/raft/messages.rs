@@ -96,8 +96,8 @@ pub enum RaftMessage {
         previous: Position,
         /// The leader's commit index; 0 if the follower needs a snapshot first.
         commit: Index,
-        /// The index up to which the leader knows the follower's stored log to match its own. In an append that names
-        /// no entry, the greatest index that the follower has ever acknowledged to this leader.
+        /// The index up to which the leader knows the follower's stored log to match its own. In an append
+        /// that names no entry, the greatest index that the follower has ever acknowledged to this leader.
         #[line(usual)]
         matched: Index,
         /// The index of the membership entry at which the leader began to track the follower. The leader
@@ -231,8 +231,8 @@ pub enum RaftMessage {
 }
 
 impl RaftMessage {
-    /// Whether the message may arrive before larger messages that were sent earlier. Entries and parts of snapshots
-    /// keep their order, because a gap would look like a loss.
+    /// Whether the message may overtake larger messages that were sent earlier. Entries and chunks of
+    /// snapshots keep their order, because a gap would look like a loss.
     pub const fn may_pass(&self) -> bool {
         match self {
             // Such an append names no earlier entry, so it cannot find a gap.

@@ -22,7 +22,7 @@ pub(super) enum ProgressState {
         snapshot: SnapshotId,
         /// How many bytes of the snapshot have arrived.
         offset: u64,
-        /// The number of heartbeats since the last part arrived or was sent again.
+        /// The number of heartbeats since the last chunk arrived or was sent again.
         waited: u32,
     },
 }
@@ -108,8 +108,7 @@ impl FollowerProgress {
         }
     }
 
-    /// Records that the member's disk holds the log up to `matched`. Returns whether the match index has
-    /// advanced.
+    /// Records that the member's disk holds the log up to `matched`. Returns whether that is an advance.
     #[inline]
     pub(super) fn stored(&mut self, matched: Index) -> bool {
         while let Some(&(_, bytes)) = self.in_flight.front().filter(|(last, _)| *last <= matched) {

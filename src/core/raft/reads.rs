@@ -114,7 +114,7 @@ impl Raft {
         if self.role == RaftRole::Leader {
             self.gather_read(ReadOrigin::Local(read));
         } else {
-            // Forwarded at the end of this batch of inputs, all in one message, or as soon as a leader is
+            // The reads are forwarded in one message at the end of this batch of inputs, or once a leader is
             // known.
             self.local_reads.push(read);
         }

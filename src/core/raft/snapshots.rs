@@ -51,8 +51,7 @@ impl Raft {
         self.log.compact(retained);
         self.forget_memberships();
         self.checkpoint(out);
-        // Must come after the checkpoint, so that the old snapshot is deleted only once that record is
-        // durable.
+        // Must follow the checkpoint, so that the old snapshot is deleted only once that record is durable.
         self.discard_unused(out);
         out.answer(id, Ok(RaftAnswer::Done));
     }
@@ -211,8 +210,8 @@ impl Raft {
                 let snapshot = Arc::clone(snapshot);
                 out.send(to, RaftMessage::Install { term, snapshot, offset: from, data, joined });
             }
-            // The snapshot cannot be read: switch to the newest snapshot if that is a different one.
-            // Otherwise a new one is made, unless it would be the same.
+            // If the snapshot cannot be read, switch to a newer one. If there is none, request a new one,
+            // unless it would be identical.
             _ if self.snapshot.as_ref().is_some_and(|newest| newest.id != chunk) => {
                 self.begin_snapshot(at, out);
             }

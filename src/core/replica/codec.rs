@@ -18,7 +18,8 @@ pub enum LogCommand<'a> {
     Expire {
         /// The lease to end.
         lease: LeaseId,
-        /// The attachment that has ended. If the lease has a later attachment, the entry has no effect.
+        /// The attachment (the holder's connection) that has ended. If the lease has a later one, the entry
+        /// has no effect.
         attachment: u64,
     },
     /// Drops the history before this revision. Proposed by the leader, when that history is old.

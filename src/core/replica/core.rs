@@ -58,7 +58,7 @@ pub struct Replica {
     token: RequestToken,
     /// The leader of a term, as reported by another member that refused a request.
     hint: Option<(Term, NodeId)>,
-    /// Whether gathered commands were refused. They wait until something changes or the retry timer fires.
+    /// Whether queued commands were refused. They wait until something changes or the retry timer fires.
     blocked: bool,
 
     /// The last entry that was handed to the application, and the last entry that it has applied.
@@ -349,7 +349,7 @@ impl Protocol for Replica {
                 self.update_leadership(now);
                 self.leases.note(now, anew, leases, self.settings.grace);
                 self.ages.note(now, revision, self.settings.history);
-                // Requests for a lease whose end was proposed have waited for this report.
+                // Requests for a lease whose expiry was proposed have waited for this report.
                 let undecided = self.renewals.take_undecided();
                 self.decide_leases(undecided, out);
             }
@@ -405,8 +405,7 @@ impl Protocol for Replica {
         }
         loop {
             self.update_leadership(now);
-            // The leader's own commands are gathered before `dispatch_commands`, so that they are proposed in this
-            // batch.
+            // The leader's own commands are queued first, so that they are proposed in this batch.
             self.propose_upgrade(now);
             self.dispatch_commands(now, out);
             self.ask_raft_for_reads(now, out);
@@ -494,7 +493,7 @@ impl Replica {
         self.answers.pending += 1;
         self.arm_deadline(query.deadline, out);
         match consistency {
-            // Gathered queries share one request to Raft, and so one round of messages (thesis §6.4).
+            // Queued queries share one request to Raft, and so one round of messages (thesis §6.4).
             Consistency::Linearizable => self.queries.gather(false, query),
             Consistency::Lease => self.queries.gather(true, query),
             Consistency::Stale => self.hand_queries(vec![query], out),
@@ -550,13 +549,13 @@ impl Replica {
                 && self.route() != CommandRoute::Wait)
     }
 
-    /// Proposes or forwards all gathered commands, if a leader is known.
+    /// Proposes or forwards all queued commands, if a leader is known.
     fn dispatch_commands(&mut self, now: Instant, out: &mut Outbox<Self>) {
         if self.gathered.is_empty() {
             return;
         }
         let route = self.route();
-        // The count saves a pass over the gathered commands in the usual case.
+        // Checking the count avoids a scan of the queued commands in the usual case.
         if self.answers.own > 0 {
             self.drop_stale(out);
         }
@@ -592,7 +591,7 @@ impl Replica {
         }
     }
 
-    /// Drops the leader's own proposals from other terms: the next leader measures all times anew.
+    /// Drops the leader's own proposals from other terms: the next leader measures all times afresh.
     fn drop_stale(&mut self, out: &mut Outbox<Self>) {
         let term = Some(self.raft.term()).filter(|_| self.raft.role() == RaftRole::Leader);
         for waiter in self.gathered.waiters_mut() {
@@ -743,8 +742,7 @@ impl Replica {
             // The result comes with a later entry, and this member's own application will report it.
             Ok(EntryAnswer::Waiting { ticket }) => {
                 self.park(ticket, waiter);
-                // The application may have reported the result before this reply arrived, so it is asked
-                // again.
+                // The application may have produced the result before this reply arrived, so ask it.
                 if ticket <= self.applied {
                     out.notify(ReplicaEvent::Parked(vec![ticket]));
                 }
@@ -1043,8 +1041,8 @@ impl Replica {
                 next = next.min(waiter.deadline);
             }
         };
-        // A gathered command is in no log, so it fails with `error`, unless an earlier attempt is uncertain.
-        // All others may still take effect.
+        // A queued command is not in any log yet, so it fails with `error`, unless an earlier attempt is
+        // uncertain. All other commands may still take effect.
         self.gathered.waiters_mut().for_each(|waiter| end(waiter, Err(error.clone())));
         self.gathered.drop_answered();
         self.proposals.waiters_mut().for_each(|waiter| end(waiter, Err(ReplicaError::Unknown)));

@@ -103,8 +103,8 @@ pub enum ReplicaMessage {
 }
 
 impl ReplicaMessage {
-    /// Whether the message may arrive before large messages that were sent earlier. Forwarded commands
-    /// keep their order, because a gap would look like a loss.
+    /// Whether the message may overtake large messages that were sent earlier. Forwarded commands keep their
+    /// order, because a gap would look like a loss.
     pub const fn may_pass(&self) -> bool {
         match self {
             Self::Raft(message) => message.may_pass(),
@@ -292,17 +292,18 @@ pub enum ReplicaRequest {
         /// The time at which the caller gives up.
         deadline: Instant,
     },
-    /// The holder of a lease has closed its only connection, which went to this member, without releasing the lease.
-    /// Unless the lease is attached again within [`ReplicaSettings::grace`](super::ReplicaSettings::grace),
-    /// it ends.
+    /// The holder of a lease has closed its only connection, which went to this member, without releasing the
+    /// lease. Unless the lease is attached again within
+    /// [`ReplicaSettings::grace`](super::ReplicaSettings::grace), it ends.
     Detached {
         /// The lease whose holder has disconnected.
         lease: LeaseId,
-        /// The attachment of that connection. The end of an earlier attachment does not end a later one.
+        /// The attachment, which identifies that connection. Ending an earlier attachment does not end a
+        /// later one.
         attachment: u64,
     },
-    /// A holder has closed its connection to this member, but has a second one. Once that is closed, too, the leases are
-    /// [detached](ReplicaRequest::Detached).
+    /// A holder has closed its connection to this member, but has a second one. Once that is closed, too, the
+    /// leases are [detached](ReplicaRequest::Detached).
     HalfClosed {
         /// The member to which the second connection goes.
         other: NodeId,

@@ -54,11 +54,10 @@ impl GatheredCommands {
         self.waiters.iter_mut()
     }
 
-    /// Drops commands without a waiting caller, once they are the majority.
+    /// Drops the commands whose caller no longer waits, once they are more than half of all.
     pub(super) fn drop_answered(&mut self) {
         let gone = self.waiters.iter().filter(|waiter| waiter.is_gone()).count();
-        // Dropping copies all other commands. Waiting for a majority keeps the cost for each command
-        // constant.
+        // Dropping copies all other commands, so doing it this rarely keeps the amortized cost constant.
         if gone > self.waiters.len() / 2 {
             self.retain_awaited();
         }

@@ -41,7 +41,8 @@ pub(super) struct PendingQueries {
     /// The number of handed queries whose answer the application has deferred.
     pub(super) held: usize,
     token: RequestToken,
-    /// Whether Raft knew no leader. The queries wait until something changes or the retry timer fires.
+    /// Whether Raft has failed the last reads. The queries wait until something changes or the retry timer
+    /// fires.
     pub(super) blocked: bool,
 }
 
@@ -127,8 +128,8 @@ impl PendingQueries {
         }
     }
 
-    /// Removes all queries whose deadline has passed. Returns the next deadline, and the tokens of the removed
-    /// queries that the application still holds.
+    /// Removes all queries whose deadline has passed. Returns the next deadline, and the tokens of the
+    /// removed queries that the application still holds.
     pub(super) fn expire(
         &mut self,
         now: Instant,
@@ -154,7 +155,8 @@ impl PendingQueries {
         let mut forgotten = Vec::new();
         self.handed.retain(|token, handed| {
             let waits = is_in_time(handed.id, handed.deadline);
-            // For any other query, `Forget` is sent if the application later reports that it holds the query.
+            // The application has not deferred the other queries yet. If it does so later, it gets `Forget`
+            // then.
             if !waits && handed.held {
                 forgotten.push(*token);
             }

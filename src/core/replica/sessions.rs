@@ -75,7 +75,7 @@ const WAITING: Index = 1 << 63;
 /// The first format version in which sessions have owners.
 const OWNERS_FROM: u16 = 4;
 
-/// What to do with a stamped command.
+/// The session table's decision about a stamped command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StampVerdict {
     /// The command is new: apply it, then [`SessionTable::keep`] the result.
@@ -106,7 +106,7 @@ impl SessionTable {
 
     /// Opens the session that the entry at `index` asks for.
     pub fn open(&mut self, index: Index) -> EntryAnswer {
-        // The new session is not in the table yet, so no session is spared.
+        // The new session is not in the table yet, so any existing session may be expired.
         while self.open.len() >= self.limits.sessions_max.max(1) && self.expire_oldest_but(index) {}
         let session = ClientSession {
             last_used: index,

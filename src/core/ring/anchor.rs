@@ -46,8 +46,8 @@ impl Anchor {
         Self::restore(nodes, capacity, &removed, buckets)
     }
 
-    /// Returns a ring with a saved state, which the stack of removed buckets and the bucket of each node define
-    /// completely.
+    /// Returns a ring with a saved state, which the stack of removed buckets and the bucket of each node
+    /// define completely.
     pub fn restore(
         nodes: Vec<RingNode>,
         capacity: usize,

@@ -101,8 +101,8 @@ impl BoundedLoad {
         (1.0 + self.epsilon) * (self.total + 1) as f64 / self.weight
     }
 
-    /// Returns the first owner with room. There is one on any ring with nodes, because the capacities add up to more
-    /// than the number of keys.
+    /// Returns the first owner with room. There is one on any ring with nodes, because the capacities add up
+    /// to more than the number of keys.
     #[inline]
     fn first_with_room(&self, mut walk: impl Iterator<Item = u32>, allowed: f64) -> Option<u32> {
         walk.find(|&owner| self.has_room(owner, allowed))

@@ -1,7 +1,7 @@
 //! Consistent hashing with virtual nodes.
 //!
-//! Karger et al., "Consistent hashing and random trees", STOC 1997. A node's points are the hashes of its name with
-//! 0, 1, 2 and so on appended in decimal.
+//! Karger et al., "Consistent hashing and random trees", STOC 1997. A node's points are the hashes of its
+//! name with 0, 1, 2 and so on appended in decimal.
 
 use super::points::{Placed, Points};
 use super::{
@@ -42,8 +42,8 @@ impl ConsistentHash {
         Ok(ring)
     }
 
-    /// Returns the owners of all points, starting at the key and once around the circle. Each node occurs as often as
-    /// it has points.
+    /// Returns the owners of all points, starting at the key and once around the circle. Each node occurs as
+    /// often as it has points.
     pub(super) fn walk(&self, key: RingKey<'_>) -> impl Iterator<Item = u32> {
         let (high, low) = self.hash.of(key);
         self.points.walk(high, low)
@@ -55,7 +55,7 @@ impl ConsistentHash {
     }
 
     fn points_of(&self, node: &RingNode) -> f64 {
-        // Ties go to the even number, as with Python's `round`, in terms of which the count is documented.
+        // Ties round to even, as with Python's `round`, by which the count is documented.
         (f64::from(self.replicas) * node.weight).round_ties_even().max(1.0)
     }
 

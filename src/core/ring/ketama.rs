@@ -66,8 +66,8 @@ impl Variant {
 
 /// Returns the points of all nodes.
 ///
-/// The number of a node's points depends on its weight relative to the sum of all weights. So a change of one node may
-/// change the number of another node's points, and all points are placed again after each change.
+/// The number of a node's points depends on its weight relative to the sum of all weights. So a change of one
+/// node may change the number of another node's points, and all points are placed again after each change.
 fn place(nodes: &[RingNode], variant: Variant) -> Result<Points, RingError> {
     let unweighted = matches!(variant, Variant::Ketama | Variant::Pylibmc)
         && nodes.iter().all(|node| node.weight.to_bits() == 1.0f64.to_bits());

@@ -1,15 +1,15 @@
 //! MD5 (Rivest, RFC 1321), only for placing keys. It must not be used for security.
 //!
-//! A digest is a chain of 64 dependent steps, which leaves most of a modern core idle. So a batch of keys is hashed in
-//! parallel, each key in a lane of arrays that the compiler turns into vector registers.
+//! A digest is a chain of 64 dependent steps, which leaves most of a modern core idle. So a batch of keys is
+//! hashed in parallel, each key in a lane of arrays that the compiler turns into vector registers.
 
 use super::RingKey;
 
 /// The four little-endian words of a digest.
 pub type Md5Digest = [u32; 4];
 
-/// Number of keys that are hashed in parallel: two vector registers of eight lanes, so that the steps of one register
-/// can run while those of the other wait for their results.
+/// Number of keys that are hashed in parallel: two vector registers of eight lanes, so that the steps of one
+/// register can run while those of the other wait for their results.
 const LANES: usize = 16;
 
 /// Maximum length in bytes of a message that fits into a single block, with its end mark and its length.

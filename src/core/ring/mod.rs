@@ -21,9 +21,9 @@
 //!
 //! The column "leaves" says which nodes can be removed.
 //!
-//! A ring identifies its nodes by position, in the order in which they were added. Removing a node decreases the
-//! positions of all later nodes by one. Placements depend only on names, weights, keys and the order of changes: there
-//! is no clock, no randomness, and no iteration over hash tables.
+//! A ring identifies its nodes by position, in the order in which they were added. Removing a node decreases
+//! the positions of all later nodes by one. Placements depend only on names, weights, keys and the order of
+//! changes: there is no clock, no randomness, and no iteration over hash tables.
 pub mod anchor;
 pub mod bounded;
 pub mod consistent;
@@ -54,8 +54,8 @@ pub const SIZE_MAX: usize = 1 << 26;
 
 /// The interface of all rings.
 ///
-/// On a ring without nodes, `owner` returns `None`, `several` returns an empty vector, and `owners` leaves `out`
-/// unchanged. A change that returns an error leaves the ring unchanged.
+/// On a ring without nodes, `owner` returns `None`, `several` returns an empty vector, and `owners` leaves
+/// `out` unchanged. A change that returns an error leaves the ring unchanged.
 pub trait Ring: Any + CopyRing + Send + Sync {
     /// Returns the nodes, in the order in which they were added. The other methods return positions in this slice.
     fn nodes(&self) -> &[RingNode];
@@ -82,8 +82,8 @@ pub trait Ring: Any + CopyRing + Send + Sync {
     /// Removes a node, and returns its former position.
     fn remove(&mut self, name: &str) -> Result<u32, RingError>;
 
-    /// Returns the exact share of keys that belong to a node of a different name in `other`; `None` if the two rings
-    /// can only be compared on a [sample](moved).
+    /// Returns the exact share of keys that belong to a node of a different name in `other`; `None` if the
+    /// two rings can only be compared on a [sample](moved).
     fn moved(&self, _other: &dyn Ring) -> Option<f64> {
         None
     }
@@ -146,8 +146,8 @@ impl RingNode {
 pub enum RingKey<'a> {
     /// Bytes, or the UTF-8 of a text. Rings do not distinguish the two.
     Text(&'a [u8]),
-    /// An integer. It is hashed as its decimal text, so that `7` and `"7"` belong to the same node; only [`Jump`] uses
-    /// the 64 bits themselves.
+    /// An integer. It is hashed as its decimal text, so that `7` and `"7"` belong to the same node; only
+    /// [`Jump`] uses the 64 bits themselves.
     Integer(i64),
 }
 
@@ -358,8 +358,8 @@ fn first_distinct(owners: impl Iterator<Item = u32>, nodes: usize, count: usize)
 ///
 /// The further nodes are the owners of the hash salted with 1, 2, 3 and so on.
 fn several_by_salt(hash: u64, nodes: usize, count: usize, owner: impl Fn(u64) -> u32) -> Vec<u32> {
-    // Finding half of all nodes takes 1.4 draws for each. The last few of nearly all nodes would take many
-    // more, so after this many draws the missing nodes follow in their order.
+    // Finding half of all nodes takes 1.4 draws for each. Finding the last few would take many more, so after
+    // this many draws the missing nodes follow in their order.
     let draws = 4 * count.min(nodes) as u64 + 32;
     let salted = (1..draws).map(|salt| mix(hash.wrapping_add(salt.wrapping_mul(GOLDEN))));
     first_distinct(std::iter::once(hash).chain(salted).map(owner), nodes, count)

@@ -22,8 +22,8 @@ impl Placed {
     }
 }
 
-/// The upper half of a point's hash and its owner. Nearly every lookup reads only these two, so they share a cache
-/// line.
+/// The upper half of a point's hash and its owner. Nearly every lookup reads only these two, so they share a
+/// cache line.
 #[derive(Clone, Copy, Debug)]
 struct Point {
     high: u64,
@@ -35,8 +35,8 @@ struct Point {
 /// Hashes are uniformly distributed, so a lookup reads one entry of the index, and on average one or two points.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Points {
-    /// The points in ascending order. An extra last point with the greatest hash has the first point's owner, so that a
-    /// search always ends without a bounds check.
+    /// The points in ascending order. An extra last point with the greatest hash has the first point's owner,
+    /// so that a search always ends without a bounds check.
     sorted: Vec<Point>,
     /// The lower halves of the hashes, compared only if the upper halves are equal.
     low: Vec<u64>,

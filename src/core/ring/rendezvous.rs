@@ -1,8 +1,8 @@
 //! Rendezvous hashing (highest random weight): a key belongs to the node with the highest score for it.
 //!
 //! Thaler and Ravishankar, "Using name-based mappings to increase hit rates", IEEE/ACM Transactions on
-//! Networking 1998; weights by the logarithmic method (Schindelhauer and Schomaker 2005). The code calls a node's score
-//! for a key its bid.
+//! Networking 1998; weights by the logarithmic method (Schindelhauer and Schomaker 2005). The code calls a
+//! node's score for a key its bid.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -84,8 +84,8 @@ impl Bidder {
 
     /// Returns the weighted bid `-w / ln(u)`, which is the highest of all with probability `w / Σw`.
     ///
-    /// The second part, the hash word, decides between bids that rounding made equal. So nodes of equal weight are
-    /// ranked as they are without weights.
+    /// The second part, the hash word, decides between bids that rounding made equal. So nodes of equal
+    /// weight are ranked as they are without weights.
     fn score(&self, hash: u64) -> (f64, u64) {
         let word = self.word(hash);
         // `libm::log` gives the same result on every platform; the system's logarithm does not.
@@ -104,7 +104,7 @@ impl Bidder {
 /// Maps a random word to a float above 0 and below 1.
 #[inline]
 fn open_unit(word: u64) -> f64 {
-    // The half step keeps the result above 0, whose logarithm is infinite.
+    // The half step avoids 0, whose logarithm is infinite.
     ((word >> 11) as f64 + 0.5) * (1.0 / (1u64 << 53) as f64)
 }
 

@@ -1,13 +1,13 @@
-//! The audit trail: a line of JSON for each command that changes something or is refused, with the SHA-256 of the line
-//! before it.
+//! The audit trail: a line of JSON for each command that changes something or is refused, with the SHA-256 of
+//! the line before it.
 //!
 //! ```text
 //!   {"line":7,"revision":9,"time":"2030-12-31T23:59:00.000Z","user":"ann","put":["jobs/1"],"previous":"5f2c…"}
 //! ```
 //!
-//! The lines follow from the log alone, and the hash of the last one is replicated state. So no byte of their format may
-//! change without a new version of the [semantics](super::SEMANTICS). The trail begins with the first command that names its
-//! caller.
+//! The lines follow from the log alone, and the hash of the last one is replicated state. So no byte of their
+//! format may change without a new version of the [semantics](super::SEMANTICS). The trail begins with the
+//! first command that names its caller.
 //!
 //! Because every member computes the hash, an audit file can start at any line and still be compared with the
 //! others.
@@ -90,7 +90,7 @@ impl AuditTrail {
             CommandAnswer::Denied { right, key } => (right.word(), Some(key.clone())),
             // Not recorded: this refusal is how clients normally learn that a lease has ended.
             CommandAnswer::Refused(StoreRefusal::LeaseNotFound) => return,
-            // Two fixed words instead of the error's message, whose wording may change between releases.
+            // The reason is one of two fixed words, because an error's message may change between releases.
             CommandAnswer::Refused(refusal) => {
                 let reason = if matches!(refusal, StoreRefusal::Quota { .. }) { "quota" } else { "invalid" };
                 (reason, command().and_then(first_key))

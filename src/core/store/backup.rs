@@ -95,8 +95,8 @@ impl BackupPages {
         let mut header = Vec::new();
         store.encode_header(SNAPSHOT_LAYOUT, &mut header);
         let mut head = MAGIC.to_vec();
-        // Two hashes, because the header comes first in the file, but is known only after the pages were
-        // hashed.
+        // Two hashes are combined, because the header comes first in the file, but is known only after the
+        // pages.
         fold(xxh3_64(&header), self.sum.digest()).encode(&mut head);
         (header.len() as u32).encode(&mut head);
         head.append(&mut header);

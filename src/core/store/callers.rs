@@ -33,8 +33,7 @@ const NAME_BYTES_MAX: usize = 255;
 pub struct Caller {
     /// The name in its certificate or its secret; empty if it has none.
     pub name: String,
-    /// Whether the caller has a member's credentials. It could then act as a member, so roles do not restrict
-    /// it.
+    /// Whether the caller has a member's credentials. If so, roles do not restrict it.
     pub is_trusted: bool,
 }
 
@@ -248,7 +247,7 @@ impl Store {
     /// Checks that a user may use a lease. Leases that were created before commands named their callers have
     /// no owner.
     fn check_lease(&self, user: UserId, lease: LeaseId) -> Result<(), Denial> {
-        // A lease that does not exist passes, so that its former holder is told that it has ended.
+        // A lease that does not exist passes the check, so that its former holder is told that it has ended.
         let owner = self.leases.all.get(&lease).map_or(user, |lease| lease.owner);
         require(owner == user || owner == UserId::default(), Right::Lease, &Bytes::new())
     }
@@ -270,7 +269,7 @@ fn check_change(user: &UserRights, keys: &KeyRange, previous: bool) -> Result<()
 }
 
 fn check_range(user: &UserRights, range: &RangeQuery) -> Result<(), Denial> {
-    // Each client counts this key when it connects again, to learn the revision.
+    // A client counts this key on each reconnection, to learn the revision, so that needs no rights.
     if range.count_only && matches!(&range.keys, KeyRange::One(key) if key[..] == [0]) {
         return Ok(());
     }

@@ -120,7 +120,7 @@ impl StoreHistory {
             .filter(|(_, version)| !version.is_deletion())
     }
 
-    /// Sets a key at `revision`, at which the key was not changed before.
+    /// Sets a key at `revision`. The key must not have been changed in that revision yet.
     #[inline]
     pub(super) fn put(&mut self, revision: Revision, key: &[u8], value: &[u8], lease: LeaseId) -> KeyId {
         let hash = xxh3_64(key);
@@ -139,7 +139,7 @@ impl StoreHistory {
         key_id
     }
 
-    /// Deletes existing keys at `revision`, at which they were not changed before.
+    /// Deletes existing keys at `revision`. They must not have been changed in that revision yet.
     pub(super) fn delete(&mut self, revision: Revision, key_ids: &[KeyId]) {
         for &key_id in key_ids {
             self.add_latest(key_id, xxh3_64(&self.slot(key_id).key), KeyVersion::deletion(revision));
@@ -169,8 +169,8 @@ impl StoreHistory {
         key_id
     }
 
-    /// Adds a version that is later than all others of its key. After a deletion, the caller removes the key from
-    /// `live`, which is faster for many keys at once.
+    /// Adds a version that is later than all others of its key. After a deletion, the caller removes the key
+    /// from `live`, which is faster for many keys at once.
     #[inline]
     fn add_latest(&mut self, key_id: KeyId, hash: u64, version: KeyVersion) {
         let slot = &mut self.slots[key_id as usize];
@@ -334,8 +334,8 @@ impl StoreHistory {
         Box::new(changes.filter(|(_, slot)| keys.contains(&slot.key)))
     }
 
-    /// Finds the changes among the versions of the keys, so that a watch of few keys does not search all writes since its
-    /// revision. Returns `None` if there are more than `steps_max` keys and changes.
+    /// Finds the changes among the versions of the keys, so that a watch of few keys does not search all
+    /// writes since its revision. Returns `None` if there are more than `steps_max` keys and changes.
     fn changes_by_key(
         &self,
         keys: &KeyRange,

@@ -54,8 +54,7 @@ pub enum StoreMutant {
     HalfATransaction,
     /// Each step of a transaction has a revision of its own.
     RevisionPerStep,
-    /// The expiry of a lease that was caused by a lost connection ends the lease even if its holder has
-    /// connected again.
+    /// A lease expires because of a lost connection, even though its holder has reconnected.
     ExpiryOfAnotherConnection,
     /// A key that was moved to another lease is still deleted with its first lease.
     KeyOfTwoLeases,

@@ -76,8 +76,7 @@ impl LockQueues {
         let first = |purpose| self.places(history, name, purpose).barrier(purpose).cloned();
         let leader: PlaceAge = first(QueuePurpose::Election)?;
         let is_any = QueuePlace::read(&leader.1).is_none_or(|place| place.purpose == QueuePurpose::Any);
-        // A place of version 1 may be a lock or an election, so it must also wait for the locks of the same
-        // name.
+        // A version 1 place may be a lock or an election, so it must also wait for locks of its name.
         let holds = !is_any || first(QueuePurpose::Any).as_ref() == Some(&leader);
         history.get(&leader.1).filter(|_| holds)
     }
@@ -92,8 +91,8 @@ impl LockQueues {
         lease: LeaseId,
     ) -> (Bytes, QueuePurpose) {
         let key = |purpose| (key_of(self.semantics, purpose, name, lease), purpose);
-        // A client of version 1 cannot state its purpose, so the lease may already have a place that conflicts
-        // with this one. That place is reused: with a second one, the lease would wait for itself.
+        // A client of version 1 cannot state its purpose, so the lease may already have a place that
+        // conflicts with this one. That place is reused: with a second one, the lease would wait for itself.
         let purposes = QueuePurpose::of(self.semantics).iter().copied().filter(|other| other.covers(purpose));
         purposes.map(key).find(|(key, _)| history.get(key).is_some()).unwrap_or_else(|| key(purpose))
     }
@@ -183,7 +182,7 @@ impl LockQueues {
     pub(super) fn end_waits_of_holders(&mut self, name: &Bytes, unfair: bool, ended: &mut Vec<EndedWait>) {
         let Some(queue) = self.queues.get_mut(name) else { return };
         for (token, key) in queue.places.holders(unfair) {
-            // Places that held before have no waiting commands, so only the new holders are answered.
+            // Earlier holders have no waiting commands, so only the new holders are answered.
             if let Some((key, WaitingCommands { tickets, .. })) = queue.waits.remove_entry(key) {
                 self.ticket_count -= tickets.len() as u64;
                 ended.push(EndedWait::Holds { tickets, key, token: *token });

@@ -140,8 +140,7 @@ impl Store {
         let StoreHistory { revision, compacted, digest, .. } = self.history;
         let words =
             [revision, compacted, u64::from(self.alarm), digest, self.leases.digest(), self.locks.digest()];
-        // Without an audit trail the hash is all zeros, so the digest is the same as in releases that have no
-        // audit trail.
+        // Without an audit trail the hash is all zeros, so the digest matches that of earlier releases.
         let trail = self.audit.head.hash.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         let sum = words.into_iter().fold(trail, fold);
         // Members of the first release know version 1 only and leave the version out of their digest.
@@ -374,8 +373,7 @@ impl Store {
         for (token, (watch, user), from) in self.watches.take_ready() {
             // The watch is checked against the current roles, which may have changed while it waited.
             self.served = user;
-            // Starts at the first revision with an event, to skip all unrelated changes made while the watch
-            // waited.
+            // Starts at the first revision with an event, to skip the unrelated changes before it.
             let answer = self.query(&StoreQuery::Watch(WatchQuery { from, ..watch.clone() }));
             if let CommandAnswer::Events { events, next } = &answer.reply
                 && events.is_empty()

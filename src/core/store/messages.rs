@@ -281,8 +281,8 @@ pub enum StoreCommand {
         /// The member in whose process the holder of the lease runs; 0: none.
         home: u64,
     },
-    /// Compacts history: deletes versions before a revision that no reader at this revision or later needs.
-    /// Answered with [`CommandAnswer::Compacted`].
+    /// Compacts history: deletes the old versions that no read at this revision or later needs. Answered with
+    /// [`CommandAnswer::Compacted`].
     #[tag(8)]
     Compact {
         /// The earliest revision that can still be read afterwards.

@@ -1,10 +1,10 @@
-//! The state that members replicate: ordered keys with revisions, leases, transactions, watches and locks. Its data
-//! model is etcd's.
+//! The state that members replicate: ordered keys with revisions, leases, transactions, watches and locks.
+//! Its data model is etcd's.
 //!
 //! ```text
 //!                       ┌── history: each key's versions, by revision ◄── watches, reads of past revisions
 //!   command ──► Store ──┼── leases: when one ends, its keys are deleted in one revision
-//!                       └── locks: the oldest place in a queue holds the lock; deleting it passes the lock on
+//!                       └── locks: the oldest place in a queue holds the lock until it is deleted
 //! ```
 //!
 //! **Revisions.** An empty store is at revision 1. A log entry that changes at least one key increases the

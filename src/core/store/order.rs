@@ -9,9 +9,9 @@ pub(super) type KeyId = u32;
 /// The maximum number of keys in a chunk.
 const CHUNK_MAX: usize = 256;
 
-/// Slot numbers in the order of their keys. The keys themselves stay in their slots, so this takes 4 to 8 bytes
-/// a key, where a `BTreeMap` with keys takes about 60. The numbers are in chunks, like the leaves of a B-tree
-/// without inner nodes: a search bisects first the chunks, then one of them.
+/// Slot numbers in the order of their keys. The keys themselves stay in their slots, so this takes 4 to 8
+/// bytes a key, where a `BTreeMap` with keys takes about 60. The numbers are in chunks, like the leaves of a
+/// B-tree without inner nodes: a search bisects first the chunks, then one of them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeyOrder {
     /// The chunks, in key order. No chunk is empty.
@@ -175,7 +175,7 @@ mod tests {
                 }
             }
             assert!(order.chunks.len() > 5);
-            // One by one, then many at once, in the order of the keys and in another.
+            // Removes keys one by one, then in batches, both in key order and in another order.
             let (key_ids, many) = [(&sorted, 1), (&all, 500), (&sorted, 500)][round];
             for key_ids in key_ids.chunks(many) {
                 order.remove(&slots, key_ids);

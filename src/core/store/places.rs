@@ -59,7 +59,7 @@ impl QueuePurpose {
         Self::ALL.into_iter().find(|purpose| is_it(purpose.area()))
     }
 
-    /// Returns whether a lease that has a place for one of these purposes needs none for the other.
+    /// Returns whether a lease's place for one of these two purposes also serves for the other.
     pub(super) fn covers(self, other: Self) -> bool {
         let either = |purpose| matches!(purpose, Self::Any | Self::Lock | Self::Election);
         self == other || [self, other].contains(&Self::Any) && either(self) && either(other)
@@ -199,7 +199,7 @@ impl QueuePlaces {
         let holding = QueuePurpose::ALL.into_iter().filter(move |_| !unfair).flat_map(|purpose| {
             let barrier = self.barrier(purpose);
             let places = self.by_purpose[purpose as usize].iter();
-            // The places are in the order of their age, so the walk ends at the first one that waits.
+            // The places are sorted oldest first, so the walk ends at the first one that waits.
             places.take_while(move |place| barrier.is_none_or(|barrier| *place <= barrier))
         });
         newest.into_iter().chain(holding)
@@ -238,7 +238,7 @@ pub(super) fn key_of(semantics: u16, purpose: QueuePurpose, name: &[u8], lease: 
     if semantics == 1 { lock_key(name, lease) } else { place_key(purpose, name, lease) }
 }
 
-/// Returns the key ranges of all places of a name.
+/// Returns the key ranges of the places of a name's locks and elections.
 pub(super) fn places_of(name: &[u8]) -> Vec<KeyRange> {
     let prefix = |purpose: QueuePurpose| KeyRange::prefix([purpose.area(), name, &[END]].concat().into());
     // The ranges are in the order of their keys.

@@ -12,8 +12,8 @@ use crate::replica::{RequestToken, StateMachine};
 /// The share of the quota that past versions may use, as a divisor: an eighth.
 const HISTORY_PART: u64 = 8;
 
-/// The number of latest revisions that are not compacted at once while there is room, because watches deliver them a moment
-/// after they are committed.
+/// The number of recent revisions whose compaction is delayed while there is space, because watches deliver
+/// them a moment after they are committed.
 const REVISIONS_RECENT: u64 = 64;
 
 impl StateMachine for Store {

@@ -34,8 +34,8 @@ pub(super) const END: u8 = 0;
 pub(super) const KEY: u8 = 1;
 const SAVED: u8 = 2;
 
-/// A state that is being written to a snapshot. Until [`SnapshotPieces::unpin`] releases it, the store keeps the
-/// versions that the snapshot needs.
+/// A state that is being written to a snapshot. Until [`SnapshotPieces::unpin`] releases it, the store keeps
+/// the versions that the snapshot needs.
 #[derive(Debug)]
 pub struct PinnedSnapshot {
     id: u64,

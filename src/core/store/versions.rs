@@ -105,7 +105,7 @@ impl KeyVersion {
         // non-zero number, and only those numbers are stored.
         let numbers = [mod_revision - create_revision, count - 1, lease];
         let present = numbers.iter().filter(|number| **number != 0);
-        // The exact size, so that the conversion below neither copies nor leaves unused room.
+        // The capacity is exact, so that the conversion below neither copies nor wastes memory.
         let mut bytes = Vec::with_capacity(1 + present.count() * size_of::<u64>() + value.len());
         bytes.push(0);
         for (bit, number) in numbers.into_iter().enumerate().filter(|(_, number)| *number != 0) {

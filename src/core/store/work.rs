@@ -1,7 +1,7 @@
 //! Work queues: the layout of their keys, and an index that finds the first free item.
 //!
-//! Clients keep a queue in ordinary keys. `QUEUE/live/consumer/ID` exists while a consumer lives, and the value of
-//! `QUEUE/live/item/NAME` is a line of JSON followed by the item's bytes:
+//! Clients keep a queue in ordinary keys. `QUEUE/live/consumer/ID` exists while a consumer lives, and the
+//! value of `QUEUE/live/item/NAME` is a line of JSON followed by the item's bytes:
 //!
 //! ```text
 //!   {"priority": 0, "due": 0.0, "tries": 1, "consumer": "ID"}

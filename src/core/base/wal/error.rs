@@ -18,8 +18,8 @@ pub enum WalError {
     /// promises.
     ///
     /// To recover, if a majority of the other members is intact, remove this member from the cluster and add
-    /// it again with an empty directory; it receives all data from them. Otherwise restore the file from a copy
-    /// of the disk.
+    /// it again with an empty directory; it receives all data from them. Otherwise restore the file from a
+    /// copy of the disk.
     #[error(
         "{segment} is damaged at byte {offset}, where there should be {what}; remove this member from the \
          cluster and add it again with an empty directory, or restore the file"
@@ -29,7 +29,7 @@ pub enum WalError {
         segment: String,
         /// The offset of the first damage.
         offset: u64,
-        /// What was expected at this offset.
+        /// A description of the data that was expected at this offset.
         what: &'static str,
     },
     /// A file of the write-ahead log is missing. Recover as from [`WalError::Rotten`].
@@ -41,8 +41,8 @@ pub enum WalError {
         /// The file.
         segment: String,
     },
-    /// The last durable records are gone: the newest file was deleted, or has zeros in their place. Recover as from
-    /// [`WalError::Rotten`].
+    /// The last durable records are gone: the newest file was deleted, or has zeros in their place. Recover
+    /// as from [`WalError::Rotten`].
     #[error(
         "{segment} has lost its records from byte {offset} on; remove this member from the cluster and add it again with \
          an empty directory, or restore the file"

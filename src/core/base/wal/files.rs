@@ -7,8 +7,8 @@ use bytes::Bytes;
 /// A directory of files. Calls may block. Only [`Wal::open`](super::Wal::open),
 /// [`Wal::accept_loss`](super::Wal::accept_loss) and a running [`SyncPlan`](super::SyncPlan) make them.
 ///
-/// The contents of a file survive a power failure once the file was synced; the creation and the removal of a
-/// file do once the directory was synced.
+/// A file's contents survive a power failure once the file was synced. Its creation or removal survives once
+/// the directory was synced.
 pub trait DirectoryAccess {
     /// Returns the names of all files.
     fn list(&mut self) -> Result<Vec<String>, FileError>;

@@ -19,8 +19,7 @@ pub struct MemoryFiles {
     durable: BTreeMap<String, FileId>,
     /// The current directory entries.
     names: BTreeMap<String, FileId>,
-    /// The changes to the directory since it was last synced: the file that was created, or `None` for a
-    /// removal.
+    /// The directory's changes since its last sync: the file that was created, or `None` for a removal.
     name_changes: Vec<(String, Option<FileId>)>,
     high_water: HighWater,
     /// The high-water mark that certainly survives a power failure.
@@ -117,8 +116,8 @@ impl MemoryFiles {
         None
     }
 
-    /// Destroys the end of the newest file: deletes the file, or truncates or zeroes it from its beginning or from a
-    /// random offset on.
+    /// Destroys the end of the newest file: deletes the file, or truncates or zeroes it from its beginning or
+    /// from a random offset on.
     pub fn lose_end(&mut self, mut below: impl FnMut(u64) -> u64) {
         let Some((name, id)) = self.names.last_key_value().map(|(name, id)| (name.clone(), *id)) else {
             return;
@@ -181,8 +180,8 @@ impl MemoryFiles {
     }
 
     /// Makes the disk report success for operations of this kind without doing them. Affects only
-    /// [`FileAction::Sync`], [`FileAction::SyncDirectory`] and [`FileAction::Mark`], because other omissions are noticed
-    /// at once. This lets a test check that its own checks notice lost data.
+    /// [`FileAction::Sync`], [`FileAction::SyncDirectory`] and [`FileAction::Mark`], because other omissions
+    /// are noticed at once. This lets a test check that its own checks notice lost data.
     pub fn ignore(&mut self, action: FileAction) {
         self.ignored.insert(action);
     }
@@ -320,7 +319,7 @@ impl DirectoryAccess for MemoryFiles {
     fn remove(&mut self, file: &str) -> Result<(), FileError> {
         self.begin(FileAction::Remove, file)?;
         self.find(FileAction::Remove, file)?;
-        // The contents stay, because a power failure may bring the name back.
+        // The contents stay, because a power failure may restore the directory entry.
         self.names.remove(file);
         self.name_changes.push((file.to_owned(), None));
         Ok(())
@@ -368,7 +367,7 @@ impl MemoryFile {
 
     /// Simulates a power failure: keeps a random part of the pending writes.
     fn lose(&mut self, below: &mut impl FnMut(u64) -> u64) {
-        // Writes before a failed sync may have reached the disk all the same.
+        // Writes before a failed sync may have reached the disk anyway.
         let mut pending = std::mem::take(&mut self.abandoned);
         pending.append(&mut self.pending);
         let in_order = below(2) == 0;
@@ -386,7 +385,7 @@ impl MemoryFile {
             }
         }
         self.bytes.clone_from(&self.durable);
-        // The length that a file was created with is as uncertain as its contents, until it is synced.
+        // A new file's length, like its contents, may be lost until the file is synced.
         if !self.has_length && below(2) == 0 {
             (self.room, self.reserved) = (0, 0);
         }

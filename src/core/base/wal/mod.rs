@@ -50,11 +50,11 @@
 //!   and written after each sync, so it never claims too much. It is synced itself only when a new segment is
 //!   opened.
 //!
-//! A checkpoint opens a new segment. Older segments are removed once the checkpoint is durable and the directory
-//! is synced, so one complete write-ahead log exists at every moment, the old or the new. Recovery begins at the
-//! newest valid checkpoint. Before it returns the records, it writes the last batch again and syncs it,
-//! because the batch may exist only in the page cache: a killed process may not have synced it, or its sync
-//! may have failed.
+//! A checkpoint opens a new segment. Older segments are removed once the checkpoint is durable and the
+//! directory is synced, so one complete write-ahead log exists at every moment, the old or the new. Recovery
+//! begins at the newest valid checkpoint. Before it returns the records, it writes the last batch again and
+//! syncs it, because the batch may exist only in the page cache: a killed process may not have synced it, or
+//! its sync may have failed.
 
 mod error;
 mod files;
@@ -199,8 +199,8 @@ impl Wal {
         let queue = std::mem::replace(&mut self.queue, next);
         let mut sync = SyncPlan::new(self.appended);
         let length = queue.length();
-        // A checkpoint needs a new segment, so that all before it can be removed as whole files. The header
-        // of a segment gives the version of all its records.
+        // A checkpoint needs a new segment, so that all earlier records can be removed as whole files. The
+        // header of a segment gives the version of all its records.
         let opens = queue.checkpoint
             || self.disk.roll
             || self.disk.newest == 0
@@ -215,12 +215,10 @@ impl Wal {
         sync.push(FileOperation::Write { file: name.clone(), offset: self.disk.end, bytes: batch });
         sync.push(FileOperation::Sync { file: name });
         if opens {
-            // Unless the directory is synced, a power failure may lose the new file although its contents
-            // were synced.
+            // Without a directory sync, a power failure may lose the new file although it was synced.
             sync.push(FileOperation::SyncDirectory);
         }
-        // The order matters: the checkpoint and its directory entry must be durable before the old segments
-        // are removed.
+        // The checkpoint and its directory entry must be durable before the old segments are removed.
         if checkpoint && before.newest > 0 {
             for old in before.oldest..=before.newest {
                 sync.push(FileOperation::Remove { file: segment::name(old) });
@@ -276,8 +274,8 @@ impl Wal {
             return Err(WalError::Exhausted);
         }
         let start = self.queue.bytes.len();
-        // A record that is known to be too large is not copied at all. The size of an encoded one is known
-        // only afterwards.
+        // A record that is known to be too large is not copied. An encoded record's size is known only after
+        // encoding.
         if start + at_least <= QUEUE_BYTES_MAX {
             self.queue.bytes.extend_from_slice(&[0; LENGTH]);
             write(&mut self.queue.bytes);

@@ -94,8 +94,7 @@ pub(super) fn recover(
     Ok((disk, Recovery { records: walk.records, repaired: walk.torn }))
 }
 
-/// Returns where the valid batches end, if that is before the high-water mark. Returns an error if no batch
-/// is left.
+/// Returns where the valid batches end, if that is before the high-water mark. Fails if no batch is left.
 fn lost_end(files: &mut impl DirectoryAccess, disk: &DiskContents) -> Result<Option<TornEnd>, WalError> {
     let mark = files.high_water()?;
     match disk.newest {
@@ -106,8 +105,8 @@ fn lost_end(files: &mut impl DirectoryAccess, disk: &DiskContents) -> Result<Opt
     }
 }
 
-/// Overwrites a torn end with zeros. The file keeps its length and has room for a mark, because recovery treats a
-/// short file as damage.
+/// Overwrites a torn end with zeros. The file keeps its length and has room for a mark, because recovery
+/// treats a short file as damage.
 fn zero_torn_end(files: &mut impl DirectoryAccess, torn: &TornEnd) -> Result<(), WalError> {
     match torn.offset {
         0 => files.remove(&torn.segment)?,
@@ -144,8 +143,8 @@ pub(super) fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<Tor
             return Err(chain[0].rotten(offset as usize, "the beginning of all that is there"));
         }
         let torn = TornEnd { segment, offset: if is_first_batch { 0 } else { offset } };
-        // The later segments depend on the lost records, so they are removed, too: newest first and each durably,
-        // because a crash in between must not leave a gap, which recovery refuses.
+        // The later segments depend on the lost records, so they are removed, too: newest first and each
+        // durably, because a crash in between must not leave a gap, which recovery refuses.
         for later in chain.drain(position + 1..).rev() {
             files.remove(&name(later.number))?;
             files.sync_directory()?;
@@ -212,8 +211,7 @@ impl StoredSegment {
         first.is_some_and(|first| first.checkpoint)
     }
 
-    /// Returns whether the bytes from `at` on contain the header of a batch with a number greater than
-    /// `number`.
+    /// Returns whether the header of a batch later than `number` appears at or after offset `at`.
     fn has_later(&self, at: usize, number: u64) -> bool {
         has_later(&self.bytes, at, self.number, number)
     }
@@ -260,8 +258,8 @@ fn chain(files: &mut impl DirectoryAccess, present: &BTreeSet<u64>) -> Result<Ve
     }
     chain.reverse();
     match chain.first() {
-        // Older segments are removed only once a checkpoint is durable, so without one the write-ahead log begins
-        // with the first segment.
+        // Older segments are removed only once a checkpoint is durable, so without one the write-ahead log
+        // begins with the first segment.
         Some(first) if first.number > 1 && !first.begins_with_checkpoint() => {
             Err(first.rotten(0, "a checkpoint, because nothing before it is there"))
         }
@@ -293,8 +291,7 @@ struct ValidTail {
 impl ChainWalk {
     fn new(chain: &[StoredSegment]) -> Result<Self, WalError> {
         let first = chain.first().and_then(|segment| segment.header);
-        // The first segment always begins with batch 1. A later segment's first batch is known only from its
-        // header.
+        // The first segment begins with batch 1. A later segment's first batch is known only from its header.
         let batch = first.filter(|header| header.segment > 1).map_or(1, |header| header.first);
         let mut walk = Self { records: Vec::new(), batch, tail: None, torn: None };
         for (position, segment) in chain.iter().enumerate() {

@@ -34,7 +34,7 @@ pub trait Encode {
 
     /// Returns the encoded value.
     fn to_bytes(&self) -> Bytes {
-        // Enough for most messages, so that a short one is not reallocated while it is written.
+        // Enough capacity for most messages, so that a short one is not reallocated while it is written.
         let mut out = Vec::with_capacity(128);
         self.encode(&mut out);
         out.into()

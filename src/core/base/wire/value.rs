@@ -1,8 +1,9 @@
 //! The values of protocols that are written in Python: messages, records and answers, encoded as bytes that
 //! are independent of the interpreter.
 //!
-//! Supported are `None`, `bool`, `int` of any size, `float` by its bits, `str`, `bytes`, `list`, `tuple`,
-//! `dict` in the order of insertion, and frozen dataclasses. A value is displayed as Python displays it.
+//! The supported types are `None`, `bool`, `int` of any size, `float` by its bits, `str`, `bytes`, `list`,
+//! `tuple`, `dict` in the order of insertion, and frozen dataclasses. A value is displayed as Python displays
+//! it.
 
 use std::fmt::{self, Debug, Display};
 
@@ -10,8 +11,7 @@ use bytes::Bytes;
 
 use super::{Decode, Encode, Malformed, WireReader};
 
-/// The maximum depth of nested values. Decoding is recursive, and without a bound a peer could exhaust the
-/// stack.
+/// The maximum nesting depth. Decoding is recursive, so without a bound a peer could exhaust the stack.
 pub const DEPTH_MAX: usize = 64;
 
 /// A value of a Python protocol.

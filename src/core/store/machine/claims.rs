@@ -105,8 +105,7 @@ impl Store {
         now: u64,
         tries: u64,
     ) -> Result<CommandAnswer, StoreRefusal> {
-        // Members of earlier releases cannot decode this command, and refuse it. So every member must refuse
-        // it.
+        // Members of earlier releases refuse this command as malformed, so every member must do so.
         let id = plain_id(consumer).filter(|id| !id.is_empty() && self.semantics() >= CLAIMS_FROM);
         let id = id.ok_or(StoreRefusal::Malformed)?;
         self.build_index(live);
@@ -133,8 +132,7 @@ impl Store {
 
     /// Returns the prefix of a queue's items and consumers, if the commands for items may use this queue.
     fn live_prefix(&self, queue: &[u8]) -> Result<Bytes, StoreRefusal> {
-        // Members of earlier releases cannot decode these commands, and refuse them. So every member must
-        // refuse them.
+        // Members of earlier releases refuse these commands as malformed, so every member must do so.
         if self.semantics() < ITEMS_FROM {
             return Err(StoreRefusal::Malformed);
         }

@@ -77,7 +77,8 @@ impl Store {
             (Some(slot), Some(expected)) => compares(&slot.latest, Comparison::Equal, expected),
             _ => false,
         };
-        // Returned whether or not the swap succeeds, so that a caller can try again without another read.
+        // The previous entry is returned even if the swap fails, so that a caller can retry without another
+        // read.
         let previous = there.map(|slot| slot.latest.entry(&slot.key));
         let step = match value {
             Some(value) => {
@@ -152,8 +153,8 @@ impl Store {
             // An operator must be able to revoke the rights of a client that has filled the store.
             StoreOperation::Put(put) if exempts_roles && put.key == ROLES_KEY => 0,
             StoreOperation::Put(put) => {
-                // An estimate that is part of the semantics: it decides which commands are refused, on all
-                // members alike.
+                // This estimate is part of the semantics, because it decides on all members which commands
+                // are refused.
                 put.key.len() as u64 + put.value.as_ref().map_or(0, |value| value.len() as u64) + LEASE_WEIGHT
             }
             _ => 0,
@@ -163,7 +164,8 @@ impl Store {
 
     pub(super) fn reserve_quota(&mut self, bytes: u64) -> Result<(), StoreRefusal> {
         let limit = self.limits.quota;
-        // Deletions and reads pass even under the alarm: deleting is how a full store gets room again.
+        // Deletions and reads are allowed even while the alarm is set: deleting is how a full store regains
+        // space.
         if bytes == 0 || (!self.alarm && self.bytes() + bytes <= limit) {
             return Ok(());
         }
@@ -199,7 +201,7 @@ impl Store {
     }
 
     pub(super) fn set(&mut self, key: &[u8], value: &[u8], lease: LeaseId, before: LeaseId) {
-        // The version belongs to the next revision, which begins with `commit`. Later steps of the same
+        // The version belongs to the next revision, which `commit` creates. Later steps of the same
         // transaction see it already, because they read the latest version.
         let key_id = self.history.put(self.revision() + 1, key, value, lease);
         self.changed_keys.push(key_id);
@@ -225,7 +227,7 @@ impl Store {
             if previous {
                 entries.push(slot.latest.entry(&slot.key));
             }
-            // Otherwise the lease's end would delete a key that someone has created anew under this name.
+            // The key is detached, or the lease's end would delete a later key of the same name.
             self.lease_changes.extend(self.leases.moves(&slot.key, slot.latest.lease(), 0));
         }
         self.history.delete(revision, &key_ids);

@@ -39,8 +39,7 @@ impl Store {
         home: u64,
     ) -> Result<CommandAnswer, StoreRefusal> {
         let terms = &mut self.leases.all.get_mut(&lease).ok_or(StoreRefusal::LeaseNotFound)?.terms;
-        // An expiry names the attachment that it ends, so an expiry that is already in flight will have no
-        // effect.
+        // An expiry names the attachment that it ends, so one that is already in flight has no effect.
         (terms.home, terms.attachment) = (home, index);
         self.lease_changes.push(LeaseChange { lease, terms: Some(*terms) });
         Ok(CommandAnswer::Attached { attachment: index })

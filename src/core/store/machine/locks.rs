@@ -51,8 +51,8 @@ impl Store {
         // The barrier itself holds the lock, so only a place that is strictly younger has to wait.
         let barrier = places.barrier(purpose).filter(|barrier| own > **barrier && !ignored);
         let holder = barrier.map(|(token, _)| *token);
-        // A failed attempt without waiting leaves no place, which would later get the lock unnoticed. A
-        // repeated acquire changes nothing either, unless it brings another value.
+        // A failed attempt without waiting must not leave a place, which would later get the lock unnoticed.
+        // A repeated acquire changes nothing either, unless it has a different value.
         let stays_out = there.is_none() && holder.is_some() && !wait;
         if !stays_out && there.is_none_or(|place| place.value() != value || place.lease() != lease) {
             let before = there.map_or(0, KeyVersion::lease);

@@ -21,10 +21,10 @@ impl Store {
         }
     }
 
-    /// Gives each place that is an ordinary key a key of its own, with the same token, value and lease. The
-    /// waiting commands move along; those whose key is no longer a place stop waiting. The ordinary key stays
-    /// as long as the place does, because the holder may guard transactions by it, and because it may be a
-    /// client's key that only looks like a place.
+    /// Moves each version 1 place to a key in the reserved range, with the same token, value and lease. The
+    /// waiting commands move with it; those whose key is no longer a place stop waiting. The ordinary key
+    /// stays as long as the place does, because the holder may guard transactions by it, and because it may
+    /// be a client's key that only looks like a place.
     pub(in crate::store) fn move_places(&mut self, semantics: u16) {
         let revision = self.revision() + 1;
         let place = |slot: &KeyHistory| {
@@ -66,8 +66,9 @@ impl Store {
         }
     }
 
-    /// When a place ends that was an ordinary key in version 1, deletes that ordinary key as well. The common
-    /// creation revision identifies it: no other revision has created both a place and a key of that name.
+    /// When a place that was migrated from version 1 is deleted, deletes its ordinary key as well. Their
+    /// common create revision identifies that key: no other revision has created both a place and a key of
+    /// that name.
     pub(super) fn delete_ordinary_keys(&mut self) {
         // Iterates by index, because the loop appends to the list. It need not visit the appended keys.
         for at in 0..self.changed_keys.len() {

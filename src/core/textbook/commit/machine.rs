@@ -214,7 +214,7 @@ impl Commit {
             self.decide(false, out);
         }
         if self.coordinates() && matches!(self.state, CommitState::Idle | CommitState::Asked) {
-            // The coordinator will soon send the outcome itself, or it has never begun.
+            // The coordinator will soon send the outcome itself, or it has not begun the transaction.
             return;
         }
         // Sent only after a sync: the asking member bases its decision on this state, so a crash must not

@@ -1,5 +1,5 @@
-//! Atomic commit: all participants commit a transaction, or none does. In two phases (Gray, 1978) or in three (Skeen,
-//! "Nonblocking commit protocols", SIGMOD 1981).
+//! Atomic commit: all participants commit a transaction, or none does. In two phases (Gray, 1978) or in three
+//! (Skeen, "Nonblocking commit protocols", SIGMOD 1981).
 //!
 //! ```text
 //!   coordinator   Prepare ──► participants   Vote      all yes, or it is aborted
@@ -7,8 +7,8 @@
 //!                 Decided ──►
 //! ```
 //!
-//! **Presumed abort.** The coordinator writes no record when it aborts a transaction: if it restarts and finds no
-//! decision, the transaction is aborted.
+//! **Presumed abort.** The coordinator writes no record when it aborts a transaction: if it restarts and
+//! finds no decision, the transaction is aborted.
 //!
 //! **If the coordinator is silent**, a participant that has voted yes asks all others. A member that knows
 //! the outcome reports it, and a participant that has not voted aborts the transaction. With two phases the
@@ -17,8 +17,8 @@
 //! all become ready, and then the transaction is committed; otherwise it is aborted. A participant that
 //! crashed in the meantime takes no part in that decision, and asks for the outcome.
 //!
-//! Two phases are safe even if messages are lost or late. Three phases are safe only while every message arrives, and
-//! is answered, within [`CommitSettings::delay`]: **a partition breaks them**.
+//! Two phases are safe even if messages are lost or late. Three phases are safe only while every message
+//! arrives, and is answered, within [`CommitSettings::delay`]: **a partition breaks them**.
 
 mod machine;
 mod messages;

@@ -1,8 +1,8 @@
 //! Leader election by weight, with terms: the member with the highest weight leads.
 //!
 //! ```text
-//!   no leader, or a lighter one   Campaign term, weight ──►  others   one vote per term, never for a lighter member
-//!   elected by a majority         Lead term, weight     ──►  others   they follow until the announcements stop
+//!   no leader, or a lighter one   Campaign term, weight ──►  others   one vote per term, none if heavier
+//!   elected by a majority         Lead term, weight     ──►  others   follow until the announcements stop
 //! ```
 //!
 //! As in the bully algorithm (Garcia-Molina, 1982), the running member with the highest weight takes over. As
@@ -131,8 +131,8 @@ pub struct Election {
 
 /// The time between two announcements of a leader.
 const LEAD_EVERY: Duration = Duration::from_millis(50);
-/// The shortest time without an acceptable leader after which a member campaigns. The time is random, up to twice as
-/// long.
+/// The shortest time without an acceptable leader after which a member campaigns. The time is random, up to
+/// twice as long.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(200);
 /// A term that no correct member reaches. Messages with higher terms are ignored.
 const TERM_MAX: ElectionTerm = 1 << 62;

@@ -1,5 +1,5 @@
-//! A value that spreads until all members have it: anti-entropy by push and pull (Demers and others, "Epidemic
-//! algorithms for replicated database maintenance", PODC 1987).
+//! A value that spreads until all members have it: anti-entropy by push and pull (Demers and others,
+//! "Epidemic algorithms for replicated database maintenance", PODC 1987).
 //!
 //! ```text
 //!   one member, each round     Offer version ──►   a peer    replies Value if newer, Offer if older

@@ -22,8 +22,8 @@ pub struct LedgerEntry {
 /// The id of a block.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
 pub struct BlockId {
-    /// The height: the number of the round in which the members voted on the block. Rounds without a block leave
-    /// gaps in the chain.
+    /// The height: the number of the round in which the members voted on the block. Rounds without a block
+    /// leave gaps in the chain.
     pub height: u64,
     /// The hash of the block's [`BlockHeader`]. At height 0, where the chain begins, the chain's own id.
     pub hash: Bytes,
@@ -234,15 +234,15 @@ impl LedgerKeys {
     pub fn is_valid(&self, certificate: &LedgerCertificate) -> bool {
         let LedgerCertificate { ballot, signatures } = certificate;
         let signers: BTreeSet<NodeId> = signatures.iter().map(|(member, _)| *member).collect();
-        // Otherwise one liar could repeat its own signature until it looks like a quorum.
+        // The signers must be distinct, or one liar could repeat its signature until it looks like a quorum.
         let are_distinct = signers.len() == signatures.len();
         (are_distinct || planted!(self, LedgerMutant::CountsAVoteTwice))
             && signatures.len() >= self.quorum()
             && signatures.iter().all(|(member, signature)| self.has_signed(*member, ballot, signature))
     }
 
-    /// Returns whether a proof holds: the path leads to the root of the entry's block, and that block is finalized
-    /// itself or comes before a block that is.
+    /// Returns whether a proof holds: the path leads to the root of the entry's block, and that block is
+    /// finalized itself or comes before a block that is.
     pub fn proves(&self, proof: &LedgerProof) -> bool {
         let mut node = leaf(self.scheme.hash, &proof.entry.to_bytes());
         for (is_left, beside) in &proof.path {
@@ -283,8 +283,8 @@ impl LedgerBlock {
     }
 }
 
-// The Merkle tree of RFC 6962, section 2.1. Leaves and inner nodes begin with different bytes, so that none can pass
-// for the other.
+// The Merkle tree of RFC 6962, section 2.1. Leaves and inner nodes begin with different bytes, so that none
+// can pass for the other.
 
 /// Returns the leaf for a text.
 pub fn leaf(hash: LedgerHash, text: &[u8]) -> Bytes {
@@ -295,8 +295,8 @@ fn parent_node(hash: LedgerHash, left: &[u8], right: &[u8]) -> Bytes {
     hash(&[&[1], left, right].concat())
 }
 
-/// Returns how many of the leaves are below the left child of the root: the largest power of two that leaves some
-/// for the right one.
+/// Returns how many of the leaves are below the left child of the root: the largest power of two that leaves
+/// some for the right one.
 const fn left_leaves(leaves: usize) -> usize {
     leaves.next_power_of_two() / 2
 }

@@ -127,8 +127,8 @@ pub enum LedgerError {
     NotAMember,
 }
 
-/// The time without a certificate after which a member votes to skip the height. The paper needs three times the
-/// longest time that a message takes.
+/// The time without a certificate after which a member votes to skip the height. The paper needs three times
+/// the longest time that a message takes.
 const SKIP_TIMEOUT: Duration = Duration::from_millis(300);
 /// The time between two catch-up requests to other members.
 const ASK_EVERY: Duration = Duration::from_millis(50);
@@ -463,8 +463,8 @@ impl Ledger {
         }
     }
 
-    /// Returns whether a block continues the chain: it builds on a notarized block, every height in between is
-    /// skipped, and no entry is there twice.
+    /// Returns whether a block continues the chain: it builds on a notarized block, every height in between
+    /// is skipped, and no entry is there twice.
     fn may_follow(&self, block: &LedgerBlock) -> bool {
         let Ok(branch) = self.branch(&block.parent) else { return false };
         let mut seen: BTreeSet<&LedgerEntry> = branch.iter().flat_map(|block| &block.entries).collect();
@@ -549,8 +549,7 @@ impl Protocol for Ledger {
             }
             self.finalize(out);
             self.enter(height, out);
-            // The others resend their votes on request, but nobody would resend this member's own votes to
-            // it.
+            // Others resend their votes on request, but nobody resends this member's own votes to it.
             let given = self.given.range((self.last().height, BallotKind::Notarize)..);
             for ballot in given.map(|(_, ballot)| ballot.clone()).collect::<Vec<_>>() {
                 let signature = self.keys.sign(&self.secret, &ballot);

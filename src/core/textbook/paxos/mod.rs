@@ -6,10 +6,10 @@
 //!               Chosen value   ──►  everybody    a majority has accepted it, so no other value can be chosen
 //! ```
 //!
-//! Each member is proposer, acceptor and learner. A proposer adopts the value that was accepted under the highest
-//! ballot in a majority, so a value that may have been chosen stays chosen. It tries again under a higher ballot
-//! after a random pause, which ends duels between proposers. Any minority may crash, and messages may be lost,
-//! duplicated, delayed and reordered.
+//! Each member is proposer, acceptor and learner. A proposer adopts the value that was accepted under the
+//! highest ballot in a majority, so a value that may have been chosen stays chosen. It tries again under a
+//! higher ballot after a random pause, which ends duels between proposers. Any minority may crash, and
+//! messages may be lost, duplicated, delayed and reordered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -256,8 +256,8 @@ impl Paxos {
         out.send_after_sync(ballot.node, PaxosMessage::Accepted(ballot));
     }
 
-    /// Proposes a value once a majority has promised: the value accepted under the highest ballot, or else the wanted
-    /// one.
+    /// Proposes a value once a majority has promised: the value accepted under the highest ballot, or else
+    /// the wanted one.
     fn propose(&mut self, out: &mut Outbox<Self>) {
         let (Some(attempt), Some(wanted)) = (&self.attempt, &self.wanted) else { return };
         // A ballot has one value. Promises that arrive after the majority must not change it.

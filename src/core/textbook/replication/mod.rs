@@ -1,15 +1,15 @@
-//! Primary-backup replication: a write is done when all backups have it (Alsberg and Day, 1976; views as in van
-//! Renesse and Schneider, "Chain replication", OSDI 2004).
+//! Primary-backup replication: a write is done when all backups have it (Alsberg and Day, 1976; views as in
+//! van Renesse and Schneider, "Chain replication", OSDI 2004).
 //!
 //! ```text
 //!   outside      View epoch, primary, backups ──►  the new primary
 //!   a client     Write value ──►  primary    Update ──►  every backup    Held ──►  primary   ──►  done
 //! ```
 //!
-//! The primary is chosen outside of this protocol, by a person or by a group with consensus: no timeout promotes a
-//! member. A member refuses messages of earlier epochs, so a replaced primary can complete no more writes. It can
-//! complete no reads either, because a read takes the same path as a write. If a member of the view is down, writes
-//! wait for the next view.
+//! The primary is chosen outside of this protocol, by a person or by a group with consensus: no timeout
+//! promotes a member. A member refuses messages of earlier epochs, so a replaced primary can complete no more
+//! writes. It can complete no reads either, because a read takes the same path as a write. If a member of the
+//! view is down, writes wait for the next view.
 //!
 //! **The next view** must have a greater epoch, which no other view shares. Its primary must have been in every view
 //! since the last one that completed a request. So the primary has every write that was ever acknowledged.
@@ -94,8 +94,8 @@ pub enum ReplicationEvent {
 /// The requests that a member accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ReplicationRequest {
-    /// Makes this member the primary of a view. The answer comes when all members of the view have the primary's
-    /// value.
+    /// Makes this member the primary of a view. The answer comes when all members of the view have the
+    /// primary's value.
     View(PrimaryView),
     /// Write this value.
     Write(Bytes),

@@ -29,8 +29,8 @@ pub struct Asked<T> {
 }
 
 impl<T: Debug> AnswerJudge<T> {
-    /// Creates a checker that expects an answer within `bound` from each member in `core`; an empty `core` means all
-    /// members.
+    /// Creates a checker that expects an answer within `bound` from each member in `core`; an empty `core`
+    /// means all members.
     pub const fn new(core: Vec<NodeId>, bound: Duration) -> Self {
         Self { pending: BTreeMap::new(), core, bound }
     }

@@ -1,9 +1,9 @@
 //! Checks consensus on a log: the safety properties from Raft's papers, and those that every replicated log
 //! must have.
 //!
-//! The checker mirrors each member's log with one word per entry: a *chain*, the digest of the entry and all entries
-//! before it. Two logs are equal up to an entry if their chains there are equal, so each rule costs one comparison
-//! per entry.
+//! The checker mirrors each member's log with one word per entry: a *chain*, the digest of the entry and all
+//! entries before it. Two logs are equal up to an entry if their chains there are equal, so each rule costs
+//! one comparison per entry.
 
 use std::collections::BTreeMap;
 
@@ -96,8 +96,8 @@ impl MemberLog {
 }
 
 impl ConsensusJudge {
-    /// Records that `leader` was elected in `term`. A term has one leader, and the newest leader has all committed
-    /// entries.
+    /// Records that `leader` was elected in `term`. A term has one leader, and the newest leader has all
+    /// committed entries.
     pub fn elected(&mut self, leader: NodeId, term: u64) -> Result<(), Violation> {
         let member = self.members.entry(leader).or_default();
         // The incarnation counts, too: a member that wins the same term again after a crash may have
@@ -140,14 +140,13 @@ impl ConsensusJudge {
     /// Records that `member` has told others that its log is durable up to `index`.
     pub fn acknowledged(&mut self, member: NodeId, index: u64) {
         let member = self.members.entry(member).or_default();
-        // The maximum, because a member may also acknowledge less than before, as in the answer to a repeated
-        // message.
+        // Takes the maximum, because the answer to a repeated message may acknowledge less than before.
         member.acknowledged = member.acknowledged.max(index.min(member.last()));
     }
 
-    /// Records that `leader` treats the log up to `index` as committed because a quorum stores it. Only an entry of
-    /// the leader's own term may be committed in this way (thesis §3.6.2), because an earlier entry could still be
-    /// overwritten.
+    /// Records that `leader` treats the log up to `index` as committed because a quorum stores it. Only an
+    /// entry of the leader's own term may be committed in this way (thesis §3.6.2), because an earlier entry
+    /// could still be overwritten.
     pub fn counted(&self, leader: NodeId, index: u64) -> Result<(), Violation> {
         let Some(state) = self.members.get(&leader) else { return Ok(()) };
         match (state.leads, state.at(index)) {
@@ -161,9 +160,9 @@ impl ConsensusJudge {
         }
     }
 
-    /// Records that `leader` appends a membership. The previous membership is at index `before`, and the leader knows
-    /// that the log is committed up to `commit`. Only one change at a time is allowed (§4.1), and only after an entry
-    /// of the leader's own term is committed.
+    /// Records that `leader` appends a membership. The previous membership is at index `before`, and the
+    /// leader knows that the log is committed up to `commit`. Only one change at a time is allowed (§4.1),
+    /// and only after an entry of the leader's own term is committed.
     pub fn changes(&self, leader: NodeId, before: u64, commit: u64) -> Result<(), Violation> {
         let Some(state) = self.members.get(&leader) else { return Ok(()) };
         let Some(leads) = state.leads else { return Ok(()) };
@@ -207,8 +206,8 @@ impl ConsensusJudge {
         }
     }
 
-    /// Records that `member` wrote `entries` from index `first` on, in place of all entries that it had from there
-    /// on.
+    /// Records that `member` wrote `entries` from index `first` on, in place of all entries that it had from
+    /// there on.
     pub fn appended(
         &mut self,
         member: NodeId,
@@ -238,15 +237,15 @@ impl ConsensusJudge {
         self.replaced(member, first, &replaced)
     }
 
-    /// Records that `member` replaced its state by a snapshot that covers all entries through `last`, an entry of
-    /// `term`. The log after `last` stays if the member had an equal entry there.
+    /// Records that `member` replaced its state by a snapshot that covers all entries through `last`, an
+    /// entry of `term`. The log after `last` stays if the member had an equal entry there.
     pub fn installed(&mut self, member: NodeId, last: u64, term: u64) -> Result<(), Violation> {
         self.compacted(member, last, term)?;
         self.restored(member, last, term)
     }
 
-    /// Records that `member` starts with the state of a snapshot that covers all entries through `last`, an entry of
-    /// `term`. The member's log may begin earlier.
+    /// Records that `member` starts with the state of a snapshot that covers all entries through `last`, an
+    /// entry of `term`. The member's log may begin earlier.
     pub fn restored(&mut self, member: NodeId, last: u64, term: u64) -> Result<(), Violation> {
         // Called only to validate the snapshot: the log stays as it was recovered.
         self.snapshot_chain(member, last, term)?;
@@ -388,8 +387,8 @@ impl ConsensusJudge {
     }
 }
 
-/// Checks log matching (thesis §3.5): entries with the same index and term have the same content and the same log
-/// before them.
+/// Checks log matching (thesis §3.5): entries with the same index and term have the same content and the same
+/// log before them.
 fn recognise(
     known: &mut Vec<SmallVec<[(u64, u64); 1]>>,
     member: NodeId,

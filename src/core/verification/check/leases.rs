@@ -35,8 +35,8 @@ struct GrantedLease {
 }
 
 impl LeaseJudge {
-    /// Records that `member` promises, in a round and term (`given`), to vote for nobody for `length` plus a clock
-    /// `margin`.
+    /// Records that `member` promises, in a round and term (`given`), to vote for nobody for `length` plus a
+    /// clock `margin`.
     pub fn granted(
         &mut self,
         member: NodeId,

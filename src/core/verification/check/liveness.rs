@@ -35,8 +35,7 @@ impl ProgressJudge {
 
     /// Records progress.
     pub fn made(&mut self, at: Instant) -> Result<(), Violation> {
-        // Late progress is a violation, too. It is checked first, because updating `last` would hide the long
-        // wait.
+        // Late progress is a violation, too. Check first, because updating `last` would hide the long wait.
         self.check(at)?;
         if self.from.is_some() {
             self.longest = self.longest.max(at - self.last);

@@ -35,8 +35,8 @@ impl Violation {
         Self { invariant, detail: detail.into() }
     }
 
-    /// Returns the pattern that similar violations share: the invariant, and the detail with a placeholder for each
-    /// word that contains a digit (members, terms, indexes, times).
+    /// Returns the pattern that similar violations share: the invariant, and the detail with a placeholder
+    /// for each word that contains a digit (members, terms, indexes, times).
     pub fn kind(&self) -> String {
         format!("{}: {}", self.invariant, pattern(&self.detail))
     }

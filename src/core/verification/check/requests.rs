@@ -9,8 +9,8 @@ use smallvec::SmallVec;
 
 use super::Violation;
 
-/// Checks commands and reads while they happen. The caller numbers the commands: the requests for one command have
-/// the same number.
+/// Checks commands and reads while they happen. The caller numbers the commands: the requests for one command
+/// have the same number.
 #[derive(Clone, Debug, Default)]
 pub struct RequestJudge {
     commands: BTreeMap<u64, JudgedCommand>,

@@ -1,5 +1,5 @@
-//! A medium of real bytes: messages travel in real frames and records are stored in the real write-ahead log, and
-//! both are damaged as networks and disks damage them.
+//! A medium of real bytes: messages travel in real frames and records are stored in the real write-ahead log,
+//! and both are damaged as networks and disks damage them.
 
 mod journal;
 
@@ -14,8 +14,8 @@ use crate::verification::check::Violation;
 
 /// Frames and log segments, for protocols whose messages and records can be encoded.
 ///
-/// A message is encoded when it is sent and decoded when it arrives. Accepting a damaged frame is a violation, and so
-/// is refusing an undamaged frame.
+/// A message is encoded when it is sent and decoded when it arrives. Accepting a damaged frame is a
+/// violation, and so is refusing an undamaged frame.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ByteMedium;
 

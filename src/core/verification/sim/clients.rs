@@ -14,12 +14,12 @@ pub struct ClientWorkload {
     pub operations: Vec<ClientOperation>,
     /// The number of keys. Default 10.
     pub keys: u64,
-    /// The deadline of each request. Afterwards the outcome of a command that was passed on is unknown. A client
-    /// waits between a quarter of this time and twice this time; then it asks another member, with the same command
-    /// under the same stamp or with a new operation. Default 500 ms.
+    /// The deadline of each request. Afterwards the outcome of a command that was passed on is unknown. A
+    /// client waits between a quarter of this time and twice this time; then it asks another member, with the
+    /// same command under the same stamp or with a new operation. Default 500 ms.
     pub timeout: Duration,
-    /// The maximum number of extra writes that a client sends, without waiting, to a member that timed out. They
-    /// make the log of an isolated leader longer than those of the other members. Default 0.
+    /// The maximum number of extra writes that a client sends, without waiting, to a member that timed out.
+    /// They make the log of an isolated leader longer than those of the other members. Default 0.
     pub insistence: u64,
 }
 
@@ -40,9 +40,9 @@ pub enum ClientOperation {
     Append,
     /// Deletes a key.
     Delete,
-    /// Opens sessions, and stamps most commands with them, which makes the commands exactly-once. Clients close their
-    /// sessions, or leave them and may come back. Members keep eight sessions, so a session that stays unused
-    /// expires.
+    /// Opens sessions, and stamps most commands with them, which makes the commands exactly-once. Clients
+    /// close their sessions, or leave them and may come back. Members keep eight sessions, so a session that
+    /// stays unused expires.
     Session,
 }
 

@@ -5,8 +5,8 @@ use crate::base::time::Instant;
 /// The clock of a process, as a function of the simulated time.
 #[derive(Clone, Debug)]
 pub(super) struct Clock {
-    /// The start of the current stretch without a change, in simulated time (`world`) and as shown by this clock
-    /// (`local`).
+    /// The start of the current stretch without a change, in simulated time (`world`) and as shown by this
+    /// clock (`local`).
     world: u64,
     local: u64,
     /// The drift in parts per million; negative if the clock runs too slow.

@@ -1,7 +1,7 @@
 //! Faults: a plan is a list of faults, written by hand or drawn at random.
 //!
-//! A plan is plain data. Each fault draws from its own random generator, which is seeded by the fault's `key`. So the
-//! removal of one fault leaves the draws of all others unchanged, which is what makes plans shrink.
+//! A plan is plain data. Each fault draws from its own random generator, which is seeded by the fault's
+//! `key`. So the removal of one fault leaves the draws of all others unchanged, which lets plans be shrunk.
 
 use std::time::Duration;
 
@@ -74,8 +74,8 @@ pub enum FaultKind {
         /// The links that are affected.
         on: Links,
     },
-    /// All other processes are told that their connection to this process has ended, though it has not. When the
-    /// fault ends, they are told that the connection is up.
+    /// All other processes are told that their connection to this process has ended, though it has not. When
+    /// the fault ends, they are told that the connection is up.
     FalseEvidence {
         /// The member whose connections are reported as lost.
         about: NodeId,
@@ -148,10 +148,10 @@ pub enum FaultKind {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Dataclass)]
 #[python(module = "coterie.sim")]
 pub struct Links {
-    /// The process whose outgoing links are meant; `None` for all processes.
+    /// The sending process; `None` for all processes.
     #[python(name = "sender")]
     pub from: Option<NodeId>,
-    /// The process whose incoming links are meant; `None` for all processes.
+    /// The receiving process; `None` for all processes.
     #[python(name = "receiver")]
     pub to: Option<NodeId>,
 }
@@ -383,8 +383,8 @@ impl FaultPlan {
     }
 }
 
-/// Draws plans in which each kind of fault is on or off (swarm testing: Groce et al., "Swarm testing", ISSTA 2012).
-/// This finds rare combinations, which a mixture of all kinds would hide.
+/// Draws plans in which each kind of fault is on or off (swarm testing: Groce et al., "Swarm testing", ISSTA
+/// 2012). This finds rare combinations, which a mixture of all kinds would hide.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Swarm {
     /// The number of processes. Their ids count from 1.
@@ -406,8 +406,8 @@ pub struct Swarm {
     pub jump_max: Duration,
     /// The share of the faults that are aimed at the current leader or the last voter, in thousandths.
     pub aimed: u64,
-    /// The share of the partitions and pauses that also end connections, in thousandths: the other processes soon
-    /// learn of them.
+    /// The share of the partitions and pauses that also end connections, in thousandths: the other processes
+    /// soon learn of them.
     pub evident: u64,
     /// The longest time between the first and the last crash of processes that crash together.
     pub stagger: Duration,
@@ -488,8 +488,8 @@ impl Swarm {
         }
     }
 
-    /// Adds crashes of several processes at once or soon after each other, as after a power failure or by a common
-    /// bug.
+    /// Adds crashes of several processes at once or soon after each other, as after a power failure or by a
+    /// common bug.
     fn crash_together(&self, at: Duration, length: Duration, random: &mut Random, plan: &mut FaultPlan) {
         let mut nodes = self.shuffled(random);
         nodes.truncate(1 + random.below(self.members) as usize);
@@ -630,8 +630,8 @@ const fn links_of(node: NodeId, to: bool) -> Links {
     if to { Links { from: None, to: Some(node) } } else { Links { from: Some(node), to: None } }
 }
 
-/// Returns a random part of a duration, between `from` and `to` thousandths. Integer arithmetic makes it the same on
-/// every platform.
+/// Returns a random part of a duration, between `from` and `to` thousandths. Integer arithmetic makes it the
+/// same on every platform.
 fn share(of: Duration, from: u64, to: u64, random: &mut Random) -> Duration {
     let part = from + random.below(to - from + 1);
     Duration::from_nanos((u128::from(nanos(of)) * u128::from(part) / 1_000) as u64)

@@ -14,8 +14,8 @@ pub trait SimulatedHost<P: Protocol>: Application<P> + Sized {
     /// Starts the application from the data on its disk.
     fn open(id: NodeId, disk: Self::Disk) -> Self;
 
-    /// Crashes the application and returns the data on its disk. Data that was not durable may survive or not, as
-    /// `random` draws.
+    /// Crashes the application and returns the data on its disk. `random` decides whether data that was not
+    /// durable survives.
     fn crash(self, random: &mut Random) -> Self::Disk;
 }
 
@@ -94,8 +94,8 @@ pub trait WorldWatch<P: Protocol, H> {
         Ok(())
     }
 
-    /// Returns the process for which [`LEADER`](super::LEADER) or [`VOTER`](super::VOTER) stands now, if there is
-    /// one.
+    /// Returns the process for which [`LEADER`](super::LEADER) or [`VOTER`](super::VOTER) stands now, if
+    /// there is one.
     fn target(&self, whom: NodeId) -> Option<NodeId> {
         let _ = whom;
         None

@@ -1,5 +1,5 @@
-//! Random durations: a minimum plus an exponential tail. Integer arithmetic gives the same nanoseconds on every
-//! platform.
+//! Random durations: a minimum plus an exponential tail. Integer arithmetic gives the same nanoseconds on
+//! every platform.
 
 use std::time::Duration;
 

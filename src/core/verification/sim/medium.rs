@@ -80,8 +80,8 @@ pub enum Damage {
     Missed(#[from] Violation),
 }
 
-/// Passes messages and records by value, without encoding. A damaged message is lost, as if its checksum had refused
-/// it.
+/// Passes messages and records by value, without encoding. A damaged message is lost, as if its checksum had
+/// refused it.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ValueMedium;
 

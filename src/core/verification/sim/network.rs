@@ -273,8 +273,8 @@ impl LinkFault {
 const FOR_EVER: u64 = 1 << 62;
 
 impl ActiveLinkFault {
-    /// Applies the fault to a message. Returns `None` if the message is lost, otherwise whether later messages may
-    /// overtake it.
+    /// Applies the fault to a message. Returns `None` if the message is lost, otherwise whether later
+    /// messages may overtake it.
     fn apply(&mut self, route: &mut Route, quantiles: &Quantiles, latency: Draw) -> Option<bool> {
         // Each fault draws from its own generator, so that its removal leaves the draws of the link and of
         // the other faults unchanged.
@@ -298,6 +298,6 @@ impl ActiveLinkFault {
 
 /// Converts a probability to a threshold: the event happens if a random word is below it.
 pub(super) fn threshold(rate: f64) -> u64 {
-    // The cast saturates, so at a probability of 1 a single word in 2^64 is still not below the threshold.
+    // The cast saturates, so at a probability of 1 the event is still missed for one word in 2^64.
     (rate.clamp(0.0, 1.0) * 18_446_744_073_709_551_616.0) as u64
 }

@@ -11,11 +11,10 @@ use crate::base::protocol::Protocol;
 use crate::base::random::Random;
 use crate::base::time::Instant;
 
-/// A simulated process. Each start begins a new incarnation (`incarnation`), which ends with a crash.
+/// A simulated process. Each start begins a new incarnation, which ends with a crash.
 pub(super) struct SimulatedProcess<P: Protocol, H: SimulatedHost<P>, M: Medium<P>, Input> {
     pub(super) id: NodeId,
-    /// The number of the current incarnation, or of the last incarnation while the process is down; counted
-    /// from 1.
+    /// The number of the current incarnation, or of the last one while the process is down; counted from 1.
     pub(super) incarnation: u32,
     /// The machine and the application; `None` while the process is down.
     pub(super) alive: Option<(P, H)>,
@@ -119,8 +118,8 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
         self.alarms.clear();
     }
 
-    /// Sets a timer that expires at the simulated time `due`. Returns the number of an event that must be pushed for
-    /// `due`, or `None` if an earlier event already checks the timer.
+    /// Sets a timer that expires at the simulated time `due`. Returns the number of an event that must be
+    /// pushed for `due`, or `None` if an earlier event already checks the timer.
     #[inline]
     pub(super) fn set(&mut self, timer: T, at: Instant, due: u64) -> Option<u32> {
         let position = match self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer)) {

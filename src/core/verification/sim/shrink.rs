@@ -44,9 +44,9 @@ pub struct Shrunk {
     pub exhausted: bool,
 }
 
-/// Shrinks a run that fails `length` after its beginning under `plan`. `trial` runs a plan for at most the given
-/// time. Returns `None` if the run does not fail again when it is repeated: the cause of the failure is then outside
-/// the run.
+/// Shrinks a run that fails `length` after its beginning under `plan`. `trial` runs a plan for at most the
+/// given time. Returns `None` if the run does not fail again when it is repeated: the cause of the failure is
+/// then outside the run.
 pub fn shrink(
     plan: &FaultPlan,
     length: Duration,
@@ -119,8 +119,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         self.round();
     }
 
-    /// Tries a plan for at most `within`. If the plan fails in the same way, it replaces the current plan, and the
-    /// result is true.
+    /// Tries a plan for at most `within`. If the plan fails in the same way, it replaces the current plan,
+    /// and the result is true.
     fn try_plan(&mut self, plan: FaultPlan, within: Duration) -> bool {
         let digest = of_debug(&(&plan, within));
         // A run is a function of its plan, and the passes propose the same plans in each round.
@@ -163,8 +163,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         self.tries(plan);
     }
 
-    /// Removes faults, in large blocks at first. The last faults are tried first, since late faults are needed less
-    /// often.
+    /// Removes faults, in large blocks at first. The last faults are tried first, since late faults are
+    /// needed less often.
     fn delete(&mut self) {
         let mut size = self.plan.faults.len().div_ceil(2);
         while size > 0 && !self.stopped {
@@ -174,7 +174,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
                 let mut plan = self.plan.clone();
                 plan.faults.drain(start..end);
                 self.tries(plan);
-                // From the back, so that a removal does not shift the blocks that are still to be tried.
+                // Blocks are tried from the back, so that a removal does not shift the remaining ones.
                 end = start.min(self.plan.faults.len());
             }
             size /= 2;
@@ -225,8 +225,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         self.tries(plan)
     }
 
-    /// Removes many random faults at once. If each fault shifts the moment of the failure a little, no single fault
-    /// can be removed, but half of the faults may still lead to a similar moment.
+    /// Removes many random faults at once. If each fault shifts the moment of the failure a little, no single
+    /// fault can be removed, but half of the faults may still lead to a similar moment.
     fn thin(&mut self) {
         for attempt in 0..RANDOM_TRIALS {
             if self.stopped || self.plan.faults.len() <= FEW {
@@ -240,8 +240,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         }
     }
 
-    /// Draws new start times. Most failures need certain faults and an unlucky moment, and with other start times
-    /// such a moment may come sooner. Each trial must fail within three quarters of the current time.
+    /// Draws new start times. Most failures need certain faults and an unlucky moment, and with other start
+    /// times such a moment may come sooner. Each trial must fail within three quarters of the current time.
     fn shuffle(&mut self) {
         for attempt in 0..RANDOM_TRIALS {
             if self.stopped || self.length < AT_ONCE {
@@ -284,8 +284,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         for index in 0..self.plan.faults.len() {
             loop {
                 let fault = &self.plan.faults[index];
-                // The time after the failure does not matter, so even an endless fault is short after one
-                // step.
+                // The time after the failure is irrelevant, so even an endless fault is short after one step.
                 let left = (Instant::ZERO + self.length).since(fault.start);
                 let shorter = fault.length.min(left) / 2;
                 if self.stopped
@@ -350,8 +349,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     }
 }
 
-/// Returns the plan sorted by start, with a key for each fault, so that removing a fault does not change the draws of
-/// the others.
+/// Returns the plan sorted by start, with a key for each fault, so that removing a fault does not change the
+/// draws of the others.
 fn keyed(plan: &FaultPlan) -> FaultPlan {
     let mut plan = FaultPlan::new(plan.faults.iter().cloned());
     plan.faults.sort_by_key(|fault| fault.start);
@@ -363,8 +362,8 @@ const fn part(of: u64, eighths: u64) -> u64 {
     (of as u128 * eighths as u128 / 8) as u64
 }
 
-/// Returns simpler versions of a kind: one process instead of several, all messages instead of some, all links
-/// instead of one.
+/// Returns simpler versions of a kind: one process instead of several, all messages instead of some, all
+/// links instead of one.
 fn simpler_kinds(kind: &FaultKind) -> Vec<FaultKind> {
     let one_of = |nodes: &[NodeId]| -> Vec<Vec<NodeId>> {
         if nodes.len() > 1 { nodes.iter().map(|&node| vec![node]).collect() } else { Vec::new() }

@@ -14,8 +14,8 @@ use crate::base::protocol::Protocol;
 use crate::base::random::mix;
 use crate::base::time::Instant;
 
-/// Computes digests of a protocol's values, so that two runs can be compared. Different values must have different
-/// digests, and equal values must have the same digest on every platform.
+/// Computes digests of a protocol's values, so that two runs can be compared. Different values must have
+/// different digests, and equal values must have the same digest on every platform.
 pub trait Fingerprint: Protocol {
     /// The digest of a message.
     fn of_message(message: &Self::Message) -> u64 {
@@ -47,8 +47,8 @@ pub trait Fingerprint: Protocol {
         of_hash(answer)
     }
 
-    /// Returns the role that a process has from now on, if the event announces a role. Roles serve diagrams and are
-    /// not part of the digest.
+    /// Returns the role that a process has from now on, if the event announces a role. Roles serve diagrams
+    /// and are not part of the digest.
     fn part(event: &Self::Event) -> Option<ProcessRole> {
         let _ = event;
         None
@@ -148,7 +148,7 @@ impl Hasher for TraceDigest {
 
 impl Write for TraceDigest {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        // Byte by byte, because the digest must not depend on how the formatter splits the text.
+        // Hashes byte by byte, because the digest must not depend on how the formatter splits the text.
         for byte in text.bytes() {
             self.fold(u64::from(byte));
         }
@@ -239,8 +239,8 @@ impl TraceVerb {
         )
     }
 
-    /// Returns whether the event changes a lasting state (of a process, a fault or a role), which later rows do not
-    /// repeat.
+    /// Returns whether the event changes a lasting state (of a process, a fault or a role), which later rows
+    /// do not repeat.
     const fn lasts(self) -> bool {
         matches!(self, Self::Start | Self::Crash | Self::Begin | Self::End | Self::Become)
     }
@@ -384,8 +384,8 @@ impl Trace {
         self.before.push(row);
     }
 
-    /// Returns the state before the first row, if earlier rows were dropped: the last start or crash of each process,
-    /// its role, and the active faults, in the order in which they began.
+    /// Returns the state before the first row, if earlier rows were dropped: the last start or crash of each
+    /// process, its role, and the active faults, in the order in which they began.
     pub fn before(&self) -> impl DoubleEndedIterator<Item = &Row> + Clone {
         self.before.iter()
     }

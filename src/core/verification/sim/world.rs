@@ -254,8 +254,8 @@ where
         self.check()
     }
 
-    /// Runs until `done` returns true, for at most `limit` of simulated time, and returns whether it did. Stops when
-    /// an invariant is violated.
+    /// Runs until `done` returns true, for at most `limit` of simulated time, and returns whether it did.
+    /// Stops when an invariant is violated.
     pub fn run_until(
         &mut self,
         limit: Duration,
@@ -373,8 +373,7 @@ where
     pub fn cut(&mut self, kind: FaultKind) {
         let fault_index = self.plan.faults.len();
         self.plan.push(Fault::new(Instant::from_nanos(self.now) - Instant::ZERO, Fault::FOR_EVER, kind));
-        // Begun directly, not through the queue, so that the fault already affects the events that are due
-        // now.
+        // The fault begins directly, not through the queue, so that it affects the events due now.
         self.begin_fault(fault_index);
     }
 
@@ -387,8 +386,7 @@ where
                 FaultKind::Partition { .. } | FaultKind::OneWay { .. } | FaultKind::Bridge { .. }
             );
             if parts && fault.start.as_nanos() <= self.now && fault.end() == Instant::NEVER {
-                // The plan gets the real length, so that a simulation made from the plan heals at the same
-                // time.
+                // The plan gets the real length, so that a replay of the plan heals at the same time.
                 fault.length = Instant::from_nanos(self.now) - fault.start;
                 if self.active.contains_key(&fault_index) {
                     self.end_fault(fault_index);

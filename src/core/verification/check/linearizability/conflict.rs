@@ -1,11 +1,11 @@
 //! Finds a minimal conflict: a few operations that no order explains, whatever all others did.
 //!
-//! The history is only ever made *weaker*: an answer is forgotten, so that the operation may have taken effect at any
-//! time after its call or never; or an operation that changes nothing is dropped. If no order explains the weaker
-//! history, none explains the original. (Without an operation that changes something, the history would not be
-//! weaker, because that operation may explain a read.) First the history is cut after the first answer that no order
-//! explains, then answers are forgotten in ever smaller chunks (Zeller and Hildebrandt, "Simplifying and isolating
-//! failure-inducing input", 2002).
+//! The history is only ever made *weaker*: an answer is forgotten, so that the operation may have taken
+//! effect at any time after its call or never; or an operation that changes nothing is dropped. If no order
+//! explains the weaker history, none explains the original. (Without an operation that changes something, the
+//! history would not be weaker, because that operation may explain a read.) First the history is cut after
+//! the first answer that no order explains, then answers are forgotten in ever smaller chunks (Zeller and
+//! Hildebrandt, "Simplifying and isolating failure-inducing input", 2002).
 //!
 //! Finally, operations that may not have happened are left out, if all answers but the last can still be
 //! explained without them. The result is a short history in which only the last answer cannot be true.
@@ -128,8 +128,8 @@ impl<M: Model> Conflict<M> {
         // Without those answers, the history up to `position` may be linearizable; every shorter history
         // certainly is.
         let low = ends.partition_point(|&end| position.is_some_and(|position| end < position));
-        // With a known position the cut is probably near, so the steps begin small and double. Without one this
-        // is a bisection.
+        // With a known position the cut is probably near, so the steps begin small and double. Without one
+        // this is a bisection.
         let stride = if position.is_some() { 1 } else { count.max(1) };
         let stage = ConflictStage::Cut { low, high: ends.len().saturating_sub(1), ends, stride };
         let (forgotten, dropped) = (vec![false; count], vec![false; count]);
@@ -186,8 +186,8 @@ impl<M: Model> Conflict<M> {
         matches!(self.stage, ConflictStage::Done) && !self.was_inconclusive
     }
 
-    /// Returns the operations that are left, in the order of their calls. They are a conflict even before the search
-    /// is done.
+    /// Returns the operations that are left, in the order of their calls. They are a conflict even before the
+    /// search is done.
     pub fn operations(&self) -> impl Iterator<Item = (Operation<M::Action>, ConflictRole)> + '_ {
         let bounds = match &self.stage {
             ConflictStage::Cut { ends, high, .. } => ends.get(*high).copied(),
@@ -219,8 +219,8 @@ impl<M: Model> Conflict<M> {
             .flatten()
     }
 
-    /// Returns the history up to position `last`. It lacks the answers in `forgotten` and those that were forgotten
-    /// earlier, the operations in `left_out`, and the answer of `pending`.
+    /// Returns the history up to position `last`. It lacks the answers in `forgotten` and those that were
+    /// forgotten earlier, the operations in `left_out`, and the answer of `pending`.
     fn until(
         &self,
         last: u32,

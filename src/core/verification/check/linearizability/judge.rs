@@ -27,8 +27,8 @@ pub enum Verdict {
     Linearizable,
     /// No order explains the history; [`Judge::part`] has the operations of the object.
     Violation {
-        /// The position of the first answer that no order explains together with all earlier answers, if the search
-        /// found it.
+        /// The position of the first answer that no order explains together with all earlier answers, if the
+        /// search found it.
         position: Option<u32>,
     },
     /// The checker gave up.
@@ -40,8 +40,8 @@ pub enum Verdict {
 pub enum UnknownReason {
     /// The checker would have exceeded its memory limit.
     Memory,
-    /// More operations that may change the state are pending at once, or have unknown outcomes, than the search can
-    /// distinguish.
+    /// More operations that may change the state are pending at once, or have unknown outcomes, than the
+    /// search can distinguish.
     Width {
         /// The number of such operations.
         operations: usize,

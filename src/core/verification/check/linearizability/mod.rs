@@ -1,18 +1,18 @@
 //! Linearizability: whether some order of the operations explains what every client saw.
 //!
-//! The order must contain each operation that was answered, may contain operations of unknown outcome, and must keep
-//! the order of operations that did not overlap (Herlihy and Wing, "Linearizability: A Correctness Condition for
-//! Concurrent Objects", 1990). Finding such an order is NP-complete in general (Gibbons and Korach, "Testing Shared
-//! Memories", 1997), so there are three ways, from fast to slow:
+//! The order must contain each operation that was answered, may contain operations of unknown outcome, and
+//! must keep the order of operations that did not overlap (Herlihy and Wing, "Linearizability: A Correctness
+//! Condition for Concurrent Objects", 1990). Finding such an order is NP-complete in general (Gibbons and
+//! Korach, "Testing Shared Memories", 1997), so there are three ways, from fast to slow:
 //!
-//! 1. Objects that do not affect each other are checked one by one ("P-compositionality", Horn and Kroening, "Faster
-//!    linearizability checking via P-compositionality", 2015): keys, and elements of a set.
+//! 1. Objects that do not affect each other are checked one by one ("P-compositionality", Horn and Kroening,
+//!    "Faster linearizability checking via P-compositionality", 2015): keys, and elements of a set.
 //! 2. If each value is written once, it is known which write each read saw, and sorting is enough:
 //!    [`Model::by_values`].
 //! 3. Otherwise a search looks for an order, and remembers the configurations that it has visited: `search`.
 //!
-//! Nothing here reads a clock. A checker works in slices ([`Judge::advance`]), so that the caller can check the time in
-//! between.
+//! Nothing here reads a clock. A checker works in slices ([`Judge::advance`]), so that the caller can check
+//! the time in between.
 
 mod bits;
 mod conflict;
@@ -49,8 +49,8 @@ pub struct Operation<A> {
     pub object: u32,
     /// The request together with its answer.
     pub action: A,
-    /// The position of the call among all calls and ends; no two share a position. If a call and an end happened at
-    /// the same time, the call comes first, so that the two operations overlap.
+    /// The position of the call among all calls and ends; no two share a position. If a call and an end
+    /// happened at the same time, the call comes first, so that the two operations overlap.
     pub call: u32,
     /// The position of the end; [`NEVER`] if the outcome is unknown.
     pub end: u32,
@@ -83,8 +83,8 @@ pub trait Model {
     /// anything.
     fn forget(&self, action: Self::Action) -> Option<Self::Action>;
 
-    /// Returns the part of the object that the action affects, if parts are independent of each other; `None` for the
-    /// whole object.
+    /// Returns the part of the object that the action affects, if parts are independent of each other; `None`
+    /// for the whole object.
     fn part(&self, _action: Self::Action) -> Option<u32> {
         None
     }

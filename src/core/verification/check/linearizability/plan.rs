@@ -84,8 +84,8 @@ impl<A: Copy + Ord> HistoryPlan<A> {
         let mut latest = BTreeMap::new();
         for operation in operations {
             if operation.end == NEVER {
-                // Without an answer, an operation that changes nothing neither needs nor gives an
-                // explanation.
+                // An unanswered operation that changes nothing constrains no order, and explains no other
+                // answer.
                 if let Some(action) = model.forget(operation.action) {
                     // Equal operations of unknown outcome are interchangeable from the later call on, since
                     // neither has an end. So the earlier one is always used first.
@@ -142,7 +142,7 @@ impl<A: Copy + Ord> HistoryPlan<A> {
             reads.iter().map(|&(read, _)| (self.known[read as usize].call, read)).collect();
         by_call.sort_unstable();
         let mut least = vec![NONE; self.known.len()];
-        // Backwards, because the reads that begin after an event include those that begin after any later
+        // Iterates backwards: the reads that begin after an event include those that begin after any later
         // one.
         let mut smallest = (u64::MAX, NONE);
         for event in (0..self.known.len()).rev() {
@@ -233,8 +233,8 @@ impl<A: Copy + Ord> HistoryPlan<A> {
         self.known.len() as u32
     }
 
-    /// Returns the other operations that are pending at the event and may change the state, in the order of their
-    /// answers.
+    /// Returns the other operations that are pending at the event and may change the state, in the order of
+    /// their answers.
     #[inline]
     pub(super) fn impure(&self, event: u32) -> &[u32] {
         let pending = &self.pending[event as usize];

@@ -10,14 +10,14 @@
 //!
 //! 1. **Pure operations first.** A pending operation that changes no state and can have its answer now is placed now.
 //!    An order that places it later explains nothing more, so nothing is lost. Pure operations never branch.
-//! 2. **A pure answer ends the branching.** If (1) explains the next answer at once, all other pending operations can
-//!    wait: they are placed just in time.
+//! 2. **A pure answer ends the branching.** If (1) explains the next answer at once, all other pending
+//!    operations can wait: they are placed just in time.
 //! 3. **Domination.** Of two configurations with the same next answer, state and placed impure operations, the one
 //!    that has used fewer of the unknown operations, and placed more of the pure ones, can do whatever the other can.
-//! 4. **The earlier of two equal operations.** Of two pending operations that do the same, the one with the earlier
-//!    end goes first; an unknown outcome counts as the latest end. Both have begun, so they can be swapped in any
-//!    order that has them the other way round. Of two unknown operations, the one that began earlier goes first, for
-//!    the same reason.
+//! 4. **The earlier of two equal operations.** Of two pending operations that do the same, the one with the
+//!    earlier end goes first; an unknown outcome counts as the latest end. Both have begun, so they can be
+//!    swapped in any order that has them the other way round. Of two unknown operations, the one that began
+//!    earlier goes first, for the same reason.
 //! 5. **An unknown operation must matter to the next one.** If the next operation leads to the same state
 //!    without the unknown one, and no pure operation was placed in between, then omitting the unknown
 //!    operation dominates.
@@ -45,8 +45,8 @@ struct SearchNode<const N: usize> {
     /// The next answer to explain.
     event: u32,
     state: StateNumber,
-    /// The state before the unknown operation that was placed last, if nothing has observed that operation yet; else
-    /// `NONE`.
+    /// The state before the unknown operation that was placed last, if nothing has observed that operation
+    /// yet; else `NONE`.
     before: StateNumber,
     /// The next node in the list of those with the same event, state and placed operations.
     next: u32,
@@ -208,8 +208,8 @@ impl<const N: usize> Search<N> {
         false
     }
 
-    /// Continues from `node` until there is a choice, and remembers that configuration. Returns whether all answers
-    /// are explained.
+    /// Continues from `node` until there is a choice, and remembers that configuration. Returns whether all
+    /// answers are explained.
     #[inline]
     fn reach<M: Model>(
         &mut self,
@@ -308,8 +308,8 @@ impl<const N: usize> Search<N> {
 }
 
 impl<const N: usize> SearchNode<N> {
-    /// Returns the state after `action`. `None` if the action is impossible, or has the same result without the
-    /// unknown operation before it.
+    /// Returns the state after `action`. `None` if the action is impossible, or has the same result without
+    /// the unknown operation before it.
     #[inline]
     fn step<M: Model>(&self, model: &mut M, action: M::Action) -> Option<StateNumber> {
         let state = model.step(self.state, action)?;

@@ -26,8 +26,8 @@ pub struct ByteJournal<R> {
     /// `None` while the process is down.
     wal: Option<Wal>,
     sync_plan: Option<SyncPlan>,
-    /// The digests of the records that were written, with which the recovered ones are compared. `None` if only
-    /// other checkers are to notice a difference.
+    /// The digests of the records that were written, with which the recovered ones are compared. `None` if
+    /// only other checkers are to notice a difference.
     written: Option<ValueJournal<u64>>,
     /// The files in which a bit flipped.
     rotten: Vec<String>,
@@ -55,7 +55,7 @@ impl<R> ByteJournal<R> {
     pub fn new(word: u64) -> Self {
         // The log must recover from files that grow and from files with preallocated space.
         let files = if word & 1 == 0 { MemoryFiles::new() } else { MemoryFiles::preallocating() };
-        // From segments that hold a batch or two up to segments that never fill.
+        // The sizes range from segments that hold a batch or two to segments that never fill.
         let segment_bytes = 512 << (2 * scale(mix(word), 6));
         Self {
             files,
@@ -90,8 +90,8 @@ impl<R> ByteJournal<R> {
     /// Opens the write-ahead log. Sometimes a crash interrupts a first attempt.
     fn open(&mut self, random: &mut Random) -> Result<(Wal, Recovery), WalError> {
         if random.below(INTERRUPT_ONE_IN) == 0 {
-            // Recovery changes files, too, so a crash after any of its first operations must leave a write-ahead log
-            // that can be recovered.
+            // Recovery changes files, too, so a crash after any of its first operations must leave a
+            // write-ahead log that can be recovered.
             self.files.halt_after(random.below(8));
             let attempt = Wal::open(&mut self.files, self.settings);
             self.files.resume();
@@ -115,8 +115,8 @@ impl<R> ByteJournal<R> {
 }
 
 impl<R: Encode> ByteJournal<R> {
-    /// Appends a record to the log. Only a write-ahead log whose disk has failed refuses a record, which then never becomes
-    /// durable.
+    /// Appends a record to the log. Only a write-ahead log whose disk has failed refuses a record, which then
+    /// never becomes durable.
     fn write(
         &mut self,
         record: &R,
@@ -192,7 +192,7 @@ where
             return true;
         }
         let flipped = self.files.rot(|bound| random.below(bound));
-        // Remembered, so that `unreadable` can tell this damage from a bug of the log.
+        // The file is recorded, so that `unreadable` can tell this damage from a bug of the log.
         self.rotten.extend(flipped.iter().map(|(file, _)| file.clone()));
         flipped.is_some()
     }

@@ -54,8 +54,8 @@ pub trait SimulatedClient {
         asks: &mut LoadRequests<'_, P>,
     );
 
-    /// Called with an answer that may belong to a request outside of the regular ones. Returns whether it belongs to
-    /// this client.
+    /// Called with an answer that may belong to a request outside of the regular ones. Returns whether it
+    /// belongs to this client.
     fn answered_beside<P: Serves<Self>>(
         &mut self,
         _id: RequestId,
@@ -121,8 +121,8 @@ const OWN: u64 = 1 << 62;
 const ALARM_SHIFT: u32 = 56;
 const CLIENT_SHIFT: u32 = 48;
 
-/// Returns the token of a wake-up for a client's own use, with the number of the alarm and the request that it
-/// concerns.
+/// Returns the token of a wake-up for a client's own use, with the number of the alarm and the request that
+/// it concerns.
 pub const fn own_alarm(client: u64, alarm: u64, id: RequestId) -> u64 {
     OWN | alarm << ALARM_SHIFT | client << CLIENT_SHIFT | id.0
 }
@@ -140,8 +140,8 @@ impl<C: SimulatedClient> LoadGenerator<C> {
         Self { each, shared, interval, members, operator }
     }
 
-    /// Schedules a client's next request. With `soon`, as after an error, the mean wait is an eighth of the usual
-    /// one.
+    /// Schedules a client's next request. With `soon`, as after an error, the mean wait is an eighth of the
+    /// usual one.
     fn schedule<P: Protocol>(&mut self, number: usize, soon: bool, asks: &mut LoadRequests<'_, P>) {
         // The wait is uniform from zero to twice its mean.
         let wait = (self.interval.as_nanos() as u64).saturating_mul(2) / if soon { 8 } else { 1 };

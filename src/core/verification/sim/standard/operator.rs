@@ -77,8 +77,8 @@ impl Operator {
         }
     }
 
-    /// Handles an answer that may belong to an order. Only the leader carries out orders; other members may name the
-    /// leader.
+    /// Handles an answer that may belong to an order. Only the leader carries out orders; other members may
+    /// name the leader.
     pub(super) fn answered<P: RaftInside>(
         &mut self,
         id: RequestId,
@@ -89,7 +89,8 @@ impl Operator {
         match (answer, P::named_leader(answer)) {
             (Err(_), Some(leader)) => {
                 self.leader = Some(leader);
-                // Only once: members with stale views may name each other as the leader.
+                // An order is redirected only once: members with stale views may name each other as the
+                // leader.
                 if !sent.was_redirected {
                     self.send(leader, sent.order, true, asks);
                 }

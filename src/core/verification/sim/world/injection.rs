@@ -55,8 +55,8 @@ where
         }
     }
 
-    /// Returns the fault at this index of the plan, with `LEADER` and `VOTER` replaced by the processes for which
-    /// they stand now.
+    /// Returns the fault at this index of the plan, with `LEADER` and `VOTER` replaced by the processes for
+    /// which they stand now.
     fn aim(&self, index: usize) -> FaultKind {
         let fault = &self.plan.faults[index];
         let mut random = stream(self.seed, RandomStream::Aim, fault.key);
@@ -158,8 +158,8 @@ where
         }
     }
 
-    /// Delivers the inputs that arrived during a pause. Inputs from one source keep their order, but the order of the
-    /// sources (peers, clients, timers) is random.
+    /// Delivers the inputs that arrived during a pause. Inputs from one source keep their order, but the
+    /// order of the sources (peers, clients, timers) is random.
     fn resume(&mut self, node: usize, key: u64) {
         if self.processes[node].pauses > 0 {
             return;
@@ -208,15 +208,14 @@ where
         }
     }
 
-    /// Repairs these processes and the links among them, by the fault at this index of the plan. An empty `core`
-    /// means all processes.
+    /// Repairs these processes and the links among them, by the fault at this index of the plan. An empty
+    /// `core` means all processes.
     fn heal_processes(&mut self, core: &[usize], index: usize) {
         let key = self.plan.faults[index].key;
         let healed = HealedFaults { before: index, began_before: Instant::from_nanos(self.now) };
         let members: Vec<bool> =
             (0..self.processes.len()).map(|node| core.is_empty() || core.contains(&node)).collect();
-        // The links are healed first, because a process that starts below notifies only the peers that it can
-        // reach.
+        // The links are healed first, because a process that starts below notifies only reachable peers.
         self.links.heal(&members, healed);
         for node in (0..members.len()).filter(|&node| members[node]) {
             let process = &mut self.processes[node];
@@ -237,8 +236,8 @@ where
     }
 }
 
-/// Returns the source of an input: the index of a peer, or a number from `peers` on for clients, timers and the
-/// process itself.
+/// Returns the source of an input: the index of a peer, or a number from `peers` on for clients, timers and
+/// the process itself.
 const fn sender<P: Protocol, M: Medium<P>>(pending: &WorldEvent<P, M>, peers: usize) -> usize {
     match pending {
         WorldEvent::Message { from: peer, .. } | WorldEvent::Hint { peer, .. } => *peer as usize,

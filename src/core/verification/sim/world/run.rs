@@ -48,8 +48,7 @@ where
         match cell.pending {
             WorldEvent::Start => self.start_process(node),
             WorldEvent::Crash { incarnation } => {
-                // If this is false, the process has already crashed at one of its effects, or a heal has
-                // spared it.
+                // Unless both hold, the process has already crashed, or a heal has spared it.
                 if process.incarnation == incarnation && process.doomed.is_some() {
                     self.crash_process(node);
                 }
@@ -70,8 +69,8 @@ where
         }
     }
 
-    /// Hands the first input, and a drawn number of others that are due, to a machine as one batch; then performs the
-    /// effects.
+    /// Hands the first input, and a drawn number of others that are due, to a machine as one batch; then
+    /// performs the effects.
     #[inline]
     fn batch(&mut self, node: usize, first: WorldEvent<P, M>) {
         // The outbox is taken out and put back, so that the simulation can be changed while it is drained,
@@ -102,8 +101,8 @@ where
     /// Returns whether the next event is an input of `node` that is due now.
     #[inline]
     fn is_next(&self, node: usize) -> bool {
-        // Only the head of the queue counts: a batch never takes an input past an event of another process,
-        // so the order of all events stays that of the queue.
+        // Only the head of the queue counts: a batch never moves an input ahead of an event of another
+        // process, so the order of all events stays that of the queue.
         self.queue.next_at() == Some(self.now)
             && self.queue.peek().is_some_and(|(_, cell)| {
                 cell.node as usize == node
@@ -180,8 +179,8 @@ where
         }
     }
 
-    /// Records a message that arrived at a process that is down. The digest leaves it out, because it follows from
-    /// the crash.
+    /// Records a message that arrived at a process that is down. The digest leaves it out, because it follows
+    /// from the crash.
     #[cold]
     pub(super) fn record_lost(&mut self, node: usize, from: u32, sent: u64, parcel: M::Parcel) {
         let (id, from) = (self.processes[node].id, NodeId(u64::from(from) + 1));
@@ -236,8 +235,8 @@ where
         self.record_row(verb, node, peer, fingerprint, sent, subject);
     }
 
-    /// Adds an event to the trace but not to the digest, so that digests do not depend on rows that only diagrams
-    /// need. The `subject` is formatted only if the row gets a text.
+    /// Adds an event to the trace but not to the digest, so that digests do not depend on rows that only
+    /// diagrams need. The `subject` is formatted only if the row gets a text.
     #[inline]
     pub(super) fn record_row(
         &mut self,
@@ -267,13 +266,13 @@ where
         Row { at, step, node, verb, peer, fingerprint, sent: None, part: None, text: String::new() }
     }
 
-    /// Schedules an input of `node` for the first time from `at` on at which the process polls for inputs.
+    /// Schedules an input of `node` for the process's first poll at or after `at`.
     #[inline]
     pub(super) fn push(&mut self, at: u64, node: usize, pending: WorldEvent<P, M>) {
         self.queue.push(self.due(node, at), PlannedEvent { node: node as u32, pending });
     }
 
-    /// Returns the first time from `at` on at which `node` polls for inputs.
+    /// Returns the time of the first poll of `node` at or after `at`.
     #[inline]
     pub(super) fn due(&self, node: usize, at: u64) -> u64 {
         // The distance to the next poll, modulo the interval.

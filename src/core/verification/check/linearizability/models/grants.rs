@@ -101,8 +101,8 @@ struct LockClient {
     releases: Vec<OperationSpan>,
     /// The releases that were refused, by call.
     refusals: Vec<OperationSpan>,
-    /// The calls of its acquires and releases of unknown outcome, each with the number that the sweep has used. The
-    /// calls of a kind are interchangeable, so they are used in order.
+    /// The calls of its acquires and releases of unknown outcome, and how many of each the sweep has used.
+    /// The calls of one kind are interchangeable, so they are used in order.
     perhaps_acquired: Vec<u32>,
     acquired: usize,
     perhaps_released: Vec<u32>,
@@ -144,8 +144,8 @@ impl LockClient {
         !are_matched(followed, self.releases.iter().copied().chain(perhaps).collect())
     }
 
-    /// Returns whether some known release has no acquire: neither a grant that may last until the release, nor an
-    /// acquire of unknown outcome. Returns false if releases overlap.
+    /// Returns whether some known release has no acquire: neither a grant that may last until the release,
+    /// nor an acquire of unknown outcome. Returns false if releases overlap.
     fn lacks_acquires(&self, grants: &[Grant]) -> bool {
         // The greedy matching needs the releases to be in the same order by call and by end.
         if !self.releases.windows(2).all(|pair| pair[0].end < pair[1].call) {
@@ -169,8 +169,8 @@ impl LockClient {
         within.filter(|refusal| refusal.end <= released).map(|refusal| refusal.call).max().unwrap_or(at)
     }
 
-    /// Returns the last moment of a section: before `next`, and before the end of a refused release within the
-    /// section. `None` if its own release comes too late for that.
+    /// Returns the last moment of a section: before `next`, and before the end of a refused release within
+    /// the section. `None` if its own release comes too late for that.
     fn until(&self, since: u32, release: OperationSpan, next: u32) -> Option<u32> {
         // A moment is right after its position, so the last one within an operation is `end - 1`.
         let latest = next.min(release.end - 1);
@@ -194,8 +194,8 @@ impl LockClient {
     }
 }
 
-/// Returns whether each of `spans`, which are in order, overlaps a partner of its own. Of the possible partners, the
-/// one that ends first is used, since it is the least useful for later spans.
+/// Returns whether each of `spans`, which are in order, overlaps a partner of its own. Of the possible
+/// partners, the one that ends first is used, since it is the least useful for later spans.
 fn are_matched(mut spans: impl Iterator<Item = OperationSpan>, mut partners: Vec<OperationSpan>) -> bool {
     partners.sort_unstable_by_key(|partner| partner.call);
     let mut partners = partners.into_iter().peekable();
@@ -251,8 +251,8 @@ impl Sections {
         Some(sections)
     }
 
-    /// Returns for each grant the earliest moment at which another grant fits after it. Consecutive tokens leave no
-    /// room for a grant between them.
+    /// Returns for each grant the earliest moment at which another grant fits after it. Consecutive tokens
+    /// leave no room for a grant between them.
     fn room(&self, grants: &[Grant]) -> Vec<u32> {
         let mut room = vec![0; grants.len()];
         for number in (0..grants.len()).rev() {
@@ -395,8 +395,8 @@ impl<'a> Sweep<'a> {
         Some(())
     }
 
-    /// Ends the current section at moment `next` at the latest, and checks that the refused acquires up to then are
-    /// explained.
+    /// Ends the current section at moment `next` at the latest, and checks that the refused acquires up to
+    /// then are explained.
     fn close(&mut self, release: OperationSpan, next: u32) -> Option<()> {
         let Some(held) = self.held else { return self.explain_refusals(None, next) };
         if held.release.is_none() {
@@ -417,8 +417,8 @@ impl<'a> Sweep<'a> {
         }
     }
 
-    /// Returns the number of refused acquires called by moment `next`, and the last call and the first end of those
-    /// that no section explains.
+    /// Returns the number of refused acquires called by moment `next`, and the last call and the first end of
+    /// those that no section explains.
     fn unexplained(&self, until: Option<u32>, next: u32) -> (usize, Option<OperationSpan>) {
         let called = self.refusals[self.explained..].iter().take_while(|refusal| refusal.call <= next);
         let (mut count, mut all): (usize, Option<OperationSpan>) = (0, None);
@@ -432,8 +432,8 @@ impl<'a> Sweep<'a> {
         (self.explained + count, all)
     }
 
-    /// Lets one process hold the lock by operations of unknown outcome, after moment `free` and before `next`: from
-    /// the first end of the refused acquires until their last call.
+    /// Lets one process hold the lock by operations of unknown outcome, after moment `free` and before
+    /// `next`: from the first end of the refused acquires until their last call.
     fn between(&mut self, free: u32, refused: OperationSpan, next: u32) -> Option<()> {
         self.token = (self.token + 1 < self.next_token).then_some(self.token + 1)?;
         // The first suitable process is chosen. That may be the wrong choice for later refusals, and then the

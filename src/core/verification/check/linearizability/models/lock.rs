@@ -29,8 +29,8 @@ pub enum LockAction {
 
 use LockAction::{Acquire, AcquireRefused, Release, ReleaseRefused};
 
-/// A lock, which is free at first. Tokens grow with each grant, which a store that checks them relies on (Kleppmann
-/// 2016, "How to do distributed locking").
+/// A lock, which is free at first. Its tokens must grow with each grant, because the protected store relies
+/// on that (Kleppmann 2016, "How to do distributed locking").
 #[derive(Clone, Debug)]
 pub struct Lock {
     states: Interned,
@@ -39,8 +39,8 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// Creates a free lock. If `fenced`, grants carry tokens greater than 0. If `expires`, a holder may lose the lock
-    /// without a release, so only the tokens are checked.
+    /// Creates a free lock. If `fenced`, grants carry tokens greater than 0. If `expires`, a holder may lose
+    /// the lock without a release, so only the tokens are checked.
     pub fn new(fenced: bool, expires: bool) -> Self {
         Self { states: Interned::default(), fenced, expires }
     }

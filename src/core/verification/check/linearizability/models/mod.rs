@@ -72,8 +72,8 @@ impl Interned {
 
 /// Places operations whose order is known, each at the earliest possible moment.
 ///
-/// This leaves the most room for the other operations. A moment is an instant between two positions of the history:
-/// right after position `now`.
+/// This leaves the most room for the other operations. A moment is an instant between two positions of the
+/// history: right after position `now`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Earliest {
     now: u32,
@@ -86,8 +86,8 @@ impl Earliest {
         self.now < operation.end
     }
 
-    /// Places operations that do not affect each other, such as reads of one state: each as early as possible, and
-    /// the next operation after all of them. Returns false if one had ended by then.
+    /// Places operations that do not affect each other, such as reads of one state: each as early as
+    /// possible, and the next operation after all of them. Returns false if one had ended by then.
     fn place_beside<'a, A: 'a>(&mut self, alike: impl Iterator<Item = &'a Operation<A>>) -> bool {
         // All start from the same moment, since they may occur in any order among themselves.
         let since = *self;

@@ -112,8 +112,7 @@ impl Model for Queue {
         if perhaps.is_empty() {
             return Some(is_explained(&spans));
         }
-        // A contradiction among the values that known dequeues took remains, whatever the unknown dequeues
-        // did.
+        // A contradiction among the known dequeues remains, whatever the unknown dequeues did.
         let taken: Vec<ValueSpan> = spans.iter().filter(|span| span.dequeued.is_some()).copied().collect();
         if !is_explained(&taken) || !take_away(&mut spans, operations, &perhaps) {
             return Some(false);
@@ -135,7 +134,7 @@ struct ValueSpan {
 }
 
 impl ValueSpan {
-    /// Returns the position from which on the value was certainly enqueued.
+    /// Returns the position by which the value was certainly enqueued.
     fn put_in_before(&self) -> u32 {
         self.enqueued.map_or(u32::MAX, |(_, end)| end)
     }

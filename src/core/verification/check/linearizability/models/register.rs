@@ -85,9 +85,9 @@ impl Model for Register {
         }
     }
 
-    /// Removes writes of unknown outcome whose value no operation expects, since they explain nothing. Removes none
-    /// if a swap failed, which such a write could explain, or if there are appends, by which its value could be part
-    /// of a later one.
+    /// Removes writes of unknown outcome whose value no operation expects, since they explain nothing.
+    /// Removes none if a swap failed, which such a write could explain, or if there are appends, by which its
+    /// value could be part of a later one.
     fn prune(&self, operations: &mut Vec<Operation<RegisterAction>>) {
         if operations.iter().all(Operation::is_known) {
             return;

@@ -124,8 +124,8 @@ impl Sequences {
             parent: state,
             piece,
             length: left.length + right.length,
-            // A polynomial of the whole content, so that the hash does not depend on the pieces from which
-            // the content was built.
+            // A polynomial hash of the whole content, so that the hash does not depend on the pieces from
+            // which the content was built.
             hash: left.hash.wrapping_mul(right.shift).wrapping_add(right.hash),
             shift: left.shift.wrapping_mul(right.shift),
         };

@@ -95,9 +95,9 @@ impl Model for Set {
         }
     }
 
-    /// If each element is inserted once and none is removed, the set only grows. The reads are then in the order of
-    /// the number of members that they saw. Each read is placed as early as possible, after the insertions that it
-    /// saw and before all others.
+    /// If each element is inserted once and none is removed, the set only grows. The reads are then in the
+    /// order of the number of members that they saw. Each read is placed as early as possible, after the
+    /// insertions that it saw and before all others.
     fn by_values(&self, operations: &[Operation<SetAction>]) -> Option<bool> {
         let mut inserts = BTreeMap::new();
         let mut reads = Vec::new();

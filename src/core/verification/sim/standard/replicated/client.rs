@@ -44,8 +44,7 @@ pub struct StoreClientScript {
     pub clients: ClientWorkload,
     /// The number of members.
     pub members: u64,
-    /// Whether some clients tell the member when they stop waiting. In users' own simulations clients never
-    /// do.
+    /// Whether some clients tell the member when they stop waiting. Never set in users' own simulations.
     pub abandons: bool,
     /// The number of values written so far. Each value is a unique number.
     pub tags: u64,
@@ -193,8 +192,7 @@ impl StoreClient {
                 return Some((ReplicaRequest::CloseSession { session, deadline }, StoreIntent::Closing));
             }
             Some(session) if self.random.below(80) == 0 => {
-                // The client leaves without closing the session, which may expire before the client comes
-                // back.
+                // The client leaves without closing the session, which may expire before it comes back.
                 self.left.push((session, self.sequence));
                 self.session = None;
             }

@@ -74,8 +74,8 @@ pub struct JudgedCounts {
 }
 
 impl ReplicatedJudge {
-    /// Creates the checker of stores with these limits. A request to one of the members in `core` (all if empty) must be
-    /// answered within `answer`.
+    /// Creates the checker of stores with these limits. A request to one of the members in `core` (all if
+    /// empty) must be answered within `answer`.
     pub fn new(limits: StoreLimits, progress: ProgressJudge, core: Vec<NodeId>, answer: Duration) -> Self {
         let reference = Machine::open(NodeId(0), Store::new(limits), LIMITS, SnapshotStore::new());
         Self {
