@@ -1,7 +1,7 @@
 //! The balancer: a table of backends, a policy, and any number of layers.
 //!
-//! Layers only filter candidates. A layer that asked another balancer again and again would need a second,
-//! conflicting table of open requests, and could make any number of attempts.
+//! Layers only filter candidates. A layer that instead asked another balancer repeatedly would need a second,
+//! conflicting table of open requests, and could make an unbounded number of attempts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -40,7 +40,7 @@ impl LayerView {
     }
 }
 
-/// Identifies a lease in its balancer.
+/// Identifies a lease, which is an open request with a deadline, in its balancer.
 pub type OpenRequestId = u64;
 
 /// Why one backend did not get the request.
@@ -82,7 +82,7 @@ pub enum BalancerEvent {
     Ejected {
         /// The backend's slot.
         slot: BackendIndex,
-        /// The reason, in words.
+        /// The reason, as text.
         cause: String,
         /// The length of the ejection.
         length: Duration,
@@ -121,10 +121,10 @@ pub enum BalancerEvent {
 
 /// The request counters of a backend.
 ///
-/// The atomic operations of `begin` and `in_flight` are sequentially consistent. A pick without a lock first calls
-/// `begin`, and then checks whether the table has changed; a removal first changes the table, and then calls
-/// `in_flight`. So at least one of the two sees the other, and a draining backend is never dropped while it has a new
-/// request.
+/// The atomic operations of `begin` and `in_flight` are sequentially consistent. A pick without a lock first
+/// calls `begin`, and then checks whether the table has changed; a removal first changes the table, and then
+/// calls `in_flight`. So at least one of the two sees the other, and a draining backend is never dropped
+/// while it has a new request.
 #[derive(Debug, Default)]
 pub struct RequestCounters {
     picks: AtomicU64,
@@ -162,8 +162,8 @@ impl RequestCounters {
         self.failures.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of requests that have not ended. It never falls below zero, even if `done` is called without
-    /// `pick`.
+    /// Returns the number of requests that have not ended. It never falls below zero, even if `done` is
+    /// called without `pick`.
     pub fn in_flight(&self) -> u64 {
         // `ends` is read first: a request that begins and ends between the two loads then counts as open, and
         // never hides another one.
@@ -274,8 +274,8 @@ impl Balancer {
         view.healthy.iter().map(|&layer| &self.healthy[layer])
     }
 
-    /// Adds a backend, and returns its slot. `first` marks the backends that a balancer starts with, which need no
-    /// warm-up.
+    /// Adds a backend, and returns its slot. `first` marks the backends that a balancer starts with, which
+    /// need no warm-up.
     pub fn add(&mut self, now: Instant, weight: f64, first: bool) -> BackendIndex {
         // Reuse a free slot only after `take_gone` has returned it: until then the caller still maps the slot
         // to the old backend.
@@ -292,7 +292,7 @@ impl Balancer {
         let Some(backend) = self.backend_mut(slot).filter(|backend| backend.draining) else { return false };
         backend.draining = false;
         backend.weight = weight;
-        // The old verdict does not apply any more: its labels have to be checked again.
+        // The old verdict no longer applies: the backend's labels have to be checked again.
         self.trusted.iter_mut().for_each(|layer| layer.forget(slot));
         self.activate(now, slot, weight, false);
         true
@@ -311,14 +311,14 @@ impl Balancer {
         self.policy.set_ring(backends);
     }
 
-    /// Starts the policy's random choices anew from `seed`.
+    /// Reseeds the policy's random choices.
     pub fn reseed(&mut self, seed: u64) {
         self.policy.reseed(seed);
     }
 
-    /// Stops new requests for `slot`. Afterwards [`Balancer::remove_if_drained`] removes the backend once its last request has
-    /// ended. A caller that picks [without a lock](Balancer::stateless) has to publish the change between the two
-    /// calls.
+    /// Stops new requests for `slot`. Afterwards [`Balancer::remove_if_drained`] removes the backend once its
+    /// last request has ended. A caller that picks [without a lock](Balancer::stateless) has to publish the
+    /// change between the two calls.
     pub fn drain(&mut self, slot: BackendIndex) {
         self.active.retain(|&active| active != slot);
         if let Some(backend) = self.backend_mut(slot) {
@@ -388,7 +388,7 @@ impl Balancer {
                 self.healthy[layer].done(now, slot, outcome, &self.candidates, &mut self.events);
             }
         }
-        // Last, because removing the backend clears the state that the calls above update.
+        // This comes last, because removing the backend clears the state that the calls above update.
         if draining {
             self.remove_if_drained(slot);
         }
@@ -456,8 +456,8 @@ impl Balancer {
         Some(Arc::clone(&backend.counters))
     }
 
-    /// Returns the state of all backends for `view`: first those in service, in the order in which they were added,
-    /// then the draining ones.
+    /// Returns the state of all backends for `view`: first those in service, in the order in which they were
+    /// added, then the draining ones.
     pub fn slots(&mut self, now: Instant, view: &LayerView) -> Vec<SlotState> {
         let now = self.advance(now);
         let draining = self.known().filter(|(_, backend)| backend.draining).map(|(slot, _)| slot);
@@ -465,8 +465,8 @@ impl Balancer {
         order.into_iter().filter_map(|slot| self.state(now, slot, view)).collect()
     }
 
-    /// Prepares for times from another clock. Returns false, and changes nothing, while there are leases with times
-    /// from the old clock.
+    /// Prepares for times from another clock. Returns false, and changes nothing, while there are leases with
+    /// times from the old clock.
     pub fn restart_clock(&mut self) -> bool {
         if self.leases.is_empty() {
             self.now = Instant::ZERO;

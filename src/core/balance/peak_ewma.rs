@@ -8,11 +8,12 @@ use super::two_choices::pair;
 use crate::base::random::Random;
 use crate::base::time::Instant;
 
-/// Chooses the one of two random backends for which the expected latency times the number of open requests is less.
+/// Draws two random backends, and chooses the one with the smaller product of expected latency and open
+/// requests.
 ///
-/// The expected latency is a moving average that rises to each peak at once and decays exponentially, as in Twitter's
-/// Finagle (`PeakEwma`, 2015). The latency of a failure counts as at least `penalty`, so that a backend that fails fast
-/// does not look fast (linkerd/linkerd2-proxy#4537).
+/// The expected latency is a moving average that rises to each peak at once and decays exponentially, as in
+/// Twitter's Finagle (`PeakEwma`, 2015). The latency of a failure counts as at least `penalty`, so that a
+/// backend that fails fast does not look fast (linkerd/linkerd2-proxy#4537).
 #[derive(Clone, Debug)]
 pub struct PeakEwma {
     slots: Vec<Expectation>,
@@ -32,8 +33,8 @@ struct Expectation {
 }
 
 impl PeakEwma {
-    /// Returns a policy whose random choices depend on `seed`. The weight of an observation falls to 1/e after `decay`;
-    /// a failure counts as a latency of at least `penalty`.
+    /// Returns a policy whose random choices depend on `seed`. The weight of an observation falls to 1/e
+    /// after `decay`; a failure counts as a latency of at least `penalty`.
     pub fn new(seed: u64, decay: Duration, penalty: Duration) -> Self {
         Self {
             slots: Vec::new(),
@@ -70,8 +71,8 @@ impl PeakEwma {
         let age = now - self.slots[slot as usize].stamp;
         let rest = self.rest(age);
         let expectation = &mut self.slots[slot as usize];
-        // A slower answer replaces the average at once; a faster one counts the more, the older the average
-        // is.
+        // A slower answer replaces the average at once. A faster one is blended in, with a weight that grows
+        // with the age of the average.
         expectation.latency = Some(match expectation.latency {
             Some(latency) if seconds < latency => latency * rest + seconds * (1.0 - rest),
             _ => seconds,

@@ -1,8 +1,8 @@
 //! The one-line text of protocol messages: compact, stable, and the same in Rust and Python.
 //!
 //! `derive(Line)` writes the text of most types. Types with a notation of their own, such as `2/9` for a
-//! position in a log, implement [`LineValue`] themselves. The conversations in `tests/raft-scenarios` use the same
-//! notation.
+//! position in a log, implement [`LineValue`] themselves. The conversations in `tests/raft-scenarios` use the
+//! same notation.
 
 use std::fmt::{Display, Formatter, Result};
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
 
-/// A value that can stand in a line.
+/// A value that can be written as part of a line.
 pub trait LineValue {
     /// Writes the value.
     fn line(&self, f: &mut Formatter<'_>) -> Result;
@@ -135,7 +135,7 @@ impl<A: LineValue, B: LineValue> LineValue for (A, B) {
     }
 }
 
-/// Displays a value as it stands in a line.
+/// Displays a value in its one-line notation.
 pub(crate) struct LineDisplay<'a, T: ?Sized>(pub(crate) &'a T);
 
 impl<T: LineValue + ?Sized> Display for LineDisplay<'_, T> {

@@ -1,13 +1,13 @@
 //! Seeded, splittable random numbers: the same seed gives the same numbers on every platform.
 //!
-//! `SplitMix64` (Steele, Lea and Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014, figure 16):
-//! a Weyl sequence whose terms are mixed. It passes `BigCrush`, needs one addition and a mix for each draw, and
-//! `split` gives an independent stream, so that one component's draws never shift another's.
+//! `SplitMix64` (Steele, Lea and Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014, figure
+//! 16): a Weyl sequence whose terms are mixed. It passes `BigCrush`, needs one addition and a mix for each
+//! draw, and `split` gives an independent stream, so that one component's draws never shift another's.
 
 /// The odd integer nearest to 2^64 divided by the golden ratio: the default step of the sequence.
 pub const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// One term of the sequence, mixed: a bijection of 64-bit words (Stafford's variant 13).
+/// Mixes the bits of a term of the sequence: a bijection of 64-bit words (Stafford's variant 13).
 #[inline]
 pub const fn mix(word: u64) -> u64 {
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -35,7 +35,7 @@ pub struct Random {
 }
 
 impl Random {
-    /// The generator of `seed`.
+    /// Creates a generator from `seed`.
     pub const fn new(seed: u64) -> Self {
         Self { state: seed, step: GOLDEN }
     }
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn any_word_can_be_had_without_those_before_it() {
+    fn nth_returns_a_later_word_without_drawing() {
         let mut random = Random::new(9).split();
         let still = random.clone();
         for position in 0..100 {

@@ -1,7 +1,7 @@
 //! Instants on a clock that the driver provides.
 //!
 //! A protocol gets the time with each input. Only the distance between two instants matters. The driver
-//! decides where zero lies (boot, the start of a simulation, the first line of a test).
+//! decides where zero is (boot, the start of a simulation, the first line of a test).
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn strange_seconds_are_zero() {
+    fn negative_and_nan_seconds_are_zero() {
         assert_eq!(Instant::from_seconds(f64::NAN), Instant::ZERO);
         assert_eq!(Instant::from_seconds(-3.0), Instant::ZERO);
         assert_eq!(Instant::from_seconds(1.5), Instant::from_nanos(1_500_000_000));

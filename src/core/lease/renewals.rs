@@ -4,7 +4,7 @@
 //!   request ──► gathered ──► asked (Raft: do I still lead?) ──► barriers (applied so far?) ──► answered
 //!                 ▲  │
 //!                 │  └─► forwarded (to the leader)
-//!                 └────────┘ lost, refused, or another leads
+//!                 └────────┘ lost, refused, or the leader has changed
 //! ```
 
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ use crate::base::time::Instant;
 use crate::raft::{Index, Term};
 use crate::state::LeaseId;
 
-/// The number that a member gives to a lease request to another member.
+/// The token that a member assigns to a lease request that it forwards.
 type RenewalToken = u64;
 
 /// A request to renew a lease, or to ask how much of its time is left.
@@ -27,8 +27,7 @@ pub(crate) struct Renewal<A> {
     pub(crate) deadline: Instant,
     /// When the request reached the member that decides.
     pub(crate) came: Instant,
-    /// When the lease was to expire at that time. Later extensions may come from a member that no longer
-    /// leads.
+    /// The lease's deadline when the request arrived. Later extensions may come from a deposed leader.
     pub(crate) due: Option<Instant>,
 }
 
@@ -50,7 +49,7 @@ pub(crate) struct Renewals<A> {
     /// Requests that wait until the application has applied this index, because a lease that was just granted
     /// would be unknown.
     barriers: BTreeMap<Index, Vec<Renewal<A>>>,
-    /// Requests for leases whose end is proposed.
+    /// Requests for leases whose expiry has been proposed.
     undecided: Vec<Renewal<A>>,
     forwarded: BTreeMap<RenewalToken, SentRenewal<A>>,
     token: RenewalToken,
@@ -98,7 +97,7 @@ impl<A: Copy> Renewals<A> {
         self.undecided.push(renewal);
     }
 
-    /// Takes the requests for leases whose end was proposed, to decide them again because something has
+    /// Takes the requests for leases whose expiry was proposed, to decide them again because something has
     /// changed.
     pub(crate) fn take_undecided(&mut self) -> Vec<Renewal<A>> {
         std::mem::take(&mut self.undecided)
@@ -106,7 +105,7 @@ impl<A: Copy> Renewals<A> {
 
     /// Takes the requests that only a leader can answer, because this member no longer leads.
     pub(crate) fn take_led(&mut self) -> Vec<Renewal<A>> {
-        // A follower asks in every flush.
+        // A fast path, because a follower calls this in every flush.
         if self.barriers.is_empty() {
             return std::mem::take(&mut self.undecided);
         }
@@ -116,7 +115,7 @@ impl<A: Copy> Renewals<A> {
         all
     }
 
-    /// Notes that these requests are sent to a leader. Returns them with their tokens.
+    /// Records that these requests are sent to a leader. Returns them with their tokens.
     pub(crate) fn forward(
         &mut self,
         at: Instant,

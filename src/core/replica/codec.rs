@@ -14,26 +14,27 @@ pub enum LogCommand<'a> {
     Open,
     /// Closes a session.
     Close(SessionId),
-    /// Ends a lease. Proposed by the leader, when the lease's time is over or its holder is gone.
+    /// Ends a lease. Proposed by the leader, when the lease has expired or its holder is gone.
     Expire {
         /// The lease to end.
         lease: LeaseId,
-        /// The attachment that has ended. If the lease has a later attachment, the entry has no effect.
+        /// The attachment (the holder's connection) that has ended. If the lease has a later one, the entry
+        /// has no effect.
         attachment: u64,
     },
     /// Drops the history before this revision. Proposed by the leader, when that history is old.
     Compact(Revision),
-    /// Switches to later semantics of commands. Proposed by the leader, when all members know them.
+    /// Switches to later semantics of commands. Proposed by the leader, when all members support them.
     Upgrade {
         /// The version of the semantics.
         semantics: u16,
     },
-    /// Sets the quota, in bytes. Proposed by the leader, when all members know
+    /// Sets the quota, in bytes. Proposed by the leader, when all members support
     /// [`LOGGED_QUOTA_FROM`](crate::state::LOGGED_QUOTA_FROM).
     Quota(u64),
 }
 
-/// The version of the encoding. A later version appears in a log only once every member knows it.
+/// The version of the encoding. A later version appears in a log only once every member supports it.
 const VERSION: u8 = 1;
 const PLAIN: u8 = 0;
 const STAMPED: u8 = 1;
@@ -44,7 +45,7 @@ const COMPACT: u8 = 5;
 const UPGRADE: u8 = 6;
 const QUOTA: u8 = 7;
 
-/// The greatest size of an entry without the state machine's command, in bytes: version, kind, and stamp.
+/// The maximum size of an entry without the state machine's command, in bytes: version, kind, and stamp.
 pub const HEADER_BYTES: usize = 2 + 3 * 8;
 
 impl<'a> LogCommand<'a> {
@@ -84,27 +85,17 @@ impl<'a> LogCommand<'a> {
                 Some(Self::Stamped(SessionStamp { session, sequence, answered_below }, command))
             }
             (VERSION, OPEN) => rest.is_empty().then_some(Self::Open),
-            (VERSION, CLOSE) => {
-                let (session, rest) = word(rest)?;
-                rest.is_empty().then_some(Self::Close(session))
-            }
+            (VERSION, CLOSE) => last_word(rest).map(Self::Close),
             (VERSION, EXPIRE) => {
                 let (lease, rest) = word(rest)?;
-                let (attachment, rest) = word(rest)?;
-                rest.is_empty().then_some(Self::Expire { lease, attachment })
+                Some(Self::Expire { lease, attachment: last_word(rest)? })
             }
-            (VERSION, COMPACT) => {
-                let (revision, rest) = word(rest)?;
-                rest.is_empty().then_some(Self::Compact(revision))
-            }
+            (VERSION, COMPACT) => last_word(rest).map(Self::Compact),
             (VERSION, UPGRADE) => {
                 let semantics = rest.try_into().ok().map(u16::from_le_bytes)?;
                 Some(Self::Upgrade { semantics })
             }
-            (VERSION, QUOTA) => {
-                let (bytes, rest) = word(rest)?;
-                rest.is_empty().then_some(Self::Quota(bytes))
-            }
+            (VERSION, QUOTA) => last_word(rest).map(Self::Quota),
             _ => None,
         }
     }
@@ -127,12 +118,16 @@ fn word(bytes: &[u8]) -> Option<(u64, &[u8])> {
     Some((u64::from_le_bytes(*word), rest))
 }
 
+fn last_word(bytes: &[u8]) -> Option<u64> {
+    bytes.try_into().ok().map(u64::from_le_bytes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn entries_are_read_as_they_were_written_and_nothing_else_is_one() {
+    fn entries_round_trip_and_malformed_ones_are_refused() {
         let stamp = SessionStamp { session: 7, sequence: 8, answered_below: 6 };
         for command in [
             LogCommand::Plain(b"x"),
@@ -157,10 +152,10 @@ mod tests {
                 assert_eq!(LogCommand::decode(&bytes[..cut]), None, "{command:?} cut to {cut} bytes");
             }
         }
-        for nonsense in
+        for malformed in
             [&b"\x02\x00x"[..], b"\x01\x07", b"\x01\x06\x02\x00\x02", b"\x01\x02x", b"\x01\x0312345678x"]
         {
-            assert_eq!(LogCommand::decode(nonsense), None);
+            assert_eq!(LogCommand::decode(malformed), None);
         }
     }
 }

@@ -25,7 +25,7 @@ use crate::lease::{LeaseTimes, Renewals, RevisionAges};
 use crate::raft::{self, CommandBatch, Entries, Index, InvalidSetting, Raft, RaftRole, Snapshot, Term};
 use crate::state::LeaseId;
 
-/// A member of a replicated state machine. Each start needs a new value.
+/// A member of a replicated state machine. Create a new `Replica` for each restart.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Replica {
     settings: ReplicaSettings,
@@ -33,7 +33,7 @@ pub struct Replica {
     inner: RaftOutbox,
     /// The id of the latest request to the inner Raft machine.
     asked: RequestId,
-    /// Requests that were passed on to Raft: their id at Raft, and the id under which the replica got them.
+    /// Requests that were passed on to Raft: their id in Raft → the id that the replica received.
     passed: BTreeMap<RequestId, RequestId>,
 
     answers: PendingAnswers,
@@ -54,11 +54,11 @@ pub struct Replica {
     forwards: Forwards,
     forwarded: ForwardDedup,
     /// The first token since the start of this member, and the next token.
-    life: RequestToken,
+    first_token: RequestToken,
     token: RequestToken,
-    /// The leader of a term, as reported by a member that does not lead.
+    /// The leader of a term, as reported by another member that refused a request.
     hint: Option<(Term, NodeId)>,
-    /// Whether gathered commands were refused. They wait until something changes or the retry timer fires.
+    /// Whether queued commands were refused. They wait until something changes or the retry timer fires.
     blocked: bool,
 
     /// The last entry that was handed to the application, and the last entry that it has applied.
@@ -69,7 +69,7 @@ pub struct Replica {
     lease_at: Option<Instant>,
     history_at: Option<Instant>,
     halted: Option<&'static str>,
-    nonsense: u64,
+    malformed_count: u64,
     /// A reused buffer for encoding entries; empty between two calls.
     scratch: Vec<u8>,
 }
@@ -99,11 +99,11 @@ enum CommandRoute {
     Wait,
 }
 
-/// Deadlines are rounded up to multiples of this many nanoseconds, so that thousands of close deadlines cost
-/// one pass.
+/// Deadlines are rounded up to multiples of this many nanoseconds, so that one scan handles thousands of
+/// nearby deadlines.
 const DEADLINE_GRID: u64 = 1_000_000;
 
-/// The greatest exponent of the back-off: an unanswered command is sent again after at most 2^6 election
+/// The maximum exponent of the back-off: an unanswered command is sent again after at most 2^6 election
 /// timeouts.
 const BACKOFF_MAX: u8 = 6;
 
@@ -130,7 +130,7 @@ impl Replica {
             releases: MemberReleases::default(),
             forwards: Forwards::default(),
             forwarded: ForwardDedup::default(),
-            life: 0,
+            first_token: 0,
             token: 0,
             hint: None,
             blocked: false,
@@ -141,7 +141,7 @@ impl Replica {
             lease_at: None,
             history_at: None,
             halted: None,
-            nonsense: 0,
+            malformed_count: 0,
             scratch: Vec::new(),
         })
     }
@@ -171,7 +171,7 @@ impl Replica {
         self.queries.request_of(token)
     }
 
-    /// Returns the status that the member of this name reports.
+    /// Returns the member's status, with this name in it.
     pub fn status(&self, name: &str) -> MemberStatus {
         let raft = &self.raft;
         MemberStatus {
@@ -200,7 +200,7 @@ impl Replica {
 
     /// The number of malformed messages received.
     pub const fn nonsense(&self) -> u64 {
-        self.nonsense
+        self.malformed_count
     }
 }
 
@@ -220,11 +220,11 @@ impl Protocol for Replica {
         records: Vec<Self::Record>,
         out: &mut Outbox<Self>,
     ) {
-        // The first token lies in the lower half of the range, so that tokens never run out.
-        self.life = random.word() >> 1;
-        self.token = self.life;
+        // The first token is in the lower half of the range, so that tokens never run out.
+        self.first_token = random.word() >> 1;
+        self.token = self.first_token;
         self.queries = PendingQueries::starting_at(random.word() >> 1);
-        self.renewals = Renewals::starting_at(mix(self.life) >> 1);
+        self.renewals = Renewals::starting_at(mix(self.first_token) >> 1);
         self.raft.start(now, random.split(), records, &mut self.inner.0);
         // Raft knows its stored term only after its start.
         self.forwarded = ForwardDedup::after(self.raft.term());
@@ -235,7 +235,7 @@ impl Protocol for Replica {
         if self.halted.is_some() {
             return;
         }
-        // Any message shows that the peer is not lost, which saves the leases in its process.
+        // Any message shows that the peer is alive, so the leases held in its process must not be ended.
         self.leases.heard(from);
         match message {
             ReplicaMessage::Raft(message) => {
@@ -297,7 +297,7 @@ impl Protocol for Replica {
             return;
         }
         match request {
-            // These requests get answers of their own, most of them later.
+            // These requests are answered individually, most of them later.
             ReplicaRequest::Command { session, command, deadline } => {
                 let command =
                     session.map_or(LogCommand::Plain(&command), |stamp| LogCommand::Stamped(stamp, &command));
@@ -316,7 +316,7 @@ impl Protocol for Replica {
                 return self.take_lease(now, id, (lease, renew), deadline, out);
             }
             ReplicaRequest::Raft(request) => return self.pass(now, id, request, out),
-            // All others are reports, which are acknowledged at once unless they are out of date.
+            // All other requests are reports, which are acknowledged at once unless they are out of date.
             ReplicaRequest::Applied { through, outcomes } => {
                 // The application cannot have applied more than it was handed, or less than before.
                 if through > self.handed || through < self.applied || outcomes.len() as u64 > through {
@@ -349,7 +349,7 @@ impl Protocol for Replica {
                 self.update_leadership(now);
                 self.leases.note(now, anew, leases, self.settings.grace);
                 self.ages.note(now, revision, self.settings.history);
-                // Requests for a lease whose end was proposed have waited for this report.
+                // Requests for a lease whose expiry was proposed have waited for this report.
                 let undecided = self.renewals.take_undecided();
                 self.decide_leases(undecided, out);
             }
@@ -405,19 +405,19 @@ impl Protocol for Replica {
         }
         loop {
             self.update_leadership(now);
-            // The leader's own commands are gathered before `depart`, so that they leave in this batch.
+            // The leader's own commands are queued first, so that they are proposed in this batch.
             self.propose_upgrade(now);
-            self.depart(now, out);
+            self.dispatch_commands(now, out);
             self.ask_raft_for_reads(now, out);
             self.ask_about_leases(now, out);
             self.report_detached(out);
-            // Raft is flushed after it has got all requests of the batch, so that they share its messages and
-            // writes.
+            // Raft is flushed after it has received all requests of the batch, so that they share its
+            // messages and writes.
             self.raft.flush(now, &mut self.inner.0);
             self.relay(out);
-            // What Raft has just reported may let waiting requests proceed. A refusal blocks them until
-            // something changes, so this loop ends.
-            if self.halted.is_some() || !self.may_depart() {
+            // Raft's latest effects may let waiting requests proceed. A refusal blocks them until something
+            // changes, so this loop ends.
+            if self.halted.is_some() || !self.can_dispatch() {
                 break;
             }
         }
@@ -493,7 +493,7 @@ impl Replica {
         self.answers.pending += 1;
         self.arm_deadline(query.deadline, out);
         match consistency {
-            // Gathered queries share one request to Raft, and so one round of messages (thesis §6.4).
+            // Queued queries share one request to Raft, and so one round of messages (thesis §6.4).
             Consistency::Linearizable => self.queries.gather(false, query),
             Consistency::Lease => self.queries.gather(true, query),
             Consistency::Stale => self.hand_queries(vec![query], out),
@@ -502,7 +502,7 @@ impl Replica {
 
     /// Passes a request on to the inner Raft machine.
     fn pass(&mut self, now: Instant, id: RequestId, request: raft::RaftRequest, out: &mut Outbox<Self>) {
-        // A foreign proposal would move the indexes at which the replica expects its own commands.
+        // A proposal from outside would shift the indexes at which the replica expects its own commands.
         if matches!(request, raft::RaftRequest::Propose { .. } | raft::RaftRequest::Read { .. }) {
             out.answer(id, Err(ReplicaError::Malformed));
             return;
@@ -524,7 +524,7 @@ impl Replica {
     }
 }
 
-/// Commands on their way into the log.
+/// Proposing and forwarding commands.
 impl Replica {
     fn route(&self) -> CommandRoute {
         if self.blocked {
@@ -541,7 +541,7 @@ impl Replica {
         }
     }
 
-    fn may_depart(&self) -> bool {
+    fn can_dispatch(&self) -> bool {
         (!self.gathered.is_empty() && self.route() != CommandRoute::Wait)
             || (self.queries.is_any_gathered() && !self.queries.blocked)
             || (!self.renewals.gathered.is_empty()
@@ -549,24 +549,24 @@ impl Replica {
                 && self.route() != CommandRoute::Wait)
     }
 
-    /// Proposes or forwards all gathered commands, if a leader is known.
-    fn depart(&mut self, now: Instant, out: &mut Outbox<Self>) {
+    /// Proposes or forwards all queued commands, if a leader is known.
+    fn dispatch_commands(&mut self, now: Instant, out: &mut Outbox<Self>) {
         if self.gathered.is_empty() {
             return;
         }
-        let way = self.route();
-        // The count saves a pass over the gathered commands in the usual case.
+        let route = self.route();
+        // Checking the count avoids a scan of the queued commands in the usual case.
         if self.answers.own > 0 {
             self.drop_stale(out);
         }
-        if way != CommandRoute::Propose {
+        if route != CommandRoute::Propose {
             self.refuse_peers(out);
         }
-        if way == CommandRoute::Wait {
+        if route == CommandRoute::Wait {
             return;
         }
         let Some(mut parcel) = self.gathered.seal() else { return };
-        if let CommandRoute::Forward(term, leader) = way {
+        if let CommandRoute::Forward(term, leader) = route {
             while let Some(head) = parcel.split_head(self.settings.raft.message_bytes_max) {
                 self.forward(now, term, leader, head, out);
             }
@@ -591,7 +591,7 @@ impl Replica {
         }
     }
 
-    /// Drops the leader's own proposals from other terms: the next leader measures all times anew.
+    /// Drops the leader's own proposals from other terms: the next leader measures all times afresh.
     fn drop_stale(&mut self, out: &mut Outbox<Self>) {
         let term = Some(self.raft.term()).filter(|_| self.raft.role() == RaftRole::Leader);
         for waiter in self.gathered.waiters_mut() {
@@ -622,7 +622,8 @@ impl Replica {
         let Some(mut parcel) = self.proposals.remove(id) else { return };
         let waits = matches!(error, raft::RaftError::NotLeader { .. } | raft::RaftError::Transferring { .. });
         for (command, waiter) in parcel.commands.iter().zip(&mut parcel.waiters) {
-            // A refusal says nothing about an earlier attempt, which may have been applied.
+            // Commands wait for the next leader. So does one whose earlier attempt may have been applied,
+            // because the refusal says nothing about that attempt.
             if waits || waiter.uncertain {
                 self.gathered.push(command, *waiter);
             } else {
@@ -648,9 +649,10 @@ impl Replica {
         let latest = parcel.waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or(now);
         let commands = parcel.commands.clone();
         self.forwards.push(first, ForwardedParcel::new(to, term, now, parcel));
-        // The clocks of members are not compared, so the deadline travels as a duration.
+        // The clocks of members are not compared, so the deadline is sent as a duration.
         let timeout = latest.since(now);
-        out.send(to, ReplicaMessage::Forward { term, life: self.life, settled, first, timeout, commands });
+        let life = self.first_token;
+        out.send(to, ReplicaMessage::Forward { term, life, settled, first, timeout, commands });
     }
 }
 
@@ -675,7 +677,7 @@ impl Replica {
         // The sender believes that this member leads `term`, which it cannot have done without reaching that
         // term.
         if !ordered || !sound || term > self.raft.term() {
-            self.nonsense += 1;
+            self.malformed_count += 1;
             return;
         }
         if !self.forwarded.claim(term, from, life, settled, (first, count)) {
@@ -686,7 +688,7 @@ impl Replica {
         // commands that were reported to have had no effect.
         let leads = self.raft.role() == RaftRole::Leader && self.raft.term() == term;
         for (token, entry) in (first..).zip(commands.iter()) {
-            // Only the member at which the client waits sends a command again.
+            // Only the member at which the client waits retries a command.
             let mut waiter = CommandWaiter::new(CommandSource::Peer(from, token), deadline, false);
             self.answers.pending += 1;
             if !leads {
@@ -740,7 +742,7 @@ impl Replica {
             // The result comes with a later entry, and this member's own application will report it.
             Ok(EntryAnswer::Waiting { ticket }) => {
                 self.park(ticket, waiter);
-                // The application may have reported the result before this reply arrived, so it is asked.
+                // The application may have produced the result before this reply arrived, so ask it.
                 if ticket <= self.applied {
                     out.notify(ReplicaEvent::Parked(vec![ticket]));
                 }
@@ -753,7 +755,7 @@ impl Replica {
         self.parked.entry(ticket).or_default().push(waiter);
     }
 
-    /// Answers callers whose commands have waited, as the application reports the results.
+    /// Answers the callers of parked commands with the results that the application reports.
     fn take_woken(&mut self, woken: Vec<(Index, Option<Bytes>)>, out: &mut Outbox<Self>) {
         for (ticket, result) in woken {
             let outcome = result.map(|result| EntryAnswer::Result { index: ticket, result });
@@ -764,13 +766,14 @@ impl Replica {
     }
 
     fn note_hint(&mut self, from: NodeId, term: Term, leader: Option<NodeId>) {
-        // A member that refuses and names itself is believed only for a later term than this member knows.
+        // If the refusing member names itself as the leader, the hint is used only for a term later than the
+        // local one.
         if let Some(leader) = leader.filter(|leader| *leader != from || term > self.raft.term()) {
             self.hint = self.hint.max(Some((term, leader)));
         }
     }
 
-    /// Takes back requests that were sent to the leader of an earlier term, if they may be sent again, for
+    /// Takes back the repeatable requests that were sent to the leader of an earlier term, to send them to
     /// the new leader.
     fn reclaim_forwarded(&mut self) {
         let term = self.raft.term();
@@ -789,8 +792,7 @@ impl Replica {
         let timeout = self.settings.raft.election_timeout;
         let before = Instant::from_nanos(now.as_nanos().saturating_sub(timeout.as_nanos() as u64));
         self.renewals.reclaim(before, 0);
-        // Each repetition doubles the wait, so that a leader which is only slow does not get ever more
-        // copies.
+        // Each retry doubles the wait, so that a leader that is merely slow is not flooded with copies.
         self.forwards.take_repeatable(&mut self.gathered, |forwarded| {
             now >= forwarded.sent + timeout * (1 << forwarded.tries().min(BACKOFF_MAX)) + forwarded.travel_max
         });
@@ -819,7 +821,7 @@ impl Replica {
             let Some(latest) = queries.iter().map(|query| query.deadline).max() else { continue };
             let id = self.next_request();
             self.queries.asked(id, lease, queries);
-            // Raft finds the leader, and repeats lost messages.
+            // Raft finds the leader, and retries lost messages.
             let request = raft::RaftRequest::Read { lease, deadline: latest };
             self.raft.request(now, id, request, &mut self.inner.0);
             self.relay(out);
@@ -880,7 +882,7 @@ impl Replica {
                 Effect::Set(timer, at) => out.set(ReplicaTimer::Raft(timer), at),
                 Effect::Cancel(timer) => out.cancel(ReplicaTimer::Raft(timer)),
                 Effect::Answer(id, answer) => self.raft_answered(id, answer, out),
-                Effect::Notify(event) => self.raft_tells(event, out),
+                Effect::Notify(event) => self.handle_raft_event(event, out),
             }
         }
         self.inner = inner;
@@ -904,7 +906,7 @@ impl Replica {
         }
     }
 
-    fn raft_tells(&mut self, event: raft::RaftEvent, out: &mut Outbox<Self>) {
+    fn handle_raft_event(&mut self, event: raft::RaftEvent, out: &mut Outbox<Self>) {
         if let raft::RaftEvent::Committed(entries) = event {
             return self.hand_entries(entries, out);
         }
@@ -918,7 +920,7 @@ impl Replica {
                 self.reclaim_forwarded();
             }
             raft::RaftEvent::Restore(snapshot) => self.handed = snapshot.id.last.index,
-            raft::RaftEvent::Install(snapshot) => self.log_is_gone(snapshot, out),
+            raft::RaftEvent::Install(snapshot) => self.snapshot_installed(snapshot, out),
             _ => {}
         }
         out.notify(ReplicaEvent::Raft(event));
@@ -934,7 +936,7 @@ impl Replica {
         out.notify(ReplicaEvent::Apply { entries, wanted: self.committed.len() > before });
     }
 
-    fn log_is_gone(&mut self, snapshot: &Snapshot, out: &mut Outbox<Self>) {
+    fn snapshot_installed(&mut self, snapshot: &Snapshot, out: &mut Outbox<Self>) {
         self.handed = snapshot.id.last.index;
         self.results_missed = true;
         let (gathered, answers) = (&mut self.gathered, &mut self.answers);
@@ -950,9 +952,9 @@ impl Replica {
         });
     }
 
-    /// Handles the application's report of what it has applied.
+    /// Handles the application's report of the entries that it has applied.
     fn take_applied(&mut self, through: Index, mut outcomes: Vec<EntryAnswer>, out: &mut Outbox<Self>) {
-        // The outcomes belong to the last entries. A command before them gets `Unknown`.
+        // `outcomes` covers only the last applied entries. A command at an earlier index gets `Unknown`.
         let first = through + 1 - outcomes.len() as u64;
         while let Some((index, mut waiter)) =
             self.committed.front().copied().filter(|(index, _)| *index <= through)
@@ -989,11 +991,11 @@ impl Replica {
     }
 }
 
-/// Deadlines, and the end of the machine.
+/// Deadlines and halting.
 impl Replica {
     #[inline]
     fn arm_deadline(&mut self, deadline: Instant, out: &mut Outbox<Self>) {
-        // Here the timer is only set earlier. An answered request leaves it as it is: when it fires,
+        // The timer is only ever moved earlier here. An answered request does not change it: when it fires,
         // `expire_deadlines` finds the next deadline.
         if deadline == Instant::NEVER {
             return;
@@ -1008,7 +1010,7 @@ impl Replica {
 
     fn expire_deadlines(&mut self, now: Instant, out: &mut Outbox<Self>) {
         self.deadline_at = None;
-        let next = self.end_what_waits(now, &ReplicaError::TimedOut, out);
+        let next = self.expire_requests(now, &ReplicaError::TimedOut, out);
         self.arm_deadline(next, out);
     }
 
@@ -1029,7 +1031,7 @@ impl Replica {
 
     /// Answers all requests whose deadline is not after `now`, and returns the next deadline. Queries, and
     /// commands that have not left this member, fail with `error`; the outcome of other commands is unknown.
-    fn end_what_waits(&mut self, now: Instant, error: &ReplicaError, out: &mut Outbox<Self>) -> Instant {
+    fn expire_requests(&mut self, now: Instant, error: &ReplicaError, out: &mut Outbox<Self>) -> Instant {
         let mut next = Instant::NEVER;
         let answers = &mut self.answers;
         let mut end = |waiter: &mut CommandWaiter, completion: Completion| {
@@ -1039,10 +1041,10 @@ impl Replica {
                 next = next.min(waiter.deadline);
             }
         };
-        // A gathered command is in no log, so it fails with `error`, unless an earlier attempt is uncertain.
-        // All others may still take effect.
+        // A queued command is not in any log yet, so it fails with `error`, unless an earlier attempt is
+        // uncertain. All other commands may still take effect.
         self.gathered.waiters_mut().for_each(|waiter| end(waiter, Err(error.clone())));
-        self.gathered.forget_the_gone();
+        self.gathered.drop_answered();
         self.proposals.waiters_mut().for_each(|waiter| end(waiter, Err(ReplicaError::Unknown)));
         self.committed.iter_mut().for_each(|(_, waiter)| end(waiter, Err(ReplicaError::Unknown)));
         self.forwards.waiters_mut().for_each(|waiter| end(waiter, Err(ReplicaError::Unknown)));
@@ -1061,7 +1063,7 @@ impl Replica {
         let renewals = self.renewals.expire(now, |renewal| {
             answers.pending -= 1;
             if let CommandSource::Client(id) = renewal.asker {
-                // A lease that was to be renewed may have been renewed.
+                // A renewal may have taken effect.
                 let error = if renewal.renew { ReplicaError::Unknown } else { error.clone() };
                 out.answer(id, Err(error));
             }
@@ -1075,7 +1077,7 @@ impl Replica {
     fn halt(&mut self, why: &'static str, out: &mut Outbox<Self>) {
         self.halted = Some(why);
         // No deadline is after `NEVER`, so every request ends.
-        self.end_what_waits(Instant::NEVER, &ReplicaError::Stopped(why.into()), out);
+        self.expire_requests(Instant::NEVER, &ReplicaError::Stopped(why.into()), out);
         // Raft is not called again, but a change or a transfer that it has begun may still succeed.
         while let Some((_, asker)) = self.passed.pop_first() {
             out.answer(asker, Err(ReplicaError::Unknown));

@@ -22,7 +22,7 @@ pub(super) struct PendingQuery {
 struct HandedQuery {
     id: RequestId,
     deadline: Instant,
-    /// Whether the application has announced a later answer.
+    /// Whether the application has deferred its answer.
     held: bool,
 }
 
@@ -32,17 +32,17 @@ struct HandedQuery {
 pub(super) struct PendingQueries {
     /// Gathered queries: those that need a quorum, and those for which a lease is enough.
     gathered: [Vec<PendingQuery>; 2],
-    /// Queries for which Raft was asked how far the state must be applied, and whether a lease is enough for
-    /// them.
+    /// Queries that wait for Raft's read index, and whether a lease is enough for them.
     asked: BTreeMap<RequestId, (bool, Vec<PendingQuery>)>,
     /// Queries that wait until the application has applied this index.
     barriers: BTreeMap<Index, Vec<PendingQuery>>,
     /// Queries that were handed to the application, by token.
     handed: BTreeMap<RequestToken, HandedQuery>,
-    /// How many of them the application holds.
+    /// The number of handed queries whose answer the application has deferred.
     pub(super) held: usize,
     token: RequestToken,
-    /// Whether Raft knew no leader. The queries wait until something changes or the retry timer fires.
+    /// Whether Raft has failed the last reads. The queries wait until something changes or the retry timer
+    /// fires.
     pub(super) blocked: bool,
 }
 
@@ -83,7 +83,7 @@ impl PendingQueries {
         (*first.key() <= index).then(|| first.remove())
     }
 
-    /// Notes that a query is handed to the application. Returns its token.
+    /// Records that a query is handed to the application. Returns its token.
     pub(super) fn hand(&mut self, query: &PendingQuery) -> RequestToken {
         let token = self.token;
         self.token += 1;
@@ -91,7 +91,7 @@ impl PendingQueries {
         token
     }
 
-    /// Notes that the application will answer later. Returns whether a caller still waits.
+    /// Records that the application will answer later. Returns whether a caller still waits.
     pub(super) fn hold(&mut self, token: RequestToken) -> bool {
         let Some(handed) = self.handed.get_mut(&token) else { return false };
         self.held += usize::from(!handed.held);
@@ -128,8 +128,8 @@ impl PendingQueries {
         }
     }
 
-    /// Removes all queries whose deadline has passed. Returns the next deadline, and the tokens of the removed
-    /// queries that the application still holds.
+    /// Removes all queries whose deadline has passed. Returns the next deadline, and the tokens of the
+    /// removed queries that the application still holds.
     pub(super) fn expire(
         &mut self,
         now: Instant,
@@ -155,7 +155,8 @@ impl PendingQueries {
         let mut forgotten = Vec::new();
         self.handed.retain(|token, handed| {
             let waits = is_in_time(handed.id, handed.deadline);
-            // For any other query, `Forget` is sent if the application later reports that it holds the query.
+            // The application has not deferred the other queries yet. If it does so later, it gets `Forget`
+            // then.
             if !waits && handed.held {
                 forgotten.push(*token);
             }

@@ -1,7 +1,7 @@
 //! Consistent hashing and related algorithms, which assign keys to nodes.
 //!
 //! ```text
-//!             0 ≡ 2^128                a node stands on the circle as many points (its virtual nodes);
+//!             0 ≡ 2^128                a node has many points on the circle (its virtual nodes);
 //!          c₂ ·──•──· a₁               a key belongs to the first point at or after its own hash:
 //!        ·    key ↷     ·              here to a₁, and to the next point, b₀, once `a` has left.
 //!     b₁ ·              · b₀           Only the keys of a node that leaves, or that a new node takes
@@ -21,9 +21,9 @@
 //!
 //! The column "leaves" says which nodes can be removed.
 //!
-//! A ring identifies its nodes by position, in the order in which they were added. Removing a node decreases the
-//! positions of all later nodes by one. Placements depend only on names, weights, keys and the order of changes: there
-//! is no clock, no randomness, and no iteration over hash tables.
+//! A ring identifies its nodes by position, in the order in which they were added. Removing a node decreases
+//! the positions of all later nodes by one. Placements depend only on names, weights, keys and the order of
+//! changes: there is no clock, no randomness, and no iteration over hash tables.
 pub mod anchor;
 pub mod bounded;
 pub mod consistent;
@@ -54,8 +54,8 @@ pub const SIZE_MAX: usize = 1 << 26;
 
 /// The interface of all rings.
 ///
-/// On a ring without nodes, `owner` returns `None`, `several` returns an empty vector, and `owners` leaves `out`
-/// unchanged. A change that returns an error leaves the ring unchanged.
+/// On a ring without nodes, `owner` returns `None`, `several` returns an empty vector, and `owners` leaves
+/// `out` unchanged. A change that returns an error leaves the ring unchanged.
 pub trait Ring: Any + CopyRing + Send + Sync {
     /// Returns the nodes, in the order in which they were added. The other methods return positions in this slice.
     fn nodes(&self) -> &[RingNode];
@@ -82,13 +82,14 @@ pub trait Ring: Any + CopyRing + Send + Sync {
     /// Removes a node, and returns its former position.
     fn remove(&mut self, name: &str) -> Result<u32, RingError>;
 
-    /// Returns the exact share of keys that belong to a node of a different name in `other`; `None` if the two rings
-    /// can only be compared on a [sample](moved).
+    /// Returns the exact share of keys that belong to a node of a different name in `other`; `None` if the
+    /// two rings can only be compared on a [sample](moved).
     fn moved(&self, _other: &dyn Ring) -> Option<f64> {
         None
     }
 
-    /// Returns what another process needs to rebuild the ring, besides its settings, nodes and weights.
+    /// Returns the state that another process needs to rebuild the ring, besides its settings, nodes and
+    /// weights.
     fn memory(&self) -> RingMemory {
         RingMemory::default()
     }
@@ -99,7 +100,7 @@ pub trait Ring: Any + CopyRing + Send + Sync {
     }
 }
 
-/// Copies a ring of unknown type. Every ring that is `Clone` has this.
+/// Copies a ring of unknown type. Every ring that is `Clone` implements this trait.
 pub trait CopyRing {
     /// Returns an independent copy.
     fn copy(&self) -> Arc<dyn Ring>;
@@ -114,7 +115,7 @@ impl<R: Ring + Clone> CopyRing for R {
 /// [`Anchor`]'s removed buckets and the bucket of each node, and [`BoundedLoad`]'s loads. Pickled rings contain it.
 pub type RingMemory = (Vec<u32>, Vec<u32>, Vec<u64>);
 
-/// Returns the ring as its own type; `None` if it is of another one.
+/// Downcasts a ring to its concrete type; `None` if it has a different type.
 pub fn downcast<R: Ring>(ring: &dyn Ring) -> Option<&R> {
     (ring as &dyn Any).downcast_ref()
 }
@@ -145,8 +146,8 @@ impl RingNode {
 pub enum RingKey<'a> {
     /// Bytes, or the UTF-8 of a text. Rings do not distinguish the two.
     Text(&'a [u8]),
-    /// An integer. It is hashed as its decimal text, so that `7` and `"7"` belong to the same node; only [`Jump`] uses
-    /// the 64 bits themselves.
+    /// An integer. It is hashed as its decimal text, so that `7` and `"7"` belong to the same node; only
+    /// [`Jump`] uses the 64 bits themselves.
     Integer(i64),
 }
 
@@ -253,7 +254,7 @@ pub enum RingError {
     /// A saved state is inconsistent.
     #[error("this is not the state of a ring: {reason}")]
     State {
-        /// What is wrong with the state.
+        /// The inconsistency.
         reason: &'static str,
     },
     /// [`BoundedLoad`]'s epsilon is not finite and above zero. Without slack, placing a key could visit every node.
@@ -344,7 +345,7 @@ fn by_name(nodes: &[RingNode]) -> Vec<u32> {
 }
 
 /// Returns the first `count` distinct `owners`, or all of the `nodes` nodes if there are fewer. Nodes that
-/// `owners` lacks come last, in their order. Without nodes, `owners` is not read.
+/// are missing from `owners` come last, in their order. Without nodes, `owners` is not read.
 fn first_distinct(owners: impl Iterator<Item = u32>, nodes: usize, count: usize) -> Vec<u32> {
     let count = count.min(nodes);
     let (mut seen, mut distinct) = (vec![false; nodes], Vec::with_capacity(count));
@@ -357,8 +358,8 @@ fn first_distinct(owners: impl Iterator<Item = u32>, nodes: usize, count: usize)
 ///
 /// The further nodes are the owners of the hash salted with 1, 2, 3 and so on.
 fn several_by_salt(hash: u64, nodes: usize, count: usize, owner: impl Fn(u64) -> u32) -> Vec<u32> {
-    // Finding half of all nodes takes 1.4 draws for each. The last few of nearly all nodes would take many
-    // more, so after this many draws the missing nodes follow in their order.
+    // Finding half of all nodes takes 1.4 draws for each. Finding the last few would take many more, so after
+    // this many draws the missing nodes follow in their order.
     let draws = 4 * count.min(nodes) as u64 + 32;
     let salted = (1..draws).map(|salt| mix(hash.wrapping_add(salt.wrapping_mul(GOLDEN))));
     first_distinct(std::iter::once(hash).chain(salted).map(owner), nodes, count)

@@ -7,8 +7,8 @@ use bytes::Bytes;
 /// A directory of files. Calls may block. Only [`Wal::open`](super::Wal::open),
 /// [`Wal::accept_loss`](super::Wal::accept_loss) and a running [`SyncPlan`](super::SyncPlan) make them.
 ///
-/// The contents of a file survive a power failure once the file was synced; the creation and the removal of a
-/// file do once the directory was synced.
+/// A file's contents survive a power failure once the file was synced. Its creation or removal survives once
+/// the directory was synced.
 pub trait DirectoryAccess {
     /// Returns the names of all files.
     fn list(&mut self) -> Result<Vec<String>, FileError>;
@@ -42,7 +42,7 @@ pub trait DirectoryAccess {
     fn set_high_water(&mut self, mark: HighWater, syncs: bool) -> Result<(), FileError>;
 }
 
-/// A position up to which the write-ahead log was durable. The default claims nothing.
+/// A position up to which the write-ahead log was durable. The default means that no such position is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HighWater {
     /// The number of a segment.
@@ -78,7 +78,7 @@ pub enum FileErrorReason {
     /// The disk is full.
     #[error("the disk is full")]
     Full,
-    /// The error message of the system.
+    /// The operating system's error message.
     #[error("{0}")]
     Failed(String),
 }

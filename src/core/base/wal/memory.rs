@@ -15,17 +15,16 @@ use super::{DirectoryAccess, FileAction, FileError, FileErrorReason, HighWater};
 #[derive(Clone, Debug, Default)]
 pub struct MemoryFiles {
     files: BTreeMap<FileId, MemoryFile>,
-    /// The names that survive a power failure.
+    /// The directory entries that survive a power failure.
     durable: BTreeMap<String, FileId>,
-    /// The present names.
+    /// The current directory entries.
     names: BTreeMap<String, FileId>,
-    /// The changes of names since the directory was last synced: the file that was created, or `None` for a
-    /// removal.
+    /// The directory's changes since its last sync: the file that was created, or `None` for a removal.
     name_changes: Vec<(String, Option<FileId>)>,
     high_water: HighWater,
     /// The high-water mark that certainly survives a power failure.
     durable_high_water: HighWater,
-    born: u64,
+    last_file_id: u64,
     preallocates: bool,
     capacity: Option<u64>,
     failing: BTreeSet<FileAction>,
@@ -40,7 +39,7 @@ type FileId = u64;
 struct MemoryFile {
     /// The contents that survive a power failure.
     durable: Vec<u8>,
-    /// The present contents, as a read returns them.
+    /// The current contents, as a read returns them.
     bytes: Vec<u8>,
     /// The writes since the last sync.
     pending: Vec<FileWrite>,
@@ -74,8 +73,9 @@ impl MemoryFiles {
     }
 
     /// Simulates a power failure. A random part of the data that was not synced survives: of each file,
-    /// either a prefix of the writes with the last one torn, or any sectors of any writes; of the changes of
-    /// names, any. (A killed process loses nothing: to simulate that, just drop the write-ahead log.)
+    /// either a prefix of the writes with the last one torn, or any sectors of any writes; of the changes to
+    /// the directory, any subset. (A killed process loses nothing: to simulate that, just drop the
+    /// write-ahead log.)
     pub fn crash(&mut self, mut below: impl FnMut(u64) -> u64) {
         for file in self.files.values_mut() {
             file.lose(&mut below);
@@ -85,17 +85,17 @@ impl MemoryFiles {
                 set(&mut self.durable, name, file);
             }
         }
-        // Not a random draw, which would change all later ones of a seeded world.
+        // Not a random draw, which would shift all later draws of a seeded simulation.
         if self.operations.is_multiple_of(2) {
             self.high_water = self.durable_high_water;
         }
         self.durable_high_water = self.high_water;
         self.names = self.durable.clone();
-        self.forget_the_unnamed();
+        self.drop_unlinked();
         self.resume();
     }
 
-    /// Flips a random bit on the disk. All writes have reached the disk by then. Returns the file and the
+    /// Flips a random bit on the disk, after making all pending writes durable. Returns the file and the
     /// offset, or `None` if the disk is empty.
     pub fn rot(&mut self, mut below: impl FnMut(u64) -> u64) -> Option<(String, u64)> {
         for file in self.files.values_mut() {
@@ -116,8 +116,8 @@ impl MemoryFiles {
         None
     }
 
-    /// Destroys the end of the newest file: deletes the file, or truncates or zeroes it from its beginning or from a
-    /// random offset on.
+    /// Destroys the end of the newest file: deletes the file, or truncates or zeroes it from its beginning or
+    /// from a random offset on.
     pub fn lose_end(&mut self, mut below: impl FnMut(u64) -> u64) {
         let Some((name, id)) = self.names.last_key_value().map(|(name, id)| (name.clone(), *id)) else {
             return;
@@ -180,8 +180,8 @@ impl MemoryFiles {
     }
 
     /// Makes the disk report success for operations of this kind without doing them. Affects only
-    /// [`FileAction::Sync`], [`FileAction::SyncDirectory`] and [`FileAction::Mark`], because other omissions are noticed
-    /// at once. This lets a test check that its own checks notice lost data.
+    /// [`FileAction::Sync`], [`FileAction::SyncDirectory`] and [`FileAction::Mark`], because other omissions
+    /// are noticed at once. This lets a test check that its own checks notice lost data.
     pub fn ignore(&mut self, action: FileAction) {
         self.ignored.insert(action);
     }
@@ -192,7 +192,7 @@ impl MemoryFiles {
         self.halts_at = Some(self.operations + operations);
     }
 
-    /// Ends [`MemoryFiles::halt_after`] and [`MemoryFiles::fail_next`].
+    /// Cancels [`MemoryFiles::halt_after`] and [`MemoryFiles::fail_next`].
     pub fn resume(&mut self) {
         self.halts_at = None;
         self.failing.clear();
@@ -227,8 +227,8 @@ impl MemoryFiles {
         self.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(self.used()))
     }
 
-    /// Drops the files that have no name any more, neither now nor after a power failure.
-    fn forget_the_unnamed(&mut self) {
+    /// Drops the files that have no directory entry, and would have none after a power failure either.
+    fn drop_unlinked(&mut self) {
         let renamed = self.name_changes.iter().filter_map(|(_, file)| *file);
         let named: BTreeSet<FileId> =
             self.names.values().chain(self.durable.values()).copied().chain(renamed).collect();
@@ -262,13 +262,13 @@ impl DirectoryAccess for MemoryFiles {
         if reserved > self.free() {
             return Err(full(FileAction::Create, file));
         }
-        self.born += 1;
+        self.last_file_id += 1;
         self.files.insert(
-            self.born,
+            self.last_file_id,
             MemoryFile { room: room as usize, reserved: reserved as usize, ..MemoryFile::default() },
         );
-        self.names.insert(file.to_owned(), self.born);
-        self.name_changes.push((file.to_owned(), Some(self.born)));
+        self.names.insert(file.to_owned(), self.last_file_id);
+        self.name_changes.push((file.to_owned(), Some(self.last_file_id)));
         Ok(())
     }
 
@@ -285,7 +285,7 @@ impl DirectoryAccess for MemoryFiles {
     }
 
     fn sync(&mut self, file: &str) -> Result<(), FileError> {
-        let (halted, lies) = (self.is_halted(), self.ignored.contains(&FileAction::Sync));
+        let (halted, is_ignored) = (self.is_halted(), self.ignored.contains(&FileAction::Sync));
         let begun = self.begin(FileAction::Sync, file);
         let stored = self.find(FileAction::Sync, file)?;
         if let Err(error) = begun {
@@ -295,10 +295,10 @@ impl DirectoryAccess for MemoryFiles {
             }
             return Err(error);
         }
-        if lies {
+        if is_ignored {
             return Ok(());
         }
-        // This sync skips them, because their pages count as clean.
+        // This sync skips the writes before a failed sync, because their pages count as clean.
         stored.abandoned.clear();
         stored.write_back();
         Ok(())
@@ -312,14 +312,14 @@ impl DirectoryAccess for MemoryFiles {
         for (name, file) in std::mem::take(&mut self.name_changes) {
             set(&mut self.durable, name, file);
         }
-        self.forget_the_unnamed();
+        self.drop_unlinked();
         Ok(())
     }
 
     fn remove(&mut self, file: &str) -> Result<(), FileError> {
         self.begin(FileAction::Remove, file)?;
         self.find(FileAction::Remove, file)?;
-        // The contents stay, because a power failure may bring the name back.
+        // The contents stay, because a power failure may restore the directory entry.
         self.names.remove(file);
         self.name_changes.push((file.to_owned(), None));
         Ok(())
@@ -367,7 +367,7 @@ impl MemoryFile {
 
     /// Simulates a power failure: keeps a random part of the pending writes.
     fn lose(&mut self, below: &mut impl FnMut(u64) -> u64) {
-        // Writes before a failed sync may have reached the disk all the same.
+        // Writes before a failed sync may have reached the disk anyway.
         let mut pending = std::mem::take(&mut self.abandoned);
         pending.append(&mut self.pending);
         let in_order = below(2) == 0;
@@ -385,7 +385,7 @@ impl MemoryFile {
             }
         }
         self.bytes.clone_from(&self.durable);
-        // The length that a file was created with is as uncertain as its contents, until it is synced.
+        // A new file's length, like its contents, may be lost until the file is synced.
         if !self.has_length && below(2) == 0 {
             (self.room, self.reserved) = (0, 0);
         }

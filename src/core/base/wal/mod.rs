@@ -1,12 +1,12 @@
-//! The write-ahead log, which survives crashes. It consists of segments of checksummed batches,
-//! which it reads and writes through a small [`DirectoryAccess`] trait. The write-ahead log itself opens no files and
-//! never blocks.
+//! The write-ahead log, which survives crashes. It consists of segments of checksummed batches, which it
+//! reads and writes through a small [`DirectoryAccess`] trait. The log itself opens no files and never
+//! blocks.
 //!
 //! ```text
 //!   append append checkpoint append …      the queue, in memory
-//!        └─────── begin_sync ──► Sync      file operations, a value: the driver does them, one after the other,
-//!                                 │        where and when it likes (a thread of its own, virtual time)
-//!   durable: 1 … n  ◄── end_sync ─┘        what it covered is safe: promises may leave
+//!        └─────── begin_sync ──► Sync      a list of file operations, which the driver runs in order,
+//!                                 │        in a thread of its own or in virtual time
+//!   durable: 1 … n  ◄── end_sync ─┘        the covered records are durable: promises may be sent
 //! ```
 //!
 //! **Operations are values.** After [`Wal::open`], the write-ahead log itself never touches a file.
@@ -24,8 +24,8 @@
 //!  │ "coterwal" │ CRC32C │ version u16 │ 0 u16 │ segment u64 │ first batch u64 │     a header of 32 bytes
 //!  │ number u64 │ length u32 │ count u32 │ CRC32C of the body │ CRC32C of the 20 bytes before it │
 //!  │ length u32, record │ length u32, record │ … zeros, to a multiple of 8 │         batches, one for each sync
-//!  │ number u64 │ 0 │ 0 │ … │           a mark: the header of the next batch, empty, until that takes its place
-//!  │ zeros: room that was reserved ahead, 24 bytes at least
+//!  │ number u64 │ 0 │ 0 │ … │           a mark: an empty header, which the next batch overwrites
+//!  │ zeros: preallocated space, at least 24 bytes
 //! ```
 //!
 //! The checksum of a batch's header is seeded with the number of its segment, and the batches are numbered
@@ -33,26 +33,28 @@
 //! are never read as valid. The top bit of `count` says that the batch begins with a checkpoint; such a batch
 //! always opens a segment.
 //!
-//! # What recovery may conclude
+//! # How recovery tells a torn write from corruption
 //!
 //! A batch is written only when all batches before it are durable. Therefore:
-//! - a damaged batch that is followed by the header of a later batch had been durable: this is **rot**, and
-//!   an error ([`WalError::Rotten`]), because cutting it off would break promises. A mark is such a header.
-//!   It is written when the sync is done, but no sync waits for it, so a power failure may lose it;
+//! - a damaged batch that is followed by the header of a later batch had been durable: this is
+//!   **corruption**, and an error ([`WalError::Rotten`]), because cutting it off would break promises. A mark
+//!   is such a header. It is written when the sync is done, but no sync waits for it, so a power failure may
+//!   lose it;
 //! - without such a header, a damaged last batch is a **torn tail** if one of its sectors still has its
 //!   previous contents: nothing in the batch was promised, and it is overwritten with zeros. If all its
-//!   sectors were written, it is rot;
-//! - a file that ends directly after its last batch, or earlier, was cut short. (Files of version 1 may be
+//!   sectors were written, it is corruption;
+//! - a file that ends directly after its last batch, or earlier, was truncated. (Files of version 1 may be
 //!   that short.)
-//! - a log that ends before its [high-water mark](HighWater) has **lost its end** ([`WalError::LostEnd`]), which would
-//!   otherwise look like a crash before those batches. This mark is kept apart from the segments, and written after
-//!   each sync, so it never claims too much. It is synced itself only when a segment is begun.
+//! - a log that ends before its [high-water mark](HighWater) has **lost its end** ([`WalError::LostEnd`]),
+//!   which would otherwise look like a crash before those batches. This mark is kept apart from the segments,
+//!   and written after each sync, so it never claims too much. It is synced itself only when a new segment is
+//!   opened.
 //!
-//! A checkpoint opens a new segment. Older segments are removed once the checkpoint is durable and the directory
-//! is synced, so one complete write-ahead log exists at every moment, the old or the new. Recovery begins at the
-//! newest valid checkpoint. Before it returns the records, it writes the last batch again and syncs it,
-//! because the batch may exist only in the page cache: a killed process may not have synced it, or its sync
-//! may have failed.
+//! A checkpoint opens a new segment. Older segments are removed once the checkpoint is durable and the
+//! directory is synced, so one complete write-ahead log exists at every moment, the old or the new. Recovery
+//! begins at the newest valid checkpoint. Before it returns the records, it writes the last batch again and
+//! syncs it, because the batch may exist only in the page cache: a killed process may not have synced it, or
+//! its sync may have failed.
 
 mod error;
 mod files;
@@ -71,14 +73,14 @@ pub use sync::{FileOperation, SyncPlan};
 
 use crate::base::wire::{Encode, VERSION};
 
-/// The greatest size of the queue, in bytes, because the length of a batch must fit its header.
+/// The maximum size of the queue, in bytes. The length of a batch must fit into its header.
 const QUEUE_BYTES_MAX: usize = 1 << 30;
 
 /// The settings of the write-ahead log's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalSettings {
-    /// The size at which the next segment is begun, in bytes, which is also allocated for each segment in
-    /// advance. A segment may be larger, because a batch is never split. Default 64 MiB.
+    /// The size of a segment, in bytes, which is preallocated. A full segment is followed by a new one. A
+    /// segment may be larger, because a batch is never split. Default 64 MiB.
     pub segment_bytes: u64,
     /// The version in which new records are encoded, which is stored in new segments. Existing segments may
     /// have any version that this build knows. Default: the version of this build.
@@ -101,8 +103,8 @@ pub struct Wal {
     appended: u64,
     /// The number of these records that are durable.
     durable: u64,
-    /// The number of records that are durable once the running sync is done; `None` without a sync.
-    under_way: Option<u64>,
+    /// The number of records that will be durable after the running sync; `None` if no sync is running.
+    syncing: Option<u64>,
     poisoned: bool,
 }
 
@@ -150,15 +152,15 @@ impl Wal {
             queue: NextBatch::new(),
             appended: 0,
             durable: 0,
-            under_way: None,
+            syncing: None,
             poisoned: false,
         };
         Ok((wal, recovery))
     }
 
     /// Discards everything after the first damage, so that [`Wal::open`] can succeed with the records before
-    /// it. Promises are lost by this. Returns where the write-ahead log was cut off, or `None` if nothing is damaged.
-    /// Fails if nothing usable would be left.
+    /// it. This may break promises. Returns where the write-ahead log was cut off, or `None` if nothing is
+    /// damaged. Fails if nothing usable would be left.
     pub fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<TornEnd>, WalError> {
         recovery::accept_loss(files)
     }
@@ -189,7 +191,7 @@ impl Wal {
     /// another sync is running, or the write-ahead log is poisoned.
     pub fn begin_sync(&mut self) -> Option<SyncPlan> {
         // One plan at a time: recovery relies on a batch being written only when all before it are durable.
-        if self.poisoned || self.under_way.is_some() || self.queue.count == 0 {
+        if self.poisoned || self.syncing.is_some() || self.queue.count == 0 {
             return None;
         }
         // The next batch is likely to have about the same size.
@@ -197,8 +199,8 @@ impl Wal {
         let queue = std::mem::replace(&mut self.queue, next);
         let mut sync = SyncPlan::new(self.appended);
         let length = queue.length();
-        // A checkpoint needs a new segment, so that all before it can be removed as whole files. The header
-        // of a segment gives the version of all its records.
+        // A checkpoint needs a new segment, so that all earlier records can be removed as whole files. The
+        // header of a segment gives the version of all its records.
         let opens = queue.checkpoint
             || self.disk.roll
             || self.disk.newest == 0
@@ -213,11 +215,10 @@ impl Wal {
         sync.push(FileOperation::Write { file: name.clone(), offset: self.disk.end, bytes: batch });
         sync.push(FileOperation::Sync { file: name });
         if opens {
-            // Without its name in the directory, a power failure may lose the new file although it was synced.
+            // Without a directory sync, a power failure may lose the new file although it was synced.
             sync.push(FileOperation::SyncDirectory);
         }
-        // The order matters: the checkpoint must be durable, and its name in the directory, before the old
-        // segments go.
+        // The checkpoint and its directory entry must be durable before the old segments are removed.
         if checkpoint && before.newest > 0 {
             for old in before.oldest..=before.newest {
                 sync.push(FileOperation::Remove { file: segment::name(old) });
@@ -229,18 +230,18 @@ impl Wal {
         // The mark claims that the batch is durable, so it must be written after the sync.
         let mark = Bytes::copy_from_slice(&segment::mark(self.disk.newest, self.disk.batch));
         sync.push(FileOperation::Mark { at: self.disk.high_water(), bytes: mark, syncs: opens });
-        self.under_way = Some(self.appended);
+        self.syncing = Some(self.appended);
         Some(sync)
     }
 
-    /// Handles the outcome of the running sync. Returns [`Wal::durable`]. An error poisons the write-ahead log for
-    /// good.
+    /// Handles the outcome of the running sync. Returns [`Wal::durable`]. An error poisons the write-ahead
+    /// log permanently.
     pub fn end_sync(&mut self, outcome: Result<(), FileError>) -> Result<u64, WalError> {
         if self.poisoned {
             return Err(WalError::Poisoned);
         }
         // Records that were appended while the sync ran are not covered by it.
-        let covered = self.under_way.take();
+        let covered = self.syncing.take();
         if let Err(error) = outcome {
             self.poisoned = true;
             return Err(error.into());
@@ -273,8 +274,8 @@ impl Wal {
             return Err(WalError::Exhausted);
         }
         let start = self.queue.bytes.len();
-        // A record that is known to be too large is not copied at all. The size of an encoded one is known
-        // only afterwards.
+        // A record that is known to be too large is not copied. An encoded record's size is known only after
+        // encoding.
         if start + at_least <= QUEUE_BYTES_MAX {
             self.queue.bytes.extend_from_slice(&[0; LENGTH]);
             write(&mut self.queue.bytes);
@@ -294,7 +295,7 @@ impl Wal {
         let before = std::mem::replace(&mut self.queue, NextBatch { checkpoint: true, ..NextBatch::new() });
         let appended = append(self);
         if appended.is_err() {
-            // A checkpoint that is refused must not cost the records that it would have replaced.
+            // A refused checkpoint must not discard the records that it would have replaced.
             self.queue = before;
         }
         appended
@@ -307,8 +308,8 @@ impl Wal {
         let room = self.settings.segment_bytes.max(SegmentHeader::SIZE + length + segment::MARK_BYTES);
         let header = SegmentHeader { version: self.settings.version, segment, first: self.disk.batch };
         sync.push(FileOperation::Create { file: file.clone(), room });
-        // The length is synced before the header is written, so that a file with a header that is too short
-        // was certainly cut.
+        // The length is synced before the header is written, so a file that has a header but is too short
+        // must have been truncated.
         sync.push(FileOperation::Sync { file: file.clone() });
         sync.push(FileOperation::Write { file, offset: 0, bytes: header.to_bytes() });
         // A new write-ahead log has no oldest segment until here.
@@ -325,7 +326,7 @@ impl NextBatch {
     }
 
     fn with_capacity(bytes: usize) -> Self {
-        // After one large batch, the next need not begin as large.
+        // Limits the initial capacity of the buffer after a large batch.
         const KEPT_MAX: usize = 1 << 20;
         let mut queue = Vec::with_capacity(bytes.min(KEPT_MAX));
         queue.resize(BatchHeader::SIZE, 0);

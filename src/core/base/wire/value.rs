@@ -1,8 +1,9 @@
 //! The values of protocols that are written in Python: messages, records and answers, encoded as bytes that
 //! are independent of the interpreter.
 //!
-//! Supported are `None`, `bool`, `int` of any size, `float` by its bits, `str`, `bytes`, `list`, `tuple`,
-//! `dict` in the order of insertion, and frozen dataclasses. A value is displayed as Python displays it.
+//! The supported types are `None`, `bool`, `int` of any size, `float` by its bits, `str`, `bytes`, `list`,
+//! `tuple`, `dict` in the order of insertion, and frozen dataclasses. A value is displayed as Python displays
+//! it.
 
 use std::fmt::{self, Debug, Display};
 
@@ -10,8 +11,7 @@ use bytes::Bytes;
 
 use super::{Decode, Encode, Malformed, WireReader};
 
-/// The greatest depth of nested values. Decoding is recursive, and without a bound a peer could exhaust the
-/// stack.
+/// The maximum nesting depth. Decoding is recursive, so without a bound a peer could exhaust the stack.
 pub const DEPTH_MAX: usize = 64;
 
 /// A value of a Python protocol.
@@ -137,7 +137,7 @@ mod tag {
 
 impl Encode for WireValue {
     /// Also encodes values that are deeper than [`DEPTH_MAX`], but decoding refuses them: check
-    /// [`WireValue::depth`] before.
+    /// [`WireValue::depth`] first.
     fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::None => out.push(tag::NONE),
@@ -224,8 +224,8 @@ fn integer(input: &mut WireReader, negative: bool) -> Result<Integer, Malformed>
 }
 
 impl Display for Integer {
-    /// Writes decimal digits up to 16 bytes, and hexadecimal digits, which Python also reads, beyond: the
-    /// conversion to decimal takes quadratic time.
+    /// Writes decimal digits for up to 16 bytes. Larger numbers are written in hexadecimal, which Python also
+    /// reads, because the conversion to decimal takes quadratic time.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.negative {
             f.write_str("-")?;

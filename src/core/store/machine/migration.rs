@@ -1,4 +1,4 @@
-//! What remains of version 1 of the semantics, in which the places in queues were ordinary keys.
+//! Compatibility with version 1 of the semantics, in which the places in queues were ordinary keys.
 
 use bytes::Bytes;
 
@@ -21,10 +21,10 @@ impl Store {
         }
     }
 
-    /// Gives each place that is an ordinary key a key of its own, with the same token, value and lease. The
-    /// waiting commands move along; those whose key is no longer a place stop waiting. The ordinary key stays
-    /// as long as the place does, because the holder may guard transactions by it, and because it may be a
-    /// client's key that only looks like a place.
+    /// Moves each version 1 place to a key in the reserved range, with the same token, value and lease. The
+    /// waiting commands move with it; those whose key is no longer a place stop waiting. The ordinary key
+    /// stays as long as the place does, because the holder may guard transactions by it, and because it may
+    /// be a client's key that only looks like a place.
     pub(in crate::store) fn move_places(&mut self, semantics: u16) {
         let revision = self.revision() + 1;
         let place = |slot: &KeyHistory| {
@@ -49,7 +49,7 @@ impl Store {
             for waits in queue.waits.into_values() {
                 let place = self.locks.keys(&name, waits.lease).find(|key| self.history.get(key).is_some());
                 let Some(key) = place else {
-                    // The key was detached from its lease, so it is no place any more.
+                    // The key was detached from its lease, so it is no longer a place.
                     turns.push(EndedWait::Gone { tickets: waits.tickets, lease: waits.lease });
                     continue;
                 };
@@ -57,8 +57,8 @@ impl Store {
                     self.locks.wait(&self.history, &name, key.clone(), waits.lease, ticket);
                 }
             }
-            // Version 1 counts every key under the name as a place, so what a command waited for may be no
-            // place now.
+            // Version 1 counts every key under the name as a place, so the key that blocked a command may no
+            // longer be one.
             self.locks.end_waits_of_holders(&name, false, &mut turns);
         }
         for turn in turns {
@@ -66,10 +66,11 @@ impl Store {
         }
     }
 
-    /// When a place ends that was an ordinary key in version 1, deletes that ordinary key as well. The common
-    /// creation revision identifies it: no other revision has created both a place and a key of that name.
+    /// When a place that was migrated from version 1 is deleted, deletes its ordinary key as well. Their
+    /// common create revision identifies that key: no other revision has created both a place and a key of
+    /// that name.
     pub(super) fn delete_ordinary_keys(&mut self) {
-        // By index, because the loop appends to the list. It need not reach the appended keys.
+        // Iterates by index, because the loop appends to the list. It need not visit the appended keys.
         for at in 0..self.changed_keys.len() {
             let slot = self.history.slot(self.changed_keys[at]);
             let ended = slot.latest.is_deletion().then(|| QueuePlace::read(&slot.key)).flatten();

@@ -1,15 +1,15 @@
 //! Single-decree Paxos (Lamport, "Paxos Made Simple", 2001): a group chooses one value, which never changes.
 //!
 //! ```text
-//!   proposer    Prepare ballot ──►  acceptors    Prepared: none below this ballot, and what was accepted before
+//!   proposer    Prepare ballot ──►  acceptors    Prepared: a promise, with any value accepted before
 //!               Accept value   ──►               Accepted
 //!               Chosen value   ──►  everybody    a majority has accepted it, so no other value can be chosen
 //! ```
 //!
-//! Each member is proposer, acceptor and learner. A proposer adopts the value that was accepted under the highest
-//! ballot in a majority, so a value that may have been chosen stays chosen. It tries again under a higher ballot
-//! after a random pause, which ends duels between proposers. Any minority may crash, and messages may be lost,
-//! duplicated, delayed and reordered.
+//! Each member is proposer, acceptor and learner. A proposer adopts the value that was accepted under the
+//! highest ballot in a majority, so a value that may have been chosen stays chosen. It tries again under a
+//! higher ballot after a random pause, which ends duels between proposers. Any minority may crash, and
+//! messages may be lost, duplicated, delayed and reordered.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -99,7 +99,7 @@ pub enum PaxosEvent {
     Chosen(Bytes),
 }
 
-/// The requests that a member takes.
+/// The requests that a member accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum PaxosRequest {
     /// Proposes a value. The answer is the value that was chosen, which may be another one.
@@ -142,7 +142,7 @@ pub struct Paxos {
     attempt: Option<PaxosAttempt>,
     attempts: u32,
     /// The members that may not know the chosen value.
-    untold: BTreeSet<NodeId>,
+    uninformed: BTreeSet<NodeId>,
     is_set: bool,
     #[cfg(feature = "mutants")]
     mutant: Option<PaxosMutant>,
@@ -179,7 +179,7 @@ impl Paxos {
             waiting: Vec::new(),
             attempt: None,
             attempts: 0,
-            untold: BTreeSet::new(),
+            uninformed: BTreeSet::new(),
             is_set: false,
             #[cfg(feature = "mutants")]
             mutant: None,
@@ -225,7 +225,8 @@ impl Paxos {
 
     fn begin(&mut self, now: Instant, out: &mut Outbox<Self>) {
         let ballot = Ballot { round: self.seen.max(self.promised).round + 1, node: self.id };
-        // The own promise is durable before the requests leave, so no ballot is used again after a crash.
+        // The member's own promise is durable before the requests are sent, so no ballot is used again after
+        // a crash.
         self.promise(ballot, out);
         for peer in self.peers() {
             out.send_after_sync(peer, PaxosMessage::Prepare(ballot));
@@ -251,12 +252,12 @@ impl Paxos {
             self.accepted = vote;
             out.persist(PaxosRecord::Accepted(ballot, value));
         }
-        // The proposer counts this towards a majority, so it must survive a crash here.
+        // The proposer counts this acceptance towards a majority, so it must survive a crash here.
         out.send_after_sync(ballot.node, PaxosMessage::Accepted(ballot));
     }
 
-    /// Proposes a value once a majority has promised: the value accepted under the highest ballot, or else the wanted
-    /// one.
+    /// Proposes a value once a majority has promised: the value accepted under the highest ballot, or else
+    /// the wanted one.
     fn propose(&mut self, out: &mut Outbox<Self>) {
         let (Some(attempt), Some(wanted)) = (&self.attempt, &self.wanted) else { return };
         // A ballot has one value. Promises that arrive after the majority must not change it.
@@ -295,7 +296,7 @@ impl Paxos {
         for id in std::mem::take(&mut self.waiting) {
             out.answer(id, Ok(value.clone()));
         }
-        self.untold = self.peers().collect();
+        self.uninformed = self.peers().collect();
         self.attempts = 0;
         self.tell(now, out);
     }
@@ -303,10 +304,10 @@ impl Paxos {
     /// Sends the chosen value to the members that may not know it.
     fn tell(&mut self, now: Instant, out: &mut Outbox<Self>) {
         let Some(chosen) = self.chosen.clone() else { return };
-        for peer in &self.untold {
+        for peer in &self.uninformed {
             out.send(*peer, PaxosMessage::Chosen(chosen.clone()));
         }
-        if !self.untold.is_empty() {
+        if !self.uninformed.is_empty() {
             self.alarm(now, out);
         }
     }
@@ -333,7 +334,7 @@ impl Protocol for Paxos {
                 PaxosRecord::Chosen(value) => {
                     out.notify(PaxosEvent::Chosen(value.clone()));
                     self.chosen = Some(value);
-                    self.untold = self.peers().collect();
+                    self.uninformed = self.peers().collect();
                 }
             }
         }
@@ -387,8 +388,8 @@ impl Protocol for Paxos {
                 }
             }
             PaxosMessage::Refused { ballot, promised } => {
-                // The attempt goes on, because the others may still be a majority. The next one starts above
-                // this ballot.
+                // The attempt continues, because the others may still be a majority. The next one starts
+                // above this ballot.
                 if promised.round < ROUND_MAX && self.attempt.as_ref().is_some_and(|own| own.ballot == ballot)
                 {
                     self.seen = self.seen.max(promised);
@@ -403,7 +404,7 @@ impl Protocol for Paxos {
             // Only `Learned` shows that a member has the value on its disk. A sender of `Chosen` may still
             // lose the value.
             PaxosMessage::Learned => {
-                if self.untold.remove(&from) && self.untold.is_empty() {
+                if self.uninformed.remove(&from) && self.uninformed.is_empty() {
                     self.cancel_retry(out);
                 }
             }

@@ -1,15 +1,15 @@
-//! Primary-backup replication: a write is done when all backups have it (Alsberg and Day, 1976; views as in van
-//! Renesse and Schneider, "Chain replication", OSDI 2004).
+//! Primary-backup replication: a write is done when all backups have it (Alsberg and Day, 1976; views as in
+//! van Renesse and Schneider, "Chain replication", OSDI 2004).
 //!
 //! ```text
 //!   outside      View epoch, primary, backups ──►  the new primary
 //!   a client     Write value ──►  primary    Update ──►  every backup    Held ──►  primary   ──►  done
 //! ```
 //!
-//! The primary is chosen outside of this protocol, by a person or by a group with consensus: no timeout promotes a
-//! member. A member refuses messages of earlier epochs, so a replaced primary can complete no more writes. It can
-//! complete no reads either, because a read takes the same path as a write. If a member of the view is down, writes
-//! wait for the next view.
+//! The primary is chosen outside of this protocol, by a person or by a group with consensus: no timeout
+//! promotes a member. A member refuses messages of earlier epochs, so a replaced primary can complete no more
+//! writes. It can complete no reads either, because a read takes the same path as a write. If a member of the
+//! view is down, writes wait for the next view.
 //!
 //! **The next view** must have a greater epoch, which no other view shares. Its primary must have been in every view
 //! since the last one that completed a request. So the primary has every write that was ever acknowledged.
@@ -30,7 +30,7 @@ use crate::base::time::Instant;
 pub struct PrimaryView {
     /// The number of the view, greater than that of every earlier view.
     pub epoch: u64,
-    /// The member that takes the requests.
+    /// The member that accepts the requests.
     pub primary: NodeId,
     /// The members that must store each write.
     pub backups: Vec<NodeId>,
@@ -69,7 +69,7 @@ pub enum ReplicationMessage {
 /// The records in the write-ahead log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum ReplicationRecord {
-    /// The member entered this view, and takes no writes of earlier epochs.
+    /// The member entered this view, and accepts no writes of earlier epochs.
     #[tag(1)]
     View(PrimaryView),
     /// A write.
@@ -91,11 +91,11 @@ pub enum ReplicationEvent {
     Changed(WriteVersion, Bytes),
 }
 
-/// The requests that a member takes.
+/// The requests that a member accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ReplicationRequest {
-    /// Makes this member the primary of a view. The answer comes when all members of the view have the primary's
-    /// value.
+    /// Makes this member the primary of a view. The answer comes when all members of the view have the
+    /// primary's value.
     View(PrimaryView),
     /// Write this value.
     Write(Bytes),
@@ -106,7 +106,7 @@ pub enum ReplicationRequest {
 /// The answer to a request that was carried out.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ReplicationAnswer {
-    /// The view takes requests now.
+    /// The view accepts requests now.
     Serves,
     /// All members of the view have the write.
     Written,
@@ -134,7 +134,7 @@ pub enum ReplicationError {
 pub enum ReplicationMutant {
     /// A write is acknowledged when one backup has it.
     OneBackupIsEnough,
-    /// A backup takes writes from the primary of an earlier epoch.
+    /// A backup accepts writes from the primary of an earlier epoch.
     TakesFromEarlierEpochs,
     /// A write is confirmed before it is on the disk.
     HeldBeforeItsRecord,
@@ -168,7 +168,7 @@ struct PendingWrite {
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 impl Replication {
-    /// Creates a member that has not started. It takes no requests before it is in a view.
+    /// Creates a member that has not started. It accepts no requests before it is in a view.
     pub fn new(id: NodeId) -> Self {
         Self { id, ..Self::default() }
     }
@@ -189,7 +189,7 @@ impl Replication {
         self.view.epoch > 0 && self.view.primary == self.id
     }
 
-    /// Enters a later view. The outcome of requests that wait in the view before is unknown.
+    /// Enters a later view. The outcome of requests that are pending in the previous view is unknown.
     fn enter(&mut self, view: PrimaryView, out: &mut Outbox<Self>) {
         for waiting in self.waiting.drain(..) {
             out.answer(waiting.id, Err(ReplicationError::Unknown));

@@ -1,4 +1,4 @@
-//! Answers: every request to a healthy member is answered within a bound.
+//! Checks that every request to a healthy member is answered within a bound.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -12,7 +12,7 @@ use crate::base::time::Instant;
 #[derive(Clone, Debug)]
 pub struct AnswerJudge<T> {
     pending: BTreeMap<RequestId, Asked<T>>,
-    /// The members that are healthy in the end; empty if all are.
+    /// The members that are eventually healthy; empty if all are.
     core: Vec<NodeId>,
     bound: Duration,
 }
@@ -29,8 +29,8 @@ pub struct Asked<T> {
 }
 
 impl<T: Debug> AnswerJudge<T> {
-    /// Creates a checker that expects an answer within `bound` from each member in `core`; an empty `core` means all
-    /// members.
+    /// Creates a checker that expects an answer within `bound` from each member in `core`; an empty `core`
+    /// means all members.
     pub const fn new(core: Vec<NodeId>, bound: Duration) -> Self {
         Self { pending: BTreeMap::new(), core, bound }
     }

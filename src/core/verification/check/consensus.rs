@@ -1,8 +1,9 @@
-//! Consensus on a log: the properties in the figures of Raft's papers, and those that every replicated log must have.
+//! Checks consensus on a log: the safety properties from Raft's papers, and those that every replicated log
+//! must have.
 //!
-//! The checker mirrors each member's log with one word per entry: a *chain*, the digest of the entry and all entries
-//! before it. Two logs are equal up to an entry if their chains there are equal, so each rule costs one comparison
-//! per entry.
+//! The checker mirrors each member's log with one word per entry: a *chain*, the digest of the entry and all
+//! entries before it. Two logs are equal up to an entry if their chains there are equal, so each rule costs
+//! one comparison per entry.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,7 @@ pub struct LogEntryDigest {
 /// Checks a replicated log while it grows. Indexes count from 1.
 #[derive(Clone, Debug, Default)]
 pub struct ConsensusJudge {
-    /// By term: the member that was elected, and in which of its lives.
+    /// By term: the member that was elected, and its incarnation at the time.
     elected: BTreeMap<u64, (NodeId, u32)>,
     members: BTreeMap<NodeId, MemberLog>,
     /// By index: each entry that any log ever held there, as its term and chain.
@@ -50,15 +51,15 @@ struct MemberLog {
     base_chain: u64,
     /// The term and the chain of each entry.
     log: Vec<(u64, u64)>,
-    /// The last index that the state machine has applied in this life.
+    /// The last index that the state machine has applied since the member's last start.
     applied: u64,
     /// The term in which the member leads, if it does.
     leads: Option<u64>,
-    /// The number of times that the member has crashed.
-    life: u32,
+    /// The member's incarnation: the number of times that it has crashed.
+    incarnation: u32,
     /// The last index that the member has reported as durable, or less if entries below it were replaced since.
     acknowledged: u64,
-    /// The index and the chain of the last acknowledged entry, which the next life must find in its log.
+    /// The index and the chain of the last acknowledged entry, which must be in the log after a restart.
     owed: Option<(u64, u64)>,
 }
 
@@ -74,7 +75,8 @@ impl MemberLog {
         self.log.get(index.checked_sub(self.base + 1)? as usize).copied()
     }
 
-    /// Returns the last index through which the log is unchanged, if `replaced` were its entries from `first` on.
+    /// Returns the last index through which the log is unchanged, given that `replaced` were its earlier
+    /// entries from `first` on.
     fn agrees_through(&self, first: u64, replaced: &[(u64, u64)]) -> u64 {
         let differs = (first..).zip(replaced).find(|(index, was)| self.at(*index) != Some(**was));
         differs.map_or(u64::MAX, |(index, _)| index - 1)
@@ -94,21 +96,25 @@ impl MemberLog {
 }
 
 impl ConsensusJudge {
-    /// Records that `leader` was elected in `term`. A term has one leader, and the newest leader has all committed
-    /// entries.
+    /// Records that `leader` was elected in `term`. A term has one leader, and the newest leader has all
+    /// committed entries.
     pub fn elected(&mut self, leader: NodeId, term: u64) -> Result<(), Violation> {
         let member = self.members.entry(leader).or_default();
-        // The life counts, too: a member that wins the same term again after a crash may have forgotten
-        // entries that it had sent in that term.
-        if let Some(&(other, life)) = self.elected.get(&term).filter(|&&other| other != (leader, member.life))
+        // The incarnation counts, too: a member that wins the same term again after a crash may have
+        // forgotten entries that it had sent in that term.
+        if let Some(&(other, incarnation)) =
+            self.elected.get(&term).filter(|&&other| other != (leader, member.incarnation))
         {
-            let lives =
-                if other == leader { format!(" (lives {life} and {})", member.life) } else { String::new() };
+            let lives = if other == leader {
+                format!(" (lives {incarnation} and {})", member.incarnation)
+            } else {
+                String::new()
+            };
             let detail = format!("{other:?} and {leader:?} both lead term {term}{lives}");
             return Err(Violation::new("election safety", detail));
         }
         let newest = self.elected.last_key_value().is_none_or(|(&latest, _)| latest < term);
-        self.elected.insert(term, (leader, member.life));
+        self.elected.insert(term, (leader, member.incarnation));
         member.leads = Some(term);
         // A candidate of an old term may still be elected by a delayed vote. Its log need not have the
         // entries that later terms have committed.
@@ -123,10 +129,10 @@ impl ConsensusJudge {
     /// Records that `member` crashed. Its log and its state are unknown until it has recovered.
     pub fn crashed(&mut self, member: NodeId) {
         let member = self.members.entry(member).or_default();
-        // Noted before the log is cleared. The chain stands for all entries up to there.
+        // Recorded before the log is cleared. The chain covers all entries up to that index.
         member.owed = member.at(member.acknowledged).map(|(_, chain)| (member.acknowledged, chain));
         member.leads = None;
-        member.life += 1;
+        member.incarnation += 1;
         member.log.clear();
         member.applied = 0;
     }
@@ -134,14 +140,13 @@ impl ConsensusJudge {
     /// Records that `member` has told others that its log is durable up to `index`.
     pub fn acknowledged(&mut self, member: NodeId, index: u64) {
         let member = self.members.entry(member).or_default();
-        // The maximum, because a member may also acknowledge less than before, as in the answer to a repeated
-        // message.
+        // Takes the maximum, because the answer to a repeated message may acknowledge less than before.
         member.acknowledged = member.acknowledged.max(index.min(member.last()));
     }
 
-    /// Records that `leader` treats the log up to `index` as committed because a quorum stores it. Only an entry of
-    /// the leader's own term may be committed in this way (thesis §3.6.2), because an earlier entry could still be
-    /// overwritten.
+    /// Records that `leader` treats the log up to `index` as committed because a quorum stores it. Only an
+    /// entry of the leader's own term may be committed in this way (thesis §3.6.2), because an earlier entry
+    /// could still be overwritten.
     pub fn counted(&self, leader: NodeId, index: u64) -> Result<(), Violation> {
         let Some(state) = self.members.get(&leader) else { return Ok(()) };
         match (state.leads, state.at(index)) {
@@ -155,13 +160,13 @@ impl ConsensusJudge {
         }
     }
 
-    /// Records that `leader` appends a membership. The previous membership is at index `before`, and the leader knows
-    /// that the log is committed up to `commit`. Only one change at a time is allowed (§4.1), and only after an entry
-    /// of the leader's own term is committed.
+    /// Records that `leader` appends a membership. The previous membership is at index `before`, and the
+    /// leader knows that the log is committed up to `commit`. Only one change at a time is allowed (§4.1),
+    /// and only after an entry of the leader's own term is committed.
     pub fn changes(&self, leader: NodeId, before: u64, commit: u64) -> Result<(), Violation> {
         let Some(state) = self.members.get(&leader) else { return Ok(()) };
         let Some(leads) = state.leads else { return Ok(()) };
-        // An entry that a snapshot covers has no known term here, and gets the benefit of the doubt.
+        // An entry that a snapshot covers has no known term here, so it passes the check.
         let settled = state.at(commit).is_none_or(|(term, _)| term == leads);
         if before <= commit && settled {
             return Ok(());
@@ -182,14 +187,14 @@ impl ConsensusJudge {
     ) -> Result<(), Violation> {
         let chain = self.snapshot_chain(member, base, base_term)?;
         let state = self.members.entry(member).or_default();
-        let (life, acknowledged, owed) = (state.life, state.acknowledged, state.owed.take());
+        let (incarnation, acknowledged, owed) = (state.incarnation, state.acknowledged, state.owed.take());
         let base_of = MemberLog { base, base_term, base_chain: chain, applied: base, ..MemberLog::default() };
-        *state = MemberLog { life, acknowledged, ..base_of };
-        // As an append, so that the recovered entries are checked for log matching, too.
+        *state = MemberLog { incarnation, acknowledged, ..base_of };
+        // Treated as an append, so that the recovered entries are checked for log matching, too.
         self.appended(member, base + 1, entries)?;
         let state = self.members.entry(member).or_default();
         match owed {
-            // Below the base, a snapshot of committed entries has replaced what was acknowledged.
+            // Below the base, a snapshot of committed entries has replaced the acknowledged entries.
             Some((index, chain)) if index >= base && state.at(index).is_none_or(|(_, now)| now != chain) => {
                 let detail = format!(
                     "{member:?} had acknowledged its log up to index {index}, but restarts with another log, up to {}",
@@ -201,8 +206,8 @@ impl ConsensusJudge {
         }
     }
 
-    /// Records that `member` wrote `entries` from index `first` on, in place of all entries that it had from there
-    /// on.
+    /// Records that `member` wrote `entries` from index `first` on, in place of all entries that it had from
+    /// there on.
     pub fn appended(
         &mut self,
         member: NodeId,
@@ -226,23 +231,23 @@ impl ConsensusJudge {
             recognise(&mut self.known, member, index, entry, chain)?;
             state.log.push((entry.term, chain));
         }
-        // A later leader may replace entries that were acknowledged but not committed. The member no longer
-        // owes those.
+        // A later leader may replace entries that were acknowledged but not committed. The member need not
+        // keep those any longer.
         state.acknowledged = state.acknowledged.min(state.agrees_through(first, &replaced));
         self.replaced(member, first, &replaced)
     }
 
-    /// Records that `member` replaced its state by a snapshot that covers all entries through `last`, an entry of
-    /// `term`. The log after `last` stays if the member had an equal entry there.
+    /// Records that `member` replaced its state by a snapshot that covers all entries through `last`, an
+    /// entry of `term`. The log after `last` stays if the member had an equal entry there.
     pub fn installed(&mut self, member: NodeId, last: u64, term: u64) -> Result<(), Violation> {
         self.compacted(member, last, term)?;
         self.restored(member, last, term)
     }
 
-    /// Records that `member` starts with the state of a snapshot that covers all entries through `last`, an entry of
-    /// `term`. The member's log may begin earlier.
+    /// Records that `member` starts with the state of a snapshot that covers all entries through `last`, an
+    /// entry of `term`. The member's log may begin earlier.
     pub fn restored(&mut self, member: NodeId, last: u64, term: u64) -> Result<(), Violation> {
-        // Only for its check: the log stays as it was recovered.
+        // Called only to validate the snapshot: the log stays as it was recovered.
         self.snapshot_chain(member, last, term)?;
         let state = self.members.entry(member).or_default();
         state.applied = state.applied.max(last);
@@ -338,7 +343,8 @@ impl ConsensusJudge {
         Err(Violation::new("leader completeness", detail))
     }
 
-    /// Checks the overwritten entries of a member. A leader overwrites none, and no member a committed one.
+    /// Checks the overwritten entries of a member. A leader must not overwrite any entry, and no member may
+    /// overwrite a committed one.
     fn replaced(&self, member: NodeId, first: u64, replaced: &[(u64, u64)]) -> Result<(), Violation> {
         let Some(state) = self.members.get(&member) else { return Ok(()) };
         for (index, &(term, chain)) in (first..).zip(replaced) {
@@ -381,8 +387,8 @@ impl ConsensusJudge {
     }
 }
 
-/// Checks log matching (thesis §3.5): entries with the same index and term have the same content and the same log
-/// before them.
+/// Checks log matching (thesis §3.5): entries with the same index and term have the same content and the same
+/// log before them.
 fn recognise(
     known: &mut Vec<SmallVec<[(u64, u64); 1]>>,
     member: NodeId,

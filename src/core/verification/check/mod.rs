@@ -1,7 +1,8 @@
 //! Checkers of the invariants that must hold in every history, over plain values.
 //!
-//! A simulated world (or the write-ahead logs of a real cluster) reports events to a checker as they happen. The checker returns
-//! a [`Violation`] as soon as an event contradicts an invariant. Nothing in here depends on a protocol.
+//! A simulation (or the write-ahead logs of a real cluster) reports events to a checker as they happen. The
+//! checker returns a [`Violation`] as soon as an event contradicts an invariant. Nothing in here depends on a
+//! protocol.
 
 mod answers;
 mod consensus;
@@ -34,8 +35,8 @@ impl Violation {
         Self { invariant, detail: detail.into() }
     }
 
-    /// Returns the pattern that similar violations share: the invariant, and the detail with a placeholder for each
-    /// word that contains a digit (members, terms, indexes, times).
+    /// Returns the pattern that similar violations share: the invariant, and the detail with a placeholder
+    /// for each word that contains a digit (members, terms, indexes, times).
     pub fn kind(&self) -> String {
         format!("{}: {}", self.invariant, pattern(&self.detail))
     }

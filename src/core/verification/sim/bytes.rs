@@ -1,5 +1,5 @@
-//! A medium of real bytes: messages travel in real frames and records are stored in the real write-ahead log, and
-//! both are damaged as networks and disks damage them.
+//! A medium of real bytes: messages travel in real frames and records are stored in the real write-ahead log,
+//! and both are damaged as networks and disks damage them.
 
 mod journal;
 
@@ -14,12 +14,12 @@ use crate::verification::check::Violation;
 
 /// Frames and log segments, for protocols whose messages and records can be encoded.
 ///
-/// A message is encoded when it is sent and decoded when it arrives. Accepting a damaged frame is a violation, and so
-/// is refusing an undamaged frame.
+/// A message is encoded when it is sent and decoded when it arrives. Accepting a damaged frame is a
+/// violation, and so is refusing an undamaged frame.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ByteMedium;
 
-/// An encoded message on its way.
+/// An encoded message in flight.
 #[derive(Clone, Debug)]
 pub struct SentFrame {
     bytes: Buffer,
@@ -29,8 +29,8 @@ pub struct SentFrame {
 
 /// The largest payload that a receiver accepts, in bytes.
 const PAYLOAD_MAX: usize = 64 << 20;
-/// The most bits that flip in a frame. CRC32C is certain to detect up to three flipped bits in frames below 256 MiB
-/// (Koopman, "32-bit cyclic redundancy codes for Internet applications", DSN 2002).
+/// The maximum number of bits that flip in a frame. CRC32C is certain to detect up to three flipped bits in
+/// frames below 256 MiB (Koopman, "32-bit cyclic redundancy codes for Internet applications", DSN 2002).
 const FLIPS_MAX: u64 = 3;
 
 impl<P> Medium<P> for ByteMedium
@@ -47,7 +47,7 @@ where
     }
 
     fn pack(message: P::Message) -> SentFrame {
-        // Room for most messages.
+        // Enough capacity for most messages.
         let mut out = Vec::with_capacity(128);
         frame::write(0, 0, &mut out, |payload| message.encode(payload));
         SentFrame { bytes: out.into(), damaged: false }

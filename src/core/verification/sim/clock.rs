@@ -5,8 +5,8 @@ use crate::base::time::Instant;
 /// The clock of a process, as a function of the simulated time.
 #[derive(Clone, Debug)]
 pub(super) struct Clock {
-    /// The start of the current stretch without a change, in simulated time (`world`) and as shown by this clock
-    /// (`local`).
+    /// The start of the current stretch without a change, in simulated time (`world`) and as shown by this
+    /// clock (`local`).
     world: u64,
     local: u64,
     /// The drift in parts per million; negative if the clock runs too slow.
@@ -18,7 +18,7 @@ pub(super) struct Clock {
 const MILLION: i128 = 1_000_000;
 
 impl Clock {
-    /// Creates a clock that shows `local` when the world begins.
+    /// Creates a clock that shows `local` when the simulation begins.
     pub(super) const fn new(local: u64) -> Self {
         Self { world: 0, local, drift: 0, latest: local }
     }
@@ -85,7 +85,7 @@ mod tests {
     use crate::base::random::Random;
 
     #[test]
-    fn when_is_the_first_moment_at_which_it_shows_that_time() {
+    fn when_returns_the_first_moment_at_which_the_clock_shows_a_time() {
         let mut random = Random::new(11);
         for _ in 0..2_000 {
             let mut clock = Clock::new(random.below(1_000_000));

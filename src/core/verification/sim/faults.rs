@@ -1,7 +1,7 @@
 //! Faults: a plan is a list of faults, written by hand or drawn at random.
 //!
-//! A plan is plain data. Each fault draws from its own random generator, which is seeded by the fault's `key`. So the
-//! removal of one fault leaves the draws of all others unchanged, which is what makes plans shrink.
+//! A plan is plain data. Each fault draws from its own random generator, which is seeded by the fault's
+//! `key`. So the removal of one fault leaves the draws of all others unchanged, which lets plans be shrunk.
 
 use std::time::Duration;
 
@@ -69,75 +69,77 @@ pub enum FaultKind {
     },
     /// Messages on these links take longer.
     SlowLink {
-        /// The time that each message takes longer.
+        /// The extra delay of each message.
         by: Duration,
         /// The links that are affected.
         on: Links,
     },
-    /// All other processes are told that their connection to this process has ended, though it has not. When the
-    /// fault ends, they are told that the connection is up.
+    /// All other processes are told that their connection to this process has ended, though it has not. When
+    /// the fault ends, they are told that the connection is up.
     FalseEvidence {
         /// The member whose connections are reported as lost.
         about: NodeId,
-        /// Whether the others are told that nobody listens there, instead of that the connection has ended.
+        /// Whether the others are told that the connection was refused, instead of that it has ended.
         refused: bool,
     },
     /// The process crashes at a random point of its next effects, and starts again when the fault ends.
     Crash {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
     },
-    /// The process stands still. Its inputs wait until the fault ends.
+    /// The process is suspended. Its inputs wait until the fault ends.
     Pause {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
     },
     /// The clock of the process jumps ahead, once.
     Jump {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
         /// How far the clock jumps.
         by: Duration,
     },
     /// The clock of the process runs too fast or too slow.
     Drift {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
         /// The drift in parts per million; negative if the clock runs too slow.
         ppm: i64,
     },
     /// The syncs of the process's disk take longer.
     SlowDisk {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
-        /// The time that each sync takes longer.
+        /// The extra delay of each sync.
         by: Duration,
     },
     /// The next sync of the process fails. The driver drops the machine, which starts again when the fault ends.
     FailSync {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
     },
     /// The disk is full: no sync begins until the fault ends.
     FullDisk {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
     },
     /// The disk does not answer: no sync ends until the fault ends.
     StalledDisk {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
     },
-    /// At these processes and on the links among them, all active faults end permanently, and so do those before this one
-    /// in the plan that have not begun yet. The other processes stay as they are. An empty list means all processes.
+    /// Heals these processes and the links among them: all active faults end permanently, and so do earlier
+    /// faults in the plan that have not begun yet. The other processes are unaffected. An empty list means
+    /// all processes.
     Heal {
         /// The members that are healed.
         core: Vec<NodeId>,
     },
-    /// A bit flips in a part of the write-ahead log that was on the disk before the last sync. The process notices when it
-    /// starts again, and then stays down permanently. Only in worlds that run [through bytes](super::ByteMedium).
+    /// A bit flips in a part of the write-ahead log that was on the disk before the last sync. The process
+    /// notices when it starts again, and then stays down permanently. Only in simulations that run [through
+    /// bytes](super::ByteMedium).
     Rot {
-        /// The member that it affects.
+        /// The affected member.
         node: NodeId,
     },
 }
@@ -146,10 +148,10 @@ pub enum FaultKind {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Dataclass)]
 #[python(module = "coterie.sim")]
 pub struct Links {
-    /// The process whose outgoing links are meant; `None` for all processes.
+    /// The sending process; `None` for all processes.
     #[python(name = "sender")]
     pub from: Option<NodeId>,
-    /// The process whose incoming links are meant; `None` for all processes.
+    /// The receiving process; `None` for all processes.
     #[python(name = "receiver")]
     pub to: Option<NodeId>,
 }
@@ -169,10 +171,11 @@ impl Links {
     }
 }
 
-/// Stands for the process that leads when the fault begins, as reported by
-/// [`WorldWatch::target`](super::WorldWatch::target). If there is no leader, the fault draws a process.
+/// A placeholder for the process that leads when the fault begins, as reported by
+/// [`WorldWatch::target`](super::WorldWatch::target). If there is no leader, the fault picks a random
+/// process.
 pub const LEADER: NodeId = NodeId(u64::MAX);
-/// Stands for the process that voted last when the fault begins.
+/// A placeholder for the process that has voted most recently when the fault begins.
 pub const VOTER: NodeId = NodeId(u64::MAX - 1);
 
 impl FaultKind {
@@ -291,13 +294,13 @@ impl FaultKind {
 /// A fault with its start and its length.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Fault {
-    /// The start, as simulated time since the beginning of the world.
+    /// The start, as simulated time since the beginning of the simulation.
     pub start: Instant,
     /// The length; [`Fault::FOR_EVER`] for a fault that never ends.
     pub length: Duration,
     /// The kind of fault, with its parameters.
     pub kind: FaultKind,
-    /// The seed of the fault's random generator. Faults with equal keys draw alike.
+    /// The seed of the fault's random generator. Faults with equal keys draw the same numbers.
     pub key: u64,
 }
 
@@ -322,7 +325,8 @@ impl Fault {
     }
 }
 
-/// The faults that a [`FaultKind::Heal`] has ended. Later ones have an effect again, such as those that a user adds.
+/// The faults that a [`FaultKind::Heal`] has ended. Later faults, such as those that a user adds, take effect
+/// again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct HealedFaults {
     /// The index of the heal in the plan: it ends all faults before it permanently, even those that have not begun.
@@ -341,7 +345,7 @@ impl HealedFaults {
 /// A list of faults, in any order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FaultPlan {
-    /// The faults. Each can be removed without a change in what the others draw.
+    /// The faults. Each can be removed without changing the random draws of the others.
     pub faults: Vec<Fault>,
 }
 
@@ -379,13 +383,14 @@ impl FaultPlan {
     }
 }
 
-/// Draws plans in which each kind of fault is on or off (swarm testing: Groce et al., "Swarm testing", ISSTA 2012).
-/// This finds rare combinations, which a mixture of all kinds would hide.
+/// Draws plans in which each kind of fault is on or off (swarm testing: Groce et al., "Swarm testing", ISSTA
+/// 2012). This finds rare combinations, which a mixture of all kinds would hide.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Swarm {
     /// The number of processes. Their ids count from 1.
     pub members: u64,
-    /// The time after which no fault begins. A drawn quorum heals permanently then, and the rest may stay broken.
+    /// The time after which no fault begins. A random quorum then heals permanently, and the rest may stay
+    /// broken.
     pub horizon: Duration,
     /// Whether a quorum heals at the horizon.
     pub heals: bool,
@@ -395,14 +400,14 @@ pub struct Swarm {
     pub interval: Duration,
     /// The mean length of a fault.
     pub length: Duration,
-    /// The greatest drift of a clock in parts per million; 0 for clocks without drift.
+    /// The maximum drift of a clock in parts per million; 0 for clocks without drift.
     pub drift_ppm_max: i64,
-    /// The greatest jump of a clock; zero for clocks that do not jump.
+    /// The maximum jump of a clock; zero for clocks that do not jump.
     pub jump_max: Duration,
     /// The share of the faults that are aimed at the current leader or the last voter, in thousandths.
     pub aimed: u64,
-    /// The share of the partitions and pauses that also end connections, in thousandths: the other processes soon
-    /// learn of them.
+    /// The share of the partitions and pauses that also end connections, in thousandths: the other processes
+    /// soon learn of them.
     pub evident: u64,
     /// The longest time between the first and the last crash of processes that crash together.
     pub stagger: Duration,
@@ -443,8 +448,8 @@ impl Swarm {
                 self.strike(kind, &mut random, &mut plan);
             }
         }
-        // Last in the plan, because a heal ends the faults before it permanently, even those that have not
-        // begun.
+        // The heal comes last in the plan, because it permanently ends the faults before it, even those that
+        // have not begun.
         if self.heals {
             self.heal(&mut root, &mut plan);
         }
@@ -461,9 +466,10 @@ impl Swarm {
             if at >= self.horizon {
                 return;
             }
-            // Independent crashes would rarely take a quorum down at once, which is when lost records show.
+            // Independent crashes would rarely take a quorum down at once, which is what exposes lost
+            // records.
             if kind == CRASH && random.below(3) == 0 {
-                self.die_together(at, length, random, plan);
+                self.crash_together(at, length, random, plan);
                 continue;
             }
             let lasting = share(length, 20, 1_980, random);
@@ -482,9 +488,9 @@ impl Swarm {
         }
     }
 
-    /// Adds crashes of several processes at once or soon after each other, as after a power failure or by a common
-    /// bug.
-    fn die_together(&self, at: Duration, length: Duration, random: &mut Random, plan: &mut FaultPlan) {
+    /// Adds crashes of several processes at once or soon after each other, as after a power failure or by a
+    /// common bug.
+    fn crash_together(&self, at: Duration, length: Duration, random: &mut Random, plan: &mut FaultPlan) {
         let mut nodes = self.shuffled(random);
         nodes.truncate(1 + random.below(self.members) as usize);
         if random.below(1_000) < self.aimed {
@@ -594,7 +600,7 @@ impl Swarm {
             (true, 0) => VOTER,
             (true, _) => LEADER,
         };
-        // The target and at most one other process, which is a minority of five.
+        // The side has the target and at most one other process, which is a minority in a cluster of five.
         let first = |mut nodes: Vec<NodeId>| {
             nodes.truncate(2);
             nodes[0] = whom;
@@ -624,8 +630,8 @@ const fn links_of(node: NodeId, to: bool) -> Links {
     if to { Links { from: None, to: Some(node) } } else { Links { from: Some(node), to: None } }
 }
 
-/// Returns a random part of a duration, between `from` and `to` thousandths. Integer arithmetic makes it the same on
-/// every platform.
+/// Returns a random part of a duration, between `from` and `to` thousandths. Integer arithmetic makes it the
+/// same on every platform.
 fn share(of: Duration, from: u64, to: u64, random: &mut Random) -> Duration {
     let part = from + random.below(to - from + 1);
     Duration::from_nanos((u128::from(nanos(of)) * u128::from(part) / 1_000) as u64)

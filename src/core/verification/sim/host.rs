@@ -14,8 +14,8 @@ pub trait SimulatedHost<P: Protocol>: Application<P> + Sized {
     /// Starts the application from the data on its disk.
     fn open(id: NodeId, disk: Self::Disk) -> Self;
 
-    /// Crashes the application and returns the data on its disk. Data that was not durable may survive or not, as
-    /// `random` draws.
+    /// Crashes the application and returns the data on its disk. `random` decides whether data that was not
+    /// durable survives.
     fn crash(self, random: &mut Random) -> Self::Disk;
 }
 
@@ -51,7 +51,7 @@ pub struct ProcessView<'a, P, H> {
     pub host: &'a H,
 }
 
-/// Checks invariants while a world runs. `()` checks nothing and costs nothing.
+/// Checks invariants while a simulation runs. `()` checks nothing and costs nothing.
 pub trait WorldWatch<P: Protocol, H> {
     /// Called before a process starts from these records.
     fn recovered(&mut self, at: Instant, node: NodeId, records: &[P::Record]) -> Result<(), Violation> {
@@ -83,7 +83,7 @@ pub trait WorldWatch<P: Protocol, H> {
         Ok(())
     }
 
-    /// Called when a promise is sent, since the records before it are durable.
+    /// Called when a message that waited for a sync is sent, because the records before it are now durable.
     fn promised(
         &mut self,
         seen: &ProcessView<'_, P, H>,
@@ -94,8 +94,8 @@ pub trait WorldWatch<P: Protocol, H> {
         Ok(())
     }
 
-    /// Returns the process for which [`LEADER`](super::LEADER) or [`VOTER`](super::VOTER) stands now, if there is
-    /// one.
+    /// Returns the process for which [`LEADER`](super::LEADER) or [`VOTER`](super::VOTER) stands now, if
+    /// there is one.
     fn target(&self, whom: NodeId) -> Option<NodeId> {
         let _ = whom;
         None
@@ -112,7 +112,7 @@ impl<P: Protocol, H> WorldWatch<P, H> for () {}
 
 /// Makes requests to the processes. `()` makes none.
 pub trait WorldLoad<P: Protocol> {
-    /// Called when the world begins.
+    /// Called when the simulation begins.
     fn begin(&mut self, asks: &mut LoadRequests<'_, P>) {
         let _ = asks;
     }
@@ -136,11 +136,11 @@ pub trait WorldLoad<P: Protocol> {
 
 impl<P: Protocol> WorldLoad<P> for () {}
 
-/// The actions that are open to a [`WorldLoad`].
+/// The actions that are available to a [`WorldLoad`].
 pub struct LoadRequests<'a, P: Protocol> {
     pub(super) now: u64,
     pub(super) requests: &'a mut Vec<u8>,
-    pub(super) wishes: &'a mut Vec<LoadAction<P>>,
+    pub(super) actions: &'a mut Vec<LoadAction<P>>,
     pub(super) clocks: &'a mut [super::clock::Clock],
 }
 
@@ -173,13 +173,13 @@ impl<P: Protocol> LoadRequests<'_, P> {
         // generator.
         self.requests.push(0);
         let id = RequestId(self.requests.len() as u64 - 1);
-        // The world is borrowed while the load generator runs, so it sends the request afterwards.
-        self.wishes.push(LoadAction::Request(node.0.wrapping_sub(1) as usize, id, request));
+        // The simulation is borrowed while the load generator runs, so it sends the request afterwards.
+        self.actions.push(LoadAction::Request(node.0.wrapping_sub(1) as usize, id, request));
         id
     }
 
-    /// Requests a wake-up at `at`, which gets `token`.
+    /// Requests a call of [`WorldLoad::wake`] with `token` at the time `at`.
     pub fn wake_at(&mut self, at: Instant, token: u64) {
-        self.wishes.push(LoadAction::Wake(at, token));
+        self.actions.push(LoadAction::Wake(at, token));
     }
 }

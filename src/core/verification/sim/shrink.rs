@@ -1,12 +1,14 @@
 //! Shrinks a failing run: fewer faults, a shorter time and rounder numbers, but still the *same* failure.
 //!
-//! A plan is a list of choices, and a run is a function of its plan. So this module knows no protocol: the caller's
-//! `trial` says whether a plan still fails in the same way, and when. The order of the passes is Hypothesis's
-//! (`MacIver` and Donaldson, "Test-case reduction via test-case generation", ECOOP 2020): delete first, by halves
-//! (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002), then lower what is left.
+//! A plan is a list of choices, and a run is a function of its plan. So this module knows no protocol: the
+//! caller's `trial` says whether a plan still fails in the same way, and when. The order of the passes is
+//! Hypothesis's (`MacIver` and Donaldson, "Test-case reduction via test-case generation", ECOOP 2020): delete
+//! first, by halves (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002), then
+//! reduce the remaining values.
 //!
-//! A change is kept only if the run fails no later than before, so the time to the failure only decreases. It is also
-//! bisected: all faults move forward together, and faults that begin after the failure are removed.
+//! A change is kept only if the run fails no later than before, so the time to the failure only decreases. It
+//! is also bisected: all faults are moved earlier together, and faults that begin after the failure are
+//! removed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,9 +44,9 @@ pub struct Shrunk {
     pub exhausted: bool,
 }
 
-/// Shrinks a run that fails `length` after its beginning under `plan`. `trial` runs a plan for at most the given
-/// time. Returns `None` if the run does not fail again when it is repeated: the cause of the failure is then outside
-/// the run.
+/// Shrinks a run that fails `length` after its beginning under `plan`. `trial` runs a plan for at most the
+/// given time. Returns `None` if the run does not fail again when it is repeated: the cause of the failure is
+/// then outside the run.
 pub fn shrink(
     plan: &FaultPlan,
     length: Duration,
@@ -87,7 +89,7 @@ const FEW: usize = 24;
 /// Runs shorter than this are not shortened any further.
 const AT_ONCE: Duration = Duration::from_millis(2);
 /// The number of trials in a randomised pass.
-const THROWS: u32 = 96;
+const RANDOM_TRIALS: u32 = 96;
 /// The number of faults that `draw` puts into a plan.
 const DRAWN: u64 = 8;
 
@@ -95,7 +97,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     fn run(&mut self) {
         loop {
             let before = (self.plan.clone(), self.length);
-            // One pass may make room for another, so all are repeated until none changes anything.
+            // One pass may enable another, so all are repeated until none changes anything.
             self.cut_off();
             self.delete();
             self.bisect();
@@ -112,13 +114,13 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
                 break;
             }
         }
-        // These two make the plan readable, not smaller, so they run once at the end.
+        // These two passes make the plan readable, not smaller, so they run once at the end.
         self.rename();
         self.round();
     }
 
-    /// Tries a plan for at most `within`. If the plan fails in the same way, it replaces the current plan, and the
-    /// result is true.
+    /// Tries a plan for at most `within`. If the plan fails in the same way, it replaces the current plan,
+    /// and the result is true.
     fn try_plan(&mut self, plan: FaultPlan, within: Duration) -> bool {
         let digest = of_debug(&(&plan, within));
         // A run is a function of its plan, and the passes propose the same plans in each round.
@@ -161,8 +163,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         self.tries(plan);
     }
 
-    /// Removes faults, in large blocks at first. The last faults are tried first, since late faults are needed less
-    /// often.
+    /// Removes faults, in large blocks at first. The last faults are tried first, since late faults are
+    /// needed less often.
     fn delete(&mut self) {
         let mut size = self.plan.faults.len().div_ceil(2);
         while size > 0 && !self.stopped {
@@ -172,14 +174,14 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
                 let mut plan = self.plan.clone();
                 plan.faults.drain(start..end);
                 self.tries(plan);
-                // From the back, so that a removal does not shift the blocks that are still to be tried.
+                // Blocks are tried from the back, so that a removal does not shift the remaining ones.
                 end = start.min(self.plan.faults.len());
             }
             size /= 2;
         }
     }
 
-    /// Moves all faults forward together, so that the run takes only a fraction of its time.
+    /// Moves all faults earlier by the same factor, so that the run takes only a fraction of its time.
     fn bisect(&mut self) {
         for eighths in [1, 2, 3, 4, 5, 6, 7] {
             if self.stopped || self.length < AT_ONCE {
@@ -189,8 +191,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
             for fault in &mut plan.faults {
                 fault.start = Instant::from_nanos(part(fault.start.as_nanos(), eighths));
             }
-            // An eighth more time than the faults have now, but always less than before, or nothing is
-            // gained.
+            // The trial gets an eighth more time than the scaled faults need, but always less than before, or
+            // nothing is gained.
             let within = Duration::from_nanos(part(nanos(self.length), (eighths + 1).min(7)));
             self.try_plan(plan, within);
         }
@@ -214,7 +216,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         }
     }
 
-    /// Moves the faults from index `index` on forward by `by` nanoseconds.
+    /// Moves the faults from `index` on earlier by `by` nanoseconds.
     fn moves(&mut self, index: usize, by: u64) -> bool {
         let mut plan = self.plan.clone();
         for fault in &mut plan.faults[index..] {
@@ -223,32 +225,32 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         self.tries(plan)
     }
 
-    /// Removes many random faults at once. If each fault shifts the moment of the failure a little, no single fault
-    /// can be removed, but half of the faults may still lead to a similar moment.
+    /// Removes many random faults at once. If each fault shifts the moment of the failure a little, no single
+    /// fault can be removed, but half of the faults may still lead to a similar moment.
     fn thin(&mut self) {
-        for throw in 0..THROWS {
+        for attempt in 0..RANDOM_TRIALS {
             if self.stopped || self.plan.faults.len() <= FEW {
                 return;
             }
-            // About a half and three quarters of the faults stay, in turn.
-            let kept = if throw % 2 == 0 { 2 } else { 3 };
+            // Alternately keeps about a half and three quarters of the faults.
+            let kept = if attempt % 2 == 0 { 2 } else { 3 };
             let mut plan = self.plan.clone();
             plan.faults.retain(|_| self.random.below(4) < kept);
             self.tries(plan);
         }
     }
 
-    /// Draws new start times. Most failures need certain faults and an unlucky moment, and with other start times
-    /// such a moment may come sooner. Each trial must fail within three quarters of the current time.
+    /// Draws new start times. Most failures need certain faults and an unlucky moment, and with other start
+    /// times such a moment may come sooner. Each trial must fail within three quarters of the current time.
     fn shuffle(&mut self) {
-        for throw in 0..THROWS {
+        for attempt in 0..RANDOM_TRIALS {
             if self.stopped || self.length < AT_ONCE {
                 return;
             }
             let mut plan = self.plan.clone();
             // More faults make an unlucky moment more likely, whether drawn from the current plan or the
             // original one.
-            match throw % 4 {
+            match attempt % 4 {
                 1 => plan.faults = self.draw(&plan.faults),
                 3 => plan.faults = self.draw(&self.original.faults.clone()),
                 _ => {}
@@ -282,8 +284,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         for index in 0..self.plan.faults.len() {
             loop {
                 let fault = &self.plan.faults[index];
-                // What lies after the failure does not matter, so even a fault without an end is short after
-                // one step.
+                // The time after the failure is irrelevant, so even an endless fault is short after one step.
                 let left = (Instant::ZERO + self.length).since(fault.start);
                 let shorter = fault.length.min(left) / 2;
                 if self.stopped
@@ -299,7 +300,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     /// Replaces the kind of each fault by a simpler version, if the failure stays the same.
     fn simplify(&mut self) {
         for index in 0..self.plan.faults.len() {
-            for kind in plainer(&self.plan.faults[index].kind) {
+            for kind in simpler_kinds(&self.plan.faults[index].kind) {
                 self.changes(index, |fault| fault.kind = kind);
             }
         }
@@ -309,7 +310,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     fn round(&mut self) {
         const STEPS: [u64; 4] = [1_000_000_000, 100_000_000, 10_000_000, 1_000_000];
         for index in 0..self.plan.faults.len() {
-            // The roundest number first.
+            // Tries the roundest number first.
             for step in STEPS {
                 let start = self.plan.faults[index].start.as_nanos();
                 let (below, above) = (start / step * step, start.div_ceil(step) * step);
@@ -348,8 +349,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     }
 }
 
-/// Returns the plan sorted by start, with a key for each fault, so that removing a fault does not change the draws of
-/// the others.
+/// Returns the plan sorted by start, with a key for each fault, so that removing a fault does not change the
+/// draws of the others.
 fn keyed(plan: &FaultPlan) -> FaultPlan {
     let mut plan = FaultPlan::new(plan.faults.iter().cloned());
     plan.faults.sort_by_key(|fault| fault.start);
@@ -361,9 +362,9 @@ const fn part(of: u64, eighths: u64) -> u64 {
     (of as u128 * eighths as u128 / 8) as u64
 }
 
-/// Returns simpler versions of a kind: one process instead of several, all messages instead of some, all links
-/// instead of one.
-fn plainer(kind: &FaultKind) -> Vec<FaultKind> {
+/// Returns simpler versions of a kind: one process instead of several, all messages instead of some, all
+/// links instead of one.
+fn simpler_kinds(kind: &FaultKind) -> Vec<FaultKind> {
     let one_of = |nodes: &[NodeId]| -> Vec<Vec<NodeId>> {
         if nodes.len() > 1 { nodes.iter().map(|&node| vec![node]).collect() } else { Vec::new() }
     };

@@ -1,4 +1,5 @@
-//! The trace of a world: a digest of all events, the last events, and a full recording if the settings ask for one.
+//! The trace of a simulation: a digest of all events, the last events, and a full recording if the settings
+//! ask for one.
 //!
 //! The digest covers the events, not how they are displayed. Tests compare digests with stored values, so
 //! data that only diagrams need must stay out of the digest.
@@ -13,8 +14,8 @@ use crate::base::protocol::Protocol;
 use crate::base::random::mix;
 use crate::base::time::Instant;
 
-/// Computes digests of a protocol's values, so that two runs can be compared. Different values must have different
-/// digests, and equal values must have the same digest on every platform.
+/// Computes digests of a protocol's values, so that two runs can be compared. Different values must have
+/// different digests, and equal values must have the same digest on every platform.
 pub trait Fingerprint: Protocol {
     /// The digest of a message.
     fn of_message(message: &Self::Message) -> u64 {
@@ -46,8 +47,8 @@ pub trait Fingerprint: Protocol {
         of_hash(answer)
     }
 
-    /// Returns the role that a process has from now on, if the event announces a role. Roles serve diagrams and are
-    /// not part of the digest.
+    /// Returns the role that a process has from now on, if the event announces a role. Roles serve diagrams
+    /// and are not part of the digest.
     fn part(event: &Self::Event) -> Option<ProcessRole> {
         let _ = event;
         None
@@ -147,7 +148,7 @@ impl Hasher for TraceDigest {
 
 impl Write for TraceDigest {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        // Byte by byte, because the digest must not depend on how the formatter splits the text.
+        // Hashes byte by byte, because the digest must not depend on how the formatter splits the text.
         for byte in text.bytes() {
             self.fold(u64::from(byte));
         }
@@ -238,8 +239,8 @@ impl TraceVerb {
         )
     }
 
-    /// Returns whether the event changes a lasting state (of a process, a fault or a role), which later rows do not
-    /// repeat.
+    /// Returns whether the event changes a lasting state (of a process, a fault or a role), which later rows
+    /// do not repeat.
     const fn lasts(self) -> bool {
         matches!(self, Self::Start | Self::Crash | Self::Begin | Self::End | Self::Become)
     }
@@ -252,7 +253,7 @@ pub struct Row {
     pub at: Instant,
     /// The number of inputs that had been handled.
     pub step: u64,
-    /// The process to which the event belongs; `None` for the world.
+    /// The process to which the event belongs; `None` for the simulation.
     pub node: Option<NodeId>,
     /// The kind of the event.
     pub verb: TraceVerb,
@@ -264,8 +265,8 @@ pub struct Row {
     pub sent: Option<Instant>,
     /// The new role of the process, in a row of the kind [`TraceVerb::Become`].
     pub part: Option<ProcessRole>,
-    /// The event in words. Empty unless the world records all events; only the begin and the end of faults always
-    /// have a text.
+    /// The event as text. Empty unless the simulation records all events; only the beginning and the end of a
+    /// fault always have a text.
     pub text: String,
 }
 
@@ -291,7 +292,7 @@ impl fmt::Display for Row {
     }
 }
 
-/// The last events of a world, or all of them in a recording.
+/// The last events of a simulation, or all of them in a recording.
 #[derive(Clone, Debug, Default)]
 pub struct Trace {
     /// Once there are `kept` rows, a new one overwrites the one at `oldest`.
@@ -308,7 +309,7 @@ pub struct Trace {
 impl Trace {
     pub(super) fn new(kept: usize, recording: bool) -> Self {
         Self {
-            // The limit may be millions of rows, which a short world never fills.
+            // The limit may be millions of rows, which a short simulation never fills.
             rows: Vec::with_capacity(if recording { 0 } else { kept.min(1024) }),
             oldest: 0,
             kept,
@@ -371,7 +372,7 @@ impl Trace {
                 }
                 return;
             }
-            // A process starts without a role, and its role ends with the crash.
+            // A start or a crash makes the process's earlier rows obsolete: its role does not survive either.
             TraceVerb::Start | TraceVerb::Crash => {
                 self.before.retain(|other| other.node.is_none() || other.node != row.node);
             }
@@ -383,8 +384,8 @@ impl Trace {
         self.before.push(row);
     }
 
-    /// Returns the state before the first row, if earlier rows were dropped: the last start or crash of each process,
-    /// its role, and the active faults, in the order in which they began.
+    /// Returns the state before the first row, if earlier rows were dropped: the last start or crash of each
+    /// process, its role, and the active faults, in the order in which they began.
     pub fn before(&self) -> impl DoubleEndedIterator<Item = &Row> + Clone {
         self.before.iter()
     }

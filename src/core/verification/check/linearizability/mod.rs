@@ -1,18 +1,18 @@
 //! Linearizability: whether some order of the operations explains what every client saw.
 //!
-//! The order must contain each operation that was answered, may contain operations of unknown outcome, and must keep
-//! the order of operations that did not overlap (Herlihy and Wing, "Linearizability: A Correctness Condition for
-//! Concurrent Objects", 1990). Finding such an order is NP-complete in general (Gibbons and Korach, "Testing Shared
-//! Memories", 1997), so there are three ways, from fast to slow:
+//! The order must contain each operation that was answered, may contain operations of unknown outcome, and
+//! must keep the order of operations that did not overlap (Herlihy and Wing, "Linearizability: A Correctness
+//! Condition for Concurrent Objects", 1990). Finding such an order is NP-complete in general (Gibbons and
+//! Korach, "Testing Shared Memories", 1997), so there are three ways, from fast to slow:
 //!
-//! 1. Objects that do not affect each other are checked one by one ("P-compositionality", Horn and Kroening, "Faster
-//!    linearizability checking via P-compositionality", 2015): keys, and elements of a set.
+//! 1. Objects that do not affect each other are checked one by one ("P-compositionality", Horn and Kroening,
+//!    "Faster linearizability checking via P-compositionality", 2015): keys, and elements of a set.
 //! 2. If each value is written once, it is known which write each read saw, and sorting is enough:
 //!    [`Model::by_values`].
 //! 3. Otherwise a search looks for an order, and remembers the configurations that it has visited: `search`.
 //!
-//! Nothing here reads a clock. A checker works in slices ([`Judge::advance`]), so that the caller can check the time in
-//! between.
+//! Nothing here reads a clock. A checker works in slices ([`Judge::advance`]), so that the caller can check
+//! the time in between.
 
 mod bits;
 mod conflict;
@@ -42,15 +42,15 @@ pub type StateNumber = u32;
 /// The end of an operation whose outcome is unknown.
 pub const NEVER: u32 = u32::MAX;
 
-/// An operation: the request, the answer, and the time of both.
+/// An operation: the request, the answer, and their positions in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operation<A> {
     /// The number of the object. Operations on different objects do not affect each other.
     pub object: u32,
     /// The request together with its answer.
     pub action: A,
-    /// The position of the call among all calls and ends; no two share a position. If a call and an end happened at
-    /// the same time, the call comes first, so that the two operations overlap.
+    /// The position of the call among all calls and ends; no two share a position. If a call and an end
+    /// happened at the same time, the call comes first, so that the two operations overlap.
     pub call: u32,
     /// The position of the end; [`NEVER`] if the outcome is unknown.
     pub end: u32,
@@ -63,7 +63,7 @@ impl<A> Operation<A> {
     }
 }
 
-/// The behavior of an object when operations come one after the other.
+/// A sequential specification: the behavior of an object when operations come one after the other.
 pub trait Model {
     /// An operation together with its answer.
     type Action: Copy + Ord + std::fmt::Debug;
@@ -83,8 +83,8 @@ pub trait Model {
     /// anything.
     fn forget(&self, action: Self::Action) -> Option<Self::Action>;
 
-    /// Returns the part of the object that the action affects, if parts are independent of each other; `None` for the
-    /// whole object.
+    /// Returns the part of the object that the action affects, if parts are independent of each other; `None`
+    /// for the whole object.
     fn part(&self, _action: Self::Action) -> Option<u32> {
         None
     }
@@ -92,29 +92,30 @@ pub trait Model {
     /// Removes operations of unknown outcome that cannot explain any answer.
     fn prune(&self, _operations: &mut Vec<Operation<Self::Action>>) {}
 
-    /// Decides in `n log n` whether a history is linearizable, if each value is written once. `operations` are in the
-    /// order of their calls. Returns `None` if the history is not of that kind.
+    /// Decides in `O(n log n)` time whether a history is linearizable, if each value is written once.
+    /// `operations` are in the order of their calls. Returns `None` if the history is not of that kind.
     fn by_values(&self, _operations: &[Operation<Self::Action>]) -> Option<bool> {
         None
     }
 
-    /// Returns whether states grow: each state contains the one before, unless an operation [`Model::resets`] it. The
-    /// search then looks ahead to later reads.
+    /// Returns whether states grow: each state contains the previous one, unless an operation
+    /// [resets](Model::resets) it. The search then looks ahead to later reads.
     fn grows(&self) -> bool {
         false
     }
 
-    /// Returns whether the state after `action` may lack what the state before contained.
+    /// Returns whether the state after `action` may lack some of the previous state's contents.
     fn resets(&self, _action: Self::Action) -> bool {
         true
     }
 
-    /// Returns whether `state` can grow to the state that `read` saw; always true if the action is no read.
+    /// Returns whether `state` can grow to the state that `read` saw; always true if the action is not a
+    /// read.
     fn grows_to(&self, _state: StateNumber, _read: Self::Action) -> bool {
         true
     }
 
-    /// Returns the size of the state that `read` saw; `u64::MAX` if the action is no read.
+    /// Returns the size of the state that `read` saw; `u64::MAX` if the action is not a read.
     fn size(&self, _read: Self::Action) -> u64 {
         u64::MAX
     }

@@ -16,9 +16,9 @@ use crate::verification::check::Violation;
 
 /// The write-ahead log of [`wal`](crate::base::wal) on files in memory.
 ///
-/// The file operations of a sync are done when the sync ends. If a crash comes first, a random number of them has been
-/// done. The recovered records are compared with those that were written: all durable records must be there, then
-/// perhaps some of the others in order, and nothing else.
+/// The file operations of a sync are performed when the sync ends. If a crash comes first, only a random
+/// number of them are performed. The recovered records are compared with those that were written: all durable
+/// records must be there, then perhaps some of the others in order, and nothing else.
 #[derive(Debug)]
 pub struct ByteJournal<R> {
     files: MemoryFiles,
@@ -26,8 +26,8 @@ pub struct ByteJournal<R> {
     /// `None` while the process is down.
     wal: Option<Wal>,
     sync_plan: Option<SyncPlan>,
-    /// The digests of the records that were written, with which the recovered ones are compared. `None` if only
-    /// other checkers are to notice a difference.
+    /// The digests of the records that were written, with which the recovered ones are compared. `None` if
+    /// only other checkers are to notice a difference.
     written: Option<ValueJournal<u64>>,
     /// The files in which a bit flipped.
     rotten: Vec<String>,
@@ -55,7 +55,7 @@ impl<R> ByteJournal<R> {
     pub fn new(word: u64) -> Self {
         // The log must recover from files that grow and from files with preallocated space.
         let files = if word & 1 == 0 { MemoryFiles::new() } else { MemoryFiles::preallocating() };
-        // From segments that hold a batch or two up to segments that never fill.
+        // The sizes range from segments that hold a batch or two to segments that never fill.
         let segment_bytes = 512 << (2 * scale(mix(word), 6));
         Self {
             files,
@@ -80,8 +80,9 @@ impl<R> ByteJournal<R> {
         self.written = None;
     }
 
-    /// Makes rot [destroy the end of the log](MemoryFiles::lose_end) at the next crash, instead of flipping a bit. That
-    /// crash kills only the process, because after a power failure the high-water mark may lag behind.
+    /// Makes a `Rot` fault [destroy the end of the log](MemoryFiles::lose_end) at the next crash, instead of
+    /// flipping a bit. That crash kills only the process, because after a power failure the high-water mark
+    /// may lag behind.
     pub const fn rot_at_the_end(&mut self) {
         self.end = EndFault::AfterRot;
     }
@@ -89,8 +90,8 @@ impl<R> ByteJournal<R> {
     /// Opens the write-ahead log. Sometimes a crash interrupts a first attempt.
     fn open(&mut self, random: &mut Random) -> Result<(Wal, Recovery), WalError> {
         if random.below(INTERRUPT_ONE_IN) == 0 {
-            // Recovery changes files, too, so a crash after any of its first operations must leave a write-ahead log
-            // that can be recovered.
+            // Recovery changes files, too, so a crash after any of its first operations must leave a
+            // write-ahead log that can be recovered.
             self.files.halt_after(random.below(8));
             let attempt = Wal::open(&mut self.files, self.settings);
             self.files.resume();
@@ -114,8 +115,8 @@ impl<R> ByteJournal<R> {
 }
 
 impl<R: Encode> ByteJournal<R> {
-    /// Appends a record to the log. Only a write-ahead log whose disk has failed refuses a record, which then never becomes
-    /// durable.
+    /// Appends a record to the log. Only a write-ahead log whose disk has failed refuses a record, which then
+    /// never becomes durable.
     fn write(
         &mut self,
         record: &R,
@@ -165,8 +166,8 @@ where
 
     fn crash(&mut self, random: &mut Random) {
         if let Some(mut sync) = self.sync_plan.take() {
-            // Anything from none to all of the operations, since a crash may also come between the last one
-            // and the report of its completion.
+            // Runs from none to all of the operations, since a crash may also come between the last one and
+            // the report of its completion.
             let done = random.below(sync.operations().len() as u64 + 1);
             for _ in 0..done {
                 if sync.step(&mut self.files).is_err() {
@@ -191,7 +192,7 @@ where
             return true;
         }
         let flipped = self.files.rot(|bound| random.below(bound));
-        // Remembered, so that `unreadable` can tell this damage from a bug of the log.
+        // The file is recorded, so that `unreadable` can tell this damage from a bug of the log.
         self.rotten.extend(flipped.iter().map(|(file, _)| file.clone()));
         flipped.is_some()
     }
@@ -242,8 +243,8 @@ const fn action(operation: &FileOperation) -> FileAction {
 /// restart, all of them count as durable.
 fn check_recovered(written: &mut ValueJournal<u64>, recovered: &[u64]) -> Result<(), Violation> {
     let durable = written.durable.len();
-    // One record at a time, because a checkpoint among them replaces those before it: `recovered` need not begin
-    // with the durable records.
+    // Compares after each record, because a checkpoint replaces the records before it: `recovered` need not
+    // begin with the durable records.
     while written.durable != recovered {
         if written.queued.is_empty() {
             let detail = format!(

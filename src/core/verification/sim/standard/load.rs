@@ -1,4 +1,4 @@
-//! The load of a simulated cluster: clients with one request under way each, and an operator.
+//! The load of a simulated cluster: clients with one request in progress each, and an operator.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ pub trait SimulatedClient {
     type Error;
     /// The purpose of a request, which is kept until the answer arrives.
     type Intent;
-    /// The state that all clients of a world share.
+    /// The state that all clients of a simulation share.
     type Shared;
 
     /// Returns the client's own random generator.
@@ -27,13 +27,13 @@ pub trait SimulatedClient {
 
     /// Draws the time for which the client waits for an answer: from a quarter of `timeout` to twice as long.
     fn draw_timeout(&mut self, timeout: Duration) -> Duration {
-        // On both sides of the request's deadline: some clients give up while the member still works on the
+        // The range spans the request's deadline: some clients give up while the member still works on the
         // request, and others wait for its error.
         let timeout = timeout.as_nanos() as u64;
         Duration::from_nanos(timeout / 4 + self.random().below((timeout / 4 * 7).max(1)))
     }
 
-    /// Called when the world begins, for clients that also act outside of their regular requests.
+    /// Called when the simulation begins, for clients that also act outside of their regular requests.
     fn begin<P: Serves<Self>>(&mut self, _shared: &mut Self::Shared, _asks: &mut LoadRequests<'_, P>) {}
 
     /// Makes the next request. Returns `None` if there is no answer to wait for.
@@ -46,7 +46,7 @@ pub trait SimulatedClient {
     /// Called with the answer to a request.
     fn answered(&mut self, request: PendingRequest<Self::Intent>, answer: Result<Self::Answer, Self::Error>);
 
-    /// Called when the client has waited long enough. It does not know the outcome of the request.
+    /// Called when the client times out. It does not know the outcome of the request.
     fn timed_out<P: Serves<Self>>(
         &mut self,
         request: PendingRequest<Self::Intent>,
@@ -54,8 +54,8 @@ pub trait SimulatedClient {
         asks: &mut LoadRequests<'_, P>,
     );
 
-    /// Called with an answer that may belong to a request outside of the regular ones. Returns whether it belongs to
-    /// this client.
+    /// Called with an answer that may belong to a request outside of the regular ones. Returns whether it
+    /// belongs to this client.
     fn answered_beside<P: Serves<Self>>(
         &mut self,
         _id: RequestId,
@@ -77,7 +77,7 @@ pub trait SimulatedClient {
     }
 }
 
-/// A protocol that the clients `C` speak.
+/// A protocol that serves the clients `C`.
 pub trait Serves<C: SimulatedClient + ?Sized>:
     Protocol<Request = C::Request, Answer = C::Answer, Error = C::Error>
 {
@@ -121,8 +121,8 @@ const OWN: u64 = 1 << 62;
 const ALARM_SHIFT: u32 = 56;
 const CLIENT_SHIFT: u32 = 48;
 
-/// Returns the token of a wake-up for a client's own use, with the number of the alarm and the request that it
-/// concerns.
+/// Returns the token of a wake-up for a client's own use, with the number of the alarm and the request that
+/// it concerns.
 pub const fn own_alarm(client: u64, alarm: u64, id: RequestId) -> u64 {
     OWN | alarm << ALARM_SHIFT | client << CLIENT_SHIFT | id.0
 }
@@ -140,8 +140,8 @@ impl<C: SimulatedClient> LoadGenerator<C> {
         Self { each, shared, interval, members, operator }
     }
 
-    /// Schedules a client's next request. With `soon`, as after an error, the mean wait is an eighth of the usual
-    /// one.
+    /// Schedules a client's next request. With `soon`, as after an error, the mean wait is an eighth of the
+    /// usual one.
     fn schedule<P: Protocol>(&mut self, number: usize, soon: bool, asks: &mut LoadRequests<'_, P>) {
         // The wait is uniform from zero to twice its mean.
         let wait = (self.interval.as_nanos() as u64).saturating_mul(2) / if soon { 8 } else { 1 };

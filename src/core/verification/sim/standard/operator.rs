@@ -77,8 +77,8 @@ impl Operator {
         }
     }
 
-    /// Handles an answer that may belong to an order. Only the leader carries out orders; other members may name the
-    /// leader.
+    /// Handles an answer that may belong to an order. Only the leader carries out orders; other members may
+    /// name the leader.
     pub(super) fn answered<P: RaftInside>(
         &mut self,
         id: RequestId,
@@ -89,7 +89,8 @@ impl Operator {
         match (answer, P::named_leader(answer)) {
             (Err(_), Some(leader)) => {
                 self.leader = Some(leader);
-                // Only once: members with stale views may name each other as the leader.
+                // An order is redirected only once: members with stale views may name each other as the
+                // leader.
                 if !sent.was_redirected {
                     self.send(leader, sent.order, true, asks);
                 }
@@ -122,7 +123,7 @@ impl Operator {
 
     fn draw(&mut self, drawn: NodeId) -> Vec<OperatorOrder> {
         let to = NodeId(1 + self.random.below(self.members));
-        // Sometimes there are two changes at once, as by an impatient operator or by two operators.
+        // Sometimes there are two changes at once, as from an impatient operator or from two operators.
         let times = if self.random.below(3) == 0 { 2 } else { 1 };
         match self.random.below(3) {
             0 if self.orders.transfers => vec![OperatorOrder::Transfer(to)],

@@ -1,4 +1,4 @@
-//! The event loop of a world.
+//! The event loop of a simulation.
 
 use std::fmt::Debug;
 
@@ -46,11 +46,11 @@ where
         let node = cell.node as usize;
         let process = &mut self.processes[node];
         match cell.pending {
-            WorldEvent::Start => self.begin_life(node),
-            WorldEvent::Crash { life } => {
-                // Otherwise the process has crashed at one of its effects, or a heal has spared it.
-                if process.life == life && process.doomed.is_some() {
-                    self.end_life(node);
+            WorldEvent::Start => self.start_process(node),
+            WorldEvent::Crash { incarnation } => {
+                // Unless both hold, the process has already crashed, or a heal has spared it.
+                if process.incarnation == incarnation && process.doomed.is_some() {
+                    self.crash_process(node);
                 }
             }
             WorldEvent::Message { from, sent, parcel } if process.alive.is_none() => {
@@ -64,24 +64,24 @@ where
                 self.statistics.disturbed += u64::from(matches!(cell.pending, WorldEvent::Message { .. }));
                 process.inbox.push(cell);
             }
-            WorldEvent::Synced { life, count } => self.synced(node, life, count),
+            WorldEvent::Synced { incarnation, count } => self.synced(node, incarnation, count),
             input => self.batch(node, input),
         }
     }
 
-    /// Hands the first input, and a drawn number of others that are due, to a machine as one batch; then performs the
-    /// effects.
+    /// Hands the first input, and a drawn number of others that are due, to a machine as one batch; then
+    /// performs the effects.
     #[inline]
     fn batch(&mut self, node: usize, first: WorldEvent<P, M>) {
-        // The outbox is taken out and put back, so that the world can be changed while it is drained, and no
-        // batch allocates a new one.
+        // The outbox is taken out and put back, so that the simulation can be changed while it is drained,
+        // and no batch allocates a new one.
         let mut out = std::mem::take(&mut self.outbox);
         let now = self.clocks[node].read(self.now);
         let before = self.step;
         self.deliver(node, now, first, &mut out);
         if self.batch_max > 1 && self.is_next(node) {
-            // A real driver ends a batch wherever its queue happens to be empty, so a protocol must not count on any
-            // size.
+            // A real driver ends a batch wherever its queue happens to be empty, so a protocol must not rely
+            // on any batch size.
             let mut left = self.processes[node].batches.below(self.batch_max);
             while left > 0 && self.is_next(node) {
                 let Some((_, cell)) = self.queue.pop() else { break };
@@ -89,7 +89,7 @@ where
                 left -= 1;
             }
         }
-        // An input for an earlier life is no step, and then there is nothing to flush.
+        // An input for an earlier incarnation does not count as a step, and then there is nothing to flush.
         if self.step > before {
             self.machine_of(node, |machine| machine.flush(now, &mut out));
             self.statistics.batches += 1;
@@ -101,8 +101,8 @@ where
     /// Returns whether the next event is an input of `node` that is due now.
     #[inline]
     fn is_next(&self, node: usize) -> bool {
-        // Only the head of the queue counts: a batch never takes an input past an event of another process,
-        // so the order of all events stays that of the queue.
+        // Only the head of the queue counts: a batch never moves an input ahead of an event of another
+        // process, so the order of all events stays that of the queue.
         self.queue.next_at() == Some(self.now)
             && self.queue.peek().is_some_and(|(_, cell)| {
                 cell.node as usize == node
@@ -116,10 +116,10 @@ where
     /// Hands one input to a machine.
     #[inline]
     fn deliver(&mut self, node: usize, now: Instant, input: WorldEvent<P, M>, out: &mut Outbox<P>) {
-        let current = self.processes[node].life;
+        let current = self.processes[node].incarnation;
         match input {
-            // No life is compared: the network may deliver a message that was sent before the receiver's last
-            // crash.
+            // The incarnation is not checked: the network may deliver a message that was sent before the
+            // receiver's last crash.
             WorldEvent::Message { from, sent, parcel } => {
                 let (from, sent) = (NodeId(u64::from(from) + 1), Instant::from_nanos(sent));
                 let message = match M::open(parcel) {
@@ -131,18 +131,18 @@ where
                 self.take(TraceVerb::Receive, node, Some(from), word, Some(sent), &message);
                 self.machine_of(node, |machine| machine.receive(now, from, message, out));
             }
-            WorldEvent::Own { life, message } if life == current => {
+            WorldEvent::Own { incarnation, message } if incarnation == current => {
                 let id = self.processes[node].id;
                 self.take(TraceVerb::Receive, node, Some(id), P::of_message(&message), None, &message);
                 self.machine_of(node, |machine| machine.receive(now, id, message, out));
             }
-            WorldEvent::Expire { life, timer, generation } if life == current => {
+            WorldEvent::Expire { incarnation, timer, generation } if incarnation == current => {
                 match self.processes[node].alarms.ring(timer, generation, now) {
                     AlarmResult::Now => {
                         self.take(TraceVerb::Expire, node, None, P::of_timer(timer), None, &timer);
                         self.machine_of(node, |machine| machine.expire(now, timer, out));
                     }
-                    // The timer was put off after this event was pushed, or the clock has slowed down.
+                    // The timer was postponed after this event was pushed, or the clock has slowed down.
                     AlarmResult::Later(at) => self.set(node, timer, at),
                     AlarmResult::Never => {}
                 }
@@ -153,7 +153,7 @@ where
                 self.statistics.requests += 1;
                 self.machine_of(node, |machine| machine.request(now, id, request, out));
             }
-            WorldEvent::Applied { life, id, request } if life == current => {
+            WorldEvent::Applied { incarnation, id, request } if incarnation == current => {
                 let host = Some(self.processes[node].id);
                 self.take(TraceVerb::Request, node, host, P::of_request(&request), None, &request);
                 self.machine_of(node, |machine| machine.request(now, id, request, out));
@@ -163,7 +163,7 @@ where
                 self.take(TraceVerb::Link, node, Some(peer), link as u64, None, &link);
                 self.machine_of(node, |machine| machine.link(now, peer, link, out));
             }
-            // Inputs that were meant for an earlier life, and events that are no inputs.
+            // Inputs that were meant for an earlier incarnation, and events that are not inputs.
             _ => {}
         }
     }
@@ -179,8 +179,8 @@ where
         }
     }
 
-    /// Records a message that arrived at a process that is down. The digest leaves it out, because it follows from
-    /// the crash.
+    /// Records a message that arrived at a process that is down. The digest leaves it out, because it follows
+    /// from the crash.
     #[cold]
     pub(super) fn record_lost(&mut self, node: usize, from: u32, sent: u64, parcel: M::Parcel) {
         let (id, from) = (self.processes[node].id, NodeId(u64::from(from) + 1));
@@ -235,8 +235,8 @@ where
         self.record_row(verb, node, peer, fingerprint, sent, subject);
     }
 
-    /// Adds an event to the trace but not to the digest, so that digests do not depend on rows that only diagrams
-    /// need. The `subject` is formatted only if the row gets a text.
+    /// Adds an event to the trace but not to the digest, so that digests do not depend on rows that only
+    /// diagrams need. The `subject` is formatted only if the row gets a text.
     #[inline]
     pub(super) fn record_row(
         &mut self,
@@ -266,13 +266,13 @@ where
         Row { at, step, node, verb, peer, fingerprint, sent: None, part: None, text: String::new() }
     }
 
-    /// Schedules an input of `node` for the first time from `at` on at which the process polls for inputs.
+    /// Schedules an input of `node` for the process's first poll at or after `at`.
     #[inline]
     pub(super) fn push(&mut self, at: u64, node: usize, pending: WorldEvent<P, M>) {
         self.queue.push(self.due(node, at), PlannedEvent { node: node as u32, pending });
     }
 
-    /// Returns the first time from `at` on at which `node` polls for inputs.
+    /// Returns the time of the first poll of `node` at or after `at`.
     #[inline]
     pub(super) fn due(&self, node: usize, at: u64) -> u64 {
         // The distance to the next poll, modulo the interval.
@@ -285,7 +285,7 @@ where
         let due = self.due(node, self.clocks[node].when(self.now, at));
         let process = &mut self.processes[node];
         if let Some(generation) = process.alarms.set(timer, at, due) {
-            let pending = WorldEvent::Expire { life: process.life, timer, generation };
+            let pending = WorldEvent::Expire { incarnation: process.incarnation, timer, generation };
             self.queue.push(due, PlannedEvent { node: node as u32, pending });
         }
     }

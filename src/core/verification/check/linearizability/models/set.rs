@@ -95,9 +95,9 @@ impl Model for Set {
         }
     }
 
-    /// If each element is inserted once and none is removed, the set only grows. The reads are then in the order of
-    /// the number of members that they saw. Each read is placed as early as possible, after the insertions that it
-    /// saw and before all others.
+    /// If each element is inserted once and none is removed, the set only grows. The reads are then in the
+    /// order of the number of members that they saw. Each read is placed as early as possible, after the
+    /// insertions that it saw and before all others.
     fn by_values(&self, operations: &[Operation<SetAction>]) -> Option<bool> {
         let mut inserts = BTreeMap::new();
         let mut reads = Vec::new();
@@ -132,7 +132,7 @@ fn grows(mut inserts: Inserts<'_>, mut reads: Vec<(&[ValueNumber], &Operation<Se
     let mut earliest = Earliest::default();
     let mut before: &[ValueNumber] = &[];
     for (seen, read) in reads {
-        // A set that only grows keeps all that a smaller read saw.
+        // A set that only grows keeps every element that a smaller read saw.
         if !before.iter().all(|element| seen.binary_search(element).is_ok()) {
             return false;
         }

@@ -1,4 +1,4 @@
-//! How faults begin and end in a world.
+//! How faults begin and end in a simulation.
 
 use super::{PlannedEvent, RandomStream, World, WorldEvent, stream};
 use crate::base::id::NodeId;
@@ -22,7 +22,8 @@ where
     /// Begins the fault at this index of the plan.
     pub(super) fn begin_fault(&mut self, index: usize) {
         let (kind, start) = (self.aim(index), self.plan.faults[index].start);
-        // Another process may lead when the fault ends, and it must end where it began.
+        // The resolved target is stored: another process may lead when the fault ends, and the fault must end
+        // where it began.
         self.active.insert(index, kind.clone());
         let node = kind.node().and_then(|node| self.index(node));
         // The process does not exist, or a heal has ended this fault before it began.
@@ -54,8 +55,8 @@ where
         }
     }
 
-    /// Returns the fault at this index of the plan, with `LEADER` and `VOTER` replaced by the processes for which
-    /// they stand now.
+    /// Returns the fault at this index of the plan, with `LEADER` and `VOTER` replaced by the processes for
+    /// which they stand now.
     fn aim(&self, index: usize) -> FaultKind {
         let fault = &self.plan.faults[index];
         let mut random = stream(self.seed, RandomStream::Aim, fault.key);
@@ -71,7 +72,7 @@ where
         let Some(kind) = self.active.remove(&index) else { return };
         let start = self.plan.faults[index].start;
         let node = kind.node().and_then(|node| self.index(node));
-        // A heal has reset the counts of faults, so this end would be taken for that of a later fault.
+        // A heal has reset the counts of faults, so ending this fault would wrongly end a later one.
         if kind.node().is_some() && node.is_none_or(|node| self.processes[node].healed.has(index, start)) {
             return;
         }
@@ -79,8 +80,8 @@ where
         match (&kind, node) {
             (FaultKind::Heal { .. } | FaultKind::Jump { .. }, _) => {}
             (FaultKind::FalseEvidence { .. }, Some(node)) => self.hint_peers(node, PeerLink::Up),
-            // Subtracted and not reset, because the clock has a drift of its own and other faults may add
-            // theirs.
+            // The drift is subtracted, not reset, because the clock has a drift of its own and other faults
+            // may add theirs.
             (FaultKind::Drift { ppm, .. }, Some(node)) => self.drift(node, -ppm),
             (_, Some(node)) => self.end_process_fault(node, &kind, self.plan.faults[index].key),
             (_, None) => self.links.end(index, start, &kind),
@@ -112,9 +113,9 @@ where
                 process.outages = process.outages.saturating_sub(1);
                 // The fault was so short that the process has not crashed yet.
                 if process.doomed.is_some() {
-                    self.end_life(node);
+                    self.crash_process(node);
                 }
-                self.begin_life(node);
+                self.start_process(node);
             }
             FaultKind::Pause { .. } => {
                 // The counts saturate, because `World::go_on` and `World::restart` may have lowered them
@@ -128,7 +129,7 @@ where
             FaultKind::FailSync { .. } => {
                 process.disk.failing = false;
                 process.outages = process.outages.saturating_sub(1);
-                self.begin_life(node);
+                self.start_process(node);
             }
             FaultKind::FullDisk { .. } => {
                 process.disk.full = process.disk.full.saturating_sub(1);
@@ -152,13 +153,13 @@ where
             // A crash between two inputs would never separate the effects of one batch, such as a record from
             // the message after it.
             process.doomed = Some(word);
-            let pending = WorldEvent::Crash { life: process.life };
+            let pending = WorldEvent::Crash { incarnation: process.incarnation };
             self.queue.push(self.now.saturating_add(IDLE), PlannedEvent { node: node as u32, pending });
         }
     }
 
-    /// Delivers the inputs that arrived during a pause. Inputs from one source keep their order, but the order of the
-    /// sources (peers, clients, timers) is random.
+    /// Delivers the inputs that arrived during a pause. Inputs from one source keep their order, but the
+    /// order of the sources (peers, clients, timers) is random.
     fn resume(&mut self, node: usize, key: u64) {
         if self.processes[node].pauses > 0 {
             return;
@@ -181,7 +182,7 @@ where
             return;
         }
         if let Some(count) = process.disk.held.take() {
-            let pending = WorldEvent::Synced { life: process.life, count };
+            let pending = WorldEvent::Synced { incarnation: process.incarnation, count };
             self.queue.push(self.now, PlannedEvent { node: node as u32, pending });
         }
     }
@@ -207,14 +208,14 @@ where
         }
     }
 
-    /// Repairs these processes and the links among them, by the fault at this index of the plan. An empty `core`
-    /// means all processes.
+    /// Repairs these processes and the links among them, by the fault at this index of the plan. An empty
+    /// `core` means all processes.
     fn heal_processes(&mut self, core: &[usize], index: usize) {
         let key = self.plan.faults[index].key;
         let healed = HealedFaults { before: index, began_before: Instant::from_nanos(self.now) };
         let members: Vec<bool> =
             (0..self.processes.len()).map(|node| core.is_empty() || core.contains(&node)).collect();
-        // The links first: a process that starts below tells only the peers that it can reach.
+        // The links are healed first, because a process that starts below notifies only reachable peers.
         self.links.heal(&members, healed);
         for node in (0..members.len()).filter(|&node| members[node]) {
             let process = &mut self.processes[node];
@@ -225,17 +226,18 @@ where
             // This also removes the drift that the clock had from the beginning.
             let drift = -self.clocks[node].drift();
             self.drift(node, drift);
-            // The ends of the healed faults will be ignored, so all that they would set going is done here.
+            // The healed faults' end events will be ignored, so everything that they would restart is
+            // restarted here.
             self.resume(node, key);
             self.end_stall(node);
             self.begin_sync(node);
-            self.begin_life(node);
+            self.start_process(node);
         }
     }
 }
 
-/// Returns the source of an input: the index of a peer, or a number from `peers` on for clients, timers and the
-/// process itself.
+/// Returns the source of an input: the index of a peer, or a number from `peers` on for clients, timers and
+/// the process itself.
 const fn sender<P: Protocol, M: Medium<P>>(pending: &WorldEvent<P, M>, peers: usize) -> usize {
     match pending {
         WorldEvent::Message { from: peer, .. } | WorldEvent::Hint { peer, .. } => *peer as usize,
