@@ -2,19 +2,19 @@
 //! read in place.
 //!
 //! ```text
-//!  words   │ h T T │ . │ h │ h T T T T T T T │ . . . │    one a granule: free, a head, or a tail
+//!  words   │ h T T │ . │ h │ h T T T T T T T │ . . . │    a word for each granule: free, a head, or a tail
 //!  bytes   │ 32 KiB … each                              │
-//!  views   │ worker 0: one bit a granule │ worker 1: … │
+//!  views   │ worker 0: a bit per granule │ worker 1: … │
 //! ```
 //!
 //! An extent is a head granule and the tail granules that follow it. The head's word holds the owner of the
 //! extent, and its generation: how often that granule has become a head. The generation tells an extent from
 //! later ones in the same place. A party allocates by compare-and-swap, granule by granule from the head on;
 //! it frees the tails from the end and the head last. So at any moment each tail belongs to the head before
-//! it, and the pool can sweep whatever an owner leaves that dies half-way: there is no lock, no list and no
-//! count that could be wrong.
+//! it, and the pool can sweep up after an owner that dies half-way. There is no lock, no list and no count
+//! that could be wrong.
 //!
-//! Who owns an extent:
+//! Ownership of extents:
 //! - *Arguments* belong to the pool until the worker that reads the message takes them over, by one
 //!   compare-and-swap on the head. The worker frees them when it drops the last object that refers to them.
 //!   The pool frees them if no worker has taken them over and none will. If an item may be retried, the
@@ -45,8 +45,8 @@ pub const THRESHOLD: usize = 1 << 15;
 /// Extents of this many bytes or more begin at a huge-page boundary.
 const HUGE: usize = 1 << 21;
 
-/// The most granules that are returned to the operating system at a time.
-const TRIMMED: usize = 1 << 10;
+/// The most granules that are returned to the operating system in one call.
+const TRIM_GRANULES_MAX: usize = 1 << 10;
 
 // The word of a granule holds the owner in its low 16 bits and the generation above them.
 const OWNER: u64 = 0xffff;
@@ -63,7 +63,7 @@ const TAIL: u64 = 0xffff;
 /// One of the parties that share an arena.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ArenaParty {
-    /// The process that made the arena.
+    /// The process that created the arena.
     Pool,
     /// The worker with this number.
     Worker(usize),
@@ -83,7 +83,7 @@ impl ArenaParty {
 pub struct ArenaLocation {
     /// The first granule of the extent.
     pub head: u32,
-    /// Tells the extent from others that began at the same granule before or after it.
+    /// Distinguishes the extent from earlier and later ones that begin at the same granule.
     pub generation: u64,
     /// The offset of the bytes in the extent.
     pub offset: usize,
@@ -191,7 +191,8 @@ impl Arena {
         unsafe { self.index.as_ref() }
     }
 
-    /// Returns the lowest granule that may be free: a hint, which may be late when a lower one is freed.
+    /// Returns the lowest granule that may be free. This is a hint, which may be stale after a lower granule
+    /// is freed.
     fn lowest(&self) -> &AtomicU64 {
         &self.index()[0]
     }
@@ -265,7 +266,7 @@ impl Arena {
                     continue 'search;
                 }
             }
-            // Another party may have taken one of these granules since they were looked at.
+            // Another party may have taken one of these granules since they were checked.
             match self.take(head, count) {
                 Ok(()) => return Some(head),
                 Err(taken) => head = (taken + 1).next_multiple_of(step),
@@ -307,7 +308,7 @@ impl Arena {
     /// Frees an extent that this party owns.
     fn free(&self, head: usize) {
         let count = self.count(head);
-        // Before the granules are free: afterwards another party may have written to them.
+        // Release the memory before freeing the granules: afterwards another party may have written to them.
         if self.retired.load(Ordering::Acquire) {
             (self.release)(self.at(head), count * GRANULE);
         }
@@ -316,7 +317,7 @@ impl Arena {
     }
 
     fn free_taken(&self, head: usize, count: usize) {
-        // The head last: another party may take it at once, and must not find the old tail behind it.
+        // Free the head last: another party may take it at once, and must not find the old tail behind it.
         for granule in (head..head + count).rev() {
             let word = self.word(granule);
             // Release: this party's accesses to the bytes are over.
@@ -346,14 +347,14 @@ impl Arena {
         self.has(location).then_some(extent)
     }
 
-    /// Copies bytes of an extent that stays the pool's. Returns false if the pool has freed the extent
+    /// Copies bytes from an extent that the pool keeps. Returns false if the pool has freed the extent
     /// meanwhile.
     pub fn copy(&self, location: &ArenaLocation, into: &mut [u8]) -> bool {
         if !self.is_live(location) || into.len() != location.length {
             return false;
         }
-        // SAFETY: inside the extent. If its next owner writes there already, the copy is a mixture, which is
-        // refused below.
+        // SAFETY: the range is inside the extent. If its next owner is writing there already, the copy is
+        // torn, and the check below rejects it.
         unsafe {
             let from = self.at(location.head as usize).add(location.offset);
             ptr::copy_nonoverlapping(from.as_ptr(), into.as_mut_ptr(), location.length);
@@ -377,7 +378,7 @@ impl Arena {
         location.offset.checked_add(location.length).is_some_and(|end| end <= size)
     }
 
-    /// Frees everything that a dead worker had in the arena.
+    /// Frees all extents that a dead worker owned, and releases its views.
     pub fn sweep(&self, worker: usize) {
         let owner = ArenaParty::Worker(worker).word();
         for head in 0..self.granules {
@@ -411,24 +412,24 @@ impl Arena {
         }
     }
 
-    /// Returns free memory to the operating system, now and whenever an extent is freed from now on. For a
-    /// pool that has ended.
+    /// Returns free memory to the operating system, now and whenever an extent is freed. Called when the pool
+    /// ends.
     pub fn retire(&self) {
         self.retired.store(true, Ordering::Release);
-        // To walk through an arena that was never used would take as long as ending a worker.
+        // Skip an arena that was never used: scanning it takes as long as ending a worker.
         if self.changes() > 0 {
             self.trim();
         }
     }
 
-    /// Returns free memory to the operating system. The granules are taken meanwhile, so that no party writes
+    /// Returns free memory to the operating system. The granules are reserved meanwhile, so no party writes
     /// to them.
     pub fn trim(&self) {
         let is_free = |&granule: &usize| self.word(granule).load(Ordering::Relaxed) & OWNER == FREE;
         let mut head = 0;
         while head < self.granules {
-            // Piece by piece: a party that needs room meanwhile finds it elsewhere.
-            let end = self.granules.min(head + TRIMMED);
+            // Trim piece by piece, so that a concurrent allocation finds room elsewhere.
+            let end = self.granules.min(head + TRIM_GRANULES_MAX);
             let count = (head..end).take_while(is_free).count();
             if count > 0 && self.take(head, count).is_ok() {
                 (self.release)(self.at(head), count * GRANULE);
@@ -456,7 +457,8 @@ impl Arena {
         self.lock_view_counts().entry(head).or_default().count += 1;
     }
 
-    /// Counts one object less. Returns whether it was the last, and whether the extent is pinned.
+    /// Decrements the extent's count of views. Returns whether this view was the last, and whether the extent
+    /// is pinned.
     fn release_view(&self, head: u32) -> (bool, bool) {
         let mut counts = self.lock_view_counts();
         let Some(views) = counts.get_mut(&head) else { return (true, false) };
@@ -541,7 +543,7 @@ impl OwnedExtent {
     /// If there are more bytes than the extent holds.
     pub fn fill(&self, bytes: &[u8]) {
         assert!(bytes.len() <= self.size());
-        // SAFETY: the extent is ours, and nobody else looks at it yet.
+        // SAFETY: this party owns the extent, and no other party reads it yet.
         unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), self.base().as_ptr(), bytes.len()) };
     }
 
@@ -600,14 +602,14 @@ pub enum ExtentKeeper {
 }
 
 impl ExtentKeeper {
-    /// Gives up an extent of its own, as [`OwnedExtent::send`] does.
+    /// Gives up the extent unless it is shared, as [`OwnedExtent::send`] does.
     pub fn send(self) {
         if let Self::Own(extent) = self {
             extent.send();
         }
     }
 
-    /// Returns how many bytes the argument takes for itself alone.
+    /// Returns the size of the extent in bytes, or 0 if it is shared.
     pub fn size(&self) -> usize {
         if let Self::Own(extent) = self { extent.size() } else { 0 }
     }
@@ -633,7 +635,7 @@ impl Drop for ViewedExtent {
     }
 }
 
-/// A read-only extent that workers may refer to; in the pool's process.
+/// The pool's handle of a read-only extent that workers may refer to.
 #[derive(Debug)]
 pub struct SharedExtent {
     arena: Arc<Arena>,

@@ -7,10 +7,9 @@ use std::ops::Range;
 
 use super::scheduler::JobId;
 
-/// Offers of fewer bytes do not count: single calls with small arguments are encoded at once, however many
-/// there are.
+/// Smaller offers do not count toward the load: single calls with small arguments are always encoded at once.
 const LARGE: usize = 1 << 15;
-/// The bounds of how many bytes are encoded ahead, whatever the pool's memory is.
+/// The range to which the limit on bytes encoded ahead is clamped, whatever the size of the pool's memory.
 const AHEAD: Range<usize> = 1 << 20..1 << 26;
 
 /// Offers that are encoded and not finished: large items, and batches of small ones, by the index of their
@@ -48,8 +47,8 @@ impl EncodedLoad {
         }
     }
 
-    /// Returns whether workers may soon have nothing to do. Only then a single call is encoded by the thread that
-    /// makes it, which may be that of an event loop.
+    /// Returns whether workers may soon run out of work. Only then does the calling thread, which may run an
+    /// event loop, encode a single call itself.
     pub fn is_short(&self) -> bool {
         self.items.len() < self.count_min
     }
@@ -110,7 +109,8 @@ impl Backlog {
         self.waiting > 0
     }
 
-    /// Returns whether to tell the host that the next offer may enter: once until the host responds.
+    /// Returns whether to tell the host that the next offer may enter. The host is told only once until it
+    /// responds.
     pub fn call(&mut self) -> bool {
         self.waiting > 0 && self.entering == 0 && !std::mem::replace(&mut self.is_called, true)
     }
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_is_room_until_workers_have_enough_and_memory_is_taken() {
+    fn there_is_room_until_both_the_count_and_the_byte_limit_are_reached() {
         let mut load = EncodedLoad::new(2, 10 << 20);
         for index in 0..4 {
             assert!(load.has_room());
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn the_host_is_called_once_until_it_comes() {
+    fn the_host_is_notified_once_until_it_responds() {
         let mut backlog = Backlog::default();
         assert!(!backlog.call());
         backlog.wait(0);

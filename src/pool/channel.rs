@@ -13,7 +13,7 @@
 //! adds items at the end or takes unclaimed ones back, each by one compare-and-swap on both counts. So an
 //! item always belongs to either the worker or the pool, and a worker that dies leaves no lock behind.
 //!
-//! The races, and why they are harmless:
+//! The possible races, and why they are harmless:
 //! - *Sleep.* A worker sets `asleep`, then checks for work once more, then sleeps on the value of `wake` that
 //!   it had read before. The pool publishes work first and reads `asleep` afterwards. All of this is
 //!   sequentially consistent, so at least one side sees what the other wrote. The pool's threads sleep in the
@@ -50,12 +50,12 @@ const STRIDE: usize = PAGE + 2 * RING;
 #[repr(C)]
 #[derive(Debug)]
 pub struct PoolWords {
-    /// Incremented by workers that need attention. The pool's threads sleep on this word.
+    /// Incremented by workers to notify the pool ("ring the bell"). The pool's threads sleep on this word.
     pub bell: AtomicU32,
     /// How many of the pool's threads check `bell` before they sleep. If there is one, no thread needs to be
     /// woken.
     pub awake: AtomicU32,
-    /// Which threads sleep on `bell`; for systems that cannot sleep on a word of memory.
+    /// A bit for each thread that sleeps on `bell`. Used on systems without futexes.
     asleep: AtomicU32,
     /// Size of the arena's granules in bytes, written before any worker reads it.
     arena: AtomicU64,
@@ -79,11 +79,11 @@ struct WrittenByWorker {
     result_tail: AtomicU64,
     /// The position up to which tasks are read.
     task_head: AtomicU64,
-    /// Whether its initializer has finished.
+    /// Whether the worker's initializer has finished.
     ready: AtomicU32,
-    /// Whether it sleeps.
+    /// Whether the worker sleeps.
     asleep: AtomicU32,
-    /// Nanoseconds that it spent on reading arguments, in calls, and on writing results.
+    /// Nanoseconds that the worker spent on reading arguments, in calls, and on writing results.
     spent: [AtomicU64; 3],
 }
 
@@ -98,9 +98,9 @@ struct WrittenByPool {
     interrupt: AtomicU64,
     /// Incremented to wake the worker, which sleeps on this word.
     wake: AtomicU32,
-    /// The claim at which the worker rings for more items.
+    /// The number of the claim at which the worker rings the bell for more items.
     refill: AtomicU32,
-    /// Whether the worker is to leave when it has nothing to do.
+    /// Whether the worker should exit when it has nothing to do.
     quit: AtomicU32,
 }
 
@@ -149,8 +149,8 @@ impl PoolMemory {
         let granules = Self::granules(self.workers);
         let (base, index) = (self.mapping.at(granules), self.mapping.at(granules + self.arena.bytes()));
         let memory: Arc<dyn Any + Send + Sync> = Arc::clone(self) as _;
-        // SAFETY: both are inside the mapping, which the arena keeps alive, and only the arena's parties access
-        // them.
+        // SAFETY: the index and the granules are inside the mapping, which the arena keeps alive, and only
+        // the arena's parties access them.
         let arena = unsafe { Arena::new(index, base, self.arena, party, system::release, memory) };
         let arena = Arc::new(arena);
         let mut all = arenas();
@@ -171,21 +171,21 @@ impl PoolMemory {
         self.mapping.file().is_some()
     }
 
-    /// Sleeps while the word of `who` has this value, until a wake-up, at most until `deadline`.
-    pub fn sleep(&self, who: Sleeper, value: u32, deadline: Instant) -> WaitResult {
-        let (word, asleep) = self.sleep_words(who);
-        self.sleepers.wait(who, word, asleep, value, deadline)
+    /// Sleeps while the word of `sleeper` has this value, until a wake-up, at most until `deadline`.
+    pub fn sleep(&self, sleeper: Sleeper, value: u32, deadline: Instant) -> WaitResult {
+        let (word, asleep) = self.sleep_words(sleeper);
+        self.sleepers.wait(sleeper, word, asleep, value, deadline)
     }
 
-    /// Wakes `who` if it sleeps; returns whether it did. The caller has changed the word of `who` before.
-    pub fn wake(&self, who: Sleeper) -> bool {
-        let (word, asleep) = self.sleep_words(who);
-        self.sleepers.wake(who, word, asleep)
+    /// Wakes `sleeper`, and returns whether it was asleep. The caller must change the word of `sleeper` first.
+    pub fn wake(&self, sleeper: Sleeper) -> bool {
+        let (word, asleep) = self.sleep_words(sleeper);
+        self.sleepers.wake(sleeper, word, asleep)
     }
 
-    /// Returns the word on which `who` sleeps, and the word that says whether it does.
-    fn sleep_words(&self, who: Sleeper) -> (&AtomicU32, &AtomicU32) {
-        match who {
+    /// Returns the word on which `sleeper` sleeps, and the flag that says whether it is asleep.
+    fn sleep_words(&self, sleeper: Sleeper) -> (&AtomicU32, &AtomicU32) {
+        match sleeper {
             Sleeper::Helper | Sleeper::Dispatcher => (&self.pool().bell, &self.pool().asleep),
             Sleeper::Worker(worker) => (&self.words(worker).pool.wake, &self.words(worker).worker.asleep),
         }
@@ -210,7 +210,7 @@ impl PoolMemory {
         (words.pool.interrupt.load(Ordering::SeqCst) == u64::from(claimed) && claimed != 0).then_some(claimed)
     }
 
-    /// Returns whether the worker was told to leave and has no item left.
+    /// Returns whether the worker was told to exit and has no item left.
     pub fn is_superfluous(&self, worker: usize) -> bool {
         let words = self.words(worker);
         let quits = words.pool.quit.load(Ordering::SeqCst) != 0;
@@ -264,7 +264,8 @@ pub fn pin_arenas() {
         if let (Some(memory), Some(arena)) = (memory.upgrade(), arena.upgrade())
             && arena.is_ours()
         {
-            // After a failure the child lacks these pages. It cannot be told, and it may never read them.
+            // If this fails, the child lacks these pages. There is no way to tell it, and it may never read
+            // them.
             arena.pin(|bytes, length| drop(memory.mapping.keep_for_children(bytes, length)));
         }
     }
@@ -334,8 +335,8 @@ impl WorkerLane {
         self.task_tail
     }
 
-    /// Writes the messages in `bytes`, which begin at `starts`: as many as fit in one piece. Returns how
-    /// many, and the position of the first. The worker can claim them only after [`WorkerLane::hand`].
+    /// Writes as many of the messages in `bytes`, which begin at `starts`, as fit contiguously. Returns their
+    /// number and the position of the first. The worker can claim them only after [`WorkerLane::hand`].
     pub fn write_run(&mut self, bytes: &[u8], starts: &[u32]) -> (usize, u64) {
         let head = self.head();
         let base = starts[0] as usize;
@@ -344,7 +345,7 @@ impl WorkerLane {
         let mut count = if end(starts.len()) <= room {
             starts.len()
         } else {
-            // The last message boundary within the room ends the run.
+            // The run ends at the last message boundary that fits.
             starts.partition_point(|&start| start as usize - base <= room).saturating_sub(1)
         };
         let mut at = self.task_tail;
@@ -397,8 +398,8 @@ impl WorkerLane {
         publish(&self.words().pool.task_tail, self.task_tail);
     }
 
-    /// Lets the worker claim the next `count` items, which are written already. The worker will ring when it
-    /// has claimed half of the items that are open then.
+    /// Lets the worker claim the next `count` items, which are written already. The worker rings the bell
+    /// once it has claimed half of the items that are unclaimed now.
     pub fn hand(&mut self, count: u64) {
         // Publish the bytes first: an item that can be claimed must be readable.
         self.publish_bytes();
@@ -442,14 +443,14 @@ impl WorkerLane {
         self.words().worker.result_tail.load(Ordering::SeqCst) > self.reader.head
     }
 
-    /// Reads one result, put together from its fragments.
+    /// Reads one result, reassembled from its fragments.
     pub fn read_one(&mut self) -> ReaderResult<'_> {
         let tail = self.memory.words(self.worker).worker.result_tail.load(Ordering::Acquire);
         self.reader.next(&self.results, tail)
     }
 
-    /// Appends up to `most` whole results that are in one piece to `into`, and returns a summary of them.
-    /// Stops before any other kind of message.
+    /// Appends up to `most` contiguous, unfragmented results to `into`, and returns a summary of them. Stops
+    /// before any other kind of message.
     pub fn read_run(&mut self, most: u64, into: &mut Vec<u8>) -> ReadRun {
         let mut run = ReadRun::default();
         if self.reader.is_inside_message() {
@@ -458,7 +459,7 @@ impl WorkerLane {
         let tail = self.memory.words(self.worker).worker.result_tail.load(Ordering::Acquire);
         let from = self.reader.head;
         let mut at = from;
-        // A run is one piece of memory, so it ends where the ring does.
+        // A run is contiguous in memory, so it stops at the end of the ring.
         let end = tail.min(from + self.results.until_end(from) as u64);
         while run.count < most && at < end {
             if let Some((_, _, next)) = self.results.number(at) {
@@ -488,7 +489,7 @@ impl WorkerLane {
         self.publish_and_wake(&self.words().pool.result_head, self.reader.head);
     }
 
-    /// Tells the worker to leave when it has nothing to do.
+    /// Tells the worker to exit when it has nothing to do.
     pub fn quit(&self) {
         self.words().pool.quit.store(1, Ordering::SeqCst);
         self.wake_if_asleep();
@@ -536,15 +537,15 @@ pub struct WorkerChannel {
     result_tail: u64,
     /// The position up to which the pool had read results when this was last checked.
     seen_head: u64,
-    /// The value of `result_tail` when the worker last rang.
+    /// The value of `result_tail` when the worker last rang the bell.
     announced_tail: u64,
     /// Iterations of the next spin before the worker sleeps.
     spins: u32,
-    /// How often the spin was in vain, modulo `LONG_SPIN_PERIOD`.
+    /// The number of spins that found no work, modulo `LONG_SPIN_PERIOD`.
     sleeps: u32,
 }
 
-/// What a worker does next.
+/// The result of a worker's attempt to claim an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextTask {
     /// An item is claimed and can be read.
@@ -591,8 +592,8 @@ impl WorkerChannel {
         self.ring();
     }
 
-    /// Claims the next item if there is one. Rings if no item is left, or at the claim at which the pool
-    /// asked for it.
+    /// Claims the next item if there is one. Rings the bell if no item is left, or if this is the claim at
+    /// which the pool refills the ring.
     #[inline]
     pub fn claim(&mut self) -> NextTask {
         let words = self.words();
@@ -602,9 +603,10 @@ impl WorkerChannel {
             (claimed != handed).then_some(joined(claimed.wrapping_add(1), handed))
         });
         let Ok((claimed, _)) = taken.map(halves) else {
-            // No further claim would tell the pool of the results so far, so ring now.
+            // No further claim would notify the pool of the results so far, so ring the bell now.
             self.ring_for_new_results();
-            // Only now: a worker that is told to leave still runs the items that it was handed.
+            // `quit` is checked only now: a worker that is told to exit still runs the items that it was
+            // handed.
             let quits = self.words().pool.quit.load(Ordering::SeqCst) != 0;
             return if quits { NextTask::Quit } else { NextTask::Nothing };
         };
@@ -628,8 +630,8 @@ impl WorkerChannel {
         }
     }
 
-    /// Reads the next message: a claimed item, or a definition before it. Finds nothing while its last
-    /// fragments are missing.
+    /// Reads the next message: a claimed item, or a function's definition before it. Returns `Nothing` while
+    /// fragments of the message are missing.
     pub fn read(&mut self) -> ReaderResult<'_> {
         let tail = self.memory.words(self.worker).pool.task_tail.load(Ordering::Acquire);
         self.reader.next(&self.tasks, tail)
@@ -657,14 +659,16 @@ impl WorkerChannel {
             self.results.reserve(self.result_tail, self.seen_head, span)
         });
         let Some(at) = at else { return false };
-        // Published at once, though without a ring: if the worker dies in its next item, this result counts.
+        // Publish at once, without ringing the bell, so that the result survives if the worker dies in its
+        // next item.
         self.result_tail = self.results.put_number(at, number);
         publish(&words.worker.result_tail, self.result_tail);
         self.ring_if_half_full();
         true
     }
 
-    /// Rings when new results fill half of the ring, so that the pool reads them before there is no room.
+    /// Rings the bell when new results fill half of the ring, so that the pool reads them before the ring is
+    /// full.
     #[inline]
     fn ring_if_half_full(&mut self) {
         if self.result_tail - self.announced_tail > RING as u64 / 2 {
@@ -697,7 +701,8 @@ impl WorkerChannel {
         let head = words.pool.result_head.load(Ordering::Acquire);
         let done = stream.push(&self.results, &mut self.result_tail, head, body);
         publish(&words.worker.result_tail, self.result_tail);
-        // Always: the rest of the result finds room only after the pool has read these fragments.
+        // Always ring the bell: the rest of the result finds room only after the pool has read these
+        // fragments.
         self.ring();
         self.announced_tail = self.result_tail;
         done
@@ -714,12 +719,12 @@ impl WorkerChannel {
         }
     }
 
-    /// Waits until `is_there` may have become true: spins briefly, then sleeps. Returns whether a signal
+    /// Waits until `has_arrived` may have become true: spins briefly, then sleeps. Returns whether a signal
     /// ended the wait.
-    pub fn wait(&mut self, is_there: impl Fn(&Self) -> bool) -> WaitResult {
+    pub fn wait(&mut self, has_arrived: impl Fn(&Self) -> bool) -> WaitResult {
         // The next task often arrives sooner than a sleeping process wakes.
         for _ in 0..self.spins {
-            if is_there(self) {
+            if has_arrived(self) {
                 self.spins = (self.spins * 2).min(SPINS_MAX);
                 return WaitResult::Woken;
             }
@@ -728,11 +733,11 @@ impl WorkerChannel {
         self.sleeps = (self.sleeps + 1) % LONG_SPIN_PERIOD;
         self.spins = if self.sleeps == 0 { SPINS_MAX } else { (self.spins / 2).max(SPINS_MIN) };
         let words = self.words();
-        // The pool publishes something and then looks at `asleep`; this thread sets `asleep` and then looks whether
-        // something is there. So at least one of them sees the other, and no wake-up is lost.
+        // The pool publishes work and then reads `asleep`; this thread sets `asleep` and then checks for
+        // work. So at least one of them sees the other's write, and no wake-up is lost.
         let value = words.pool.wake.load(Ordering::SeqCst);
         words.worker.asleep.store(1, Ordering::SeqCst);
-        let waited = if is_there(self) {
+        let waited = if has_arrived(self) {
             WaitResult::Woken
         } else {
             self.memory.sleep(Sleeper::Worker(self.worker), value, Instant::NEVER)
@@ -741,14 +746,14 @@ impl WorkerChannel {
         waited
     }
 
-    /// Returns whether there is an item to claim, or the worker was told to leave.
+    /// Returns whether there is an item to claim, or the worker was told to exit.
     pub fn has_next(&self) -> bool {
         let words = self.words();
         unclaimed(words.worker.claim.load(Ordering::SeqCst)) > 0
             || words.pool.quit.load(Ordering::SeqCst) != 0
     }
 
-    /// Returns whether bytes of a task are published that were not read yet.
+    /// Returns whether the task ring has published bytes that were not read yet.
     pub fn has_more(&self) -> bool {
         self.words().pool.task_tail.load(Ordering::SeqCst) > self.reader.head
     }
@@ -769,8 +774,8 @@ impl WorkerChannel {
 /// The loop checks for work after every pause, which crossbeam's `Backoff` does not.
 const SPINS_MAX: u32 = 1000;
 const SPINS_MIN: u32 = 32;
-/// After this many spins in vain, the longest one is tried again. The shortest ends before the other side can
-/// answer, so it would never grow by itself.
+/// After this many unsuccessful spins, the longest spin is tried again. The shortest spin ends before the
+/// other side can respond, so it would never grow by itself.
 pub const LONG_SPIN_PERIOD: u32 = 64;
 
 const fn halves(word: u64) -> (u32, u32) {

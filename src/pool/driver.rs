@@ -47,22 +47,22 @@ pub trait PoolHost: Send + Sync {
     /// Starts the worker. Returns its process id (zero for a thread), or the reason why it could not be
     /// started.
     fn start(&self, worker: usize) -> Result<i32, String>;
-    /// Reaps a worker that has ended. Returns its exit status as `subprocess` counts it (negative for a
+    /// Reaps a worker that has ended. Returns its exit status as `subprocess` reports it (negative for a
     /// signal), or `None` if the status is unknown.
     fn reap(&self, worker: usize) -> Option<i32>;
-    /// Tells Python that the pool is ending: all workers were told to leave, and none will be started or
+    /// Tells Python that the pool is ending: all workers were told to exit, and none will be started or
     /// reaped from now on.
     fn dismiss(&self);
-    /// Tells Python what has happened.
+    /// Delivers notices to Python.
     fn notify(&self, notices: Vec<PoolNotice>);
 }
 
-/// What a pool tells Python from a thread of its own.
+/// An event that one of the pool's threads reports to Python.
 #[derive(Clone, Debug)]
 pub enum PoolNotice {
-    /// Results of an observed job may be fetched, or no more will come.
+    /// An observed job has results to fetch, or is over.
     Results(JobId),
-    /// There is room for offers of the job that wait; see [`Pool::next_waiting`].
+    /// There is room for the job's waiting offers; see [`Pool::next_waiting`].
     Room(JobId),
     /// Items or results with these handles were dropped, so the host must release their objects. Some of the
     /// objects may have been taken already.
@@ -72,7 +72,7 @@ pub enum PoolNotice {
 /// Why a pool has failed.
 #[derive(Clone, Debug)]
 pub enum PoolFailure {
-    /// Workers die again and again, and no item finishes in between: the process id of the last one, and the
+    /// Workers keep dying, and no item finishes in between. Holds the process id of the last one, and the
     /// signal that killed it (zero if none did).
     Hopeless(i32, i32),
     /// The initializer raised this exception (pickled).
@@ -143,19 +143,19 @@ pub struct Pool {
     /// Whether the supervisor was told that the arena is in use.
     uses_arena: AtomicBool,
     core: Mutex<LockedPool>,
-    /// Notified when something may have happened that a thread waits for.
+    /// Notified when a condition that a thread waits for may have changed.
     changed: Condvar,
     /// Wakes the supervisor.
     bell: SleepBell,
-    /// Whether some thread is the helper: at most one thread waits on the workers' bell as such.
+    /// Whether some thread is the helper. At most one user thread waits on the workers' bell.
     has_helper: AtomicBool,
-    /// When the dispatcher wakes by itself, in nanoseconds.
+    /// The time at which the dispatcher's sleep times out, in nanoseconds.
     dispatcher_until: AtomicU64,
     host: Arc<dyn PoolHost>,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    /// Held by the thread that waits for the end of these.
+    /// Held by the thread that joins `threads`.
     joining: Mutex<()>,
-    /// The process that made the pool. A forked child has none of the pool's threads.
+    /// The process that created the pool. A forked child has none of the pool's threads.
     owner: i32,
 }
 
@@ -179,7 +179,7 @@ struct LockedPool {
     notices: Vec<PoolNotice>,
     /// Whether items and results are handles of objects, because workers are threads.
     has_handles: bool,
-    /// Totals of workers that have ended, and counts that are kept nowhere else.
+    /// The totals of workers that have ended, and the counters that belong to no worker.
     past: PoolStatistics,
     created_at: Instant,
     /// How many threads wait on `Pool::changed`.
@@ -235,8 +235,8 @@ impl Pool {
         }))
     }
 
-    /// Returns whether this process made the pool. A forked child must call no other method: the lock may be
-    /// held forever.
+    /// Returns whether this process created the pool. A forked child must call no other method: the lock may
+    /// be held forever.
     pub fn is_ours(&self) -> bool {
         system::process_id() == self.owner
     }
@@ -253,7 +253,7 @@ impl Pool {
 
     /// Marks the arena as used, and wakes the supervisor, which then trims the arena until it is empty.
     fn arena_is_used(&self) {
-        // Only the first use rings: from then on the supervisor wakes by its own timer.
+        // Only the first use rings the bell: from then on the supervisor wakes by its own timer.
         if !self.uses_arena.swap(true, Ordering::SeqCst) {
             self.bell.ring();
         }
@@ -270,19 +270,19 @@ impl Pool {
         self.core.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds the definition of a function with one user, and with the arena extents that it refers to. Returns
-    /// the function's number, or `None` when there are too many functions.
+    /// Adds a function's definition, with a reference count of one and the arena extents that it refers to.
+    /// Returns the function's number, or `None` when there are too many functions.
     pub fn define(&self, definition: &[u8], kept: Vec<ExtentKeeper>) -> Option<u32> {
         self.lock().rings.functions.define(definition, kept)
     }
 
-    /// Returns the definitions that lost their last user since the previous call; only when workers are
-    /// threads.
+    /// Returns the definitions whose last reference was released since the previous call. The list is empty
+    /// unless workers are threads.
     pub fn freed(&self) -> Vec<Arc<[u8]>> {
         self.lock().rings.functions.freed()
     }
 
-    /// Removes a user from a function.
+    /// Releases a reference to a function.
     pub fn release(&self, function: u32) {
         self.lock().rings.functions.release(function);
     }
@@ -311,7 +311,7 @@ impl Pool {
         let jobs: Vec<JobId> = core.jobs.keys().copied().collect();
         for job in jobs {
             if !core.is_over(job) {
-                // A worker that survives SIGTERM, and a thread, must not begin the items in its ring.
+                // Neither a thread nor a process that survives SIGTERM may begin the items in its ring.
                 let LockedPool { scheduler, rings, .. } = &mut *core;
                 scheduler.interrupt(job, rings);
                 core.forget(job);
@@ -319,7 +319,7 @@ impl Pool {
         }
         core.rings.quit();
         self.wake_waiters(&core);
-        // It is the supervisor that sends the signals.
+        // The supervisor sends the signals.
         self.bell.ring();
         self.poke_dispatcher();
     }
@@ -351,7 +351,7 @@ impl LockedPool {
         }
     }
 
-    /// Marks the pool as failed, and has the host look at all jobs that it observes.
+    /// Marks the pool as failed, and notifies the host about every job that it observes.
     fn fail(&mut self, failure: PoolFailure) {
         // The first failure is the cause; later ones are likely to follow from it.
         self.failure.get_or_insert(failure);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::arena::ExtentKeeper;
 use super::message::FUNCTIONS;
 
-/// An entry of the table. Entries are reused; the version tells a new function from the previous one.
+/// An entry of the table. Entries are reused; the version distinguishes a new function from the previous one.
 #[derive(Debug, Default)]
 struct FunctionEntry {
     version: u32,
@@ -22,19 +22,19 @@ struct FunctionEntry {
 pub struct FunctionTable {
     entries: Vec<FunctionEntry>,
     free: Vec<u32>,
-    /// Definitions that have lost their last user, if they are to be remembered.
+    /// Definitions whose last reference was released. `None` if the table does not collect them.
     freed: Option<Vec<Arc<[u8]>>>,
 }
 
 impl FunctionTable {
-    /// Returns an empty table. `remembers_freed`: whether it keeps definitions that lose their last user, for
+    /// Returns an empty table. With `remembers_freed`, it keeps unreferenced definitions for
     /// [`FunctionTable::freed`].
     pub fn new(remembers_freed: bool) -> Self {
         Self { freed: remembers_freed.then(Vec::new), ..Self::default() }
     }
 
-    /// Adds a definition with one user, and with the arena extents that it refers to. Returns its number, or
-    /// `None` when there are too many functions.
+    /// Adds a definition, with a reference count of one and the arena extents that it refers to. Returns its
+    /// number, or `None` when there are too many functions.
     pub fn define(&mut self, definition: &[u8], kept: Vec<ExtentKeeper>) -> Option<u32> {
         let number = match self.free.pop() {
             Some(number) => number,
@@ -45,7 +45,7 @@ impl FunctionTable {
             None => return None,
         };
         let entry = &mut self.entries[number as usize];
-        // Versions begin at 1: in `KnownFunctions`, 0 means that the worker knows nothing.
+        // Versions begin at 1: in `KnownFunctions`, 0 means that the worker has no definition.
         entry.version += 1;
         entry.users = 1;
         entry.definition = Some(definition.into());
@@ -53,17 +53,17 @@ impl FunctionTable {
         Some(number)
     }
 
-    /// Returns the definitions that have lost their last user since the previous call.
+    /// Returns the definitions whose last reference was released since the previous call.
     pub fn freed(&mut self) -> Vec<Arc<[u8]>> {
         self.freed.as_mut().map_or_else(Vec::new, std::mem::take)
     }
 
-    /// Counts one more job that uses the function.
+    /// Adds a reference to the function.
     pub fn share(&mut self, number: u32) {
         self.entries[number as usize].users += 1;
     }
 
-    /// Removes a user of the function; the last one frees the entry.
+    /// Releases a reference to the function. The last release frees the entry.
     pub fn release(&mut self, number: u32) {
         let entry = &mut self.entries[number as usize];
         entry.users -= 1;
@@ -111,7 +111,7 @@ impl KnownFunctions {
         self.versions[number] = version;
         // Pruned only now and then, so that not every definition costs a pass through the list.
         if self.sent.len() > 64 {
-            self.sent.retain(|(at, _)| *at >= head); // what was read is never taken back
+            self.sent.retain(|(at, _)| *at >= head); // only unread definitions can be taken back
         }
         self.sent.push((position, number as u32));
     }
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_taken_back_was_never_sent() {
+    fn a_recalled_definition_must_be_sent_again() {
         let (mut functions, mut known) = (FunctionTable::default(), KnownFunctions::default());
         let (f, g) = (
             functions.define(b"f", Vec::new()).expect("room"),

@@ -1,5 +1,5 @@
 //! Keeps the pool's threads out of Python for a moment, so that a user thread can fork. A thread that is
-//! inside Python might own a lock (a module's, a logger's) that the child would wait for in vain.
+//! inside Python might own a lock (a module's, a logger's) that would never be released in the child.
 //!
 //! The state is one word, so that the child of a fork never finds it half changed.
 #![forbid(unsafe_code)]
@@ -17,9 +17,9 @@ const HELD: u32 = 1 << 31;
 static WORD: AtomicU32 = AtomicU32::new(0);
 
 thread_local! {
-    /// How often this thread has entered without leaving.
+    /// How many nested calls of `enter` this thread is in.
     static DEPTH: Cell<u32> = const { Cell::new(0) };
-    /// How often this thread holds the others outside. The child of a fork keeps the count.
+    /// How many calls of `hold` this thread has not released. The child of a fork keeps the count.
     static HOLDS: Cell<u32> = const { Cell::new(0) };
 }
 
@@ -53,15 +53,15 @@ impl Drop for ThreadInside {
     fn drop(&mut self) {
         let depth = DEPTH.get() - 1;
         DEPTH.set(depth);
-        // Only a thread that wants to fork waits for the count, so without one nobody needs to be woken.
+        // Only a thread that wants to fork waits for the count, so a wake-up is needed only if `HELD` is set.
         if depth == 0 && WORD.fetch_sub(1, Ordering::SeqCst) & HELD != 0 {
             system::wake_here(&WORD);
         }
     }
 }
 
-/// Keeps all other threads outside, once those that are inside have left. Returns false if they have not left
-/// by `deadline`, or if this thread is inside itself. A thread may hold the others several times over.
+/// Waits until all other threads have left Python, and keeps them outside. Returns false if they have not
+/// left by `deadline`, or if this thread is inside itself. Calls may be nested.
 pub fn hold(deadline: Instant) -> bool {
     // A thread that is inside would wait for itself.
     let held = HOLDS.get() > 0 || DEPTH.get() == 0 && hold_first(deadline);
@@ -107,8 +107,8 @@ pub fn release() {
 pub fn renew() {
     system::wake_nobody_here();
     let held = if HOLDS.get() > 0 { HELD } else { 0 };
-    // Other threads that were inside do not exist here, and would never leave. This one counts once, however
-    // deep it is.
+    // Other threads that were inside do not exist in the child, and would never leave. This thread counts
+    // once, however often it has entered.
     WORD.store(held + DEPTH.get().min(1), Ordering::SeqCst);
 }
 
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_inside_while_somebody_forks() {
+    fn no_thread_is_inside_during_a_fork() {
         let forks = AtomicBool::new(false);
         thread::scope(|scope| {
             for _ in 0..3 {
@@ -152,7 +152,7 @@ mod tests {
                 release();
             }
         });
-        // A thread that is inside cannot hold the others, and does not wait for itself.
+        // A thread that is inside cannot close the gate, and does not wait for itself.
         let inside = enter();
         assert!(!hold(Instant::NEVER));
         assert!(gives_up());
@@ -161,7 +161,7 @@ mod tests {
         release();
         assert!(gives_up());
         release();
-        release(); // one too many does nothing
+        release(); // an extra release does nothing
         drop(enter());
     }
 }

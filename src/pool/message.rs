@@ -13,7 +13,7 @@
 //! neither claimed nor counted.
 #![forbid(unsafe_code)]
 
-/// Bytes of a header.
+/// The size of a header in bytes.
 pub const HEADER: usize = 8;
 /// The most functions that a pool can have at a time.
 pub const FUNCTIONS: u32 = 1 << 18;
@@ -26,9 +26,9 @@ pub enum BodyKind {
     Pad = 0,
     /// `None`; no body.
     None = 1,
-    /// An exact integer of 64 bits.
+    /// An `int` that fits into 64 bits; not a subclass.
     Int = 2,
-    /// An exact float, by its bits.
+    /// A `float`, as its bits; not a subclass.
     Float = 3,
     /// Text in UTF-8.
     Str = 4,
@@ -42,11 +42,11 @@ pub enum BodyKind {
     Error = 8,
     /// A result that is an exception in the same process: a handle.
     ObjectError = 9,
-    /// The worker died while it ran the item: process id and signal, two integers.
+    /// The worker died while it ran the item. The body is its process id and the signal.
     Died = 10,
-    /// The item ran longer than it may: process id.
+    /// The item exceeded its time limit. The body is the worker's process id.
     TimedOut = 11,
-    /// Any of the first six kinds, with large parts elsewhere (`parcel.rs`).
+    /// A message whose large parts are in the arena (`parcel.rs`).
     Parcel = 12,
     /// A small tuple, list or dict of plain values, or a bool.
     Nested = 13,
@@ -85,11 +85,11 @@ impl BodyKind {
 pub struct Header {
     /// The kind of the body.
     pub kind: BodyKind,
-    /// Whether the body goes on in the next message.
+    /// Whether the body continues in the next message.
     pub more: bool,
     /// The function that a task calls.
     pub function: u32,
-    /// Bytes of the body.
+    /// The size of the body in bytes.
     pub length: usize,
 }
 
@@ -110,7 +110,7 @@ impl Header {
             | (self.function as u64) << 46
     }
 
-    /// Returns the header that a word holds, or `None` if no pool writes this word.
+    /// Returns the header that a word holds, or `None` if the word is not a valid header.
     pub const fn decode(word: u64) -> Option<Self> {
         let Some(kind) = BodyKind::from_bits(word >> 40 & 31) else { return None };
         Some(Self {
@@ -147,7 +147,7 @@ impl Number {
     /// Returns the kind and the size in bytes of the message with this first word, if the message is a number.
     #[inline]
     pub const fn kind_of(word: u64) -> Option<(BodyKind, usize)> {
-        // All bits but the function's.
+        // Compare all bits except the function's number.
         match word & ((1 << 46) - 1) {
             NONE => Some((BodyKind::None, HEADER)),
             INT => Some((BodyKind::Int, 2 * HEADER)),
@@ -199,7 +199,7 @@ pub fn append(bytes: &mut Vec<u8>, kind: BodyKind, function: u32, body: &[u8]) {
     bytes.reserve(header.span() + HEADER);
     bytes.extend_from_slice(&header.encode().to_le_bytes());
     bytes.extend_from_slice(body);
-    // A whole word of padding is one instruction; its exact length would be a call of `memset`.
+    // Appending a whole word of padding is one instruction; appending the exact length would call `memset`.
     bytes.extend_from_slice(&[0; HEADER]);
     bytes.truncate(end);
 }
@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_comes_back_as_it_was() {
+    fn a_header_round_trips() {
         for kind in (0..32).filter_map(BodyKind::from_bits) {
             for (function, length, more) in
                 [(0, 0, false), (FUNCTIONS - 1, (1 << 40) - 1, true), (7, 8, false)]
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_word_of_no_kind_is_refused() {
+    fn a_header_of_an_unknown_kind_is_refused() {
         assert_eq!(Header::decode(31 << 40), None);
     }
 }

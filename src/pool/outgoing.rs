@@ -12,7 +12,7 @@ use super::ring::FragmentWriter;
 use super::scheduler::{JobId, Lanes};
 use super::store::{ItemBatch, PendingItems};
 
-/// What was sent to one worker, and what remains to be written.
+/// The pool's record of the messages that were sent to one worker, and of those that remain to be written.
 #[derive(Debug, Default)]
 pub(super) struct OutgoingItems {
     known: KnownFunctions,
@@ -22,7 +22,7 @@ pub(super) struct OutgoingItems {
     sending: VecDeque<(FragmentWriter, Arc<[u8]>)>,
 }
 
-/// A run of items that is in one piece: the number of its first item, the count of items, and the position.
+/// A contiguous run of items: the number of its first item, the count of items, and its position in the ring.
 #[derive(Clone, Copy, Debug)]
 struct ItemRunMark {
     number: u64,
@@ -56,7 +56,7 @@ impl OutgoingItems {
         if is_large || definition.as_ref().is_some_and(|definition| definition.len() > BODY_MAX) {
             return u64::from(self.send_large(lane, functions, batch, offset, definition));
         }
-        // A definition is not claimed: the worker reads it on its way to the item behind it.
+        // A definition is not claimed: the worker reads it before the item that follows it.
         if let Some(definition) = definition {
             let header = Header::new(BodyKind::Function, batch.function, definition.len());
             let Some(at) = lane.write_message(header, &definition) else { return 0 };
@@ -97,8 +97,8 @@ impl OutgoingItems {
 
     fn hand(&mut self, lane: &mut WorkerLane, count: u64, position: u64) {
         let number = lane.handed();
-        // Claimed items cannot be taken back. Their marks are pruned only now and then, because that reads
-        // the word on which the worker claims.
+        // Claimed items cannot be taken back. Their marks are pruned only now and then, because pruning reads
+        // the contended `claim` word.
         if self.marks.len() > 64 {
             let claimed = lane.claimed();
             self.marks.retain(|mark| mark.number + mark.count > claimed);
@@ -132,11 +132,11 @@ impl OutgoingItems {
     }
 }
 
-/// The pool's rings and what is written to them. Carries out the scheduler's effects.
+/// The rings of all workers, and the data to be written to them. Carries out the scheduler's effects.
 pub(super) struct RingLanes {
-    /// By worker.
+    /// The pool's end of each worker's channel.
     pub(super) lanes: Vec<WorkerLane>,
-    /// By worker.
+    /// The messages in flight to each worker.
     pub(super) outgoing: Vec<OutgoingItems>,
     /// The functions that tasks call, by number.
     pub(super) functions: FunctionTable,
@@ -158,7 +158,7 @@ impl RingLanes {
         }
     }
 
-    /// Tells all workers to leave when they have nothing to do.
+    /// Tells all workers to exit when they have nothing to do.
     pub(super) fn quit(&self) {
         self.lanes.iter().for_each(WorkerLane::quit);
     }

@@ -1,9 +1,9 @@
 //! Parcels: messages whose large parts are in the arena.
 //!
 //! ```text
-//!  kind of the body, whether it is in the arena, how many parts │ bytes of the body here
-//!  mode, head │ generation │ offset │ length                      one a part; first the body, if it is one
-//!  the body, if it is here … │ parts that found no room in the arena …
+//!  kind of the body, whether it is in the arena, number of parts │ length of the inline body
+//!  mode, head │ generation │ offset │ length      for each part; first the body, if it is in the arena
+//!  the body, if it is inline … │ parts that found no room in the arena …
 //! ```
 //!
 //! Everything is padded to whole words. The parts after the body are the buffers that `pickle` left out of
@@ -48,7 +48,7 @@ pub struct MessageOutline<'a> {
     pub kind: BodyKind,
     /// The body, unless it is in the arena as the first part.
     pub body: Option<&'a [u8]>,
-    /// The mode and the location of each part. For a part with [`PartMode::Here`] only the length counts.
+    /// The mode and the location of each part. For a part with [`PartMode::Here`] only the length matters.
     pub parts: &'a [(PartMode, ArenaLocation)],
 }
 
@@ -81,7 +81,7 @@ pub fn append_part(bytes: &mut Vec<u8>, part: &[u8]) {
 pub enum MessagePart<'a> {
     /// The part is in the arena.
     Placed(PartMode, ArenaLocation),
-    /// The part came with the message.
+    /// The part is inline in the message.
     Here(&'a [u8]),
 }
 
@@ -97,7 +97,7 @@ pub struct ReadMessage<'a> {
 }
 
 impl<'a> ReadMessage<'a> {
-    /// Parses the body of a message; returns `None` if no pool wrote it.
+    /// Parses the body of a message; returns `None` if it is malformed.
     pub fn read(bytes: &'a [u8]) -> Option<Self> {
         let kind = BodyKind::from_bits(word(bytes, 0)? & 0xff)?;
         let parts = locations(bytes)?;
@@ -118,7 +118,7 @@ impl<'a> ReadMessage<'a> {
                 MessagePart::Placed(mode, location)
             });
         }
-        // The body is the first part, whether it is in the arena or came with the message.
+        // The body is the first part, whether it is in the arena or inline.
         let body = (!buffers.is_empty()).then(|| buffers.remove(0))?;
         Some(Self { kind, body, buffers })
     }
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parcel_comes_back_as_it_was() {
+    fn a_parcel_round_trips() {
         let parts = [
             (PartMode::Owned, location(1 << 33)),
             (PartMode::Here, ArenaLocation { head: 0, generation: 0, offset: 0, length: 3 }),
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_may_lie_in_the_arena() {
+    fn a_body_may_be_in_the_arena() {
         let mut bytes = Vec::new();
         MessageOutline { kind: BodyKind::Bytes, body: None, parts: &[(PartMode::Kept, location(9))] }
             .append(&mut bytes);
@@ -191,13 +191,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn garbage_is_refused_and_nothing_more(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn garbage_causes_no_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = ReadMessage::read(&bytes);
             let _ = locations(&bytes);
         }
 
         #[test]
-        fn a_parcel_that_was_cut_is_refused(cut in 0_usize..72) {
+        fn a_truncated_parcel_is_refused(cut in 0_usize..72) {
             let mut bytes = Vec::new();
             let parts = [(PartMode::Here, ArenaLocation { head: 0, generation: 0, offset: 0, length: 11 })];
             MessageOutline { kind: BodyKind::Pickle, body: Some(b"body"), parts: &parts }.append(&mut bytes);

@@ -1,9 +1,9 @@
 //! A ring buffer of bytes with one writer and one reader, in memory that they share.
 //!
-//! Positions only grow; a position modulo the size is the offset in the ring. A message is in one piece, so
-//! a writer that reaches the end of the ring writes a pad there and continues at the beginning. The ring
-//! stores no positions: the two ends publish theirs (see `channel.rs`), and each end passes in what it knows
-//! of the other's.
+//! Positions only grow; a position modulo the size is the offset in the ring. A message is contiguous, so a
+//! writer that reaches the end of the ring writes a pad there and continues at the beginning. The ring stores
+//! no positions: the two ends publish theirs (see `channel.rs`), and each end passes in the other's last
+//! known position.
 
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,7 +39,7 @@ impl ByteRing {
         size / 4 - HEADER
     }
 
-    /// Returns how many bytes may be written at `tail` in one piece.
+    /// Returns how many contiguous bytes may be written at `tail`.
     pub fn room(&self, tail: u64, head: u64) -> usize {
         self.free(tail, head).min(self.until_end(tail))
     }
@@ -63,7 +63,7 @@ impl ByteRing {
     /// Writes whole words, which must not reach past the ring's end.
     pub fn put(&self, at: u64, bytes: &[u8]) {
         assert!(bytes.len() <= self.until_end(at));
-        // SAFETY: the range is inside the ring, in the part that is the writer's.
+        // SAFETY: the range is inside the ring, in the part that belongs to the writer.
         unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), self.address(at), bytes.len()) };
     }
 
@@ -76,7 +76,7 @@ impl ByteRing {
         at + span(body.len()) as u64
     }
 
-    /// Does the same for a number.
+    /// Like [`ByteRing::put_message`], for a number.
     #[inline]
     pub fn put_number(&self, at: u64, number: Number) -> u64 {
         let header = number.header(0);
@@ -107,8 +107,8 @@ impl ByteRing {
         self.store(at, header.encode());
     }
 
-    /// Returns the header and the body of the message at `at`, of which the writer has published all bytes.
-    /// Returns `None` if the words there are not what a pool writes.
+    /// Returns the header and the body of the message at `at`, or `None` if it is malformed. The writer must
+    /// have published all of its bytes.
     #[inline]
     pub fn message(&self, at: u64) -> Option<(Header, &[u8])> {
         let header = Header::decode(self.load(at))?;
@@ -120,12 +120,12 @@ impl ByteRing {
         Some((header, self.bytes(body, body + header.length as u64)))
     }
 
-    /// Returns the position `count` messages after `from`. The messages must be in one piece.
+    /// Returns the position `count` messages after `from`. The messages must be contiguous.
     pub fn skip(&self, from: u64, count: u64) -> u64 {
         (0..count).fold(from, |at, _| at + self.message(at).map_or(0, |(header, _)| header.span() as u64))
     }
 
-    /// Returns the bytes of several messages that are in one piece.
+    /// Returns the bytes of several contiguous messages.
     #[inline]
     pub fn bytes(&self, from: u64, to: u64) -> &[u8] {
         let length = (to - from) as usize;
@@ -136,8 +136,8 @@ impl ByteRing {
 
     #[inline]
     fn free(&self, tail: u64, head: u64) -> usize {
-        // A reader that died half-way, or that writes nonsense, must not cause a write out of bounds: `put`
-        // checks again.
+        // A reader that died half-way or published a corrupt position must not cause a write out of bounds.
+        // `put` checks the bounds again.
         self.size.saturating_sub(tail.saturating_sub(head) as usize)
     }
 
@@ -149,13 +149,13 @@ impl ByteRing {
 
     #[inline]
     fn load(&self, at: u64) -> u64 {
-        // SAFETY: the word is aligned and inside the ring; the reader is entitled to what was published.
+        // SAFETY: the word is aligned and inside the ring, and the writer has published it.
         unsafe { self.word(at).read() }
     }
 
     #[inline]
     fn store(&self, at: u64, word: u64) {
-        // SAFETY: the word is aligned and inside the ring, in the part that is the writer's.
+        // SAFETY: the word is aligned and inside the ring, in the part that belongs to the writer.
         unsafe { self.word(at).write(word) };
     }
 
@@ -204,13 +204,14 @@ impl FragmentWriter {
     }
 }
 
-/// Reads messages and puts fragments together again.
+/// Reads messages, and reassembles their fragments.
 #[derive(Debug, Default)]
 pub struct FragmentReader {
     /// The reader's position.
     pub head: u64,
     parts: Vec<u8>,
-    /// Whether `parts` is a whole message, which was returned already: the next one begins anew.
+    /// Whether `parts` holds a whole message that was returned already, and must be cleared before the next
+    /// read.
     is_whole: bool,
 }
 
@@ -221,7 +222,7 @@ pub enum ReaderResult<'a> {
     Message(Header, &'a [u8]),
     /// No further message is published.
     Nothing,
-    /// The bytes are not what a pool writes.
+    /// The bytes are not a valid message.
     Corrupt,
 }
 
@@ -229,8 +230,8 @@ impl FragmentReader {
     /// Reads the next message if it is a number; returns the number and its function.
     #[inline]
     pub fn next_number(&mut self, ring: &ByteRing, tail: u64) -> Option<(Number, u32)> {
-        // The last fragment of a message must not be taken for a number. `next` also clears the previous
-        // message.
+        // The last fragment of a message must not be mistaken for a number, and only `next` clears the
+        // previous message.
         if !self.parts.is_empty() || self.head >= tail {
             return None;
         }
@@ -253,8 +254,8 @@ impl FragmentReader {
             if header.kind == BodyKind::Pad {
                 continue;
             }
-            // A message in one piece is lent from the ring. Fragments are copied, because the writer needs
-            // their space for the rest.
+            // An unfragmented message is borrowed from the ring. Fragments are copied, because the writer
+            // needs their space for the rest.
             if self.parts.is_empty() && !header.more {
                 return ReaderResult::Message(header, body);
             }
@@ -295,7 +296,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_goes_in_comes_out_in_order(
+        fn messages_are_read_in_the_order_of_their_writes(
             lengths in proptest::collection::vec(0_usize..400, 1..60),
             eagerness in 1_usize..5,
         ) {

@@ -8,8 +8,8 @@
 //! behind one that has run for longer than a millisecond: items that were handed to a slow worker are taken
 //! back and given to another worker. Chunks that stay together are handed out and taken back only whole.
 //!
-//! The driver reports what it sees (claims, results, deaths) and implements
-//! [`Lanes`]; outcomes that users must be told of come back as [`ItemVerdict`]s.
+//! The driver reports claims, results and deaths, and implements [`Lanes`]. The scheduler returns an
+//! [`ItemVerdict`] for each item that fails because of its worker.
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, VecDeque};
@@ -55,7 +55,7 @@ pub struct PoolSettings {
     pub mutant: Option<PoolMutant>,
 }
 
-/// Bugs that can be planted to check the soak test.
+/// Bugs that can be planted to verify that the soak test finds them.
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PoolMutant {
@@ -72,11 +72,11 @@ pub enum PoolMutant {
 
 #[cfg(feature = "mutants")]
 impl PoolMutant {
-    /// All of them.
+    /// All planted bugs.
     pub const ALL: &[Self] = &[Self::Lost, Self::Doubled, Self::Reordered, Self::Unread];
 }
 
-/// The effects that the scheduler asks for. The driver carries them out at once.
+/// The effects that the scheduler requests. The driver carries them out at once.
 pub trait Lanes {
     /// Hands items to a worker; returns how many of them there was room for.
     fn hand(&mut self, worker: usize, job: JobId, items: Range<u64>) -> u64;
@@ -85,7 +85,7 @@ pub trait Lanes {
     fn recall(&mut self, worker: usize, spare: impl Fn(u64) -> u64) -> u64;
     /// Kills a worker whose item ran too long.
     fn kill(&mut self, worker: usize);
-    /// Tells a worker that has no items to leave.
+    /// Tells a worker that has no items to exit.
     fn retire(&mut self, worker: usize);
 }
 
@@ -99,7 +99,7 @@ pub enum ItemVerdict {
         /// The index of the item in its job.
         index: u64,
     },
-    /// The item ran longer than it may.
+    /// The item exceeded `task_timeout`.
     TimedOut {
         /// The job to which the item belongs.
         job: JobId,
@@ -113,7 +113,8 @@ pub enum ItemVerdict {
 pub struct Scheduler {
     settings: PoolSettings,
     jobs: BTreeMap<JobId, PoolJob>,
-    /// Jobs with items to hand out, by the turn of the first of these. `next_job` removes outdated entries.
+    /// Jobs with items to hand out, keyed by the turn of their first waiting item. `next_job` removes stale
+    /// entries.
     ready: BTreeMap<u64, JobId>,
     /// The turn of the last offer, and its job. A turn lasts until another job is offered items.
     last_offer: (u64, Option<JobId>),
@@ -151,7 +152,7 @@ impl Scheduler {
         self.make_ready(job);
     }
 
-    /// Registers whether more items of a map will follow those that it has.
+    /// Records whether more items will be added to the job.
     pub fn expect_more(&mut self, job: JobId, expects_more: bool) {
         if let Some(state) = self.jobs.get_mut(&job) {
             state.expects_more = expects_more;
@@ -159,15 +160,15 @@ impl Scheduler {
         self.make_ready(job);
     }
 
-    /// Keeps the chunks together that are added to the job from now on: one worker runs all items of a chunk,
-    /// in order.
+    /// Keeps each chunk together that is added to the job from now on: one worker runs all of its items, in
+    /// order.
     pub fn keep_together(&mut self, job: JobId) {
         if let Some(state) = self.jobs.get_mut(&job) {
             state.keep_together();
         }
     }
 
-    /// Adds one item to the job that is finished already.
+    /// Adds an already finished item to the job.
     pub fn offer_finished(&mut self, job: JobId) {
         if let Some(state) = self.jobs.get_mut(&job) {
             state.offer_finished();
@@ -175,12 +176,12 @@ impl Scheduler {
         self.make_ready(job);
     }
 
-    /// Marks the worker as told to leave, so that its end does not count as a death.
+    /// Marks the worker as told to exit, so that its end does not count as a death.
     pub fn give_up(&mut self, worker: usize) {
         self.workers[worker].stage = WorkerStage::Retiring;
     }
 
-    /// Cancels the items of the job that have not begun, even those of chunks that have.
+    /// Cancels the items of the job that have not begun, even if their chunk has begun.
     pub fn interrupt(&mut self, job: JobId, lanes: &mut impl Lanes) {
         for worker in 0..self.workers.len() {
             if let Some(rest) = self.workers[worker].rest.take_if(|rest| rest.job == job) {
@@ -222,7 +223,7 @@ impl Scheduler {
                 self.take_back(worker, lanes);
             }
         }
-        // An item that the worker had claimed has not come back, so it is not found among those that wait.
+        // An item that the worker had claimed was not taken back, so it is not among the waiting items.
         self.jobs.get_mut(&job).is_some_and(|state| state.withdraw(index))
     }
 
@@ -242,7 +243,7 @@ impl Scheduler {
         self.jobs.remove(&job);
     }
 
-    /// Marks the worker as started. Until it is ready, it has items only while no other worker is ready.
+    /// Marks the worker as started. Until it is ready, it is handed items only if no other worker is ready.
     pub fn start(&mut self, worker: usize, now: Instant) {
         self.workers[worker] = PoolWorker::started(self.settings.tasks_max, now);
     }
@@ -272,7 +273,7 @@ impl Scheduler {
         self.workers[worker].pieces.front().copied()
     }
 
-    /// Returns what the worker runs: the job, the index of the item, and the number of the claim.
+    /// Returns the item that the worker runs: its job, its index, and the number of its claim.
     pub fn running(&self, worker: usize) -> Option<(JobId, u64, u64)> {
         let worker = &self.workers[worker];
         let piece = worker.pieces.front().filter(|_| worker.is_running())?;
@@ -283,15 +284,14 @@ impl Scheduler {
     pub fn finished(&mut self, worker: usize, count: u64) {
         let worker = &mut self.workers[worker];
         let job = worker.finish(count);
-        // Workers can finish items, so the deaths so far do not show that the pool is hopeless.
+        // A finished item shows that the pool is not in a crash loop.
         self.deaths.clear();
         if let Some(state) = job.and_then(|job| self.jobs.get_mut(&job)) {
             state.finished += count;
         }
     }
 
-    /// Updates the estimate of how long an item takes. To be called when all results that had arrived are
-    /// reported.
+    /// Updates the estimate of how long an item takes. Call it after reporting all results that have arrived.
     pub fn measure(&mut self, worker: usize, now: Instant) {
         let Some((job, count, span)) = self.workers[worker].measure(now) else { return };
         if let Some(state) = self.jobs.get_mut(&job) {
@@ -299,18 +299,18 @@ impl Scheduler {
         }
     }
 
-    /// Registers that the worker has ended; its results were reported before. Returns the outcome of the item
-    /// that it was running, which then counts as finished, unless the item is retried.
+    /// Registers that the worker has ended. Its results must be reported first. Returns the outcome of the
+    /// item that it was running, which then counts as finished, unless the item is retried.
     pub fn died(&mut self, worker: usize, now: Instant) -> Option<ItemVerdict> {
         let mut gone = std::mem::take(&mut self.workers[worker]);
         #[cfg(feature = "mutants")]
-        self.spoil(&mut gone);
+        self.apply_mutant(&mut gone);
         let running = gone.take_running();
         // Items that were not begun cost no retry: they cannot have caused the death.
         for piece in gone.rest.into_iter().chain(gone.pieces.drain(..).rev()) {
             self.give_back(piece);
         }
-        // The worker was told to leave, so this is no accident.
+        // The worker was told to exit, so this is not a crash.
         if gone.stage == WorkerStage::Retiring {
             return None;
         }
@@ -336,7 +336,7 @@ impl Scheduler {
 
     /// Applies the planted bugs that belong to a worker's death.
     #[cfg(feature = "mutants")]
-    fn spoil(&mut self, gone: &mut PoolWorker) {
+    fn apply_mutant(&mut self, gone: &mut PoolWorker) {
         let ends = (gone.pieces.back_mut(), gone.finished);
         match (self.settings.mutant, ends) {
             (Some(PoolMutant::Lost), (Some(last), _)) if last.count > 1 => {
@@ -370,7 +370,7 @@ impl Scheduler {
         self.hopeless |= self.deaths.len() > DEATHS_MAX;
     }
 
-    /// Returns whether workers die again and again without finishing an item.
+    /// Returns whether the pool is in a crash loop: workers keep dying without finishing an item.
     pub fn is_hopeless(&self) -> bool {
         self.hopeless
     }
@@ -399,18 +399,17 @@ impl Scheduler {
     /// Hands out items, takes back items that wait behind slow ones, and kills workers whose item ran too
     /// long.
     pub fn poll(&mut self, now: Instant, lanes: &mut impl Lanes) {
-        // First, so that items that are taken back reach another worker in the same poll.
+        // Check the workers first, so that items that are taken back reach another worker in the same poll.
         for worker in 0..self.workers.len() {
             self.check_worker(worker, now, lanes);
         }
         for worker in 0..self.workers.len() {
             self.hand_rest(worker, now, lanes);
         }
-        // Each round gives a run to each worker that has too little; rounds end when nothing more is handed
-        // out.
+        // Each round gives a run to each worker that is short of work, until nothing more is handed out.
         while self.next_job().is_some() && self.hand_round(now, lanes) {}
-        // Last, because a worker without budget may still be handed the remainder of the chunk that it has
-        // begun.
+        // Retire workers last: one that has used up its budget may still be handed the rest of the chunk that
+        // it has begun.
         for worker in 0..self.workers.len() {
             if self.workers[worker].is_spent() {
                 self.workers[worker].stage = WorkerStage::Retiring;
@@ -423,9 +422,9 @@ impl Scheduler {
     pub fn deadline(&self, now: Instant) -> Instant {
         let mut deadline = Instant::NEVER;
         for worker in self.workers.iter().filter(|worker| worker.stage == WorkerStage::Working) {
-            if worker.is_ready && worker.may_be_relieved() {
-                // Items wait that may have to be given to another worker. A worker that claims nothing may
-                // be stopped, so it is checked at growing intervals.
+            if worker.is_ready && worker.has_stealable_items() {
+                // Its waiting items may have to move to another worker. A worker that claims nothing may be
+                // suspended, so it is checked at growing intervals.
                 let waited = now - worker.since;
                 let look = if worker.is_running() {
                     (worker.since + SLICE).max(now + SLICE / 4)
@@ -435,8 +434,8 @@ impl Scheduler {
                 deadline = deadline.min(look);
             }
             if let Some(limit) = self.settings.task_timeout.filter(|_| worker.open() > 0) {
-                // A worker need not ring when it claims an item, so the pool looks again soon to learn when
-                // the item began.
+                // A worker need not ring the bell when it claims an item, so the pool checks again soon to
+                // learn when the item began.
                 let end =
                     if worker.is_running() { worker.since + limit } else { now + limit.min(SLICE * 10) };
                 deadline = deadline.min(end);
@@ -456,8 +455,9 @@ impl Scheduler {
             lanes.kill(worker);
             return;
         }
-        // A worker that claims nothing may be stopped. Taking its items back helps only if another worker is idle.
-        let is_slow = waited >= SLICE && state.may_be_relieved() && (state.is_running() || self.has_idle());
+        // A worker that claims nothing may be suspended. Taking its items back helps only if another worker
+        // is idle.
+        let is_slow = waited >= SLICE && state.has_stealable_items() && (state.is_running() || self.has_idle());
         let loses_items = if state.is_ready { is_slow } else { self.has_ready() };
         if loses_items {
             self.take_back(worker, lanes);
@@ -520,7 +520,7 @@ impl Scheduler {
     fn hand_rest(&mut self, worker: usize, now: Instant, lanes: &mut impl Lanes) {
         let Some(rest) = self.workers[worker].rest else { return };
         let Some(job) = self.jobs.get(&rest.job) else {
-            self.workers[worker].rest = None; // nobody wants the results any more
+            self.workers[worker].rest = None; // the job is closed
             return;
         };
         let count = lanes.hand(worker, rest.job, rest.first..rest.first + rest.count).min(rest.count);
@@ -532,14 +532,14 @@ impl Scheduler {
         let state = &mut self.workers[worker];
         let wanted = job.run(SLICE);
         let open = state.open();
-        // A worker with half a slice of work before it needs nothing yet; an idle worker gets at least one
-        // item.
+        // A worker with more than half a slice of queued work needs nothing yet; an idle one gets at least
+        // one item.
         if open > 0 && open * 2 > wanted {
             return false;
         }
         let workers = self.settings.workers as u64;
-        // At most half an even share of what is left: the last runs get shorter, so that all workers finish
-        // together. While more items are to come, that would only cost wake-ups.
+        // Hand out at most half of an even share of the remaining items: the last runs get shorter, so that
+        // all workers finish together. While more items are expected, shorter runs would only cost wake-ups.
         let share = if job.expects_more {
             (job.offered - job.finished).div_ceil(workers)
         } else {
@@ -559,8 +559,8 @@ impl Scheduler {
         if count == 0 {
             return false;
         }
-        // All of a chunk that stays together leaves the queue, even what found no room: no other worker may
-        // get it.
+        // A chunk that stays together leaves the queue whole, even if not all of it fit into the ring: no
+        // other worker may get the rest.
         let (first, together) = (run.start, job.together(run.start));
         let taken = (first + count).next_multiple_of(together).min(run.end) - first;
         job.take(taken);

@@ -29,8 +29,8 @@ pub struct ItemBatch {
 }
 
 impl ItemBatch {
-    /// Returns at most `most` messages from the `offset`th on: the batch's bytes up to their end, and where
-    /// they begin.
+    /// Returns at most `most` messages, starting with number `offset`: the batch's bytes up to the end of
+    /// these messages, and the offset of each.
     pub fn run(&self, offset: usize, most: u64) -> (&[u8], &[u32]) {
         let end = self.starts.len().min(offset.saturating_add(usize::try_from(most).unwrap_or(usize::MAX)));
         let until = self.starts.get(end).map_or(self.bytes.len(), |&start| start as usize);
@@ -52,7 +52,7 @@ pub struct PendingItems {
 }
 
 impl PendingItems {
-    /// Returns how many items there were, finished ones included.
+    /// Returns how many items were added, including finished ones.
     pub fn count(&self) -> u64 {
         self.count
     }
@@ -148,10 +148,10 @@ pub struct ResultRun {
     pub extents: VecDeque<OwnedExtent>,
 }
 
-/// In what order results are fetched.
+/// The order in which results are fetched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ResultOrder {
-    /// In the order of the items, as far as there is no gap.
+    /// In the order of the items, up to the first missing result.
     Sorted,
     /// In the order of arrival.
     Arrival,
@@ -206,7 +206,7 @@ impl PendingResults {
         }
     }
 
-    /// Removes and returns all results that may be fetched now, or that of a single `call`.
+    /// Removes and returns all results that may be fetched now, or only the result of `call`.
     pub fn fetch(&mut self, call: Option<u64>) -> Vec<ResultRun> {
         if let Some(index) = call {
             return self.sorted.remove(&index).into_iter().collect();
@@ -223,7 +223,7 @@ impl PendingResults {
         runs
     }
 
-    /// Returns how many results were fetched, except by index.
+    /// Returns how many results were fetched, not counting those fetched by index.
     pub fn fetched(&self) -> u64 {
         self.next
     }
@@ -233,7 +233,7 @@ impl PendingResults {
         matches!(self.order, ResultOrder::Single | ResultOrder::Calls)
     }
 
-    /// Returns whether any results may be fetched now, or that of a single `call`.
+    /// Returns whether any result, or the result of `call`, may be fetched now.
     pub fn has(&self, call: Option<u64>) -> bool {
         call.map_or(!self.arrived.is_empty(), |index| self.sorted.contains_key(&index))
             || self.order == ResultOrder::Sorted && self.sorted.contains_key(&self.next)
@@ -276,7 +276,7 @@ pub fn single(index: u64, kind: BodyKind, body: &[u8]) -> ResultRun {
     ResultRun { first: index, count: 1, bytes, extents: VecDeque::new() }
 }
 
-/// Returns how many arena extents a result brings with it.
+/// Returns how many arena extents a result owns.
 fn extent_count(kind: BodyKind, body: &[u8]) -> usize {
     if kind != BodyKind::Parcel {
         return 0;
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn items_go_when_they_are_finished_in_whatever_order() {
+    fn finished_items_are_freed_in_any_order() {
         let mut items = PendingItems::default();
         let (bytes, starts) = messages(BATCH_BYTES / 16);
         items.push(0, bytes.clone(), starts.clone());

@@ -1,11 +1,12 @@
-//! The pool's use of the operating system: shared memory, sleeping and waking, the end of a process, a clock.
-//! All conditional code is here.
+//! The pool's interface to the operating system: shared memory, sleeping and waking, watching processes, and
+//! a clock. All platform-specific code is here.
 //!
 //! - `linux`: anonymous memory files, futexes, process descriptors.
 //! - `posix`: shared memory whose name is removed at once, and a pipe for each sleeper. For systems that lack
 //!   the above, and with the feature `portable-pool` for Linux too, so that it is tested there.
 //! - `descendants`: the programs that a worker has started.
-//! - `darwin`: what POSIX lacks, as macOS provides it: kqueue, and memory that children do not inherit.
+//! - `darwin`: the macOS calls for features that POSIX lacks: kqueue, and memory that children do not
+//!   inherit.
 
 use std::io;
 use std::num::NonZeroU32;
@@ -52,7 +53,7 @@ pub use native::{
     wake_one,
 };
 
-/// Bytes of a huge page.
+/// The size of a huge page in bytes.
 pub const HUGE_PAGE: usize = 1 << 21;
 
 const READ_WRITE: ProtFlags = ProtFlags::READ.union(ProtFlags::WRITE);
@@ -69,7 +70,7 @@ pub enum Sleeper {
 }
 
 impl Sleeper {
-    /// Returns a bit that tells apart the threads that sleep on the same word.
+    /// Returns a bit that distinguishes the threads that sleep on the same word.
     #[inline]
     const fn bit(self) -> NonZeroU32 {
         match self {
@@ -96,7 +97,7 @@ pub struct Mapping {
     base: NonNull<u8>,
     length: usize,
     file: Option<OwnedFd>,
-    /// The process that mapped it, unless forked children have the memory too.
+    /// The process that mapped the memory. `None` if forked children inherit the mapping.
     owner: Option<i32>,
 }
 
@@ -142,7 +143,7 @@ impl Mapping {
 
     fn of(file: OwnedFd, length: usize, buffers: usize) -> io::Result<Self> {
         let base = native::map(length, Some(file.as_fd()))?;
-        // Made before the next call, so that the memory is unmapped if that fails.
+        // Create the `Mapping` before the next call, so that the memory is unmapped if the call fails.
         let mapping = Self { base, length, file: Some(file), owner: Some(process_id()) };
         native::leave_out_of_children(base, length)?;
         if buffers < length {
@@ -182,8 +183,7 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // A forked child collects this process's garbage as well, and may have other memory at this address
-        // by now.
+        // A forked child also drops this value, but may have other memory at this address by now.
         if self.owner.is_some_and(|owner| owner != process_id()) {
             return;
         }
@@ -214,7 +214,7 @@ fn physical_memory() -> u64 {
     u64::try_from(pages).unwrap_or(0) * rustix::param::page_size() as u64
 }
 
-/// Returns the current time, on the clock that sleepers wait by.
+/// Returns the current time on the monotonic clock, which all deadlines use.
 pub fn now() -> Instant {
     let time = clock_gettime(ClockId::Monotonic);
     Instant::from_nanos(time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64)
@@ -225,17 +225,17 @@ pub fn process_id() -> i32 {
     process::getpid().as_raw_pid()
 }
 
-/// Returns the process with this id. Other ids than positive ones would mean groups of processes to `kill`.
+/// Converts an id to a `Pid`. Rejects ids below 1, which `kill` would take for process groups.
 fn pid(id: i32) -> Result<Pid, Errno> {
     Pid::from_raw(id.max(0)).ok_or(Errno::SRCH)
 }
 
-/// Sends a signal to the process `id`. If there is none, this is no error.
+/// Sends a signal to the process `id`. Does nothing if there is no such process.
 fn send_signal(id: i32, signal: Signal) {
     let _ = pid(id).and_then(|pid| process::kill_process(pid, signal));
 }
 
-/// Sleeps until one of `files` can be read or has ended, at most until `deadline`; returns which of them.
+/// Sleeps until one of `files` is readable or closed, or until `deadline`. Returns which of them are.
 pub fn readable(files: &[RawFd], deadline: Instant) -> Vec<bool> {
     let mut entries: Vec<libc::pollfd> =
         files.iter().map(|&fd| libc::pollfd { fd, events: libc::POLLIN, revents: 0 }).collect();
@@ -243,7 +243,8 @@ pub fn readable(files: &[RawFd], deadline: Instant) -> Vec<bool> {
     entries.iter().map(|entry| entry.revents != 0).collect()
 }
 
-/// Calls `poll` itself: rustix takes neither Python's descriptors, which may be closed, nor negative ones.
+/// Calls `libc::poll`, because rustix accepts neither Python's descriptors, which may be closed, nor negative
+/// ones.
 fn poll(entries: &mut [libc::pollfd], deadline: Instant) -> WaitResult {
     let left = deadline.since(now());
     let milliseconds = if deadline == Instant::NEVER {
@@ -261,9 +262,9 @@ fn poll(entries: &mut [libc::pollfd], deadline: Instant) -> WaitResult {
     }
 }
 
-/// Waits for the end of file of `file`, a pipe from the parent, and then ends this process, whatever it is
-/// doing: the parent is gone. With `group` it ends its whole process group, which then is the pool's own.
-/// Returns only when `file` cannot be read.
+/// Waits for the end of `file`, a pipe from the parent, and then ends this process, because the parent is
+/// gone. With `group`, kills the whole process group, which must belong to the pool. Returns only if `file`
+/// cannot be read.
 pub fn exit_with_parent(file: RawFd, group: bool) {
     loop {
         let mut byte = [0_u8; 1];
@@ -284,7 +285,8 @@ pub fn exit_with_parent(file: RawFd, group: bool) {
     unsafe { libc::_exit(1) }
 }
 
-/// Blocks all signals in the calling thread: they belong to the user's threads, which Python watches.
+/// Blocks all signals in the calling thread, so that they are delivered to the user's threads, where Python
+/// handles them.
 pub fn block_signals() {
     // SAFETY: the set outlives the calls.
     unsafe {

@@ -14,9 +14,9 @@ struct TestMemory {
     _bytes: Vec<u8>,
 }
 
-/// Stands in for the operating system: memory that was given back is zero afterwards.
-fn forget(start: NonNull<u8>, length: usize) {
-    // SAFETY: the arena gives back granules of its own.
+/// A stand-in for `system::release`: released memory reads as zeros.
+fn zero(start: NonNull<u8>, length: usize) {
+    // SAFETY: the arena releases only its own granules.
     unsafe { start.as_ptr().write_bytes(0, length) };
 }
 
@@ -32,18 +32,18 @@ fn parties(granules: usize, workers: usize) -> Vec<Arc<Arena>> {
     let arena = |party| {
         // SAFETY: the memory is as large as the layout says, and kept alive; boxes and vectors do not move
         // what they own.
-        unsafe { Arena::new(index_start, base, layout, party, forget, Arc::clone(&memory)) }
+        unsafe { Arena::new(index_start, base, layout, party, zero, Arc::clone(&memory)) }
     };
     parties.map(|party| Arc::new(arena(party))).collect()
 }
 
 fn bytes(extent: &OwnedExtent, length: usize) -> &[u8] {
-    // SAFETY: the extent is ours and at least so long.
+    // SAFETY: the caller owns the extent, which has at least `length` bytes.
     unsafe { std::slice::from_raw_parts(extent.base().as_ptr(), length) }
 }
 
 #[test]
-fn what_is_claimed_is_in_one_piece_and_nobody_elses() {
+fn extents_are_contiguous_and_do_not_overlap() {
     let arenas = parties(GRANULES, 1);
     let extents: Vec<OwnedExtent> =
         (0..GRANULES / 3).map(|_| arenas[0].claim(3 * GRANULE - 1).expect("room")).collect();
@@ -56,7 +56,7 @@ fn what_is_claimed_is_in_one_piece_and_nobody_elses() {
 }
 
 #[test]
-fn an_argument_is_free_when_the_worker_looks_at_it_no_more() {
+fn an_argument_is_freed_when_the_worker_drops_its_view() {
     let arenas = parties(GRANULES, 1);
     let extent = arenas[0].claim(5).expect("room");
     extent.fill(b"hello");
@@ -70,7 +70,7 @@ fn an_argument_is_free_when_the_worker_looks_at_it_no_more() {
 }
 
 #[test]
-fn what_nobody_took_over_is_free_when_the_pool_gives_it_back() {
+fn an_extent_that_no_worker_adopted_is_freed_by_the_pool() {
     let arenas = parties(GRANULES, 1);
     let extent = arenas[0].claim(5).expect("room");
     let location = extent.location(5);
@@ -87,7 +87,7 @@ fn what_nobody_took_over_is_free_when_the_pool_gives_it_back() {
 }
 
 #[test]
-fn what_a_dead_worker_had_is_swept_and_what_it_sent_is_not() {
+fn a_sweep_frees_a_dead_workers_extents_except_adopted_results() {
     let arenas = parties(GRANULES, 2);
     let sent = arenas[1].claim(2 * GRANULE).expect("room");
     let location = sent.location(2 * GRANULE);
@@ -113,7 +113,7 @@ fn a_location_that_reaches_past_its_extent_is_refused() {
 }
 
 #[test]
-fn what_is_shared_goes_with_the_last_view() {
+fn a_shared_extent_is_freed_with_its_last_view() {
     let arenas = parties(GRANULES, 2);
     let extent = arenas[0].claim(9).expect("room");
     let start = extent.base();
@@ -133,7 +133,7 @@ fn what_is_shared_goes_with_the_last_view() {
 }
 
 #[test]
-fn what_only_a_dead_worker_looked_at_is_swept() {
+fn a_sweep_releases_a_dead_workers_views() {
     let arenas = parties(GRANULES, 1);
     let shared = arenas[0].claim(9).expect("room").share();
     let (_, location) = arenas[0].find_shared(shared.base().as_ptr(), 9).expect("it is shared");
@@ -165,7 +165,7 @@ fn only_free_memory_is_given_back() {
 }
 
 #[test]
-fn what_was_looked_at_when_the_process_forked_is_never_used_again() {
+fn an_extent_that_was_in_use_at_a_fork_is_never_reused() {
     let arenas = parties(GRANULES, 1);
     let argument = arenas[0].claim(5).expect("room");
     let viewed = arenas[1].adopt(&argument.location(5), ArenaParty::Pool).expect("there").into_viewed();
@@ -182,38 +182,38 @@ proptest! {
     /// Parties claim, send, take over and drop extents in any order, and workers die: bytes stay as they were
     /// written, and in the end everything is free.
     #[test]
-    fn nothing_is_lost_and_nobody_meets(seed in any::<u64>()) {
+    fn extents_never_leak_or_overlap(seed in any::<u64>()) {
         let workers = 3;
         let arenas = parties(GRANULES, workers);
         let mut random = Random::new(seed);
         let mut held: Vec<Vec<(OwnedExtent, usize, u8)>> = (0..=workers).map(|_| Vec::new()).collect();
         for step in 0..300_u32 {
-            let who = random.below(workers as u64 + 1) as usize;
+            let party = random.below(workers as u64 + 1) as usize;
             let mark = step as u8;
             match random.below(10) {
                 0..5 => {
                     let length = 1 + random.below(6 * GRANULE as u64) as usize;
-                    let Some(extent) = arenas[who].claim(length) else { continue };
+                    let Some(extent) = arenas[party].claim(length) else { continue };
                     extent.fill(&vec![mark; length]);
-                    held[who].push((extent, length, mark));
+                    held[party].push((extent, length, mark));
                 }
-                5..7 if !held[who].is_empty() => {
-                    let at = random.below(held[who].len() as u64) as usize;
-                    held[who].swap_remove(at);
+                5..7 if !held[party].is_empty() => {
+                    let at = random.below(held[party].len() as u64) as usize;
+                    held[party].swap_remove(at);
                 }
-                7..9 if !held[who].is_empty() => {
+                7..9 if !held[party].is_empty() => {
                     // From a worker to the pool, or from the pool to a worker.
-                    let at = random.below(held[who].len() as u64) as usize;
-                    let (extent, length, mark) = held[who].swap_remove(at);
-                    let to = if who == 0 { 1 + random.below(workers as u64) as usize } else { 0 };
-                    let from = if who == 0 { ArenaParty::Pool } else { ArenaParty::Worker(who - 1) };
+                    let at = random.below(held[party].len() as u64) as usize;
+                    let (extent, length, mark) = held[party].swap_remove(at);
+                    let to = if party == 0 { 1 + random.below(workers as u64) as usize } else { 0 };
+                    let from = if party == 0 { ArenaParty::Pool } else { ArenaParty::Worker(party - 1) };
                     let location = extent.location(length);
                     extent.send();
                     held[to].push((arenas[to].adopt(&location, from).expect("sent"), length, mark));
                 }
-                9 if who > 0 => {
-                    held[who].drain(..).for_each(|(extent, ..)| extent.send()); // a dead worker drops nothing
-                    arenas[0].sweep(who - 1);
+                9 if party > 0 => {
+                    held[party].drain(..).for_each(|(extent, ..)| extent.send()); // a dead worker drops nothing
+                    arenas[0].sweep(party - 1);
                 }
                 _ => {}
             }
@@ -231,7 +231,7 @@ proptest! {
 
 #[test]
 #[expect(clippy::disallowed_methods, reason = "parties are processes; threads meet in the same words")]
-fn parties_that_claim_and_free_at_the_same_time_never_meet() {
+fn concurrent_allocations_never_overlap() {
     let arenas = parties(24, 3);
     thread::scope(|scope| {
         for (party, arena) in arenas.iter().enumerate() {

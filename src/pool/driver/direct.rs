@@ -1,8 +1,8 @@
 //! Hands the result of an observed call directly to a thread that waits for it. That saves two wake-ups: the
 //! dispatcher's, and that of the waiting thread.
 //!
-//! The result stays among those of its job until the thread has accepted a copy. So whatever interrupts the
-//! thread, the host still gets the result in the usual way.
+//! The result stays in its job's store until the thread has accepted a copy. So if the thread is interrupted,
+//! the host still gets the result in the usual way.
 
 use coterie_core::base::time::Instant;
 
@@ -12,7 +12,7 @@ use crate::scheduler::JobId;
 use crate::store::ResultRun;
 
 /// A thread's wait for the only unfinished call of a job. When it is dropped, the host is told of the result,
-/// unless that was removed.
+/// unless the result was removed.
 pub struct DirectWait<'a> {
     pool: &'a Pool,
     job: JobId,
@@ -35,8 +35,8 @@ impl Pool {
 }
 
 impl DirectWait<'_> {
-    /// Returns a copy of the call's result, if that arrives in time and is plain. `check` is called after a
-    /// signal.
+    /// Returns a copy of the call's result, if it arrives in time and is a plain value. `check` is called
+    /// after a signal.
     pub fn result<E>(
         &self,
         deadline: Instant,
@@ -52,7 +52,8 @@ impl DirectWait<'_> {
         }))
     }
 
-    /// Removes the result. Returns false if the host has fetched it meanwhile, or will with other results.
+    /// Removes the result. Returns false if the host has fetched it meanwhile, or will fetch it with other
+    /// results.
     pub fn remove(self) -> bool {
         let mut core = self.pool.lock();
         let state = core.jobs.get_mut(&self.job).filter(|state| state.results.only(self.call).is_some());
@@ -76,7 +77,7 @@ impl LockedPool {
             .any(|piece| piece.job == job && piece.first == call)
     }
 
-    /// Tells the host of a result that was kept from it.
+    /// Ends a direct wait, and notifies the host of a result that was withheld from it.
     pub(super) fn end_direct_wait(&mut self, job: JobId) {
         if let Some(state) = self.jobs.get_mut(&job)
             && state.awaited.take().is_some()

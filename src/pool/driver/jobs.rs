@@ -14,10 +14,11 @@ pub(super) struct JobState {
     sealed: bool,
     /// Whether the job is dropped as soon as it is over.
     abandoned: bool,
-    /// For a job that the host observes: whether it was told that results may be fetched, and has not fetched any
-    /// since. Then it is not told again.
+    /// Whether the host was told that results may be fetched, and has not fetched any since; it is told only
+    /// once. `None` if the host does not observe the job.
     is_notified: Option<bool>,
-    /// The call for which a thread waits directly: the host is not told of its result if that is plain.
+    /// The call for which a thread waits directly. The host is not told of its result if that is a plain
+    /// value.
     pub(super) awaited: Option<u64>,
     backlog: Backlog,
 }
@@ -28,7 +29,7 @@ impl JobState {
         self.results.fetch(call)
     }
 
-    /// Appends the notice that the host should look at the job, if it observes the job.
+    /// Queues a `Results` notice, if the host observes the job and has not been notified yet.
     pub(super) fn notify(&mut self, job: JobId, notices: &mut Vec<PoolNotice>) {
         if self.is_notified == Some(false) {
             self.is_notified = Some(true);
@@ -38,8 +39,8 @@ impl JobState {
 }
 
 impl Pool {
-    /// Opens a job; `is_observed`: the host is told when results may be fetched. Returns `None` when the pool
-    /// accepts no work.
+    /// Opens a job. With `is_observed`, the host is told when results may be fetched. Returns `None` when the
+    /// pool accepts no work.
     pub fn open(&self, order: ResultOrder, chunk: u64, is_observed: bool) -> Option<JobId> {
         let mut core = self.lock();
         if core.state != PoolState::Running {
@@ -76,7 +77,7 @@ impl Pool {
             // Large buffers count too: the messages that refer to them are only a few words long.
             let kept_bytes = kept.iter().flat_map(|(_, kept)| kept).map(ExtentKeeper::size).sum::<usize>();
             core.load.add(job, first, bytes.len() + kept_bytes);
-            // Each batch is a user of its function, so the definition outlives the caller's handle of it.
+            // Each batch holds a reference to its function, so the definition outlives the caller's handle.
             if items.push(function, bytes, starts) {
                 core.rings.functions.share(function);
             }
@@ -126,7 +127,7 @@ impl Pool {
         0
     }
 
-    /// Keeps the chunks of the job together that are offered from now on: one worker runs all items of a chunk.
+    /// Keeps each chunk together that is offered to the job from now on: one worker runs all of its items.
     pub fn keep_together(&self, job: JobId) {
         self.lock().scheduler.keep_together(job);
     }
@@ -153,7 +154,7 @@ impl Pool {
     /// Returns whether more items of the job should be encoded now.
     pub fn has_room(&self, job: JobId) -> bool {
         let core = self.lock();
-        // New items must not overtake those of the same job that wait.
+        // New items must not overtake waiting items of the same job.
         !core.backlogged.contains(&job) && core.has_room(job)
     }
 
@@ -172,7 +173,7 @@ impl Pool {
     pub fn next_waiting(&self, job: JobId) -> Option<u64> {
         let mut core = self.lock();
         let has_room = core.has_room(job);
-        // Recorded even without room: otherwise the host would never be told again.
+        // Record the response even if there is no room: otherwise the host would never be notified again.
         let is_next = core.jobs.get_mut(&job)?.backlog.host_responded();
         (is_next && has_room).then(|| core.rings.items.get(&job).map(PendingItems::count))?
     }
@@ -186,7 +187,7 @@ impl Pool {
         core.update_backlogged(job);
     }
 
-    /// Marks the results of the job as unwanted. Its items are run all the same.
+    /// Marks the results of the job as unwanted. Its items still run.
     pub fn abandon(&self, job: JobId) {
         let mut core = self.lock();
         if let Some(state) = core.jobs.get_mut(&job) {
@@ -205,7 +206,7 @@ impl Pool {
         }
     }
 
-    /// Removes and returns the results that may be fetched now, or that of a single `call`.
+    /// Removes and returns the results that may be fetched now, or only the result of `call`.
     pub fn fetch(&self, job: JobId, call: Option<u64>) -> Vec<ResultRun> {
         self.lock().jobs.get_mut(&job).map_or_else(Vec::new, |state| state.fetch(call))
     }
@@ -234,7 +235,7 @@ impl Pool {
     /// Drops the job. No further item or chunk is begun, and the results of running ones are discarded.
     pub fn cancel(&self, job: JobId) {
         let core = &mut *self.lock();
-        // Items are taken back from the rings first, or workers would run them for nobody.
+        // Items are taken back from the rings first, or workers would still run them.
         core.scheduler.cancel(job, &mut core.rings);
         match core.jobs.get_mut(&job).filter(|_| core.scheduler.runs_chunk(job)) {
             // The chunk needs its items, so the job is dropped only when it is over.
@@ -298,7 +299,7 @@ impl LockedPool {
     }
 
     fn update_backlogged(&mut self, job: JobId) {
-        // `announce_room` walks through this set in every pump, so it holds only jobs that wait.
+        // `announce_room` iterates over this set in every pump, so it holds only jobs with waiting offers.
         if self.jobs.get(&job).is_none_or(|state| !state.backlog.is_waiting()) {
             self.backlogged.remove(&job);
         }
@@ -327,7 +328,7 @@ impl LockedPool {
         }
     }
 
-    /// Drops items that are finished, and their users of functions.
+    /// Drops finished items, and releases their references to functions.
     fn finish_items(&mut self, job: JobId, first: u64, count: u64) {
         if let Some(items) = self.rings.items.get_mut(&job) {
             items.finished(first, count, |function| self.rings.functions.release(function));
@@ -348,7 +349,7 @@ impl LockedPool {
         }
     }
 
-    /// Has the host release the objects of messages that nobody will read.
+    /// Has the host release the objects of messages that will never be read.
     fn discard(&mut self, messages: &[u8]) {
         let objects = if self.has_handles { handles(messages) } else { Vec::new() };
         if !objects.is_empty() {
@@ -360,7 +361,7 @@ impl LockedPool {
     pub(super) fn is_idle(&self) -> bool {
         self.failure.is_some()
             || self.jobs.iter().all(|(&job, state)| {
-                // The stream of single calls is never sealed: a pool that closes takes no more of them.
+                // The stream of single calls is never sealed, but a closing pool accepts no more calls.
                 (state.sealed || state.results.is_single())
                     && !state.backlog.is_waiting()
                     && self.scheduler.unfinished(job) == 0

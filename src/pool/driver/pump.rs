@@ -29,13 +29,13 @@ impl Pool {
         if std::mem::take(&mut core.has_adopted) {
             self.arena_is_used();
         }
-        // After the results: they tell which workers are idle, and free the room that waiting offers need.
+        // Schedule after reading: the results show which workers are idle, and make room for waiting offers.
         core.schedule(now);
         core.announce_room();
         if arrived || !core.notices.is_empty() {
             self.wake_waiters(core);
         }
-        // Not before: until the last item is finished, any worker may be needed for a retry.
+        // Workers exit only now: until the last item is finished, any worker may be needed for a retry.
         if core.state == PoolState::Closing && core.is_idle() {
             core.rings.quit();
             self.bell.ring();
@@ -45,8 +45,8 @@ impl Pool {
 }
 
 impl LockedPool {
-    /// Reads a worker's results and claims, and continues a large message to it. Returns whether results had
-    /// arrived.
+    /// Reads a worker's results and claims, and continues to write a large message to it. Returns whether
+    /// results had arrived.
     pub(super) fn read_worker(&mut self, worker: usize, now: Instant) -> bool {
         if self.processes[worker].is_none() {
             return false;
@@ -56,7 +56,7 @@ impl LockedPool {
             arrived = true;
         }
         if arrived {
-            // Once for all results, because the release may have to wake the worker.
+            // Release the space once for all results, because that may have to wake the worker.
             self.rings.lanes[worker].release();
             self.scheduler.measure(worker, now);
         }
@@ -102,7 +102,8 @@ impl LockedPool {
             }
         }
         let Some(piece) = piece else { return false };
-        // Taken over at once, or the sweep would free them if the worker dies before the results are fetched.
+        // Adopt the extents at once, or the sweep would free them if the worker dies before the results are
+        // fetched.
         let extents = if run.has_parcels { self.adopt(worker, &bytes) } else { Some(VecDeque::new()) };
         let Some(extents) = extents else {
             self.kill(worker); // it sent extents that it does not own

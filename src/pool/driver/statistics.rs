@@ -6,7 +6,7 @@ use crate::system;
 /// Statistics of a pool.
 #[derive(Clone, Debug, Default)]
 pub struct PoolStatistics {
-    /// Seconds since the pool was made.
+    /// Seconds since the pool was created.
     pub seconds: f64,
     /// Finished items, failed ones included.
     pub done: u64,
@@ -22,7 +22,7 @@ pub struct PoolStatistics {
     pub spent: [u64; 3],
     /// Nanoseconds in which the pool moved tasks and results.
     pub pumping: u64,
-    /// Bytes of shared memory: the limit for large buffers, and what they take now.
+    /// Bytes of shared memory for large buffers: the limit, and the amount in use.
     pub memory: [usize; 2],
     /// For each running worker: its process id, and nanoseconds as in `spent`.
     pub workers: Vec<(i32, [u64; 3])>,

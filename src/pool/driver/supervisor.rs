@@ -30,8 +30,8 @@ struct MemoryTrimmer {
 }
 
 impl MemoryTrimmer {
-    /// Trims the arena if that is due. Returns when to call this again: never while the arena is unused,
-    /// because the pool rings when it is used again.
+    /// Trims the arena if a trim is due. Returns when to call this again: never while the arena is unused,
+    /// because the pool wakes the supervisor at the next use.
     fn trim_if_due(&mut self, pool: &Pool, now: Instant) -> Instant {
         let Some(arena) = pool.arena() else { return Instant::NEVER };
         if self.due.is_some_and(|due| now >= due) {
@@ -44,7 +44,8 @@ impl MemoryTrimmer {
         }
         if self.due.is_none() && arena.changes() == self.trimmed && arena.used() == 0 {
             pool.arena_is_idle();
-            // A thread may have used the arena just before the mark was cleared, and so has not rung.
+            // A thread may have used the arena just before the flag was cleared, and so without waking the
+            // supervisor.
             if arena.changes() == self.trimmed {
                 return Instant::NEVER;
             }
@@ -53,11 +54,11 @@ impl MemoryTrimmer {
     }
 }
 
-/// How long a worker that handles or ignores SIGTERM may take to leave. multiprocessing waits forever.
+/// How long a worker that handles or ignores SIGTERM may take to exit. multiprocessing waits forever.
 const GRACE: Duration = Duration::from_secs(30);
 
 impl Pool {
-    /// Starts those of the first `size` workers that are missing.
+    /// Starts the missing workers among the first `size`.
     pub fn populate(&self, size: usize) -> Result<(), String> {
         while let Some(worker) = self.claim_absent(size) {
             match self.host.start(worker) {
@@ -90,8 +91,9 @@ impl Pool {
     /// Waits until the pool's two threads have ended. To be called after the pool has stopped; a thread does
     /// not wait for itself.
     pub fn join_threads(&self) {
-        // A second caller must wait as long as the first, which has the handles: it may be about to end the interpreter.
-        // A pool's own thread must not, because the first caller may be waiting for it.
+        // A second caller must wait as long as the first, which has the handles, because it may be about to
+        // end the interpreter. The pool's own threads must not wait, because the first caller may be waiting
+        // for them.
         let _turn =
             (!IS_POOL_THREAD.get()).then(|| self.joining.lock().unwrap_or_else(PoisonError::into_inner));
         let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
@@ -102,8 +104,8 @@ impl Pool {
         }
     }
 
-    /// Runs the body of one of the pool's threads. A panic makes the pool fail. Returns whether there was
-    /// none.
+    /// Runs the body of one of the pool's threads, and returns false if it panics. A panic makes the pool
+    /// fail.
     fn guarded(&self, body: fn(&Self)) -> bool {
         IS_POOL_THREAD.set(true);
         let has_returned = catch_unwind(AssertUnwindSafe(|| body(self))).is_ok();
@@ -113,8 +115,8 @@ impl Pool {
         has_returned
     }
 
-    /// Stops the pool after the supervisor has panicked: kills all workers, and releases the threads that
-    /// wait for their end, which would go unnoticed.
+    /// Stops the pool after the supervisor has panicked: kills all workers, and wakes the threads that wait
+    /// for them to end, since nothing detects their end any more.
     fn give_up(&self) {
         let mut core = self.lock();
         core.rings.quit();
@@ -128,7 +130,7 @@ impl Pool {
 
     fn supervise(&self) {
         system::block_signals();
-        // Here and not in the thread that makes the pool, which so need not wait for the workers to be
+        // Done in this thread, so that the thread that creates the pool need not wait for the workers to be
         // forked.
         self.identify_workers();
         let mut trimmer = MemoryTrimmer::default();
@@ -138,7 +140,8 @@ impl Pool {
             let deadline = deadline.min(trimmer.trim_if_due(self, system::now()));
             let watched: Vec<i32> = workers.iter().map(|&(_, watched)| watched).collect();
             let ended = system::ended(Some(self.bell.descriptor()), &watched, deadline);
-            // Before the state is read: a ring after this point ends the next sleep at once.
+            // Reset the bell before reading the state: if it rings after this point, the next sleep ends at
+            // once.
             self.bell.reset();
             let ended = workers.iter().zip(ended).filter(|(_, ended)| *ended);
             let mut gone: BTreeSet<usize> = ended.map(|(&(worker, _), _)| worker).collect();
@@ -150,7 +153,8 @@ impl Pool {
             let size = self.lock().size;
             // An error is recorded as the pool's failure.
             let _ = self.populate(size);
-            // Here, because the last worker may have ended before this thread learnt that the pool ends.
+            // Checked in every round, because the last worker may have ended before this thread learnt that
+            // the pool is ending.
             if !is_dismissed && self.lock().is_ending() {
                 is_dismissed = true;
                 self.host.dismiss();
@@ -170,7 +174,7 @@ impl Pool {
         }
     }
 
-    /// Returns the living workers with the handles to watch, and when to continue even if none of them ends.
+    /// Returns the living workers with the handles to watch, and the deadline of the wait.
     fn watched_workers(&self) -> (Vec<(usize, i32)>, Instant) {
         let core = self.lock();
         let living = core.processes.iter().enumerate().filter_map(|(worker, process)| {
@@ -186,9 +190,9 @@ impl Pool {
     }
 
     fn report_exit(&self, worker: usize) {
-        // When all workers are ending, none is reaped here: the host takes care of them all when it stops.
+        // When all workers are ending, none is reaped here: the host reaps them all when it stops.
         let is_ending = self.mark_ended(worker);
-        // Without the lock, because the host calls Python.
+        // Reap without the lock, because the host calls Python.
         let status = if is_ending { None } else { self.host.reap(worker) };
         let mut core = self.lock();
         // The channel is reset only after its last results were read. The pump then gives the dead worker's
@@ -210,14 +214,14 @@ impl Pool {
         core.is_ending()
     }
 
-    /// Takes the steps that the pool's state requires. Returns whether the pool has stopped.
+    /// Advances the shutdown, if the pool is ending. Returns whether the pool has stopped.
     fn finish(&self) -> bool {
         let mut core = self.lock();
         if !core.is_ending() {
             return false;
         }
         let (now, is_terminating) = (system::now(), core.state == PoolState::Terminating);
-        // SIGTERM first, and SIGKILL for those that are still there after `GRACE`.
+        // Send SIGTERM first, and SIGKILL to workers that are still alive after `GRACE`.
         if is_terminating && core.terminated_at.is_none_or(|at| now >= at + GRACE) {
             let signal = if core.terminated_at.is_none() { Signal::TERM } else { Signal::KILL };
             core.terminated_at = Some(now);
@@ -225,7 +229,7 @@ impl Pool {
                 core.signal(worker, signal);
             }
         }
-        // Threads cannot be killed: those that still run an item leave when it is finished.
+        // Threads cannot be killed: those that still run an item exit when it is finished.
         let is_thread = |process: &WorkerProcess| process.handle.is_none() && process.id == 0;
         let is_over = core.processes.iter().flatten().all(|process| is_terminating && is_thread(process));
         if is_over {

@@ -1,6 +1,6 @@
 //! How the pool's threads, and those of the user, sleep and are woken.
 //!
-//! A worker that needs attention rings the bell. No thread is woken if one is counted in `awake`, because
+//! A worker notifies the pool by ringing the bell. No thread is woken if one is counted in `awake`, because
 //! that thread checks the bell again before it sleeps. Otherwise the helper is woken if it sleeps, or else
 //! the dispatcher.
 
@@ -25,13 +25,13 @@ impl Pool {
         deadline: Instant,
         check: impl FnMut() -> Result<(), E>,
     ) -> Result<WaitEnd, E> {
-        let is_there = |core: &LockedPool| {
+        let has_arrived = |core: &LockedPool| {
             let Some(state) = core.jobs.get(&job) else { return true };
             // With nothing in flight no result can come: the caller has to offer more items, or the job is
             // over.
             state.results.has(call) || call.is_none() && core.scheduler.unfinished(job) == 0
         };
-        self.wait(|core| core.outcome(is_there(core)), deadline, check)
+        self.wait(|core| core.outcome(has_arrived(core)), deadline, check)
     }
 
     /// Waits until no worker is left.
@@ -47,8 +47,8 @@ impl Pool {
     pub fn dispatch(&self) {
         system::block_signals();
         loop {
-            // Read before the rings, as in `wait`: a result that arrives later changes the bell, and ends the
-            // sleep.
+            // Read the bell before the rings, as in `wait`: a result that arrives later changes the bell, and
+            // ends the sleep.
             let bell = self.memory.pool().bell.load(Ordering::SeqCst);
             let mut core = self.lock();
             self.pump(&mut core);
@@ -81,14 +81,14 @@ impl Pool {
         let mut role = HelperRole { pool: self, helps: false, bell_read: 0 };
         let mut checked = system::now();
         loop {
-            // In each round, because the previous helper may have left meanwhile.
+            // Try in each round, because the previous helper may have left meanwhile.
             role.help();
-            // Read the bell before the rings: a result that arrives after the rings were read rings again,
-            // and the sleep below ends at once.
+            // Read the bell before the rings: a result that arrives after the rings were read changes the
+            // bell, and the sleep below ends at once.
             let bell = self.memory.pool().bell.load(Ordering::SeqCst);
             let mut core = self.lock();
             self.pump(&mut core);
-            role.bell_read = bell; // what rang before this is read
+            role.bell_read = bell; // all notifications up to this value are handled
             if let Some(end) = outcome(&core) {
                 role.leave(&core);
                 return Ok(end);
@@ -112,7 +112,7 @@ impl Pool {
                 core.waiting -= 1;
                 WaitResult::Woken
             };
-            // Without the lock: `check` runs Python's signal handlers, which may call the pool.
+            // Call `check` without the lock: it runs Python's signal handlers, which may call the pool.
             if waited == WaitResult::Interrupted || system::now() - checked >= SIGNAL_CHECK_INTERVAL {
                 checked = system::now();
                 if let Err(error) = check() {
@@ -126,8 +126,8 @@ impl Pool {
     /// Spins briefly, then sleeps on the bell as the helper.
     fn listen(&self, bell: u32, until: Instant) -> WaitResult {
         let words = self.memory.pool();
-        // A short task is answered sooner than a sleeping thread wakes. The spin doubles when it pays, and
-        // halves when it does not. Relaxed: the caller reads the bell again before it reads the rings.
+        // A short task is answered sooner than a sleeping thread wakes. The spin doubles when it succeeds,
+        // and halves when it does not. Relaxed: the caller reads the bell again before it reads the rings.
         for _ in 0..SPIN.load(Ordering::Relaxed) {
             if words.bell.load(Ordering::Relaxed) != bell {
                 SPIN.store((SPIN.load(Ordering::Relaxed) * 2).min(SPIN_MAX), Ordering::Relaxed);
@@ -139,7 +139,7 @@ impl Pool {
         if SLEEPS.fetch_add(1, Ordering::Relaxed).is_multiple_of(LONG_SPIN_PERIOD) {
             SPIN.store(SPIN_MAX, Ordering::Relaxed);
         }
-        // A worker that rang while this thread counted as awake has woken nobody. But it has changed the
+        // A worker that rang the bell while this thread counted as awake woke no thread. But it changed the
         // bell, so the sleep ends at once.
         words.awake.fetch_sub(1, Ordering::SeqCst);
         let waited = self.memory.sleep(Sleeper::Helper, bell, until);
@@ -147,10 +147,9 @@ impl Pool {
         waited
     }
 
-    /// Wakes the threads that may wait for what has just happened, and the dispatcher if it has something to
-    /// deliver.
+    /// Wakes the waiting threads, and the dispatcher if it has notices to deliver.
     pub(super) fn wake_waiters(&self, core: &LockedPool) {
-        // Counted, so that a pool without waiters pays nothing for a notification.
+        // Waiters are counted, so that a pool without any pays nothing for a notification.
         if core.waiting > 0 {
             self.changed.notify_all();
         }
@@ -169,7 +168,7 @@ impl Pool {
     }
 
     pub(super) fn poke_dispatcher(&self) {
-        // The bell changes first: a dispatcher that is about to sleep on the old value then does not.
+        // Change the bell first, so that a dispatcher that is about to sleep on the old value stays awake.
         self.memory.pool().bell.fetch_add(1, Ordering::SeqCst);
         self.memory.wake(Sleeper::Dispatcher);
     }
@@ -184,10 +183,10 @@ impl Pool {
 }
 
 impl LockedPool {
-    /// Returns how a wait for a result ends, or `None` if it goes on. `is_there`: whether the result has
+    /// Returns how a wait for a result ends, or `None` if it goes on. `has_arrived`: whether the result has
     /// arrived.
-    pub(super) fn outcome(&self, is_there: bool) -> Option<WaitEnd> {
-        if is_there {
+    pub(super) fn outcome(&self, has_arrived: bool) -> Option<WaitEnd> {
+        if has_arrived {
             // A job that `terminate` dropped is "over" too; jobs that were finished before keep their
             // results.
             return Some(WaitEnd::Over);
@@ -215,8 +214,7 @@ impl HelperRole<'_> {
         }
     }
 
-    /// Gives up the role, and wakes the dispatcher if a ring of the bell or a deadline would be missed
-    /// otherwise.
+    /// Gives up the role, and wakes the dispatcher if a notification or a deadline would otherwise be missed.
     fn leave(&mut self, core: &LockedPool) {
         if !self.helps {
             return;
@@ -225,7 +223,8 @@ impl HelperRole<'_> {
         let words = self.pool.memory.pool();
         words.awake.fetch_sub(1, Ordering::SeqCst);
         self.pool.has_helper.store(false, Ordering::SeqCst);
-        // Checked after `awake` has gone down: a worker that rings from now on wakes the dispatcher itself.
+        // Check after decrementing `awake`: a worker that rings the bell from now on wakes the dispatcher
+        // itself.
         let until = self.pool.dispatcher_until.load(Ordering::SeqCst);
         if words.bell.load(Ordering::SeqCst) != self.bell_read || core.deadline.as_nanos() < until {
             self.pool.poke_dispatcher();
@@ -240,7 +239,7 @@ impl HelperRole<'_> {
 pub const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Iterations of the helper's spin before it sleeps: at most about 10 µs.
 static SPIN: AtomicU32 = AtomicU32::new(SPIN_MAX);
-/// How often the spin was in vain.
+/// The number of spins that timed out.
 static SLEEPS: AtomicU32 = AtomicU32::new(1);
 const SPIN_MAX: u32 = 1000;
 const SPIN_MIN: u32 = 32;

@@ -22,7 +22,8 @@ impl Pool {
         let mut count = 0;
         for worker in 0..core.processes.len() {
             let Some(claim) = core.runs(worker, job, item) else { continue };
-            // The claim first: the worker's handler ignores a SIGINT that is not meant for its current item.
+            // Publish the claim first: the worker's handler ignores a SIGINT that is not meant for its
+            // current item.
             core.rings.lanes[worker].interrupt(claim);
             core.signal(worker, Signal::INT);
             count += usize::from(core.is_process(worker));
@@ -87,14 +88,14 @@ impl Pool {
     pub(super) fn register_started(&self, worker: usize, id: i32) {
         let handle = if id == 0 { None } else { system::Process::open(id).ok() };
         let mut core = self.lock();
-        // The worker may have ended already: a thread has reported it, a process is not found.
+        // The worker may have ended already: a thread has then reported its end, and a process cannot be
+        // opened.
         let has_left = core.processes[worker].as_ref().is_some_and(|process| process.ended);
         let ended = has_left || id != 0 && handle.is_none();
         core.processes[worker] = Some(WorkerProcess { id, handle, ended, ..WorkerProcess::default() });
         core.scheduler.start(worker, system::now());
         self.pump(&mut core);
-        // The new worker may have brought a deadline, and the supervisor must add it to those that it
-        // watches.
+        // The new worker may have moved the deadline forward, and the supervisor must begin to watch it.
         self.wake_dispatcher_if_due(&core, false);
         self.bell.ring();
     }
@@ -161,11 +162,11 @@ impl Pool {
 }
 
 impl LockedPool {
-    /// Returns the number of the worker's claim if the worker runs an item of the job, and `item` if one is
-    /// given.
+    /// Returns the number of the worker's claim, if it runs `item` of the job, or any item when `item` is
+    /// `None`.
     fn runs(&self, worker: usize, job: JobId, item: Option<u64>) -> Option<u64> {
-        let (whose, index, claim) = self.scheduler.running(worker)?;
-        (whose == job && item.is_none_or(|item| item == index)).then_some(claim)
+        let (running_job, index, claim) = self.scheduler.running(worker)?;
+        (running_job == job && item.is_none_or(|item| item == index)).then_some(claim)
     }
 
     /// Kills a worker, and the programs that it has started.
@@ -193,13 +194,15 @@ impl LockedPool {
             .is_some_and(|process| process.handle.is_some() || process.is_unidentified)
     }
 
-    /// Handles the end of a worker: reads its last results, and settles the item that it was running.
+    /// Handles the end of a worker: reads its last results, and retries or fails the item that it was
+    /// running.
     pub(super) fn handle_exit(&mut self, worker: usize, status: Option<i32>, now: Instant) {
         #[cfg(feature = "mutants")]
         let reads = self.scheduler.mutant() != Some(crate::scheduler::PoolMutant::Unread);
         #[cfg(not(feature = "mutants"))]
         let reads = true;
-        // A worker may have published results just before it died. Unread, their items would run again.
+        // A worker may have published results just before it died. If they were not read, their items would
+        // run again.
         if reads {
             self.read_worker(worker, now);
         }

@@ -12,7 +12,7 @@ pub(super) struct PoolJob {
     pub(super) chunk: u64,
     pub(super) offered: u64,
     pub(super) finished: u64,
-    /// Whether more items will be offered, so that those that wait are not the last ones.
+    /// Whether more items will be offered, so that the waiting items are not the last ones.
     pub(super) expects_more: bool,
     /// How often the worker of an item has died, for items that are retried.
     pub(super) tries: BTreeMap<u64, u32>,
@@ -33,12 +33,12 @@ impl PoolJob {
         Self { chunk: chunk.max(1), ..Self::default() }
     }
 
-    /// Keeps the chunks together that are offered from now on.
+    /// Keeps each chunk together that is offered from now on.
     pub(super) fn keep_together(&mut self) {
         self.together_from.get_or_insert(self.offered);
     }
 
-    /// Returns the size of this item's chunk if that stays together, or else 1.
+    /// Returns the size of this item's chunk if the chunk stays together, or else 1.
     pub(super) fn together(&self, index: u64) -> u64 {
         if self.together_from.is_some_and(|from| index >= from) { self.chunk } else { 1 }
     }
@@ -66,7 +66,7 @@ impl PoolJob {
         self.waiting += count;
     }
 
-    /// Adds one item that is finished already. Items that are offered later do not join the range before it.
+    /// Adds an already finished item. Later items start a new range in `pending`.
     pub(super) fn offer_finished(&mut self) {
         self.offered += 1;
         self.finished += 1;

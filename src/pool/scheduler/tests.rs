@@ -11,7 +11,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// The state of a simulated worker.
 #[derive(Debug, Default)]
-struct PretendedWorker {
+struct FakeWorker {
     queue: VecDeque<(JobId, u64)>,
     claims: u64,
     finished: u64,
@@ -22,11 +22,11 @@ struct PretendedWorker {
 }
 
 #[derive(Debug, Default)]
-struct PretendedRings(Vec<PretendedWorker>);
+struct FakeRings(Vec<FakeWorker>);
 
-impl PretendedRings {
+impl FakeRings {
     fn new(workers: usize) -> Self {
-        Self((0..workers).map(|_| PretendedWorker { room: 1000, ..PretendedWorker::default() }).collect())
+        Self((0..workers).map(|_| FakeWorker { room: 1000, ..FakeWorker::default() }).collect())
     }
 
     fn waiting(&self, worker: usize) -> Vec<u64> {
@@ -34,7 +34,7 @@ impl PretendedRings {
     }
 }
 
-impl Lanes for PretendedRings {
+impl Lanes for FakeRings {
     fn hand(&mut self, worker: usize, job: JobId, items: Range<u64>) -> u64 {
         let worker = &mut self.0[worker];
         let count = (items.end - items.start).min(worker.room - worker.queue.len() as u64);
@@ -60,7 +60,7 @@ impl Lanes for PretendedRings {
 
 struct TestPool {
     scheduler: Scheduler,
-    rings: PretendedRings,
+    rings: FakeRings,
     now: Instant,
 }
 
@@ -85,7 +85,7 @@ impl TestPool {
     fn starting(settings: PoolSettings) -> Self {
         let mut pool = Self {
             scheduler: Scheduler::new(settings),
-            rings: PretendedRings::new(settings.workers),
+            rings: FakeRings::new(settings.workers),
             now: Instant::ZERO,
         };
         for worker in 0..settings.workers {
@@ -138,7 +138,7 @@ impl TestPool {
     }
 
     fn die(&mut self, worker: usize) -> Option<ItemVerdict> {
-        self.rings.0[worker] = PretendedWorker { room: 1000, ..PretendedWorker::default() };
+        self.rings.0[worker] = FakeWorker { room: 1000, ..FakeWorker::default() };
         self.scheduler.died(worker, self.now)
     }
 
@@ -172,7 +172,7 @@ fn an_item_is_withdrawn_unless_it_has_begun() {
 }
 
 #[test]
-fn a_condemned_worker_answers_for_its_item_and_counts_as_no_death() {
+fn an_overdue_workers_item_times_out_without_a_retry() {
     let mut pool = TestPool::new(PoolSettings { retries: 3, ..settings(1) });
     pool.submit(1, 2);
     assert_eq!(pool.claim(0), Some(0));
@@ -372,7 +372,7 @@ fn more_than_ten_deaths_in_ten_seconds_without_a_finished_item_are_hopeless() {
 }
 
 #[test]
-fn an_item_that_runs_too_long_costs_its_worker_and_counts_from_when_it_began() {
+fn the_timeout_counts_from_the_start_of_an_item_and_kills_its_worker() {
     let limit = Duration::from_millis(100);
     let mut pool = TestPool::new(PoolSettings { task_timeout: Some(limit), retries: 5, ..settings(1) });
     pool.submit(1, 2);
@@ -389,7 +389,7 @@ fn an_item_that_runs_too_long_costs_its_worker_and_counts_from_when_it_began() {
 }
 
 #[test]
-fn a_worker_leaves_after_the_tasks_that_it_may_do() {
+fn a_worker_retires_after_tasks_max_tasks() {
     let mut pool = TestPool::new(PoolSettings { tasks_max: Some(2), ..settings(1) });
     pool.scheduler.open(1, 3);
     pool.scheduler.offer(1, 20);
@@ -422,7 +422,7 @@ fn a_chunk_that_was_begun_stays_with_its_worker_where_tasks_are_counted() {
 }
 
 #[test]
-fn a_worker_that_begins_nothing_loses_its_chunk_and_no_task_of_its_own() {
+fn a_worker_that_begins_nothing_loses_its_chunk_but_keeps_its_budget() {
     let mut pool = TestPool::starting(PoolSettings { tasks_max: Some(1), ..settings(2) });
     pool.scheduler.open(0, 3);
     pool.scheduler.offer(0, 3);
@@ -455,7 +455,7 @@ fn items_begin_in_the_order_of_their_offers() {
 }
 
 #[test]
-fn what_a_closed_job_left_is_nobodys() {
+fn the_remaining_items_of_a_closed_job_are_not_handed_out() {
     let mut pool = TestPool::new(settings(1));
     pool.submit(1, 5);
     pool.claim(0);
@@ -478,7 +478,8 @@ fn short_chunks_are_handed_over_ahead_and_taken_back_whole() {
 }
 
 proptest! {
-    /// However items are offered and however long they take, one worker runs each chunk, and nothing in between.
+    /// However items are offered and however long they take, one worker runs each chunk, with no other item
+    /// in between.
     #[test]
     fn a_chunk_that_stays_together_is_never_divided(seed in any::<u64>(), workers in 1_usize..4, chunk in 2_u64..20) {
         let mut random = Random::new(seed);
@@ -567,7 +568,7 @@ proptest! {
     /// all of them take no longer than if each worker had drawn one item after another, plus a short delay
     /// per worker.
     #[test]
-    fn what_was_handed_to_a_slow_worker_is_stolen_back(
+    fn items_are_taken_back_from_a_slow_worker(
         durations in proptest::collection::vec(
             prop_oneof![10 => 1_u64..200, 2 => 1_000_u64..5_000, 1 => 20_000_u64..60_000], 1..150,
         ),

@@ -24,12 +24,12 @@ pub struct HandedItems {
 /// The stages of a worker's life cycle.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WorkerStage {
-    /// There is no worker: it should be started.
+    /// There is no worker, and one should be started.
     #[default]
     Absent,
     /// The worker runs items, or will as soon as it has started.
     Working,
-    /// The worker was told to leave.
+    /// The worker was told to exit.
     Retiring,
     /// The worker is being killed, because its item ran too long.
     Overdue,
@@ -55,7 +55,7 @@ pub(super) struct PoolWorker {
     budget: Option<u64>,
     /// The chunk that the worker began last.
     chunk: Option<(JobId, u64)>,
-    /// What is left of the last chunk that stays together, because there was no room for all of it.
+    /// The items of the last chunk that did not fit into the ring, if that chunk stays together.
     pub(super) rest: Option<HandedItems>,
 }
 
@@ -97,9 +97,9 @@ impl PoolWorker {
         spare
     }
 
-    /// Returns whether items wait that another worker might run instead. Where tasks are counted, a chunk
+    /// Returns whether the worker has waiting items that another worker could run. With `tasks_max`, a chunk
     /// that was begun is one task and stays with its worker.
-    pub(super) fn may_be_relieved(&self) -> bool {
+    pub(super) fn has_stealable_items(&self) -> bool {
         self.open() > 1 && !self.counts_tasks() && self.spare(self.open() - 1) > 0
     }
 
@@ -117,7 +117,7 @@ impl PoolWorker {
         if claims > self.claims && !self.is_running() {
             self.since = now; // an item's time never counts from before it began
         }
-        // The count comes from memory that the worker can overwrite, so it is kept within what is possible.
+        // The count comes from memory that the worker can overwrite, so it is clamped to the possible range.
         self.claims = self.claims.max(claims.min(self.handed));
     }
 

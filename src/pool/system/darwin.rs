@@ -1,5 +1,5 @@
-//! What POSIX lacks, as macOS provides it: kqueue reports the end of processes, and memory can be kept from
-//! children.
+//! The macOS calls for features that POSIX lacks: kqueue reports the end of processes, and `minherit` keeps
+//! memory from forked children.
 
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd, RawFd};
@@ -53,7 +53,7 @@ impl Process {
         Ok(Self(id))
     }
 
-    /// Sends a signal to the process. If the process has ended, this is no error.
+    /// Sends a signal to the process. Does nothing if the process has ended.
     pub fn signal(&self, signal: Signal) {
         send_signal(self.0, signal);
     }

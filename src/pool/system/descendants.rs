@@ -2,13 +2,14 @@
 
 use super::{Signal, send_signal};
 
-/// Rounds of stopping new descendants, against a program that starts others as fast as they are stopped.
+/// The most rounds of stopping new descendants. A program may start others as fast as they are stopped.
 const ROUNDS: usize = 32;
 
 /// Kills all descendants of the process `root`, which must be stopped and not reaped yet.
 ///
-/// Workers are in the program's process group, so no signal reaches exactly these processes. They are all stopped
-/// before the first is killed: a running one could start another, and the children of a dead one get a new parent.
+/// Workers are in the program's process group, so no signal to a group reaches exactly these processes. They
+/// are all stopped before the first is killed: a running one could start another, and the children of a dead
+/// one get a new parent.
 pub fn kill_descendants(root: i32) {
     let mut family = vec![root];
     for _ in 0..ROUNDS {
@@ -34,7 +35,7 @@ pub fn kill_descendants(root: i32) {
 fn children(parents: &[i32]) -> Vec<i32> {
     let parent_of = |process: i32| {
         let stat = std::fs::read(format!("/proc/{process}/stat")).ok()?;
-        // The name stands in parentheses and may hold any byte. The state and the parent follow it.
+        // The name is in parentheses and may contain any byte. The state and the parent follow it.
         let rest = stat.rsplit(|&byte| byte == b')').next()?;
         str::from_utf8(rest).ok()?.split_whitespace().nth(1)?.parse().ok()
     };

@@ -47,7 +47,7 @@ pub(super) fn map(length: usize, file: Option<BorrowedFd<'_>>) -> io::Result<Non
     })
 }
 
-/// Asks for huge pages, where the system has them for shared memory, and leaves the range out of core dumps.
+/// Requests huge pages, where the system has them for shared memory, and excludes the range from core dumps.
 pub(super) fn expect_buffers(memory: NonNull<u8>, length: usize) {
     // SAFETY: the range is inside a mapping. This is advice: a system that ignores it works as well.
     unsafe {
@@ -116,8 +116,8 @@ fn control_groups() -> Vec<u64> {
             }
             _ => continue,
         };
-        // The limit of any ancestor applies too. A group without one says "max" in version 2, which is no
-        // number.
+        // The limit of any ancestor applies too. In version 2, a group without a limit says "max", which does
+        // not parse.
         for directory in Path::new(path.trim_start_matches('/')).ancestors() {
             let limit = std::fs::read_to_string(Path::new(root).join(directory).join(file));
             limits.extend(limit.ok().and_then(|limit| limit.trim().parse::<u64>().ok()));
@@ -131,12 +131,12 @@ fn control_groups() -> Vec<u64> {
 pub struct Sleepers;
 
 impl Sleepers {
-    /// Returns the value for the pool's process.
+    /// Returns the sleepers for the pool's process.
     pub fn new(_workers: usize) -> io::Result<Self> {
         Ok(Self)
     }
 
-    /// Returns the value for a worker, from the descriptors that [`Sleepers::files`] returned.
+    /// Returns the sleepers for a worker, from the descriptors that [`Sleepers::files`] returned.
     pub fn open(_files: &[RawFd], _worker: usize) -> io::Result<Self> {
         Ok(Self)
     }
@@ -146,11 +146,11 @@ impl Sleepers {
         Vec::new()
     }
 
-    /// Sleeps while `word` is `expected`, until a wake-up for `who`, at most until `deadline`.
+    /// Sleeps while `word` is `expected`, until a wake-up for `sleeper`, at most until `deadline`.
     #[inline]
     pub fn wait(
         &self,
-        who: Sleeper,
+        sleeper: Sleeper,
         word: &AtomicU32,
         _asleep: &AtomicU32,
         expected: u32,
@@ -158,35 +158,35 @@ impl Sleepers {
     ) -> WaitResult {
         // The helper and the dispatcher sleep on the same word; the bitset lets a worker wake just one of
         // them.
-        wait(word, expected, who.bit(), deadline)
+        wait(word, expected, sleeper.bit(), deadline)
     }
 
-    /// Wakes `who` if it sleeps on `word`, whose value was changed before; returns whether it slept.
+    /// Wakes `sleeper`, and returns whether it was asleep on `word`. The caller must change the word first.
     #[inline]
-    pub fn wake(&self, who: Sleeper, word: &AtomicU32, _asleep: &AtomicU32) -> bool {
-        wake(word, who.bit(), 1)
+    pub fn wake(&self, sleeper: Sleeper, word: &AtomicU32, _asleep: &AtomicU32) -> bool {
+        wake(word, sleeper.bit(), 1)
     }
 }
 
 /// Sleeps while `word` is `expected`, at most until `deadline`.
 pub fn wait_here(word: &AtomicU32, expected: u32, deadline: Instant) -> WaitResult {
-    wait(word, expected, ANYBODY, deadline)
+    wait(word, expected, ANY_SLEEPER, deadline)
 }
 
-/// Wakes all threads that sleep in [`wait_here`]; the word was changed before.
+/// Wakes all threads that sleep in [`wait_here`]. The caller must change the word first.
 pub fn wake_here(word: &AtomicU32) {
-    wake(word, ANYBODY, i32::MAX as u32);
+    wake(word, ANY_SLEEPER, i32::MAX as u32);
 }
 
 /// Wakes one thread that sleeps in [`wait_here`], also in another process that has mapped the word.
 pub fn wake_one(word: &AtomicU32) {
-    wake(word, ANYBODY, 1);
+    wake(word, ANY_SLEEPER, 1);
 }
 
 /// Does nothing: only the kernel knows the threads that sleep in [`wait_here`], and a forked child has none.
 pub const fn wake_nobody_here() {}
 
-const ANYBODY: NonZeroU32 = NonZeroU32::MIN;
+const ANY_SLEEPER: NonZeroU32 = NonZeroU32::MIN;
 /// No `FUTEX_PRIVATE_FLAG`, because a word may be shared between processes.
 const BETWEEN_PROCESSES: futex::Flags = futex::Flags::empty();
 
@@ -227,7 +227,7 @@ impl Process {
         }
     }
 
-    /// Sends a signal to the process. If the process has ended, this is no error.
+    /// Sends a signal to the process. Does nothing if the process has ended.
     pub fn signal(&self, signal: Signal) {
         match self {
             Self::File(file) => _ = pidfd_send_signal(file, signal),
@@ -277,7 +277,7 @@ pub fn ended(bell: Option<RawFd>, processes: &[i32], deadline: Instant) -> Vec<b
 
 /// Returns whether a process is gone, or waits to be reaped.
 fn has_ended(id: i32) -> bool {
-    // The state follows the name, which stands in parentheses and may hold any character.
+    // The state follows the name, which is in parentheses and may contain any character.
     let state = std::fs::read_to_string(format!("/proc/{id}/stat"))
         .map(|stat| stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()));
     match state {
@@ -286,24 +286,25 @@ fn has_ended(id: i32) -> bool {
     }
 }
 
-/// A bell that wakes a thread which sleeps in [`ended`].
+/// An eventfd that wakes a thread which sleeps in [`ended`].
 #[derive(Debug)]
 pub struct SleepBell(OwnedFd);
 
 impl SleepBell {
-    /// Returns a silent bell.
+    /// Returns a bell that is not ringing.
     pub fn new() -> io::Result<Self> {
         Ok(Self(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?))
     }
 
     /// Rings the bell until [`SleepBell::reset`] is called.
     pub fn ring(&self) {
-        let _ = rustix::io::write(&self.0, &1_u64.to_ne_bytes()); // a full counter rings already
+        // if the counter is full, the bell rings already
+        let _ = rustix::io::write(&self.0, &1_u64.to_ne_bytes());
     }
 
     /// Silences the bell.
     pub fn reset(&self) {
-        let _ = rustix::io::read(&self.0, &mut [0_u8; 8]); // a silent bell answers EAGAIN
+        let _ = rustix::io::read(&self.0, &mut [0_u8; 8]); // fails with EAGAIN if the bell is not ringing
     }
 
     /// Returns the descriptor that [`ended`] takes as `bell`.

@@ -1,12 +1,12 @@
-//! For systems without anonymous memory files, and without a way to sleep on a word of memory: POSIX shared
-//! memory, whose name is removed at once, and pipes.
+//! The fallback for systems without anonymous memory files and futexes: POSIX shared memory, whose name is
+//! removed at once, and pipes.
 //!
 //! Each sleeper has a pipe of its own, and a flag in shared memory that says that it sleeps. A thread that
 //! wakes a sleeper changes the word first, then reads the flag, then writes a byte to the pipe. The sleeper
 //! sets the flag first, then reads the word, then waits for a byte. All of this is sequentially consistent,
 //! so at least one of them sees what the other wrote. Only the sleeper clears its flag: if a process is
-//! killed between reading the flag and writing the byte, others still write one. A surplus byte wakes the
-//! sleeper once for nothing.
+//! killed between reading the flag and writing the byte, others still write one. A surplus byte causes one
+//! spurious wake-up.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -31,7 +31,7 @@ use super::{Mapping, Sleeper, WaitResult, duplicate, now, physical_memory, poll,
 pub(super) fn memory_file() -> io::Result<OwnedFd> {
     let mut number = now().as_nanos();
     loop {
-        // Not longer than macOS allows: 31 bytes.
+        // macOS allows names of at most 31 bytes.
         let name = format!("/coterie-{:x}-{:x}", process_id(), number & 0xffff_ffff);
         // `shm_open` sets close-on-exec by itself.
         let access = shm::OFlags::RDWR | shm::OFlags::CREATE | shm::OFlags::EXCL;
@@ -101,7 +101,7 @@ impl Pipe {
     fn drain(&self) {
         let Some(read) = &self.read else { return };
         let mut bytes = [0_u8; 64];
-        // An empty pipe answers EAGAIN.
+        // Reading an empty pipe fails with EAGAIN.
         while rustix::io::read(read, &mut bytes) == Ok(bytes.len()) {}
     }
 }
@@ -115,7 +115,7 @@ pub struct Sleepers {
 }
 
 impl Sleepers {
-    /// Returns the value for the pool's process, which has both ends of each pipe.
+    /// Returns the sleepers for the pool's process, which has both ends of each pipe.
     pub fn new(workers: usize) -> io::Result<Self> {
         Ok(Self {
             helper: Pipe::new()?,
@@ -124,8 +124,8 @@ impl Sleepers {
         })
     }
 
-    /// Returns the value for a worker, from the descriptors that [`Sleepers::files`] returned: the worker can
-    /// wake the helper and the dispatcher, and sleep itself.
+    /// Returns the sleepers for a worker, from the descriptors that [`Sleepers::files`] returned: the worker
+    /// can wake the helper and the dispatcher, and sleep itself.
     pub fn open(files: &[RawFd], worker: usize) -> io::Result<Self> {
         let &[helper, dispatcher, read] = files else { return Err(io::ErrorKind::InvalidInput.into()) };
         let writing = |file| Ok::<_, io::Error>(Pipe { read: None, write: Some(duplicate(file)?) });
@@ -141,36 +141,36 @@ impl Sleepers {
         ends.into_iter().flatten().map(AsRawFd::as_raw_fd).collect()
     }
 
-    /// Sleeps while `word` is `expected`, until a wake-up for `who`, at most until `deadline`.
+    /// Sleeps while `word` is `expected`, until a wake-up for `sleeper`, at most until `deadline`.
     pub fn wait(
         &self,
-        who: Sleeper,
+        sleeper: Sleeper,
         word: &AtomicU32,
         asleep: &AtomicU32,
         expected: u32,
         deadline: Instant,
     ) -> WaitResult {
-        asleep.fetch_or(who.bit().get(), Ordering::SeqCst);
+        asleep.fetch_or(sleeper.bit().get(), Ordering::SeqCst);
         let waited = if word.load(Ordering::SeqCst) == expected {
-            self.pipe(who).read(deadline)
+            self.pipe(sleeper).read(deadline)
         } else {
             WaitResult::Woken
         };
-        asleep.fetch_and(!who.bit().get(), Ordering::SeqCst);
+        asleep.fetch_and(!sleeper.bit().get(), Ordering::SeqCst);
         waited
     }
 
-    /// Wakes `who` if it sleeps on `word`, whose value was changed before; returns whether it slept.
-    pub fn wake(&self, who: Sleeper, _word: &AtomicU32, asleep: &AtomicU32) -> bool {
-        let sleeps = asleep.load(Ordering::SeqCst) & who.bit().get() != 0;
+    /// Wakes `sleeper`, and returns whether it was asleep on `word`. The caller must change the word first.
+    pub fn wake(&self, sleeper: Sleeper, _word: &AtomicU32, asleep: &AtomicU32) -> bool {
+        let sleeps = asleep.load(Ordering::SeqCst) & sleeper.bit().get() != 0;
         if sleeps {
-            self.pipe(who).write();
+            self.pipe(sleeper).write();
         }
         sleeps
     }
 
-    fn pipe(&self, who: Sleeper) -> &Pipe {
-        match who {
+    fn pipe(&self, sleeper: Sleeper) -> &Pipe {
+        match sleeper {
             Sleeper::Helper => &self.helper,
             Sleeper::Dispatcher => &self.dispatcher,
             Sleeper::Worker(worker) => &self.workers[worker],
@@ -219,7 +219,7 @@ pub fn wait_here(word: &AtomicU32, expected: u32, deadline: Instant) -> WaitResu
     }
 }
 
-/// Wakes all threads that sleep in [`wait_here`]; the word was changed before.
+/// Wakes all threads that sleep in [`wait_here`]. The caller must change the word first.
 pub fn wake_here(_word: &AtomicU32) {
     let threads = sleeping_threads();
     // When the lock is free, every thread that saw the old value is asleep.
@@ -239,12 +239,12 @@ pub fn wake_nobody_here() {
     SLEEPING.store(ptr::null_mut(), Ordering::Release);
 }
 
-/// A bell that wakes a thread which sleeps in [`ended`].
+/// A pipe that wakes a thread which sleeps in [`ended`].
 #[derive(Debug)]
 pub struct SleepBell(Pipe);
 
 impl SleepBell {
-    /// Returns a silent bell.
+    /// Returns a bell that is not ringing.
     pub fn new() -> io::Result<Self> {
         Pipe::new().map(Self)
     }

@@ -65,9 +65,9 @@ fn memory_is_shared_by_its_descriptor_and_has_its_length() {
     assert!(memory() > 1 << 20);
 }
 
-/// Returns how a forked child ended that did nothing but `body`.
+/// Runs `body` in a forked child. Returns the child's exit code, or the negated signal that killed it.
 fn in_child(body: impl FnOnce() -> i32) -> i32 {
-    // SAFETY: the child touches memory and leaves: it takes no lock of this process.
+    // SAFETY: the child only accesses memory and exits: it takes no lock of this process.
     unsafe {
         let child = libc::fork();
         if child == 0 {
@@ -84,7 +84,7 @@ fn in_child(body: impl FnOnce() -> i32) -> i32 {
 }
 
 #[test]
-fn a_child_of_a_fork_has_only_what_was_kept_for_it_as_it_was_then() {
+fn a_forked_child_has_only_a_copy_of_the_kept_pages() {
     let memory = Mapping::shared(4 * HUGE_PAGE, 0).expect("memory");
     let (lost, kept) = (0, 2 * HUGE_PAGE);
     fill(&memory, lost..lost + 1, 1);
@@ -124,7 +124,7 @@ fn only_whole_pages_are_given_back() {
 }
 
 #[test]
-fn nobody_sleeps_when_the_word_has_changed_or_the_time_is_up() {
+fn a_sleep_ends_if_the_word_has_changed_or_the_deadline_has_passed() {
     let (sleepers, words) = (Sleepers::new(1).expect("sleepers"), SleeperWords::default());
     for who in [Sleeper::Helper, Sleeper::Dispatcher, Sleeper::Worker(0)] {
         assert!(!words.wake(&sleepers, who), "nobody sleeps");
@@ -190,15 +190,15 @@ fn no_wake_up_is_lost() {
 }
 
 #[test]
-fn more_wake_ups_than_a_pipe_has_room_for_wake_nobody_else_and_block_nobody() {
+fn surplus_wake_ups_do_not_block_and_are_drained_at_once() {
     let (sleepers, words) = (Sleepers::new(1).expect("sleepers"), SleeperWords::default());
     let who = Sleeper::Worker(0);
-    words.asleep.store(1, Ordering::SeqCst); // as a sleeper leaves the flag that was killed in its sleep
+    words.asleep.store(1, Ordering::SeqCst); // as if a sleeper was killed in its sleep
     for _ in 0..200_000 {
         sleepers.wake(who, &words.word, &words.asleep);
     }
     words.asleep.store(0, Ordering::SeqCst);
-    words.sleep(&sleepers, who, 0, now() + SHORT); // its successor may be woken for nothing
+    words.sleep(&sleepers, who, 0, now() + SHORT); // its successor may get a spurious wake-up
     assert_eq!(words.sleep(&sleepers, who, 0, now() + SHORT), WaitResult::TimedOut);
 }
 
@@ -206,7 +206,7 @@ fn more_wake_ups_than_a_pipe_has_room_for_wake_nobody_else_and_block_nobody() {
 fn a_signal_interrupts_a_sleeper() {
     extern "C" fn nothing(_signal: libc::c_int) {}
     let (sleepers, words) = (Sleepers::new(0).expect("sleepers"), SleeperWords::default());
-    // SAFETY: a handler that does nothing, for a signal that nobody else uses here.
+    // SAFETY: the handler does nothing, and no other test uses this signal.
     unsafe {
         let mut action = std::mem::zeroed::<libc::sigaction>();
         action.sa_sigaction = nothing as *const () as usize;
@@ -214,7 +214,7 @@ fn a_signal_interrupts_a_sleeper() {
     }
     let sleeper = thread::spawn(move || words.sleep(&sleepers, Sleeper::Helper, 0, now() + LONG));
     while !sleeper.is_finished() {
-        // SAFETY: the thread is there until it is joined.
+        // SAFETY: the thread's id is valid until it is joined.
         unsafe { libc::pthread_kill(sleeper.as_pthread_t(), libc::SIGUSR2) };
         thread::sleep(SHORT);
     }
@@ -268,7 +268,7 @@ fn the_end_of_a_process_is_seen_before_it_is_reaped_and_after() {
     assert_eq!(look(LONG), [true, false], "it stays so until it is reaped");
     first.mark_ended();
     assert!(!one.wait().expect("a child").success());
-    first.signal(Signal::KILL); // nobody is hit
+    first.signal(Signal::KILL); // no process gets the signal
     assert!(Process::open(one.id() as i32).is_err());
     second.signal(Signal::TERM);
     assert_eq!(ended(None, &[second.watched()], now() + LONG), [true]);
@@ -293,11 +293,11 @@ fn the_end_of_a_process_is_seen_where_the_kernel_has_no_descriptor_of_it() {
     child.wait().expect("a child");
     assert_eq!(look(LONG), [true], "it was reaped");
     process.mark_ended();
-    process.signal(Signal::KILL); // nobody is hit
+    process.signal(Signal::KILL); // no process gets the signal
 }
 
 #[test]
-fn a_descriptor_is_readable_or_not() {
+fn a_bell_is_readable_until_it_is_reset() {
     let bell = SleepBell::new().expect("a bell");
     assert_eq!(readable(&[bell.descriptor()], now() + SHORT), [false]);
     bell.ring();
