@@ -1,4 +1,4 @@
-"""Measures the memory and the time of work on arrays of 12 GB, with a memory limit of 2 GiB.
+"""Measures the memory and time of workloads on arrays of 12 GB, with a memory limit of 2 GiB.
 
     python benches/array_memory.py [--side 40000] [--limit "2 GiB"]
 
@@ -31,7 +31,7 @@ def anonymous() -> int:
 
 
 class Nowhere:
-    """A target for `da.store` that keeps nothing of what is stored."""
+    """A target for `da.store` that discards the data."""
 
     def __init__(self, shape: tuple[int, ...]) -> None:
         self.shape, self.elements = shape, 0
@@ -45,7 +45,7 @@ def generated(side: int) -> da.Array:
 
 
 def mapped(side: int, folder: str) -> da.Array:
-    """An array that is mapped from a file without contents."""
+    """Return an array that is mapped from a sparse file."""
     return da.from_array(
         np.memmap(Path(folder) / "array", float, "w+", shape=(side, side)), chunks=side // 20
     )

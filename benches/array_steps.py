@@ -3,7 +3,8 @@
     python benches/array_steps.py [--steps 1000] [--dask 5]
 
 Each loop runs in a process of its own, on 100 × 100 doubles (80 KB), with the given number of steps and with
-half as many. Dask runs with fewer steps, as its time grows; the last column compares the time for a step.
+half as many. Dask runs fewer steps, because its time grows quickly; the last column compares the time per
+step.
 """
 
 from __future__ import annotations

@@ -4,13 +4,12 @@
 
 Each measurement runs in a process of its own, which makes its input before the clock starts. The contestants
 take turns, and the figures are medians over the rounds. Building the expression is part of the work. The
-column `times` says how many times as long dask takes, and `limit` how long NumPy takes for the least that any program
-has to do: the matrix products of a factorization, or one copy of the data.
+column `times` is Dask's time divided by ours, and `limit` is NumPy's time for the minimum work of any
+program: the matrix products of a factorization, or one copy of the data.
 
     python benches/bench_array.py --beyond-memory 20
 
-computes with so many gigabytes of random numbers under a memory limit of one, and prints the greatest memory of
-the process.
+processes that many gigabytes of random numbers under a memory limit of 1 GB, and prints the peak memory.
 
 Needs: pip install "dask[array]" numpy
 """
@@ -137,7 +136,7 @@ WORK: dict[str, tuple[Callable[..., Any], Any, Callable[[Any, Any], Any]]] = {
         lambda xp, x: tuple(xp.unique(x, return_counts=True)),
     ),
 }
-# For some workloads, what any program has to do at least.
+# The minimum work of any program, for some workloads.
 LEAST: dict[str, Callable[[Any], Any]] = {
     "qr, 10⁶ × 50": lambda x: (x.T @ x, x @ x[:50]),
     "svd, singular values of 10⁶ × 50": lambda x: x.T @ x,
@@ -179,7 +178,7 @@ def measure(module: str, name: str, scale: float, threads: int) -> float:
         start = time.perf_counter()
         run()
         times.append(time.perf_counter() - start)
-    # The first run also gets memory and loads modules. That does not matter if a run is long.
+    # The first run also allocates memory and loads modules, so drop it unless it is the only one.
     times = times[1:] or times
     return statistics.median(times)
 
@@ -195,7 +194,7 @@ BEYOND: dict[str, Callable[[Any], Any]] = {
 
 
 def beyond_memory(name: str, gigabytes: float) -> tuple[float, float]:
-    """Return the seconds that the work takes, and the greatest memory of this process in gigabytes."""
+    """Return the seconds that the work takes, and this process's peak memory in gigabytes."""
     import resource  # noqa: PLC0415 - in the process that measures
 
     import coterie.array as da  # noqa: PLC0415

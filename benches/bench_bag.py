@@ -1,17 +1,19 @@
-"""Compares bags and mapreduce with a plain loop, multiprocessing, dask.bag and polars, on text and on JSON lines.
+"""Compares bags and mapreduce with a loop, multiprocessing, dask.bag and polars, on text and JSON lines.
 
     python benches/bench_bag.py [--rounds 3] [--only WORD] [--files 8] [--folder PATH] [--slow]
     python benches/bench_bag.py --shuffle 10 [--memory "512 MiB"]
 
-Each measurement runs in a process of its own, without the time of imports, and the contestants take turns. The figures are
-medians of wall time; behind them stands the processor time of all processes. The input is made once: `--files` text files of
-12 MB with 50,000 different words, and as many files with 140,000 JSON records of 10,000 users; also 10,000 files of 10 kB.
-All contestants must give the same result. The loops and the rows of small files run only once.
+Each measurement runs in a process of its own, without the time of imports, and the contestants take turns.
+The figures are medians of wall time, followed by the CPU time of all processes. The input is made once:
+`--files` text files of 12 MB with 50,000 different words, and as many files with 140,000 JSON records of
+10,000 users; also 10,000 files of 10 kB. All contestants must give the same result. The loops and the rows of
+small files run only once.
 `--slow` adds dask.bag's groupby, which takes half a minute or more.
 
-`--shuffle` groups so many GB of records by key within a memory limit, and needs a little more room than that in $TMPDIR.
+`--shuffle` groups that many GB of records by key within a memory limit, and needs a little more space than
+that in $TMPDIR.
 
-A dash stands for what is not installed or does not do this work.
+A dash means that the contestant is not installed or lacks this workload.
 
 Needs: pip install 'dask[bag]' polars
 """
@@ -149,7 +151,7 @@ def polars_users(files: list[str], aggregate: str) -> Counts:
     return dict(found.collect(engine="streaming").iter_rows())
 
 
-# For each workload its files, and each contestant's program.
+# The file suffix of each workload, and each contestant's program.
 WORK: dict[str, tuple[str, dict[str, Callable[[list[str]], Any]]]] = {
     "word count": (
         "txt",
@@ -226,7 +228,7 @@ CONTESTANTS = ("loop", "multiprocessing", "dask.bag", "polars", "coterie")
 
 
 def make(folder: Path, files: int) -> None:
-    """Write the files that are not there yet."""
+    """Write the input files that do not exist yet."""
     draw = random.Random(7)
     vocabulary = [
         "".join(draw.choices("abcdefghijklmnopqrstuvwxyz", k=draw.randint(3, 9))) for _ in range(50_000)
@@ -250,14 +252,14 @@ def make(folder: Path, files: int) -> None:
 
 
 def split(folder: Path) -> None:
-    """Write 10,000 files of 10 kB, if they are not there yet."""
+    """Write 10,000 files of 10 kB, unless they exist."""
     lines = itertools.cycle((folder / "0.jsonl").read_text().splitlines(keepends=True))
     for number in range(0 if (folder / "9999.small").exists() else 10_000):
         (folder / f"{number}.small").write_text("".join(itertools.islice(lines, 125)))
 
 
 def measure(work: str, contestant: str, files: list[str]) -> dict[str, Any]:
-    """Return the seconds of wall and processor time, the memory in MiB of this and of the largest other process, and a sum."""
+    """Return wall and CPU seconds, peak MiB of this process and its largest child, and the result's hash."""
     program = WORK[work][1][contestant]
     module = contestant.removesuffix(", slow")
     importlib.import_module({"loop": "json", "coterie": "coterie.bag"}.get(module, module))
@@ -281,7 +283,7 @@ def record(number: int) -> tuple[int, str]:
 
 
 def shuffle(size: float, memory: str) -> None:
-    """Group records of 1 kB, and print what it took."""
+    """Group records of 1 kB, and print the time and memory used."""
     from coterie import bag  # noqa: PLC0415
 
     count = int(size * 1e6) // KEYS * KEYS

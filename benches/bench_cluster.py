@@ -1,8 +1,9 @@
-"""Measures arrays and bags beside dask.array and dask.bag, on the same Dask cluster of two worker processes.
+"""Compares arrays and bags with dask.array and dask.bag, on the same Dask cluster of two worker processes.
 
     python benches/bench_cluster.py [--scale 1] [--rounds 3] [--only NAME ...] [--ray] [--plan]
 
-The contestants take turns, and times are medians. Traffic is what the client's connections send and receive, beyond the result.
+The contestants take turns, and times are medians. Traffic is the bytes that the client sends and receives,
+not counting the result.
 Targets: no workload is slower than Dask's, the arrays' geometric mean is at least 1.8, and the traffic at most 1 % of the data.
 `--ray` runs ours alone on Ray. `--plan` plans work on 10 TB for 100 workers without running it.
 """
@@ -43,7 +44,7 @@ def _three_sums(x: Any) -> Any:
 
 
 def array_workloads(directory: Path, scale: int) -> Workloads:
-    """Return workloads on 256 MB for each step of the scale, in compressed chunks of 8 MB."""
+    """Return workloads on `scale` times 256 MB, in compressed chunks of 8 MB."""
     rows, random = 16_000 * scale, coterie.array.random.default_rng(0).random
     wide, tall, out = (str(directory / name) for name in ("wide.zarr", "tall.zarr", "out.zarr"))
     coterie.array.to_zarr(random((rows, 2000), chunks=(500, 2000)).round(3), wide)
@@ -113,7 +114,7 @@ def compare(address: str, workloads: Workloads, rounds: int, *, with_dask: bool)
 
 
 def learn(address: str, scale: int) -> None:
-    """Print the CPU time of a fit on the workers beside that on this machine."""
+    """Print the CPU time of a fit on the workers, and of the same fit in this process."""
     from coterie.ml import LogisticRegression  # noqa: PLC0415 - it loads slowly
 
     rows = coterie.array.random.default_rng(0).normal(size=(1_000_000 * scale, 32), chunks=(50_000, 32))
@@ -137,7 +138,7 @@ class _Planned(Exception):  # noqa: N818 - it is no error
 
 
 def plan(directory: Path) -> None:
-    """Print what it takes to plan work on a store of 10 TB in 100,000 chunks, which is never read.
+    """Print the cost of planning work on a store of 10 TB in 100,000 chunks, which is never read.
 
     The time ends when the scheduler would have all tasks: Dask's client sends layers, which the scheduler expands.
     """

@@ -1,4 +1,4 @@
-"""Compares locks of Coterie with those of each engine's own client: pairs of acquire and release a second.
+"""Compares Coterie's locks with those of each backend's own client, in acquire-release pairs per second.
 
     python benches/bench_engines.py [--rounds 5] [--only Redis,shared]
 
@@ -33,7 +33,7 @@ SECONDS = 0.5
 
 
 def rate(pair: Callable[[], None]) -> float:
-    """How often a second `pair` can be called."""
+    """Return the calls of `pair` per second."""
     begun, count = time.perf_counter(), 0
     while (spent := time.perf_counter() - begun) < SECONDS:
         pair()
@@ -100,7 +100,7 @@ def of_flock(path: Path) -> Callable[[], None]:
 
 @contextmanager
 def serving(program: str, *options: str) -> Iterator[None]:
-    """A server that runs and keeps its data in a temporary directory as long as the context lasts."""
+    """Run a server with a temporary data directory while the context is open."""
     engines = Path(".venv/engines").resolve()
     path = shutil.which(program, path=f"{engines}/bin:{engines}/unpacked/usr/bin:{os.environ['PATH']}")
     if path is None:

@@ -3,10 +3,10 @@
     python benches/bench_judge.py [--histories FOLDER] [--porcupine FOLDER] [--rounds 41]
 
 The histories are Jepsen's public ones of etcd (`etcd_*.log`), as porcupine ships them in `test_data/jepsen`.
-Both sides judge a history that is parsed already, and only the verdict is timed: Coterie looks for the
+Both sides check a history that is already parsed, and only the verdict is timed: Coterie looks for the
 smallest conflict only on request, and porcupine does not look for it.
 
-With Go and a checkout of porcupine (`--porcupine`, or the variable PORCUPINE), porcupine judges the same
+With Go and a checkout of porcupine (`--porcupine`, or the variable PORCUPINE), porcupine checks the same
 histories in this run, with its own model and parser. Otherwise its times come from the table below.
 
 Targets: five times as fast as porcupine at the median, three times at the worst history, and slower at none;
@@ -31,9 +31,10 @@ from coterie import check
 
 HERE = Path(__file__).resolve().parent
 
-# Microseconds a history with porcupine 55508eb (2026-06-26): the least of 41 runs (11 for the slow histories)
-# with GOMAXPROCS=1 and 2, Go 1.19.8, on 2 shared cores of the machine on which the other figures were
-# measured, 2026-11-28. The figure for etcd_002 comes from an earlier, quieter measurement with Go 1.26.10.
+# Microseconds per history with porcupine 55508eb (2026-06-26): the minimum of 41 runs (11 for the slow
+# histories) with GOMAXPROCS=1 and 2, Go 1.19.8, on 2 shared cores of the machine on which the other figures
+# were measured, 2026-11-28. The figure for etcd_002 comes from an earlier, quieter measurement with Go
+# 1.26.10.
 PORCUPINE = {
     "etcd_000": 128.2, "etcd_002": 121_000.0, "etcd_004": 42.0, "etcd_006": 82.7, "etcd_008": 39.6, "etcd_010": 35.5,
     "etcd_012": 35.8, "etcd_014": 30.1, "etcd_016": 28.6, "etcd_018": 250.9, "etcd_020": 58.6, "etcd_022": 33.1,
@@ -146,7 +147,7 @@ COUNT = 100_000
 
 
 def unique_values() -> None:
-    """Judge histories of eight clients at a linearizable object. Operations overlap with a few others."""
+    """Check histories of eight clients of a linearizable object. Each operation overlaps a few others."""
     print(f"\n{COUNT:,} operations whose values are written once (8 clients):")
     for name, model, make in (
         ("register", "register", registers(keys=None)),
@@ -176,7 +177,7 @@ Step = tuple[str, object, object, object]
 
 
 def recorded(make: Callable[[random.Random, int], Step]) -> dict[str, list[object]]:
-    """Operations in the order of their effects; each begins a little before that, and ends a little after."""
+    """Return a history in which each operation starts shortly before its effect and ends shortly after."""
     drawn = random.Random(7)
     columns: dict[str, list[object]] = {
         name: [] for name in ("process", "operation", "value", "result", "start", "end", "key")

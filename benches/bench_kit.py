@@ -1,26 +1,29 @@
-"""Measures shared objects, mirrors, queues and transactions beside what people use otherwise.
+"""Compares shared objects, mirrors, queues and transactions with common alternatives.
 
     python benches/bench_kit.py [--seconds 1] [--rounds 3] [--only object,read,mirror,queue,task,transaction]
 
-- object: one change of a shared dict after the other, and 256 in flight, beside `kv.put` and beside a dict of
-  PySyncObj on three processes (which does not sync its disk). All clusters have three processes on loopback.
-  The limit is a put whose key this process watches, because a shared object has to hear of all changes.
-- read: looking up a number, a list and a nested dict in a shared dict, which returns copies, beside a dict and
-  PySyncObj's `ReplDict`, which do not.
-- queue: `put`, and taking and finishing items in 1 and 16 processes, beside a Redis stream with a consumer group and
-  `appendfsync always`. One member is the same promise as that Redis; three members survive the loss of a machine.
-  Both sides wait for the disk twice for an item. The limit is those two commits on one member, without a queue.
-- task: enqueuing jobs that do nothing and reading their results, with one worker that runs one job at a time, beside RQ
-  on the same Redis. RQ's default worker forks for each job; its `SimpleWorker` does not, and cannot survive a crashing job.
+- object: changes of a shared dict, sequential and with 256 in flight, compared with `kv.put` and with a dict
+  of PySyncObj on three processes (which does not sync its disk). All clusters have three processes on
+  loopback. The `limit` is a put whose key this process watches, because a shared object must receive all
+  changes.
+- read: looking up a number, a list and a nested dict in a shared dict, which returns copies, compared with a
+  dict and PySyncObj's `ReplDict`, which do not.
+- queue: `put`, and taking and finishing items in 1 and 16 processes, compared with a Redis stream with a
+  consumer group and `appendfsync always`. One member gives the same durability as that Redis; three members
+  survive the loss of a machine. Both sides wait for the disk twice per item. The `limit` is those two
+  commits on one member, without a queue.
+- task: enqueuing jobs that do nothing and reading their results, with one worker that runs one job at a time,
+  compared with RQ on the same Redis. RQ's default worker forks for each job; its `SimpleWorker` does not, and
+  cannot survive a crashing job.
 - mirror: looking up a key in a mirror, in a dict, and with a client of a Redis server.
-- transaction: a change of two PostgreSQL databases, all or nothing, beside two plain commits, with one client and
-  with 16 threads. The limit is the driver's two-phase methods without a cluster, which nobody could recover: called
-  in turn, and for both databases at once. Needs psycopg and PostgreSQL.
+- transaction: an atomic change of two PostgreSQL databases, compared with two plain commits, with one client
+  and with 16 threads. The `limit` is the driver's two-phase methods without a cluster, and so without
+  recovery: called sequentially, and for both databases in parallel. Needs psycopg and PostgreSQL.
 
-The contestants take turns, and the figures are medians of the rounds. Targets: a change takes at most 1.2 times as long as a
-put; with 256 in flight, at least 3 times PySyncObj's rate; a transaction at most 1.4 times two commits, and with 16
-clients at least 0.95 times their rate. Processor time for each change is that of this process and, on Linux, that of the
-whole machine, which therefore should do nothing else.
+The contestants take turns, and the figures are medians of the rounds. Targets: a change takes at most 1.2
+times as long as a put; with 256 in flight, at least 3 times PySyncObj's rate; a transaction at most 1.4 times
+two commits, and with 16 clients at least 0.95 times their rate. The CPU time per change is shown for this
+process and, on Linux, for the whole machine, which should therefore be idle.
 """
 
 from __future__ import annotations
@@ -81,7 +84,7 @@ def main() -> None:
 
 
 def contest(title: str, contest: Contest, rounds: int, *, with_costs: bool = False) -> None:
-    """Print the rate of each contestant and its ratio to the first one; on request, its processor time."""
+    """Print each contestant's rate, its ratio to the first contestant, and optionally its CPU time."""
     found = [{name: measured(run) for name, run in contest.items()} for _ in range(rounds)]
     print(f"\n{title}")
     first = next(iter(contest))
@@ -93,7 +96,7 @@ def contest(title: str, contest: Contest, rounds: int, *, with_costs: bool = Fal
 
 
 def measured(run: Callable[[], float]) -> tuple[float, float, float]:
-    """Return a rate, and the processor time that each change took in this process and on the machine."""
+    """Return a rate, and the CPU time per change in this process and on the whole machine."""
     begun, mine, whole = time.perf_counter(), time.process_time(), busy()
     speed = run()
     count = speed * (time.perf_counter() - begun)
@@ -101,7 +104,7 @@ def measured(run: Callable[[], float]) -> tuple[float, float, float]:
 
 
 def busy() -> float:
-    """Return the seconds for which the processors of this machine have worked."""
+    """Return the total busy time of this machine's CPUs, in seconds."""
     if sys.platform != "linux":
         return math.nan
     user, nice, system, _, _, interrupts, soft = map(int, Path("/proc/stat").read_text().split()[1:8])
@@ -109,7 +112,7 @@ def busy() -> float:
 
 
 def rate(call: Callable[[], object], seconds: float) -> float:
-    """Return how often `call` can be called in a second."""
+    """Return the calls of `call` per second."""
     count, begun = 0, time.perf_counter()
     while (now := time.perf_counter()) < begun + seconds:
         call()
@@ -216,7 +219,7 @@ class Stream:
 
 
 class Jobs:
-    """The same with Coterie."""
+    """A Coterie queue with the interface of `Stream`."""
 
     def __init__(self, url: str, secret: bytes, name: str) -> None:
         self.jobs = coterie.connect(url, secret=secret, timeout=60).queue(name)
@@ -231,10 +234,10 @@ class Jobs:
 
 
 class Commits:
-    """The requests of a queue, on keys that nobody watches or competes for."""
+    """The commits that a queue makes, on keys with no watchers and no contention."""
 
     def __init__(self, url: str, secret: bytes, _name: str) -> None:
-        self.core = coterie.connect(url, secret=secret, timeout=60)._core  # noqa: SLF001 - the least Python
+        self.core = coterie.connect(url, secret=secret, timeout=60)._core  # noqa: SLF001 - less Python
 
     def put(self) -> None:
         self.core.put(os.urandom(32), ITEM, 0, 60)
@@ -311,7 +314,7 @@ def tasks(seconds: float, rounds: int) -> None:
 
 
 def among(tasks: int, seconds: float) -> float:
-    """Return the rate of items, one after the other, for which many tasks of one event loop wait."""
+    """Return the rate of sequential items while many tasks of one event loop wait on the queue."""
 
     async def run() -> float:
         async with coterie.aio.connect("memory:", timeout=60) as client:
@@ -339,7 +342,7 @@ def among(tasks: int, seconds: float) -> float:
 
 
 def consume(kind: Callable[[str], Any], consumers: int, count: int, job: float) -> float:
-    """Return the rate at which processes work off a backlog, `count` items each."""
+    """Return the rate at which processes drain a backlog, `count` items each."""
     name, context = next(NAMES), multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["__main__", "redis"])
     producer, barrier = kind(name), context.Barrier(consumers + 1, timeout=300)
@@ -370,7 +373,7 @@ def consumer(kind: Callable[[str], Any], name: str, count: int, job: float, barr
 
 @contextlib.contextmanager
 def redis_server(*options: str) -> Iterator[tuple[Any, int]]:
-    """Run a Redis server, and give a client of it and its port."""
+    """Run a Redis server, and yield a client and the port."""
     import redis  # noqa: PLC0415 - only some parts need it
 
     program, port = shutil.which("redis-server") or ".venv/engines/bin/redis-server", free_ports(1)[0]
@@ -459,7 +462,7 @@ def transactions(seconds: float, rounds: int) -> None:
 
 
 def plain(worker: int, connections: list[Any]) -> None:
-    """Change two databases, which may leave one of them unchanged."""
+    """Change two databases with separate commits, which is not atomic."""
     for connection in connections:
         connection.execute(CHANGE, (worker,))
     for connection in connections:
@@ -467,7 +470,7 @@ def plain(worker: int, connections: list[Any]) -> None:
 
 
 def bare(call_all: Callable[[list[Any]], object], worker: int, connections: list[Any]) -> None:
-    """Change two databases in two phases, and store no decision."""
+    """Change two databases with two-phase commit, without storing the decision."""
     for connection in connections:
         connection.tpc_begin(next(NAMES))
     for connection in connections:
@@ -477,7 +480,7 @@ def bare(call_all: Callable[[list[Any]], object], worker: int, connections: list
 
 
 def whole(client: Any, worker: int, connections: list[Any]) -> None:
-    """Change two databases, or none."""
+    """Change two databases atomically."""
     with coterie.transaction(client, *connections):
         for connection in connections:
             connection.execute(CHANGE, (worker,))

@@ -4,12 +4,12 @@
         [--directory DIRECTORY] [--etcd PATH]
 
 The contestants take turns, so that other load on the machine affects all of them, and the figures are medians
-of the rounds. All clusters run all the time, but those that are not being measured do next to nothing. DIRECTORY
+of the rounds. All clusters run all the time, but those that are not being measured are nearly idle. DIRECTORY
 should not be in memory, because members and etcd sync each write (PySyncObj never does).
 
-etcd's client is `etcdload`, in Rust. Coterie's client is in Python, in a process beside the members
-("outside") or in the leader's process ("inside"). PySyncObj's client is in its leader's process. The etcd
-comes from PATH or from Debian.
+etcd's client is `etcdload`, in Rust. Coterie's client is in Python, in a separate process ("outside") or in
+the leader's process ("inside"). PySyncObj's client is in its leader's process. The etcd comes from PATH or
+from Debian.
 
 Targets as multiples of etcd's rate: 3 for single puts, 10 for 256 puts in flight, 3 for lock and unlock, 10
 for hand-overs of a lock. Target as a multiple of PySyncObj's rate: 10 for batches of 4,096. After SIGKILL of

@@ -1,4 +1,4 @@
-"""Compares learning on chunked arrays with scikit-learn, dask-ml, and the matrix products that NumPy needs for it.
+"""Compares model fitting on chunked arrays with scikit-learn, dask-ml, and NumPy's bare matrix products.
 
     python benches/bench_ml.py [--rounds 3] [--only WORD] [--rows 1000000] [--columns 50]
 
@@ -6,7 +6,7 @@ Each measurement runs in a process of its own, which makes its input before the 
 turns, and the figures are medians over the rounds. `products` is the time that NumPy takes for the matrix products of
 the same passes, and nothing else.
 
-A dash stands for what is not installed, or takes longer than five minutes.
+A dash means that the contestant is not installed, or takes longer than five minutes.
 
 Needs: pip install scikit-learn, and dask-ml for its column
 """

@@ -1,11 +1,11 @@
-"""Measures what roles, the audit trail and encryption cost: three members in processes on loopback, and a client beside them.
+"""Measures the cost of roles, the audit trail and encryption, with three member processes on loopback.
 
     python benches/bench_operations.py [--puts 10000] [--rounds 150]
 
-The clusters take short turns in random order, because the machine's speed varies. Ratios and differences are medians of
-those within a round. Format 3 has neither callers nor a hash of the trail,
-so it shows what these cost when nobody uses them. Targets: an audit file costs at most 5 % of the rate of puts, and
-1,000 rules at most a microsecond of a request; encryption by a secret costs no more than with certificates. The members of
+The clusters take short turns in random order, because the machine's speed varies. Ratios and differences are
+medians of those within a round. Format 3 records neither callers nor a hash of the audit trail, so it shows
+their cost when they are unused. Targets: an audit file costs at most 5 % of the rate of puts, and 1,000 rules
+at most a microsecond per request; encryption by a secret costs no more than with certificates. The members of
 that row listen on all interfaces, because those on loopback do not encrypt.
 """
 
@@ -34,7 +34,7 @@ ANYWHERE = "0.0.0.0"
 
 
 class Contestant(NamedTuple):
-    """A cluster: its address, what its client authenticates by, and its processes."""
+    """A cluster: its address, its client's credentials, and its process ids."""
 
     url: str
     trust: dict[str, Any]
@@ -98,7 +98,7 @@ def encrypted_by_secret(directory: Path, secret: bytes, stack: contextlib.ExitSt
     for name, port in ports.items():
         options = f"{name} --data-dir {name} --listen {ANYWHERE}:{port} --peers {peers} --secret-file secret"
         command = [sys.executable, "-m", "coterie", "member", *options.split()]
-        # A session of its own, as the members of `Cluster` have: Linux shares the processors by session.
+        # Start a new session, as `Cluster` does: Linux divides CPU time among sessions.
         process = subprocess.Popen(
             command,
             cwd=directory,
@@ -115,7 +115,7 @@ def encrypted_by_secret(directory: Path, secret: bytes, stack: contextlib.ExitSt
 
 
 async def put(url: str, trust: dict[str, Any], count: int) -> float:
-    """Return the seconds for so many puts, of which `IN_FLIGHT` are under way."""
+    """Return the seconds for `count` puts, with `IN_FLIGHT` of them in flight."""
     keys = [f"key/{number % 1000:03}/{number % 7}" for number in range(count)]
     async with coterie.aio.connect(url, timeout=60, **trust) as client:
         await client.kv.put(keys[0], b"")
@@ -130,7 +130,7 @@ async def put(url: str, trust: dict[str, Any], count: int) -> float:
 
 
 def processor_seconds(pids: list[int]) -> float:
-    """Return the processor time of all members so far."""
+    """Return the CPU time of all members so far."""
     threads = [thread for pid in pids for thread in Path(f"/proc/{pid}/task").iterdir()]
     return sum(int((thread / "schedstat").read_text().split()[0]) for thread in threads) / 1e9
 

@@ -7,8 +7,8 @@ is the median of the rounds' ratios.
 
 Targets: 3 times as fast as Python for smooth weighted round robin, least connections and peak EWMA; for the
 other policies, at most 100 ns each for `pick` and `done`. For scale: an empty call of a compiled method takes
-69 ns on the machine for which the target was set. The last line of the output tells what calls of
-`RoundRobin` take on this machine.
+69 ns on the machine for which the target was set. The last line of the output shows the time of
+`RoundRobin`'s calls on this machine.
 """
 
 from __future__ import annotations

@@ -3,10 +3,10 @@
     python benches/bench_pool.py [--rounds 3] [--only "WORDS;WORDS"] [--workers 2] [--ray] [--quick]
 
 Each measurement runs in a process of its own, and the contestants take turns, so that other load on the
-machine affects all of them. The figures are medians over the rounds, of which slow workloads have fewer, and
-rates are per second of wall time. All of it takes less than a quarter of an hour. A
-percentage compares the pool with what the machine can do at all: two serial loops, one round trip between two
-processes, or a copy into cached or into new memory.
+machine affects all of them. The figures are medians over the rounds (slow workloads get fewer), and rates are
+per second of wall time. The whole run takes less than 15 minutes. A percentage compares the pool with the
+machine's limit: two serial loops, one round trip between two processes, or a copy into cached or into new
+memory.
 
 Targets with 2 workers, as multiples of multiprocessing: 3, 2.5 and 2 for `map` of small ints, tuples and dicts,
 20 for single items, 10 for arrays (and twice as fast as Ray), 2 for arrays that are kept; start and stop are no
@@ -45,7 +45,7 @@ import numpy as np
 import pool_tasks as tasks
 
 MIB = 1 << 20
-# Seconds that one measurement may take, and after which a workload begins no further round.
+# In seconds: the timeout of one measurement, and the time budget for the rounds of one workload.
 TIMEOUT, SPAN = 60, 20
 
 
@@ -137,7 +137,7 @@ def timed(body: Callable[..., object], *arguments: object) -> float:
 
 
 def rate(run: Callable[[int], object], most: int, budget: float = 1.0) -> float:
-    """Items a second: best of three at a count that takes about `budget` seconds."""
+    """Return items per second: the best of three runs at a count that takes about `budget` seconds."""
     count = 300
     run(count)
     while count < most:
@@ -164,7 +164,7 @@ def map_single(pool: Contestant) -> float:
 
 
 def records(make: Callable[[int], Any]) -> Callable[[Contestant], float]:
-    """A map of up to a million items, which are made before the runs that count."""
+    """Return a workload that maps up to a million items, which are created before the timed runs."""
     return lambda pool: rate(Prepared(pool, make), 1_000_000)
 
 
@@ -202,7 +202,7 @@ def call(pool: Contestant) -> float:
 
 
 def arrays(function: Any, mebibytes: int, ways: int, sends: bool) -> Callable[[Contestant], float]:
-    """Gigabytes a second, arguments and results together; each result is dropped before the next one."""
+    """Measure GB per second, for arguments and results together. Each result is dropped before the next."""
 
     def run(pool: Contestant) -> float:
         length = mebibytes * MIB
@@ -232,7 +232,7 @@ def kept(pool: Contestant) -> float:
 
 
 def skew(lengths: list[float]) -> Callable[[Contestant], float]:
-    """The shortest time that two workers could need, as a share of the time that they take."""
+    """Measure the ideal time of two workers as a share of their actual time."""
 
     def run(pool: Contestant) -> float:
         ideal = max(sum(lengths) / 2, *lengths)
@@ -296,7 +296,7 @@ def wait_for_all(pool: Contestant, array: Any) -> None:
         assert [result.get() for result in [pool.pool.apply_async(tasks.look, item) for item in items]]
 
 
-# The default of multiprocessing for 100 items and two workers.
+# The default chunk size of multiprocessing for 100 items and two workers.
 CHUNK = 13
 SHARED: dict[str, Callable[[Contestant], float]] = {
     "100 calls of a partial with 100 MB": shared(
@@ -319,7 +319,7 @@ SHARED: dict[str, Callable[[Contestant], float]] = {
 
 
 def learn(program: str) -> Callable[[Contestant], float]:
-    """Milliseconds of a program of scikit-learn, with the contestant as joblib's backend: the second run."""
+    """Measure the second run of a scikit-learn program in ms, with the contestant as joblib's backend."""
 
     def run(pool: Contestant) -> float:
         import joblib  # noqa: PLC0415 - only these workloads need them
@@ -391,8 +391,8 @@ def start_and_stop(name: str, workers: int) -> float:
     """Milliseconds to import and start a pool, get a first result and stop, when NumPy is loaded already."""
     directory = str(Path(__file__).resolve().parent)
     code = START.format(directory=directory, name=name, workers=workers)
-    # Without PYTHONDONTWRITEBYTECODE, a pool in a directory of sources is compiled to bytecode once, as
-    # installed packages are, and not at each start.
+    # Unset PYTHONDONTWRITEBYTECODE, so that a source checkout is compiled to bytecode once, like an installed
+    # package, and not at each start.
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
 
     def once() -> float:
@@ -500,7 +500,7 @@ def measure(work: str, name: str, workers: int) -> float:
 
 
 def apart(*words: str, peaks: list[float] | None = None) -> float | None:
-    """Run one measurement in a process of its own; append the peak of the memory of its processes to `peaks`."""
+    """Run one measurement in a separate process, and append its process tree's peak memory to `peaks`."""
     command = [sys.executable, __file__, *words]
     end, peak = time.perf_counter() + TIMEOUT, 0.0
     with (
@@ -511,10 +511,10 @@ def apart(*words: str, peaks: list[float] | None = None) -> float | None:
             began = time.perf_counter()
             if peaks is not None:
                 peak = max(peak, memory(run.pid))
-            time.sleep(0.02 + 9 * (time.perf_counter() - began))  # reading it holds the processes up
+            time.sleep(0.02 + 9 * (time.perf_counter() - began))  # reading the memory stalls the processes
         if run.poll() is None:
             with contextlib.suppress(subprocess.TimeoutExpired, ProcessLookupError):
-                os.killpg(run.pid, signal.SIGINT)  # it may still remove its files
+                os.killpg(run.pid, signal.SIGINT)  # lets it remove its files
                 run.wait(5)
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(run.pid, signal.SIGKILL)
@@ -532,7 +532,7 @@ def apart(*words: str, peaks: list[float] | None = None) -> float | None:
 
 
 def memory(process: int) -> float:
-    """Return the memory of a process and all that descend from it, in MiB: what they share counts once."""
+    """Return the memory of a process and its descendants in MiB. Shared pages count once."""
     total = 0
     try:
         lines = Path(f"/proc/{process}/smaps_rollup").read_text().splitlines()
@@ -542,7 +542,7 @@ def memory(process: int) -> float:
                 int(memory(int(child)) * 1024) for child in (thread / "children").read_text().split()
             )
     except OSError:
-        pass  # it has ended
+        pass  # the process has exited
     return total / 1024
 
 
@@ -600,7 +600,7 @@ def contest(work: str, rounds: int, workers: int, left_out: set[str]) -> dict[st
     began = time.perf_counter()
     for done in range(rounds):
         if done and (time.perf_counter() - began) * (done + 1) / done > SPAN:
-            break  # one more round as long as those before would end too late
+            break  # another round would exceed the time budget
         for name in filter(is_there, names):
             peaks = figures.setdefault(f"{name}, memory", []) if has_memory else None
             found = apart("--measure", work, name, "--workers", str(workers), peaks=peaks)

@@ -1,15 +1,15 @@
-"""Measures the proxy beside nginx and HAProxy, each with one thread, in front of the same two servers.
+"""Compares the proxy with nginx and HAProxy, each with one thread, in front of the same two servers.
 
     python benches/bench_proxy.py [--seconds 2] [--rounds 3] [--only kept,close,steady,large,faults]
 
-- kept: many requests on each connection; close: a connection for each request; large: bodies of 1 MiB.
-  Printed are the processor time of the proxy for a request, and the rate.
-- steady: 3,000 requests a second; printed is the 99th percentile of the latency.
-- faults: 1,000 requests while one of the two servers is killed and comes back, or is stopped for three seconds.
-  Printed are the requests that failed or took longer than a second.
+- kept: many requests on each connection; close: a connection for each request; large: bodies of 1 MiB. Prints
+  the proxy's CPU time per request, and the rate.
+- steady: 3,000 requests a second; prints the 99th percentile of the latency.
+- faults: 1,000 requests while one of the two servers is killed and comes back, or is stopped for three
+  seconds. Prints how many requests failed or took longer than a second.
 
 Needs nginx, haproxy, wrk and hey, as Debian has them. The contestants take turns, and the figures are medians of the rounds.
-Targets: the processor time is at most nginx's, and 1.2 times that with a connection for each request.
+Targets: the CPU time is at most nginx's, and 1.2 times that with a connection for each request.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ def family(process: int) -> list[int]:
 
 
 def processor_time(process: int) -> float:
-    """Return the seconds that a process and its children have used."""
+    """Return the CPU seconds that a process and its children have used."""
     told = [Path(f"/proc/{each}/stat").read_text().rpartition(")")[2].split() for each in family(process)]
     return sum(int(fields[11]) + int(fields[12]) for fields in told) / TICKS
 
@@ -222,7 +222,7 @@ async def load(port: int, rate: float, seconds: float) -> list[float]:
 
 
 async def disturbed(port: int, victim: int, how: signal.Signals) -> list[float]:
-    """Send 1,000 requests, and halt a server for three seconds, or for good."""
+    """Send 1,000 requests, and meanwhile kill a server or suspend it for three seconds."""
     sending = asyncio.create_task(load(port, 200, 5))
     await asyncio.sleep(1)
     halt(victim, how)
@@ -233,7 +233,7 @@ async def disturbed(port: int, victim: int, how: signal.Signals) -> list[float]:
 
 
 def faults(proxies: dict[str, int], commands: dict[str, list[str]], servers: list[list[str]]) -> None:
-    """Print how many of 1,000 requests suffer when a server is killed or stopped."""
+    """Print how many of 1,000 requests fail or are slow when a server is killed or suspended."""
     print("\nfaults: of 1,000 requests, failed or slower than a second")
     for name, port in proxies.items():
         suffered = {}

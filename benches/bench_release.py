@@ -1,10 +1,10 @@
-"""Compares the installed build with an earlier commit: members, pools, arrays, rings, worlds and the Raft core.
+"""Compares the installed build with an earlier commit: members, pools, arrays, rings, simulations and Raft.
 
     python benches/bench_release.py [--commit 8ebf0b9] [--only members,pool] [--starts 5] [--rounds 12]
 
 The first run builds that commit in `target/releases`, which takes some minutes. A machine's speed can change
-from second to second, so both builds take short turns, and the ratio is the median of the turns' ratios. Where
-a process's memory lies changes its speed, too, so each workload is started several times; the range shows the
+from second to second, so both builds take short turns, and the ratio is the median of the turns' ratios. A
+process's memory layout also affects its speed, so each workload is started several times; the range shows the
 lowest and the highest ratio of these starts.
 
 Target: no workload takes more than 1.05 times as long as before.
@@ -65,7 +65,7 @@ def take_turns(before: Turn, after: Turn, rounds: int) -> list[tuple[float, floa
 
 
 def build(commit: str) -> Path:
-    """Return a folder with the sources of `commit`, whose package is installed in its folder `site`."""
+    """Return a directory with the sources of `commit`, whose package is installed in `site` there."""
     sources = ROOT / "target" / "releases" / commit
     if not (sources / "site").exists():
         shutil.rmtree(sources, ignore_errors=True)

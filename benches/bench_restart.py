@@ -6,8 +6,8 @@ Each connection has `--each` watches of prefixes that stay quiet, and as many lo
 lease. The connections belong to a few processes. The locks are taken after `--writes` other writes. Then one more client puts a key
 again and again, while the leader is stopped (SIGTERM, or SIGKILL with `--kill`) and started again. In the end each watch must get one event.
 
-etcd's clients use gRPC through grpcio, keep their leases alive as etcd's own client does, and go to the next member when a
-stream ends. The etcd comes from PATH or from Debian.
+etcd's clients use gRPC through grpcio, keep their leases alive as etcd's own client does, and fail over to
+the next member when a stream ends. The etcd comes from PATH or from Debian.
 
 Targets: no lock is lost, no watch misses its event, and no put takes longer than a second.
 """
@@ -35,7 +35,7 @@ import coterie
 
 TTL = 10
 PATIENCE = 120.0
-# Connections of a process that take their locks at the same time, so that they share the members' syncs.
+# How many locks a process acquires concurrently, so that they share the members' syncs.
 AT_ONCE = 16
 
 
@@ -58,7 +58,7 @@ class CoterieCrowd:
 
         def acquire(lock: Any) -> Any:
             lock.acquire()
-            return lock.lost  # each thread has that of its own acquisition
+            return lock.lost  # read here, because `lost` is per thread
 
         with ThreadPoolExecutor(AT_ONCE) as threads:
             self._losses = list(threads.map(acquire, self._locks))
@@ -97,7 +97,7 @@ class CoterieCluster:
 
 
 class EtcdCluster:
-    """The same for etcd."""
+    """The counterpart of `CoterieCluster` for etcd."""
 
     def __init__(self, folder: Path, server: str) -> None:
         from members.etcd_clients import EtcdCrowd, EtcdWriter  # noqa: PLC0415 - only etcd needs grpcio
@@ -142,7 +142,7 @@ def crowds(cluster: Any, chosen: argparse.Namespace) -> Iterator[list[Connection
 
 
 def ask_all(pipes: list[Connection]) -> list[Any]:
-    """Let all crowds take their next step, and return its results."""
+    """Let all client processes take their next step, and return their results."""
     for pipe in pipes:
         pipe.send("next")
     return [pipe.recv() for pipe in pipes]
@@ -158,7 +158,7 @@ def measure(name: str, cluster: Any, chosen: argparse.Namespace) -> None:
             try:
                 time.sleep(1)
                 cluster.restart_leader(kill=chosen.kill)
-                # A lease that nobody renews any more has ended by then.
+                # Any lease that is no longer renewed has expired by then.
                 time.sleep(TTL * 1.5)
             finally:
                 done.set()

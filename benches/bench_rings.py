@@ -56,7 +56,7 @@ def loop(get: Callable[[str], Any]) -> Callable[[list[str]], None]:
 def contest(
     contestants: dict[str, Callable[[list[str]], Any]], keys: list[str], rounds: int
 ) -> dict[str, float]:
-    """Median nanoseconds a key; the contestants take turns."""
+    """Return each contestant's median nanoseconds per key. The contestants take turns."""
     times: dict[str, list[float]] = {name: [] for name in contestants}
     for _ in range(rounds):
         for name, run in contestants.items():

@@ -1,14 +1,14 @@
-"""Measures how small failing worlds become when they are shrunk, and how long that takes.
+"""Measures how small failing simulations become when they are shrunk, and how long that takes.
 
     python benches/bench_shrink.py [--ranges 4] [--patience 30] [--world replica|store|all]
 
-This plants each bug in turn: Raft's bugs in worlds of a replica, and the replica's and the store's bugs in
-worlds of a store. In each range of seeds, it takes the first world that shows the bug, and shrinks that world
-on one core. `examples/worlds.rs` prints the results: faults and seconds before and after, the time that
-shrinking took, and the medians.
+This plants each bug in turn: Raft's bugs in simulations of a replica, and the replica's and the store's bugs
+in simulations of a store. In each range of seeds, it takes the first simulation that shows the bug, and
+shrinks it on one core. `examples/worlds.rs` prints the results: faults and seconds before and after, the time
+that shrinking took, and the medians.
 
 Targets: the median failure shrinks to at most 10 faults and 10 % of the run within 30 s, and is always the
-same failure as before. We know of no other simulator that shrinks worlds, so there is no comparison.
+same failure as before. We know of no other simulator that shrinks its failures, so there is no comparison.
 """
 
 from __future__ import annotations

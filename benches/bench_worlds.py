@@ -1,10 +1,10 @@
-"""Measures the speed of simulated worlds: events a second on one core, with all invariants checked.
+"""Measures the speed of simulations: events per second on one core, with all invariants checked.
 
     python benches/bench_worlds.py [--worlds 300] [--rounds 3]
 
 An event is one call of a process's method, such as `receive`. Targets: a million events a second in the
-standard world with all invariants; 10,000 standard worlds of 60 simulated seconds within 15 minutes on 2
-cores.
+standard simulation with all invariants; 10,000 standard simulations of 60 simulated seconds within 15 minutes
+on 2 cores.
 
 For comparison: madsim delivers 0.91 million bare messages a second, and turmoil 0.46 million, without a
 protocol, disks or invariants. These figures are from a different machine with two cores, so run both on your

@@ -1,12 +1,13 @@
-"""Compares everyday xarray workflows on compressed files, with Dask's chunks and with Coterie's. Both have flox.
+"""Compares common xarray workflows on compressed files, with Dask's chunks and Coterie's. Both use flox.
 
     python benches/bench_xarray.py [--sources zarr netcdf s3] [--years 4] [--rounds 3] [--memory-limit "1 GB"] [NAME ...]
 
-The data are two daily variables on a grid of 120 × 240, 42 MB each for a year: one Zarr store (Zstandard, 30 days in a chunk),
-and a packed netCDF file for each month (zlib). `s3` serves that store from moto on loopback, with 30 ms of delay for each request.
-Each measurement runs in a process of its own, and builds the expression, too. The contestants take turns, and the figures are
-medians: seconds, the megabytes that the peak adds, and the megabytes read. The row `reading` only fetches and decodes one
-variable on all CPUs, without either library: no workflow on all of it can be faster. It is repeated with zarrs and
+The data are two daily variables on a grid of 120 × 240, 42 MB each for a year: one Zarr store (Zstandard, 30
+days in a chunk), and a packed netCDF file for each month (zlib). `s3` serves that store from moto on
+loopback, with 30 ms of delay for each request. Each measurement runs in a process of its own, and builds the
+expression, too. The contestants take turns, and the figures are medians: seconds, the increase in peak memory
+in megabytes, and the megabytes read. The row `reading` only fetches and decodes one variable on all CPUs,
+without either library: no workflow on the whole variable can be faster. It is repeated with zarrs and
 tensorstore, if they are installed.
 
 Targets: no workflow is slower than with Dask, the geometric mean is at least 2.2, and we read at most 1.1 times its bytes and

@@ -18,7 +18,7 @@ FILES = 16
 
 
 def _logs(directory: Path, count: int) -> tuple[str, int]:
-    """Write lines of JSON, and return their pattern and their bytes."""
+    """Write JSON lines, and return a glob pattern for the files and their total size."""
     draw = random.Random(count)
     directory.mkdir(parents=True, exist_ok=True)
     for index in range(FILES):
@@ -37,7 +37,7 @@ def _logs(directory: Path, count: int) -> tuple[str, int]:
 
 
 def _texts(directory: Path, count: int) -> tuple[str, int]:
-    """Do the same with lines of ten words."""
+    """Write lines of ten words, and return a glob pattern for the files and their total size."""
     draw = random.Random(count)
     words = [draw.randbytes(draw.randint(1, 5)).hex() for _ in range(20_000)]
     directory.mkdir(parents=True, exist_ok=True)
@@ -48,7 +48,7 @@ def _texts(directory: Path, count: int) -> tuple[str, int]:
 
 
 def workloads(directory: Any, scale: float) -> dict[str, tuple[Callable[[str], Any], Callable[[], Any], int]]:
-    """Write the data, and return for each workload our function, that of dask.bag, and the bytes of its data."""
+    """Write the data. Return for each workload our function, that of dask.bag, and the data's size."""
     directory = Path(directory).resolve()
     texts, text_bytes = _texts(directory / "texts", int(100_000 * scale))
     logs, log_bytes = _logs(directory / "logs", int(400_000 * scale))

@@ -1,7 +1,7 @@
-"""The workloads of `bench_release.py`. They use only what the release 47cbea8 has.
+"""The workloads of `bench_release.py`. They use only the API of the release 47cbea8.
 
-Each sets its work up, and yields a function that does one turn of it. As a program, this takes a turn of the named
-workload for each line of its input, and prints the seconds.
+Each does its setup, and yields a function that runs one timed turn. As a program, this runs one turn of the
+named workload for each line of its input, and prints the seconds.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ def picks(kind: type[Any]) -> Turns:
 
 
 def worlds(**settings: Any) -> Turns:
-    # Faults are left out: the same seed gives other faults in another version.
+    # No faults, because the same seed gives different faults in different versions.
     yield lambda: [
         sim.World(raft.Node, members=5, seed=seed, **settings).run(seconds=20) for seed in range(4)
     ]

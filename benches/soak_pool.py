@@ -28,7 +28,7 @@ MIB = 1 << 20
 
 
 def resident(process: int | str) -> float:
-    """MiB of private memory; the pool counts shared memory."""
+    """Return a process's private memory in MiB. Shared memory comes from the pool's statistics."""
     status = Path(f"/proc/{process}/status").read_text(encoding="ascii")
     kinds = dict(line.split(":", 1) for line in status.splitlines())
     return int(kinds["RssAnon"].split()[0]) / 1024
@@ -43,7 +43,7 @@ class Figures:
 
     def __init__(self, pool: Pool) -> None:
         gc.collect()
-        workers = [worker.pid for worker in pool._pool]  # noqa: SLF001 - as multiprocessing's
+        workers = [worker.pid for worker in pool._pool]  # noqa: SLF001 - as in multiprocessing
         self.memory = resident("self")
         self.workers = max(map(resident, workers))
         self.files = descriptors("self")

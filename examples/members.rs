@@ -1,7 +1,8 @@
-//! Measures members on this machine: latency, throughput, reads, fail-over and hand-over.
+//! Measures members on this machine: latency, throughput, reads, failover and leadership transfer.
 //!
-//! One member runs in this process and two in processes of their own. `cargo run --release
-//! --example members -- DIRECTORY` writes below that directory, which should be on the disk that is to be measured.
+//! One member runs in this process and two in child processes.
+//! `cargo run --release --example members -- DIRECTORY` writes to that directory, which should be on the disk
+//! to be measured.
 #![expect(clippy::disallowed_methods, reason = "it measures by the real clock")]
 
 use std::collections::BTreeMap;
@@ -38,7 +39,7 @@ fn main() -> Outcome {
     }
 }
 
-/// Runs a member in a process of its own until its standard input ends.
+/// Runs a member in a child process until its standard input closes.
 fn serve(name: &str, directory: &Path, peers: &str, lease: bool) -> Outcome {
     let peers = peers
         .split(',')
@@ -46,8 +47,8 @@ fn serve(name: &str, directory: &Path, peers: &str, lease: bool) -> Outcome {
         .map(|(name, at)| (name.to_owned(), at.to_owned()));
     let member = Member::start(&config(name, directory, &peers.collect(), lease))?;
     for line in std::io::stdin().lines() {
-        let heir = line?.trim().parse()?;
-        let _ = ask(&member, MemberRequest::Transfer(NodeId(heir)));
+        let successor = line?.trim().parse()?;
+        let _ = ask(&member, MemberRequest::Transfer(NodeId(successor)));
     }
     member.close();
     Ok(())
@@ -74,7 +75,7 @@ impl Cluster {
     fn start(directory: &Path, lease: bool) -> Outcome<Self> {
         let directory = directory.join(format!("members-{}", std::process::id()));
         let _ = std::fs::remove_dir_all(&directory);
-        // Ports below those that systems give to outgoing connections, so that no connection takes one first.
+        // Use ports below the ephemeral range, so that no outgoing connection takes one first.
         let first = 20_000 + std::process::id() * 3 % 10_000;
         let address = |(name, port): (&str, u32)| (name.to_owned(), format!("127.0.0.1:{port}"));
         let peers: BTreeMap<_, _> = ["a", "b", "c"].into_iter().zip(first..).map(address).collect();
@@ -94,7 +95,7 @@ impl Cluster {
         ask(&self.member, put(number))
     }
 
-    /// Makes the member of this process the leader: whichever member leads hands over to it.
+    /// Makes this process's member the leader, by asking the current leader to transfer leadership.
     fn lead(&mut self) -> Outcome {
         let begun = Instant::now();
         while self.member.status().part != MemberPart::Leader {
@@ -221,7 +222,7 @@ fn in_flight(cluster: &Cluster, window: usize) -> Outcome {
     Ok(())
 }
 
-/// The CPU time of this process so far. On a shared machine, it says more than the wall clock.
+/// Returns this process's CPU time so far. On a shared machine, it is more reliable than the wall clock.
 fn cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
@@ -241,7 +242,7 @@ fn lease_reads(cluster: &Cluster) {
     );
 }
 
-/// Hands the leadership over, and measures the longest time without an acknowledged write.
+/// Transfers leadership, and measures the longest time without an acknowledged write.
 fn hand_over(cluster: &mut Cluster) -> Outcome {
     let mut gaps = Vec::new();
     for round in 0..60 {

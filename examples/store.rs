@@ -1,4 +1,4 @@
-//! Measures a store in memory, without replication: what one command, read or watch costs.
+//! Measures the cost of one command, read or watch on an in-memory store, without replication.
 //!
 //! ```text
 //! cargo run --release --example store -- [--keys 100000] [--count 1000000] [--bytes 256]
@@ -82,7 +82,7 @@ fn main() {
     });
     measure("transaction of 10 puts", options.count / 10, || {
         for index in 0..options.count / 10 {
-            // The keys are seven places apart, so that no two steps have the same key.
+            // The ten keys are seven apart, so that no two steps have the same key.
             let first = random.below(options.keys);
             let step =
                 |n: u64| StoreOperation::Put(Put::new(key((first + n * 7) % options.keys), value.clone()));
@@ -105,7 +105,7 @@ fn main() {
     println!("{:>12.1} MB of snapshot", bytes as f64 / 1e6);
 }
 
-/// Ten thousand watches of a key each, and a hundred of a prefix that never changes.
+/// Measures puts under 10,000 watches of one key each, and 100 of prefixes that never change.
 fn watches(store: &mut Store, puts: &[Bytes], keys: u64, key: impl Fn(u64) -> Bytes) {
     let watch = |keys| WatchQuery { keys, from: 0, previous: false, wait: true, places: false };
     for token in 0..10_000.min(keys) {
@@ -127,34 +127,34 @@ fn watches(store: &mut Store, puts: &[Bytes], keys: u64, key: impl Fn(u64) -> By
     println!("{notified:>12} of them told");
 }
 
-/// Leases that come and go with a key each, and a lock that goes round among 8.
+/// Measures short-lived leases with one key each, and a lock that is passed among eight holders.
 fn leases_and_locks(count: u64) {
     let mut store = Store::default();
     let ttl = Duration::from_secs(10);
     let mut index = 0;
-    let mut give = |store: &mut Store, command| {
+    let mut submit = |store: &mut Store, command| {
         index += 1;
         matches!(store.operate(index, command), MaybeAnswer::Later)
     };
     measure("grant, put under the lease, revoke", count, || {
         for lease in 1..=count {
             let put = Put { lease: PutLease::With(lease), ..Put::new("key".into(), "value".into()) };
-            give(&mut store, StoreCommand::Grant { lease, ttl, home: 0 });
-            give(&mut store, StoreCommand::Put(put));
-            give(&mut store, StoreCommand::Revoke { lease });
+            submit(&mut store, StoreCommand::Grant { lease, ttl, home: 0 });
+            submit(&mut store, StoreCommand::Put(put));
+            submit(&mut store, StoreCommand::Revoke { lease });
         }
     });
     for lease in 1..=8 {
-        give(&mut store, StoreCommand::Grant { lease, ttl, home: 0 });
+        submit(&mut store, StoreCommand::Grant { lease, ttl, home: 0 });
     }
     let acquire =
         |lease| StoreCommand::Acquire { name: "lock".into(), lease, value: Bytes::new(), wait: true };
-    let mut waits = (1..=8).filter(|lease| give(&mut store, acquire(*lease))).count() as u64;
+    let mut waits = (1..=8).filter(|lease| submit(&mut store, acquire(*lease))).count() as u64;
     measure("hand-over of a lock among 8: release and queue again", count, || {
         for turn in 0..count {
             let lease = 1 + turn % 8;
-            give(&mut store, StoreCommand::Release { name: "lock".into(), lease });
-            waits += u64::from(give(&mut store, acquire(lease)));
+            submit(&mut store, StoreCommand::Release { name: "lock".into(), lease });
+            waits += u64::from(submit(&mut store, acquire(lease)));
         }
     });
     assert_eq!(waits, count + 7);

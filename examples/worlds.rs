@@ -1,4 +1,4 @@
-//! Runs standard worlds, and prints what happened in them.
+//! Runs the standard simulations, and prints their statistics and failures.
 //!
 //! ```text
 //! cargo run --release --example worlds -- [--from 0] [--count 10000] [--budget SECONDS] [--threads 2] \
@@ -6,16 +6,16 @@
 //! cargo run --release --example worlds --features mutants -- --mutants all [--ranges 20] [--limit 1000] [--shrink 30]
 //! ```
 //!
-//! The standard world is one of replicas, with clients that have sessions. `--world store` runs worlds of the
-//! real store, with leases, locks and watches, and `--world bare` runs worlds of Raft alone.
+//! By default it simulates replicas, with clients that have sessions. `--world store` simulates the real
+//! store, with leases, locks and watches, and `--world bare` simulates Raft alone.
 //!
-//! The first form runs worlds of consecutive seeds, and fails if an invariant is violated. With a budget, it
-//! stops when the time is up, and prints the seeds that it has run. With `--fidelity bytes`, messages travel
-//! in frames, records lie in write-ahead logs, and write-ahead logs rot.
+//! The first form runs consecutive seeds, and fails if an invariant is violated. With a budget, it stops when
+//! the time is up, and prints the seeds that it has run. With `--fidelity bytes`, messages are encoded in
+//! frames, and records are stored in write-ahead logs, which suffer bit rot.
 //!
-//! The second form plants each bug in turn, and counts the worlds until an invariant is violated, in disjoint
-//! ranges of seeds. With `--shrink`, it instead shrinks each of these failures for at most so many seconds,
-//! and prints how small they have become.
+//! The second form plants each bug in turn, and counts the simulations until an invariant is violated, in
+//! disjoint ranges of seeds. With `--shrink SECONDS`, it instead shrinks each of these failures for at most
+//! that long, and prints how small they have become.
 #![expect(clippy::disallowed_methods, reason = "a command: it measures, and uses all cores")]
 
 use std::process::ExitCode;
@@ -50,12 +50,12 @@ struct Options {
     ranges: u64,
     limit: u64,
     shrink: Option<Duration>,
-    world: Kindred,
+    world: WorldKind,
 }
 
-/// The kinds of standard worlds.
+/// The kinds of standard simulation.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kindred {
+enum WorldKind {
     Bare,
     Replica,
     Store,
@@ -73,7 +73,7 @@ fn options() -> Options {
         ranges: 20,
         limit: 1000,
         shrink: None,
-        world: Kindred::Replica,
+        world: WorldKind::Replica,
     };
     let mut arguments = std::env::args().skip(1);
     while let Some(name) = arguments.next() {
@@ -96,9 +96,9 @@ fn options() -> Options {
             "--limit" => options.limit = number(),
             "--shrink" => options.shrink = Some(Duration::from_secs(number())),
             "--world" => match value.as_str() {
-                "bare" => options.world = Kindred::Bare,
-                "replica" => options.world = Kindred::Replica,
-                "store" => options.world = Kindred::Store,
+                "bare" => options.world = WorldKind::Bare,
+                "replica" => options.world = WorldKind::Replica,
+                "store" => options.world = WorldKind::Store,
                 other => {
                     panic!("there are worlds of `bare` Raft, of a `replica` and of a `store`, not of {other}")
                 }
@@ -118,9 +118,9 @@ fn main() -> ExitCode {
     if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// The totals of all worlds.
+/// The totals of all simulations.
 #[derive(Default)]
-struct Sum {
+struct Totals {
     worlds: u64,
     steps: u64,
     reads: u64,
@@ -132,10 +132,10 @@ struct Sum {
     failures: Vec<String>,
 }
 
-/// Runs worlds until all are done or the time is up. Returns whether all invariants held.
+/// Runs simulations until all are done or the time is up. Returns whether all invariants held.
 fn worlds(options: &Options) -> bool {
     let begun = Instant::now();
-    let sum = Mutex::new(Sum::default());
+    let totals = Mutex::new(Totals::default());
     let next = AtomicU64::new(options.from);
     std::thread::scope(|scope| {
         for _ in 0..options.threads {
@@ -145,34 +145,34 @@ fn worlds(options: &Options) -> bool {
                     if seed >= options.from + options.count {
                         return;
                     }
-                    one_world(options, seed, &sum);
+                    one_world(options, seed, &totals);
                 }
             });
         }
     });
-    let sum = sum.into_inner().expect("no thread has panicked");
-    report(options, &sum, begun.elapsed());
-    sum.failures.is_empty()
+    let totals = totals.into_inner().expect("no thread has panicked");
+    report(options, &totals, begun.elapsed());
+    totals.failures.is_empty()
 }
 
-fn one_world(options: &Options, seed: u64, sum: &Mutex<Sum>) {
+fn one_world(options: &Options, seed: u64, totals: &Mutex<Totals>) {
     match (options.world, options.bytes) {
-        (Kindred::Bare, false) => bare(StandardScenario::new(seed).build(), sum),
-        (Kindred::Bare, true) => {
-            bare(StandardScenario::through_bytes(seed).build_over::<ByteMedium>(), sum);
+        (WorldKind::Bare, false) => bare(StandardScenario::new(seed).build(), totals),
+        (WorldKind::Bare, true) => {
+            bare(StandardScenario::through_bytes(seed).build_over::<ByteMedium>(), totals);
         }
-        (Kindred::Replica, false) => replica(scenarios::replicated_scenario(seed).build(), sum),
-        (Kindred::Replica, true) => {
-            replica(replicated_through_bytes(seed).build_over::<ByteMedium>(), sum);
+        (WorldKind::Replica, false) => replica(scenarios::replicated_scenario(seed).build(), totals),
+        (WorldKind::Replica, true) => {
+            replica(replicated_through_bytes(seed).build_over::<ByteMedium>(), totals);
         }
-        (Kindred::Store, false) => store(stored::Scenario::new(seed).build(), sum),
-        (Kindred::Store, true) => {
-            store(stored::Scenario::through_bytes(seed).build_over::<ByteMedium>(), sum);
+        (WorldKind::Store, false) => store(stored::Scenario::new(seed).build(), totals),
+        (WorldKind::Store, true) => {
+            store(stored::Scenario::through_bytes(seed).build_over::<ByteMedium>(), totals);
         }
     }
 }
 
-/// The scenario of a replicated machine through bytes. Write-ahead logs rot in it, unless the membership changes.
+/// Returns the scenario of `seed` for replicas, with bit rot unless the membership changes.
 fn replicated_through_bytes(seed: u64) -> replicated::ReplicatedScenario {
     let mut scenario = scenarios::replicated_scenario(seed);
     let changes = scenario.orders.is_some_and(|orders| orders.changes);
@@ -180,26 +180,26 @@ fn replicated_through_bytes(seed: u64) -> replicated::ReplicatedScenario {
     scenario
 }
 
-fn bare<M: Medium<Raft>>(mut world: Standard<M>, sum: &Mutex<Sum>) {
+fn bare<M: Medium<Raft>>(mut world: Standard<M>, totals: &Mutex<Totals>) {
     let outcome = scenarios::finish(&mut world);
     let counts = world.watch().requests.counts();
-    add(sum, &world, outcome, counts);
+    add(totals, &world, outcome, counts);
 }
 
-fn replica<M: Medium<Replica>>(mut world: Replicated<M>, sum: &Mutex<Sum>) {
+fn replica<M: Medium<Replica>>(mut world: Replicated<M>, totals: &Mutex<Totals>) {
     let outcome = replicated::finish(&mut world);
     let counts = world.watch().requests.counts();
-    add(sum, &world, outcome, counts);
+    add(totals, &world, outcome, counts);
 }
 
-fn store<M: Medium<Replica>>(mut world: Stored<M>, sum: &Mutex<Sum>) {
+fn store<M: Medium<Replica>>(mut world: Stored<M>, totals: &Mutex<Totals>) {
     let outcome = stored::finish(&mut world);
     let counts = world.watch().counts();
-    add(sum, &world, outcome, (counts.reads, counts.answers));
+    add(totals, &world, outcome, (counts.reads, counts.answers));
 }
 
 fn add<P, H, W, L, M>(
-    sum: &Mutex<Sum>,
+    totals: &Mutex<Totals>,
     world: &World<P, H, W, L, M>,
     outcome: Result<(), WorldFailure>,
     (reads, writes): (u64, u64),
@@ -210,47 +210,47 @@ fn add<P, H, W, L, M>(
     L: WorldLoad<P>,
     M: Medium<P>,
 {
-    let mut sum = sum.lock().expect("no thread has panicked");
-    sum.worlds += 1;
-    sum.steps += world.steps();
-    sum.reads += reads;
-    sum.writes += writes;
-    sum.corrupted += world.statistics().corrupted;
-    sum.rotted += world.statistics().rotted;
-    sum.damaged += world.statistics().damaged;
-    for (all, count) in sum.faults.iter_mut().zip(world.statistics().faults) {
+    let mut totals = totals.lock().expect("no thread has panicked");
+    totals.worlds += 1;
+    totals.steps += world.steps();
+    totals.reads += reads;
+    totals.writes += writes;
+    totals.corrupted += world.statistics().corrupted;
+    totals.rotted += world.statistics().rotted;
+    totals.damaged += world.statistics().damaged;
+    for (all, count) in totals.faults.iter_mut().zip(world.statistics().faults) {
         *all += count;
     }
     if let Err(failure) = outcome {
         println!("{failure}");
-        sum.failures.push(failure.to_string());
+        totals.failures.push(failure.to_string());
     }
 }
 
-fn report(options: &Options, sum: &Sum, took: Duration) {
-    let (first, last) = (options.from, options.from + sum.worlds.saturating_sub(1));
-    let simulated = sum.worlds as f64 * (HORIZON + EPILOGUE).as_secs_f64();
+fn report(options: &Options, totals: &Totals, took: Duration) {
+    let (first, last) = (options.from, options.from + totals.worlds.saturating_sub(1));
+    let simulated = totals.worlds as f64 * (HORIZON + EPILOGUE).as_secs_f64();
     let seconds = took.as_secs_f64();
     println!(
         "{} standard worlds, seeds {first} to {last}: {} violations, {:.1} min on {} threads",
-        sum.worlds,
-        sum.failures.len(),
+        totals.worlds,
+        totals.failures.len(),
         seconds / 60.0,
         options.threads
     );
     println!(
         "{} events, {:.2} M a second; {:.0} simulated seconds a second; {} writes and {} reads judged",
-        sum.steps,
-        sum.steps as f64 / seconds / 1e6,
+        totals.steps,
+        totals.steps as f64 / seconds / 1e6,
         simulated / seconds,
-        sum.writes,
-        sum.reads
+        totals.writes,
+        totals.reads
     );
     println!(
         "{} damaged frames refused; {} bits rotted in journals, {} journals refused",
-        sum.corrupted, sum.rotted, sum.damaged
+        totals.corrupted, totals.rotted, totals.damaged
     );
-    for (name, count) in FaultKind::NAMES.iter().zip(sum.faults) {
+    for (name, count) in FaultKind::NAMES.iter().zip(totals.faults) {
         println!("{count:>10} {name}");
     }
 }
@@ -261,7 +261,7 @@ fn mutants(_options: &Options, _which: &str) -> bool {
     false
 }
 
-/// A bug to plant, and where.
+/// A bug to plant, by the layer that it is in.
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug)]
 enum Planted {
@@ -273,9 +273,9 @@ enum Planted {
 
 #[cfg(feature = "mutants")]
 impl Planted {
-    /// The bugs to plant in worlds of this kind. Worlds of the store leave Raft's bugs to the other kinds.
-    fn all(world: Kindred) -> Vec<Self> {
-        if world == Kindred::Store {
+    /// Returns the bugs to plant in simulations of this kind. Those of the store leave out Raft's bugs.
+    fn all(world: WorldKind) -> Vec<Self> {
+        if world == WorldKind::Store {
             let replica = coterie_core::replica::ReplicaMutant::ALL.iter().copied().map(Self::Replica);
             let store = (1..=coterie_core::store::StoreMutant::ALL.len()).map(Self::Store);
             return replica.chain(store).collect();
@@ -292,7 +292,7 @@ impl Planted {
     }
 }
 
-/// Plants each bug and counts the worlds until it is seen.
+/// Plants each bug, and counts the simulations until it is detected.
 #[cfg(feature = "mutants")]
 fn mutants(options: &Options, which: &str) -> bool {
     let all = Planted::all(options.world);
@@ -301,7 +301,7 @@ fn mutants(options: &Options, which: &str) -> bool {
     let names: Vec<String> = all.iter().map(|mutant| mutant.name()).collect();
     assert!(!chosen.is_empty(), "no mutant is called {which}; there are {names:?}");
     match options.shrink {
-        None => planted::hunt_all(options, &chosen),
+        None => planted::search_all(options, &chosen),
         Some(timeout) => planted::shrink_all(options, &chosen, timeout),
     }
 }
@@ -313,30 +313,31 @@ mod planted {
     use coterie_core::verification::sim::{FaultPlan, ShrinkTrial, shrink};
 
     use super::{
-        AtomicU64, Duration, EPILOGUE, HORIZON, Instant, Kindred, Mutex, Options, Ordering, Planted,
-        StandardScenario, WorldFailure, replicated, scenarios, stored,
+        AtomicU64, Duration, EPILOGUE, HORIZON, Instant, Mutex, Options, Ordering, Planted, StandardScenario,
+        WorldFailure, WorldKind, replicated, scenarios, stored,
     };
 
-    /// A planted bug that was seen.
-    struct Catch {
+    /// The detection of a planted bug.
+    struct Detection {
         seed: u64,
         worlds: u64,
         failure: WorldFailure,
     }
 
-    /// Counts the worlds until each bug is seen.
-    pub(super) fn hunt_all(options: &Options, chosen: &[Planted]) -> bool {
+    /// Counts the simulations until each bug is detected.
+    pub(super) fn search_all(options: &Options, chosen: &[Planted]) -> bool {
         let mut good = true;
         println!("{:34} {:>6} {:>6} {:>6}  seen as", "worlds until it is seen", "least", "median", "most");
         for &mutant in chosen {
-            let catches = hunt(options, mutant);
-            let worlds = |catch: &Option<Catch>| catch.as_ref().map_or(options.limit + 1, |it| it.worlds);
-            let mut counts: Vec<u64> = catches.iter().map(worlds).collect();
+            let detections = search(options, mutant);
+            let worlds =
+                |detection: &Option<Detection>| detection.as_ref().map_or(options.limit + 1, |it| it.worlds);
+            let mut counts: Vec<u64> = detections.iter().map(worlds).collect();
             counts.sort_unstable();
             let median = counts[counts.len() / 2];
             let most = counts[counts.len() - 1];
             let mut names = BTreeMap::<&'static str, u64>::new();
-            for one in catches.iter().flatten() {
+            for one in detections.iter().flatten() {
                 *names.entry(one.failure.violation.invariant).or_default() += 1;
             }
             let mut names: Vec<_> = names.into_iter().map(|(name, count)| (count, name)).collect();
@@ -358,8 +359,8 @@ mod planted {
             "", "seed", "faults", "seconds", "took", "trials"
         );
         for &mutant in chosen {
-            for catch in hunt(options, mutant).into_iter().flatten() {
-                all.push(shrink_one(options, mutant, &catch, timeout));
+            for detection in search(options, mutant).into_iter().flatten() {
+                all.push(shrink_one(options, mutant, &detection, timeout));
             }
         }
         let median = |of: fn(&Size) -> f64| {
@@ -382,16 +383,16 @@ mod planted {
         took: f64,
     }
 
-    fn shrink_one(options: &Options, mutant: Planted, catch: &Catch, timeout: Duration) -> Size {
+    fn shrink_one(options: &Options, mutant: Planted, detection: &Detection, timeout: Duration) -> Size {
         let begun = Instant::now();
-        let plan = plan_of(options, catch.seed);
-        let kind = catch.failure.violation.kind();
-        let at = catch.failure.at.since(coterie_core::base::time::Instant::ZERO);
+        let plan = plan_of(options, detection.seed);
+        let kind = detection.failure.violation.kind();
+        let at = detection.failure.at.since(coterie_core::base::time::Instant::ZERO);
         let trial = |plan: &FaultPlan, length| {
             if begun.elapsed() > timeout {
                 return ShrinkTrial::Stop;
             }
-            match run(options, mutant, catch.seed, Some(plan), length) {
+            match run(options, mutant, detection.seed, Some(plan), length) {
                 Err(failure) if failure.violation.kind() == kind => {
                     ShrinkTrial::Same(failure.at.since(coterie_core::base::time::Instant::ZERO))
                 }
@@ -404,14 +405,14 @@ mod planted {
         println!(
             "{:34} {:>6} {:>6} -> {:>3} {:>7.2} -> {:>6.2} {took:>6.1} {:>7}  {kind}",
             mutant.name(),
-            catch.seed,
+            detection.seed,
             plan.faults.len(),
             shrunk.plan.faults.len(),
             at.as_secs_f64(),
             shrunk.length.as_secs_f64(),
             shrunk.trials,
         );
-        let again = run(options, mutant, catch.seed, Some(&shrunk.plan), shrunk.length);
+        let again = run(options, mutant, detection.seed, Some(&shrunk.plan), shrunk.length);
         assert!(
             again.is_err_and(|failure| failure.violation.kind() == kind),
             "what was shrunk fails in the same way"
@@ -421,13 +422,13 @@ mod planted {
 
     fn plan_of(options: &Options, seed: u64) -> FaultPlan {
         match options.world {
-            Kindred::Bare => StandardScenario::new(seed).world.faults,
-            Kindred::Replica => scenarios::replicated_scenario(seed).world.faults,
-            Kindred::Store => stored::Scenario::new(seed).world.faults,
+            WorldKind::Bare => StandardScenario::new(seed).world.faults,
+            WorldKind::Replica => scenarios::replicated_scenario(seed).world.faults,
+            WorldKind::Store => stored::Scenario::new(seed).world.faults,
         }
     }
 
-    /// Runs the world of a seed with a planted bug, under `plan` or the world's own plan.
+    /// Runs the simulation of `seed` with a planted bug, under `plan` or else the seed's own fault plan.
     fn run(
         options: &Options,
         mutant: Planted,
@@ -437,7 +438,7 @@ mod planted {
     ) -> Result<(), WorldFailure> {
         let faults = |own: &mut FaultPlan| *own = plan.cloned().unwrap_or_else(|| std::mem::take(own));
         match mutant {
-            Planted::Raft(mutant) if options.world == Kindred::Bare => {
+            Planted::Raft(mutant) if options.world == WorldKind::Bare => {
                 let mut scenario = StandardScenario::new(seed);
                 scenario.raft.mutant = Some(mutant);
                 faults(&mut scenario.world.faults);
@@ -465,9 +466,9 @@ mod planted {
         }
     }
 
-    /// The first failure in each range of seeds.
-    fn hunt(options: &Options, mutant: Planted) -> Vec<Option<Catch>> {
-        let catches = Mutex::new(Vec::new());
+    /// Returns the first failure in each range of seeds.
+    fn search(options: &Options, mutant: Planted) -> Vec<Option<Detection>> {
+        let detections = Mutex::new(Vec::new());
         let next = AtomicU64::new(0);
         std::thread::scope(|scope| {
             for _ in 0..options.threads {
@@ -481,15 +482,15 @@ mod planted {
                         let seen = (0..options.limit).find_map(|count| {
                             let seed = first + count;
                             let failure = run(options, mutant, seed, None, HORIZON + EPILOGUE).err()?;
-                            Some(Catch { seed, worlds: count + 1, failure })
+                            Some(Detection { seed, worlds: count + 1, failure })
                         });
-                        catches.lock().expect("no panic").push((range, seen));
+                        detections.lock().expect("no panic").push((range, seen));
                     }
                 });
             }
         });
-        let mut catches = catches.into_inner().expect("no panic");
-        catches.sort_by_key(|(range, _)| *range);
-        catches.into_iter().map(|(_, seen)| seen).collect()
+        let mut detections = detections.into_inner().expect("no panic");
+        detections.sort_by_key(|(range, _)| *range);
+        detections.into_iter().map(|(_, seen)| seen).collect()
     }
 }

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # scripts/editable.sh BIN: installs the source tree into the environment whose programs are in BIN.
-# Unlike `maturin develop`, it compiles nothing: `make dev` takes the extension from the build of the Rust tests.
+# Unlike `maturin develop`, it compiles nothing: `make dev` takes the extension from the Rust tests' build.
 set -euo pipefail
 
 cd "$(dirname "$0")/.."

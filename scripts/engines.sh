@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# scripts/engines.sh [PYTHON]: installs the servers that tests/engines needs into .venv/engines, unless the machine has them.
-# If a server cannot be installed, its tests are skipped; in CI, that is an error.
-# PYTHON runs the tests, and has pip; by default that of .venv.
+# scripts/engines.sh [PYTHON]: installs the servers that tests/engines needs into .venv/engines, unless the
+# machine has them. If a server cannot be installed, its tests are skipped; in CI, that is an error. PYTHON
+# runs the tests, and has pip; by default that of .venv.
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
@@ -60,13 +60,13 @@ if PATH="$unpacked/usr/sbin:$PATH:/usr/sbin" command -v nginx; then
 elif ! scripts/unpack.sh .venv/engines bookworm nginx; then
     missing "there is no nginx: install Debian's or Homebrew's package"
 fi
-# It gives the proxy's test a hosts file of its own.
+# nss_wrapper gives the proxy's test its own hosts file.
 if compgen -G "$unpacked/usr/lib/*/libnss_wrapper.so"; then
     :
 elif ! scripts/unpack.sh .venv/engines bookworm libnss-wrapper; then
     missing "there is no nss_wrapper, so names with several addresses are not tested"
 fi
-# The browser for the dashboard's test, with those of its libraries that this machine lacks.
+# The browser for the dashboard's test, and any of its libraries that this machine lacks.
 if PATH="$unpacked/usr/lib/chromium:$PATH" command -v chromium; then
     :
 elif ! WITH_DEPENDENCIES=yes scripts/unpack.sh .venv/engines bookworm chromium; then

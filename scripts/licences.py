@@ -26,7 +26,14 @@ def main() -> int:
 
 
 def deny(*checks: str) -> list[str]:
-    return [os.environ.get("CARGO_DENY", "cargo-deny"), "--locked", "--workspace", "--all-features", "check", *checks]
+    return [
+        os.environ.get("CARGO_DENY", "cargo-deny"),
+        "--locked",
+        "--workspace",
+        "--all-features",
+        "check",
+        *checks,
+    ]
 
 
 def environment() -> dict[str, str]:

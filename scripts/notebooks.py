@@ -40,7 +40,7 @@ def main() -> str | None:
 
 def execute(path: Path) -> Any:
     notebook = nbformat.read(path, as_version=4)
-    # Streams are joined, because the places where they are cut into messages differ from run to run.
+    # Join streams, because they are split into messages differently in each run.
     NotebookClient(
         notebook,
         timeout=300,

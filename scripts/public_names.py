@@ -1,4 +1,4 @@
-"""Print the public names of the installed package as JSON: what the test of released names compares.
+"""Print the public names of the installed package as JSON, for the test that released names still exist.
 
 Run it with each release: python scripts/public_names.py > tests/data/public-names-COMMIT.json
 """
@@ -49,7 +49,7 @@ def described(thing: Any) -> dict[str, Any]:
 
 
 def main() -> None:
-    """Read all modules without an underscore in their path."""
+    """Print the names of all public modules."""
     modules = [module.name for module in pkgutil.walk_packages(coterie.__path__, "coterie.")]
     names = {}
     for module in ["coterie", *modules]:

@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# scripts/python.sh [VERSION]: prints the path of a CPython of that version, such as 3.11 or 3.14t, or else of the newest one.
-# It looks on this machine and, if micromamba is installed, in conda-forge; that one is installed into target/pythons.
+# scripts/python.sh [VERSION]: prints the path of a CPython of that version, such as 3.11 or 3.14t, or else of
+# the newest one. It looks on this machine and, if micromamba is installed, in conda-forge; that one is
+# installed into target/pythons.
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
 wanted=${1:-}
 
-installed() { # prints "VERSION PATH" of each interpreter that starts, because a version manager's shim may not
+installed() { # prints "VERSION PATH" of each interpreter that starts (a version manager's shim may not)
     local candidate
     for candidate in $(compgen -c python3. | grep -E '^python3\.[0-9]+t?$' | sort -u | xargs -r -n 1 which -a) \
         "$HOME"/.pyenv/versions/3.*/bin/python "$PWD"/target/pythons/*/bin/python; do
@@ -19,7 +20,7 @@ read -r version python <<< "$(chosen)"
 if command -v micromamba > /dev/null && { [ -z "$wanted" ] || [ -z "$python" ]; }; then
     prefix=$PWD/target/pythons/${wanted:-newest}
     if [ ! -x "$prefix/bin/python" ]; then
-        # The names of free-threaded builds end in a letter.
+        # The build strings of free-threaded Pythons end in a letter, which this pattern excludes.
         package="python[version=\"${wanted:-3}.*\",build=\"^.*_(cpython|cp3[0-9]+)\$\"]"
         [[ $wanted != *t ]] || package=python-freethreading=${wanted%t}
         micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "$package" >&2 ||

@@ -1,4 +1,4 @@
-"""Record the histories in tests/data/histories anew: from seeded worlds, and from programs with threads.
+"""Regenerate the histories in tests/data/histories, from seeded simulations and from programs with threads.
 
     python scripts/record_histories.py
 
@@ -21,13 +21,13 @@ from coterie import check, sim
 DIRECTORY = Path(__file__).resolve().parents[1] / "tests" / "data" / "histories"
 
 
-# ── Worlds: a register on three members ─────────────────────────────────────────────────────────────────────────
+# ── Simulations: a register on three members ────────────────────────────────────────────────────────────────────
 
 
 class Replica(sim.Process):
-    """A member of a majority register (Attiya, Bar-Noy and Dolev 1995): ask a majority, then tell a majority.
+    """A member of a majority register (Attiya, Bar-Noy and Dolev 1995): query a majority, then update one.
 
-    With ``hasty`` reads answer from this member alone, which may lag behind.
+    With ``hasty``, reads return this member's own value, which may be stale.
     """
 
     def __init__(self, me: int, *, hasty: bool = False) -> None:
@@ -82,7 +82,7 @@ class Replica(sim.Process):
 
 
 def world(seed: int, *, hasty: bool, seconds: float = 6.0) -> check.History:
-    """The history of three clients, which give up on a request after half a second."""
+    """Return the history of three clients, which give up on a request after half a second."""
     simulated = sim.World(
         lambda me: Replica(me, hasty=hasty),
         members=3,
@@ -132,7 +132,7 @@ def threads(client: Callable[[check.Recorder, int, random.Random], None], count:
 
 
 def slowly(recording: check.Recording, do: Callable[[], Any]) -> None:
-    """Do something, with a pause before and after in which other threads run."""
+    """Call `do`, with pauses before and after so that other threads run."""
     time.sleep(0.0005)
     result = do()
     time.sleep(0.0005)

@@ -37,7 +37,7 @@ from coterie import bag, check, joblib, ml, raft, ring, sim, textbook
 from coterie.client import Client, Steps, WorkItem, reads
 
 CENTURY = 100 * 365 * 86_400
-# A shared object is saved after 256 calls, so this many leave a snapshot and calls after it.
+# A shared object gets a snapshot after 256 calls, so this many leave a snapshot and some later calls.
 CALLS = 260
 SETTINGS: dict[str, Any] = {"segment_bytes": 1 << 16, "snapshot_entries": 700, "timeout": 60}
 
@@ -87,7 +87,7 @@ def to_cents(account: Cents, _version: int) -> None:
 
 
 def write_first_half(client: Client) -> None:
-    """Write what the base of the differential backup and the archive's full copy contain."""
+    """Write the data for the base of the differential backup and for the archive's full copy."""
     client.kv.put_many({"plain/kept": "green", "plain/changed": "1", "plain/deleted": "x", "plain/empty": ""})
     client.kv.put(b"plain/\x00\xff", bytes(range(256)))
     client.kv.put("plain/größe", "groß")
@@ -108,7 +108,7 @@ def write_first_half(client: Client) -> None:
 
 
 def write_second_half(client: Client) -> WorkItem:
-    """Write what the differential backup and the archive have as changes. Return an item that is left taken."""
+    """Write the changes for the differential backup and the archive. Return an item that stays taken."""
     client.kv.put("plain/changed", "3")
     client.kv.delete("plain/deleted")
     client.kv.put("plain/late", "new")
@@ -160,7 +160,7 @@ def write_second_half(client: Client) -> WorkItem:
 
 
 def call_and_die(url: str, secret: Path) -> None:
-    """Leave a call with this program's fingerprint that no snapshot contains."""
+    """Make a call that carries this program's fingerprint, and exit before a snapshot includes it."""
     account = coterie.connect(url, secret=secret).object("unsaved", Euros)
     account.deposit(7)
     os._exit(0)
@@ -181,8 +181,8 @@ def wait_until(condition: Callable[[], object]) -> None:
 
 def record_cluster(root: Path) -> None:
     """Write the directories of three members, their audit files, backups and an archive."""
-    # A member dials the addresses that it has stored before those in `peers`. Nothing can listen on port 0, so the
-    # members of a test never reach another program.
+    # A member dials the addresses that it has stored before those in `peers`. Nothing can listen on port 0,
+    # so the members of a test never reach another program.
     cluster = coterie.Cluster(3, root / "cluster", audit=root / "audit", advertise="127.0.0.1:0", **SETTINGS)
     with cluster, cluster.connect(timeout=60) as client:
         secret = ["--secret-file", str(root / "cluster" / "secret")]
@@ -231,7 +231,7 @@ def record_format_3(root: Path) -> None:
         write_first_half(member)
         _taken = write_second_half(member)
         with member.semaphore("seats", 2), member.rwlock("map").reading():
-            pass  # the commands that format 3 has brought
+            pass  # only to log the commands that are new in format 3
         member.close()
 
 
@@ -247,8 +247,8 @@ def pack(root: Path, file: Path) -> None:
 
 # Pickles
 
-#: Public classes without a pickle here, by module: they refuse to be pickled, are only bases of others, or need a
-#: cluster (see `record_cluster`).
+#: Public classes without a pickle here, by module: they refuse to be pickled, are only bases of others, or
+#: need a cluster (see `record_cluster`).
 NOT_PICKLED = {
     "coterie": "Cluster DatabaseTransaction Executor Fence Future Member Pool",
     "coterie.aio": "*",
@@ -365,7 +365,7 @@ def rings() -> dict[str, Any]:
         ring.Anchor(nodes, capacity=8),
         ring.BoundedLoad(nodes, epsilon=0.5),
     ]
-    # The owners of an Anchor depend on its past, and those of a BoundedLoad on its loads.
+    # An Anchor's mapping depends on its history, and a BoundedLoad's on its loads.
     for each in made:
         each.remove_node("d" if isinstance(each, ring.Jump) else "a")
         if isinstance(each, ring.BoundedLoad):

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks what the build needs, and prints the command that installs what is missing or too old.
+# Checks the build's requirements, and prints how to install any that are missing or too old.
 #
 #     scripts/requirements.sh PYTHON [CARGO]
 set -uo pipefail
@@ -11,7 +11,7 @@ needed_rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 
 say() { printf '%s\n' "$*" >&2; status=1; }
 is_older() { [ "$1" != "$2" ] && [ "$(printf '%s\n' "$1" "$2" | sort -V | head -n 1)" = "$1" ]; }
-# A real program, because Debian's gcc can be installed without the C library's files.
+# Link a real program, because Debian's gcc can be installed without the C library's files.
 links() {
     local directory; directory=$(mktemp -d)
     cc -x c -o "$directory/program" - 2> /dev/null <<< 'int main(void) { return 0; }'
@@ -26,7 +26,7 @@ elif [ -z "$found" ]; then
 elif is_older "$found" "$needed_python"; then
     say "Coterie needs Python $needed_python or later, and $python is Python $found. Install a newer one, and name it: make PYTHON=python$needed_python demo"
 elif ! "$python" -c 'import ensurepip, venv' 2> /dev/null; then
-    packages+=("$(basename "$python")-venv") # only Debian and Ubuntu have this as a package of its own
+    packages+=("$(basename "$python")-venv") # only Debian and Ubuntu package this separately
 fi
 links || packages+=(gcc libc6-dev)
 

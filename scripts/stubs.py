@@ -1,4 +1,4 @@
-"""Compare python/coterie/_coterie.pyi with the compiled module; --write generates it anew.
+"""Compare python/coterie/_coterie.pyi with the compiled module; --write regenerates it.
 
 PyO3 generates the types. Some of them are replaced by the types of our Python layer, whose classes inherit
 from the compiled ones.
@@ -77,13 +77,13 @@ def in_our_words(text: str) -> str:
     for number, line in enumerate(lines):
         if re.match(r"from typing import |\s*def |\s*\w+: ", line):  # but not sentences in docstrings
             for pattern, words in WORDS:
-                line = re.sub(pattern, words, line)  # noqa: PLW2901 - one word after the other
+                line = re.sub(pattern, words, line)  # noqa: PLW2901 - replacements are chained
             lines[number] = line
     return "".join(lines)
 
 
 def without_short_docs(text: str) -> str:
-    """Remove the docstrings without sections: those of private names, which only readers of the Rust code need."""
+    """Remove docstrings without sections. They belong to private names, which users never see."""
     docstring = r' *"""\n(?:(?!.*(?:"""|-----)).*\n)* *"""\n'
     text = re.sub(rf"(def .*):\n{docstring}", r"\1: ...\n", text)
     text = re.sub(rf"(class .*:\n){docstring}", r"\1", text)

@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# scripts/test-arm.sh BIN WHEEL: runs the README's examples on the wheel for ARM, and the tests of the pool's ring
-# buffers, under qemu-user. It cannot show a wrong memory ordering: the emulated CPU has that of this machine.
+# scripts/test-arm.sh BIN WHEEL: runs the README's examples on the wheel for ARM, and the tests of the pool's
+# ring buffers, under qemu-user. It cannot reveal memory ordering bugs, because the emulated CPU has the
+# host's memory model.
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
 bin=$1 wheel=$2 cross=$PWD/target/cross
 create() { [ -d "$cross/$1/conda-meta" ] || micromamba create --yes --quiet --prefix "$cross/$1" --channel conda-forge "${@:2}"; }
-# This build of qemu also emulates the programs that the emulated one starts, without a setting in the kernel.
+# This build of qemu also emulates child processes, without needing binfmt_misc in the kernel.
 create qemu qemu-execve-aarch64
 create arm --platform linux-aarch64 --no-pyc python=3.13
 export QEMU_EXECVE=$cross/qemu/bin/qemu-execve-aarch64 QEMU_LD_PREFIX=$cross/qemu/aarch64-conda-linux-gnu/sysroot

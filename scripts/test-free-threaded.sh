@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the Python tests on a free-threaded CPython, 3.14 or later, with the GIL off from first to last.
+# Runs the Python tests on a free-threaded CPython, 3.14 or later, with the GIL off throughout.
 #
 #     scripts/test-free-threaded.sh PYTHON [PYTEST'S OPTIONS]
 set -euo pipefail
@@ -16,8 +16,8 @@ rm -rf target/free-threaded/dist
 "$environment/bin/maturin" build --quiet --release --locked --interpreter "$environment/bin/python" \
     --target-dir target/free-threaded --out target/free-threaded/dist
 "$environment/bin/python" -m pip install --quiet --force-reinstall --no-deps target/free-threaded/dist/*.whl
-# PYTHON_GIL is not set here: an extension that does not declare itself safe turns the GIL on, and this must
-# show.
+# PYTHON_GIL is not set, because it would hide that an extension without free-threading support turns the GIL
+# on.
 "$environment/bin/python" -W error -c 'import sys, coterie, coterie._coterie
 assert not sys._is_gil_enabled(), "importing coterie turned the GIL on"
 print("GIL off after import:", sys.version)'

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Runs the main job of each extra with the lowest versions that pyproject.toml allows, on the lowest Python.
+# Tests the main use of each extra with the lowest versions that pyproject.toml allows, on the lowest Python.
 #
 #     scripts/test-lowest.sh WHEEL
 set -euo pipefail
-set -f # the brackets of extras are no patterns
+set -f # the brackets of extras must not be expanded as globs
 
 cd "$(dirname "$0")/.."
 wheel=$1 python=.venv-lowest/bin/python
@@ -11,7 +11,7 @@ wheel=$1 python=.venv-lowest/bin/python
 $python -m pip install --quiet --no-compile --upgrade "pip>=25.1"
 install() { $python -m pip install --quiet --no-compile "$@"; }
 
-# Together, so that a bound which excludes another one fails here.
+# Install all pins together, so that conflicting bounds fail here.
 pins=$($python scripts/lowest.py array dask etcd metrics ml ray redis zookeeper)
 echo "Python $($python -c 'import platform; print(platform.python_version())'):" $pins
 install "$wheel" $pins --group test
@@ -20,7 +20,8 @@ $python -m pytest -q -n 2 tests/python/array/test_names.py tests/python/ml/test_
 $python -m pytest -q tests/engines/test_locks.py tests/engines/test_clusters.py tests/engines/test_local_ray.py \
     -k 'greater_token or give_what_they_give_here or test_local_ray'
 
-# This extra allows an earlier scikit-learn than `ml` does. zarr is no extra, but its version 2 is still common.
+# The extra `sklearn` allows an older scikit-learn than `ml` does. zarr is not an extra, but its version 2 is
+# still common.
 pins="$($python scripts/lowest.py array sklearn) zarr<3"
 echo "$pins"
 install $pins

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # scripts/test-upgrade.sh FEATURES
-# Tests that members of this build can replace those of each release one after the other, and take over their
-# data. RELEASES names other commits than those of the releases. With RELEASES=next, a build with a raised format
-# version replaces this build instead.
+# Tests a rolling upgrade from each release to this build, which takes over the members' data. RELEASES
+# selects other commits to start from. With RELEASES=next, it tests an upgrade from this build to one with a
+# raised format version.
 set -euo pipefail
 
 cd "$(dirname "$0")/.."
@@ -23,9 +23,9 @@ fi
 for release in ${RELEASES:-24f4c13 47cbea8 924b318 8ebf0b9}; do
     git rev-parse --quiet --verify "$release^{commit}" > /dev/null ||
         { echo "this clone lacks the release $release. Type: git fetch --unshallow" >&2; exit 1; }
-    # Each release has a target directory of its own, because cargo mistakes sources of the same name and version
-    # for each other. Members are fast enough without optimization, which halves the build time. Early releases
-    # lack the features of later ones, so only `member` is on.
+    # Each release has a target directory of its own, because cargo mistakes sources of the same name and
+    # version for each other. Members are fast enough without optimization, which halves the build time. Early
+    # releases lack the features of later ones, so only `member` is on.
     sources=target/tags/$release
     rm -rf "$sources"
     mkdir -p "$sources"

@@ -8,7 +8,7 @@ set -uo pipefail
 
 title=$1; shift
 summary= status=0
-beside=() # the targets in the background, by the ids of their processes
+beside=() # the background targets, by process id
 started=$(date +%s)
 output=$(mktemp)
 run() { "${MAKE:-make}" --no-print-directory "$1" | tee -a "$output"; }
@@ -28,7 +28,7 @@ for target in "$@"; do
     before=$(date +%s)
     if [ "$target" != "${target%&}" ]; then
         printf '\n== %s, beside what follows\n' "${target%&}"
-        set -m # a process group of its own, so that the trap can end all of it
+        set -m # a separate process group, so that the trap can kill all of it
         run "${target%&}" & beside[$!]=${target%&}
         set +m
         continue
@@ -39,7 +39,7 @@ for target in "$@"; do
     [ "$status" = 0 ] || { summary+=" (FAILED)"; break; }
 done
 printf '\nmake %s: %d s in all%s\n' "$title" $(($(date +%s) - started)) "$summary"
-# Adds up the closing lines of cargo and pytest.
+# Add up the summary lines of cargo and pytest.
 awk -v title="$title" '/^test result: / || /^[= ]*[0-9]+ (passed|failed|skipped|error).* in [0-9.]+s/ {
     for (i = 2; i <= NF; i++) { word = $i; sub(/s?[,;]?$/, "", word); count[word] += $(i - 1) }
     ran = 1

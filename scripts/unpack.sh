@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# scripts/unpack.sh DIRECTORY SUITE PACKAGE…: unpacks packages of a Debian release into DIRECTORY/unpacked. With
-# WITH_DEPENDENCIES=yes, it adds the dependencies that this machine lacks. The system does not change: apt keeps its
-# lists for this below DIRECTORY.
+# scripts/unpack.sh DIRECTORY SUITE PACKAGE…: unpacks packages of a Debian release into DIRECTORY/unpacked.
+# With WITH_DEPENDENCIES=yes, it adds the dependencies that this machine lacks. The system does not change:
+# apt keeps its lists for this below DIRECTORY.
 set -euo pipefail
 directory=$(realpath -m "${1:?usage: scripts/unpack.sh DIRECTORY SUITE PACKAGE…}") suite=$2
 shift 2
@@ -21,7 +21,7 @@ if [ -n "${WITH_DEPENDENCIES:-}" ]; then
     packages=$("${apt[@]}" --simulate install --no-install-recommends "$@" | awk '/^Inst / { print $2 }')
 fi
 cd cache
-# With the suite, because the machine may have a later version, which cannot be downloaded from there.
+# Name the suite, because the machine may have a later version that this suite does not offer.
 "${apt[@]}" download $(printf "%s/$suite " $packages) >&2
 for package in $packages; do
     dpkg-deb -x "${package}"_*.deb "$directory/unpacked"

@@ -73,7 +73,7 @@ class Etcd:
             connection.close()
 
     def leader(self) -> int:
-        """The number of the leader, as soon as all members name the same one."""
+        """Return the leader's number, once all members agree on it."""
         until = time.monotonic() + 30
         while time.monotonic() < until:
             try:
@@ -87,7 +87,7 @@ class Etcd:
         raise TimeoutError("etcd has no leader after 30 s")
 
     def run(self, work: str, clients: int, seconds: float, size: int = 256) -> dict[str, float]:
-        """Let `clients` clients work at the leader, and return `rate`, `p50_ms` and `p99_ms`."""
+        """Run `clients` clients against the leader, and return `rate`, `p50_ms` and `p99_ms`."""
         endpoint = f"http://127.0.0.1:{self._clients[self.leader()]}"
         command = [str(self._load), work, endpoint, str(clients), str(seconds), str(size)]
         told: dict[str, float] = json.loads(subprocess.run(command, check=True, capture_output=True).stdout)
@@ -115,7 +115,7 @@ class Etcd:
         return [f"127.0.0.1:{port}" for port in self._clients]
 
     def restart_leader(self, stop: signal.Signals) -> None:
-        """End the leader with this signal, and start it again."""
+        """Stop the leader with the signal `stop`, and start it again."""
         leader = self.leader()
         self._processes[leader].send_signal(stop)
         self._processes[leader].wait()

@@ -1,4 +1,7 @@
-"""Clients of etcd over gRPC, for `bench_restart.py`. Field numbers are those of `etcd-io/etcd: api/etcdserverpb/rpc.proto`."""
+"""Clients of etcd over gRPC, for `bench_restart.py`.
+
+Field numbers are those of `etcd-io/etcd: api/etcdserverpb/rpc.proto`.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ import grpc
 # Otherwise all channels of a process would share one connection.
 OWN_CONNECTION = [("grpc.use_local_subchannel_pool", 1)]
 RETRY_AFTER = 0.05
-# Connections of a process that are set up at the same time.
+# How many connections a process sets up concurrently.
 AT_ONCE = 2
 
 
@@ -25,7 +28,7 @@ def _varint(number: int) -> bytes:
 
 
 def encode(fields: dict[int, int | bytes]) -> bytes:
-    """Return a message of Protocol Buffers."""
+    """Encode a Protocol Buffers message."""
     return b"".join(
         _varint(tag << 3) + _varint(value)
         if isinstance(value, int)
@@ -35,7 +38,7 @@ def encode(fields: dict[int, int | bytes]) -> bytes:
 
 
 def decode(message: bytes) -> dict[int, list[Any]]:
-    """Return the values of each field of a message, which has only numbers and bytes."""
+    """Decode a message of varints and byte strings, and return the values of each field."""
 
     def varint(rest: Iterator[int]) -> int:
         byte = next(rest, 0)
@@ -49,7 +52,7 @@ def decode(message: bytes) -> dict[int, list[Any]]:
 
 
 class EtcdWriter:
-    """One client that goes to the next member when a call fails."""
+    """One client that fails over to the next member when a call fails."""
 
     def __init__(self, endpoints: list[str], patience: float) -> None:
         self._channels = itertools.cycle([grpc.insecure_channel(endpoint) for endpoint in endpoints])
@@ -69,7 +72,7 @@ class EtcdWriter:
         """Put each key in a revision of its own."""
         requests = [encode({1: key.encode(), 2: b"x"}) for key in keys]
         if len(requests) == 1:
-            # A put that went to a leader that has ended is answered only after 7 s, so it is repeated before.
+            # A put sent to a dead leader fails only after 7 s, so retry it sooner.
             self._call("KV/Put", requests[0], 0.25)
             return
         put = self._channel.unary_unary("/etcdserverpb.KV/Put")

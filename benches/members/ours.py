@@ -23,7 +23,7 @@ class Ours:
         self._inside = inside
         self._client = self.cluster.connect(timeout=30)
         self._client.kv["first"] = "x"
-        # After this time, the client has found the leader.
+        # Give the client time to find the leader.
         time.sleep(0.5)
 
     def client(self) -> coterie.client.Client:
@@ -33,7 +33,7 @@ class Ours:
     def syncs(self) -> int:
         """How often the leader has synced its write-ahead log."""
         leader = self.cluster.wait_for_leader()
-        told = self.cluster._statuses()[leader]  # noqa: SLF001 - users have no need to know
+        told = self.cluster._statuses()[leader]  # noqa: SLF001 - no public API has this counter
         return 0 if told is None else int(told["syncs"])
 
     def _repeat(self, seconds: float, work: Callable[[int], object]) -> dict[str, float]:
@@ -45,17 +45,17 @@ class Ours:
         return summary(took, time.perf_counter() - begun)
 
     def put(self, seconds: float, size: int = 256) -> dict[str, float]:
-        """One write after the other."""
+        """Measure sequential writes."""
         put, value = self.client().kv.put, b"x" * size
         return self._repeat(seconds, lambda number: put(f"key-{number % 1000}", value))
 
     def get(self, seconds: float) -> dict[str, float]:
-        """One linearizable read after the other."""
+        """Measure sequential linearizable reads."""
         get = self.client().kv.get
         return self._repeat(seconds, lambda _: get("first"))
 
     def get_at_follower(self, seconds: float) -> dict[str, float]:
-        """The same in a follower's process, which asks the leader up to which index it has to read."""
+        """Measure linearizable reads in a follower's process, which asks the leader for the read index."""
         leader = self.cluster.wait_for_leader()
         get = self.cluster.member((leader + 1) % 3).kv.get
         return self._repeat(seconds, lambda _: get("first"))
@@ -149,7 +149,7 @@ class Ours:
         return self._gap(lambda: self.cluster.member(leader).members.transfer(heir), 0.1)
 
     def _gap(self, happens: Callable[[], object], seconds: float) -> float:
-        """The longest time without a write after the call of `happens`, in milliseconds."""
+        """Return the longest time without a write after `happens` is called, in milliseconds."""
         ended, longest, last = threading.Event(), [0.0], [time.perf_counter()]
 
         def write() -> None:

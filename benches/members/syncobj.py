@@ -1,6 +1,6 @@
-"""PySyncObj: three processes; its client is a thread in its leader's process. It never syncs its write-ahead log.
+"""PySyncObj: three processes, with the client in the leader's. It never syncs its write-ahead log.
 
-As a command, `python syncobj.py PROFILE ADDRESS OTHERS SIZE`, this is one member, which obeys the lines on
+As a command, `python syncobj.py PROFILE ADDRESS OTHERS SIZE`, this runs one member, which reads commands from
 its standard input.
 """
 
@@ -34,7 +34,7 @@ PROFILES: dict[str, dict[str, Any]] = {
 
 def serve(profile: str, address: str, others: list[str], size: int) -> None:
     """Run one member until its standard input ends."""
-    from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated  # noqa: PLC0415 - the process beside lacks it
+    from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated  # noqa: PLC0415 - members only
 
     class Store(SyncObj):  # type: ignore[misc]
         def __init__(self) -> None:
@@ -49,7 +49,7 @@ def serve(profile: str, address: str, others: list[str], size: int) -> None:
     for line in sys.stdin:
         verb, *numbers = line.split()
         if verb == "leader":
-            leader = store._getLeader()  # noqa: SLF001 - it has no other way to tell
+            leader = store._getLeader()  # noqa: SLF001 - there is no public API for this
             answer: dict[str, Any] = {"leader": leader and leader.address, "ready": store.isReady()}
         elif verb == "put":
             answer = write(store, value, float(numbers[0]))
@@ -61,7 +61,7 @@ def serve(profile: str, address: str, others: list[str], size: int) -> None:
 
 
 def write(store: Any, value: str, seconds: float) -> dict[str, float]:
-    """One write after the other."""
+    """Measure sequential writes."""
     took, begun = [], time.perf_counter()
     while time.perf_counter() < begun + seconds:
         one = time.perf_counter()
@@ -77,7 +77,7 @@ def write_on(store: Any, value: str, seconds: float) -> dict[str, float]:
     while time.perf_counter() < until:
         try:
             store.put("gap", value, sync=True, timeout=0.5)
-        except Exception:  # noqa: BLE001 - of whatever kind: there is no leader
+        except Exception:  # noqa: BLE001 - any error means that there is no leader
             continue
         longest, last = max(longest, time.perf_counter() - last), time.perf_counter()
     return {"gap_ms": longest * 1e3}
@@ -145,7 +145,7 @@ class SyncObjs:
         return told
 
     def leader(self) -> int:
-        """The number of the leader, as soon as all members name the same one."""
+        """Return the leader's number, once all members agree on it."""
         until = time.monotonic() + 30
         while time.monotonic() < until:
             said = [self._ask(number, "leader") for number in range(len(self._processes))]
@@ -156,7 +156,7 @@ class SyncObjs:
         raise TimeoutError("PySyncObj has no leader after 30 s")
 
     def put(self, seconds: float) -> dict[str, float]:
-        """One write after the other, in the leader's process."""
+        """Measure sequential writes in the leader's process."""
         return self._ask(self.leader(), f"put {seconds}")
 
     def keep(self, window: int, seconds: float) -> dict[str, float]:

@@ -1,5 +1,5 @@
-//! Ways to damage valid bytes. Most random bytes are refused at once, but valid bytes with a few edits are
-//! not.
+//! Ways to damage valid bytes. Most random bytes are refused at once; valid bytes with a few edits get
+//! further.
 
 use bolero::TypeGenerator;
 
@@ -17,7 +17,7 @@ pub enum Edit {
     Number {
         /// The offset.
         at: u16,
-        /// Which limit, as for [`number`].
+        /// Selects the new number; see [`number`].
         edge: u8,
         /// Whether the number has eight bytes; otherwise it has four.
         wide: bool,
@@ -68,11 +68,11 @@ impl Edit {
                 }
             }
             Self::Remove { at, count } => {
-                let (from, to) = stretch(*at, *count, bytes.len());
+                let (from, to) = range_in(*at, *count, bytes.len());
                 bytes.drain(from..to);
             }
             Self::Double { at, count } => {
-                let (from, to) = stretch(*at, *count, bytes.len());
+                let (from, to) = range_in(*at, *count, bytes.len());
                 let again = bytes[from..to].to_vec();
                 bytes.splice(to..to, again);
             }
@@ -88,12 +88,12 @@ fn offset_in(at: u16, length: usize) -> Option<usize> {
     usize::from(at).checked_rem(length)
 }
 
-fn stretch(at: u16, count: u8, length: usize) -> (usize, usize) {
+fn range_in(at: u16, count: u8, length: usize) -> (usize, usize) {
     let from = offset_in(at, length + 1).unwrap_or(0);
     (from, (from + usize::from(count)).min(length))
 }
 
-/// Returns a number close to a power of two, or one of the greatest numbers.
+/// Returns a boundary value: a number close to a power of two, or close to `u64::MAX`.
 pub fn number(edge: u8) -> u64 {
     let near = u64::from(edge & 3);
     (1_u64 << (edge >> 2)).wrapping_add(near).wrapping_sub(2)

@@ -6,8 +6,8 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use coterie_core::base::wire::{Decode, VERSION};
 
-/// Returns all examples: messages, records, values, commands, answers, a frame, a segment of a write-ahead log, a
-/// snapshot.
+/// Returns all examples: messages, records, values, commands, answers, a frame, a segment of a write-ahead
+/// log, a snapshot.
 pub fn all() -> &'static [Bytes] {
     static ALL: OnceLock<Vec<Bytes>> = OnceLock::new();
     ALL.get_or_init(|| {

@@ -14,10 +14,10 @@ thread_local! {
     static MOST: Cell<isize> = const { Cell::new(0) };
 }
 
-/// How many bytes may be allocated for each byte that is read. A value of one byte on the wire can be an
-/// enumeration of some forty bytes in memory, and a vector that grows is there twice.
+/// How many bytes may be allocated for each byte that is read. One byte on the wire can become an enum of
+/// about 40 bytes in memory, and a growing vector briefly exists twice.
 const PROPORTION: usize = 256;
-/// How many bytes may be allocated in any case.
+/// How many bytes may be allocated regardless of the input's size.
 const ALLOWANCE: usize = 64 << 10;
 
 /// Runs `work`, and checks that it does not allocate much more memory than the `bytes` that it reads.
@@ -32,7 +32,7 @@ pub fn bounded<T>(bytes: usize, work: impl FnOnce() -> T) -> T {
 }
 
 fn count(by: isize) {
-    // The counters are gone while the thread ends.
+    // The counters may already be destroyed while the thread exits.
     let _ = ALLOCATED.try_with(|taken| {
         taken.set(taken.get() + by);
         let _ = MOST.try_with(|most| most.set(most.get().max(taken.get())));
@@ -40,7 +40,7 @@ fn count(by: isize) {
 }
 
 // SAFETY: the system's allocator does all the work. Counting allocates nothing, because the counters have no
-// destructor and begin with a constant.
+// destructor and a constant initializer.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size().cast_signed());

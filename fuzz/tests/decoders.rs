@@ -1,11 +1,10 @@
-//! All decoders. What a decoder accepts must be the only way to write that value, and reading must not take
-//! more memory than necessary.
+//! All decoders. A decoder must accept only canonical encodings, and use memory in proportion to its input.
 
 use bolero::TypeGenerator;
 use bytes::Bytes;
 use coterie_core::base::wire::value::WireValue;
 use coterie_core::{raft, replica, store};
-use fuzz::{Edit, all, corrupt, one_way_to_write_it};
+use fuzz::{Edit, all, assert_canonical, corrupt};
 
 /// Bytes to read.
 #[derive(Clone, Debug, TypeGenerator)]
@@ -35,23 +34,23 @@ macro_rules! decoders {
         fn $name() {
             bolero::check!().with_type::<Input>().for_each(|input| {
                 let bytes = input.bytes();
-                $(one_way_to_write_it::<$type>(&bytes);)+
+                $(assert_canonical::<$type>(&bytes);)+
             });
         }
     )*};
 }
 
 decoders! {
-    what_members_say_to_each_other: raft::RaftMessage, replica::ReplicaMessage, Vec<raft::RaftMessage>;
-    what_a_member_writes_down: raft::RaftRecord, raft::Entries, raft::CommandBatch, raft::Membership, raft::Snapshot;
-    values_of_python: WireValue, Vec<(WireValue, WireValue)>, Option<Box<WireValue>>;
-    what_clients_and_members_say: replica::asks::RequestEnvelope, replica::asks::AnswerEnvelope, Vec<replica::asks::RequestEnvelope>;
-    what_a_replica_keeps: replica::SessionTable, replica::EntryAnswer;
-    what_a_store_is_asked: store::StoreCommand, store::StoreQuery, Vec<store::StoreOperation>;
-    what_a_store_answers: store::StoreAnswer, store::CommandAnswer, Vec<store::KeyEvent>, store::LeaseTerms;
+    messages_between_members: raft::RaftMessage, replica::ReplicaMessage, Vec<raft::RaftMessage>;
+    stored_records: raft::RaftRecord, raft::Entries, raft::CommandBatch, raft::Membership, raft::Snapshot;
+    python_values: WireValue, Vec<(WireValue, WireValue)>, Option<Box<WireValue>>;
+    client_requests_and_replies: replica::asks::RequestEnvelope, replica::asks::AnswerEnvelope, Vec<replica::asks::RequestEnvelope>;
+    sessions_and_their_results: replica::SessionTable, replica::EntryAnswer;
+    store_commands_and_queries: store::StoreCommand, store::StoreQuery, Vec<store::StoreOperation>;
+    store_answers: store::StoreAnswer, store::CommandAnswer, Vec<store::KeyEvent>, store::LeaseTerms;
 }
 
-/// Log entries have an encoding of their own: a kind, and then bytes that belong to the machine.
+/// Log entries have their own encoding: a kind, followed by bytes for the state machine.
 #[test]
 fn entries_of_a_replica() {
     bolero::check!().with_type::<Input>().for_each(|input| {

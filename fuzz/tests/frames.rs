@@ -1,5 +1,5 @@
-//! The parser of frames. Its result does not depend on how the stream is cut, and it accepts only frames that
-//! were written.
+//! The frame parser. Its result does not depend on how the stream is split, and it accepts only intact
+//! frames.
 
 use bolero::TypeGenerator;
 use bytes::{Bytes, BytesMut};
@@ -14,7 +14,7 @@ struct Input {
     parts: Vec<Part>,
     #[generator(bolero::produce::<Vec<Edit>>().with().len(0usize..3))]
     edits: Vec<Edit>,
-    /// Where the stream is cut.
+    /// The sizes of the pieces into which the stream is split, minus one.
     #[generator(bolero::produce::<Vec<u8>>().with().len(1usize..8))]
     pieces: Vec<u8>,
 }
@@ -22,9 +22,9 @@ struct Input {
 #[derive(Clone, Debug, TypeGenerator)]
 enum Part {
     /// A valid frame.
-    Sound(u8, u8, #[generator(bolero::produce::<Vec<u8>>().with().len(0usize..220))] Vec<u8>),
+    Valid(u8, u8, #[generator(bolero::produce::<Vec<u8>>().with().len(0usize..220))] Vec<u8>),
     /// A frame with a valid checksum over random bytes, which begin with the version.
-    Summed(#[generator(bolero::produce::<Vec<u8>>().with().len(0usize..40))] Vec<u8>),
+    Checksummed(#[generator(bolero::produce::<Vec<u8>>().with().len(0usize..40))] Vec<u8>),
     /// Random bytes.
     Noise(#[generator(bolero::produce::<Vec<u8>>().with().len(0usize..20))] Vec<u8>),
 }
@@ -32,10 +32,10 @@ enum Part {
 impl Part {
     fn write(&self, stream: &mut Vec<u8>) {
         match self {
-            Self::Sound(kind, flags, payload) => {
+            Self::Valid(kind, flags, payload) => {
                 frame::write(*kind, *flags, stream, |out| out.extend_from_slice(payload));
             }
-            Self::Summed(summed) => {
+            Self::Checksummed(summed) => {
                 stream.extend_from_slice(&(summed.len() as u32).to_le_bytes());
                 stream.extend_from_slice(&crc32c::crc32c(summed).to_le_bytes());
                 stream.extend_from_slice(summed);

@@ -1,4 +1,5 @@
-//! The reader of write-ahead logs. Whatever files lie in the directory, the write-ahead log is refused, or it can be continued.
+//! Recovery of write-ahead logs. Whatever files the directory holds, the log is either refused or can be
+//! continued.
 
 use bolero::TypeGenerator;
 use coterie_core::base::wal::{DirectoryAccess, MemoryFiles, Recovery, Wal, WalError, WalSettings};
@@ -28,23 +29,23 @@ struct Write {
 
 #[derive(Clone, Debug, TypeGenerator)]
 enum Damage {
-    /// Edits a file. If `summed`, the checksums are corrected afterwards.
+    /// Edits a file. If `has_valid_checksums`, the checksums are corrected afterwards.
     Corrupted {
         file: u8,
         #[generator(bolero::produce::<Vec<Edit>>().with().len(0usize..4))]
         edits: Vec<Edit>,
-        summed: bool,
+        has_valid_checksums: bool,
     },
     /// Deletes a file.
     Gone(u8),
     /// Gives a file another number.
-    Renumbered { file: u8, number: u8, summed: bool },
-    /// Adds a file that no write-ahead log has written.
+    Renumbered { file: u8, number: u8, has_valid_checksums: bool },
+    /// Adds a file of arbitrary bytes under a segment's name.
     Foreign {
         number: u8,
         #[generator(bolero::produce::<Vec<u8>>().with().len(0usize..200))]
         bytes: Vec<u8>,
-        summed: bool,
+        has_valid_checksums: bool,
     },
 }
 
@@ -53,24 +54,24 @@ fn a_directory_of_segments() {
     bolero::check!().with_type::<Input>().for_each(|input| {
         let mut files = written(input);
         for damage in &input.damages {
-            damage.befall(&mut files);
+            damage.apply(&mut files);
         }
         let length = files.used() as usize;
         let opened = bounded(length, || Wal::open(&mut files, SETTINGS));
         if let Ok((wal, recovery)) = opened {
-            goes_on(&mut files, wal, &recovery);
+            assert_continues(&mut files, wal, &recovery);
         }
     });
 }
 
-/// Checks that the next start finds the recovered records, and also a record that is written now.
-fn goes_on(files: &mut MemoryFiles, mut wal: Wal, recovery: &Recovery) {
+/// Checks that the next start finds the recovered records, and also a record that is appended now.
+fn assert_continues(files: &mut MemoryFiles, mut wal: Wal, recovery: &Recovery) {
     let _ = recovery.decode::<RaftRecord>();
     let (_, again) = Wal::open(files, SETTINGS).expect("what was repaired is sound");
     assert!(again.repaired.is_none(), "repaired twice: {again:?}");
     assert_eq!(again.records, recovery.records);
     match wal.append(b"after") {
-        // The files were renumbered to the last number that there is.
+        // The files were renumbered to the highest segment number.
         Err(WalError::Exhausted) => return,
         queued => queued.expect("queued"),
     };
@@ -97,13 +98,13 @@ fn written(input: &Input) -> MemoryFiles {
 }
 
 impl Damage {
-    fn befall(&self, files: &mut MemoryFiles) {
+    fn apply(&self, files: &mut MemoryFiles) {
         match self {
-            Self::Corrupted { file, edits, summed } => {
+            Self::Corrupted { file, edits, has_valid_checksums } => {
                 if let Some(name) = pick(files, *file) {
                     let mut bytes = files.read(&name).expect("it is listed").to_vec();
                     corrupt(&mut bytes, edits);
-                    put(files, &name, bytes, *summed);
+                    put(files, &name, bytes, *has_valid_checksums);
                 }
             }
             Self::Gone(file) => {
@@ -111,17 +112,19 @@ impl Damage {
                     files.remove(&name).expect("it is listed");
                 }
             }
-            Self::Renumbered { file, number: to, summed } => {
+            Self::Renumbered { file, number: to, has_valid_checksums } => {
                 if let Some(name) = pick(files, *file) {
                     let mut bytes = files.read(&name).expect("it is listed").to_vec();
                     files.remove(&name).expect("it is listed");
                     if let Some(field) = bytes.get_mut(16..24) {
                         field.copy_from_slice(&number(*to).to_le_bytes());
                     }
-                    put(files, &named(*to), bytes, *summed);
+                    put(files, &named(*to), bytes, *has_valid_checksums);
                 }
             }
-            Self::Foreign { number, bytes, summed } => put(files, &named(*number), bytes.clone(), *summed),
+            Self::Foreign { number, bytes, has_valid_checksums } => {
+                put(files, &named(*number), bytes.clone(), *has_valid_checksums)
+            }
         }
     }
 }
@@ -135,9 +138,9 @@ fn named(edge: u8) -> String {
     format!("{:016x}.wal", number(edge))
 }
 
-fn put(files: &mut MemoryFiles, name: &str, mut bytes: Vec<u8>, summed: bool) {
-    if summed {
-        sum(name, &mut bytes);
+fn put(files: &mut MemoryFiles, name: &str, mut bytes: Vec<u8>, has_valid_checksums: bool) {
+    if has_valid_checksums {
+        fix_checksums(name, &mut bytes);
     }
     let _ = files.remove(name);
     files.create(name, 0).expect("it is not there");
@@ -146,8 +149,8 @@ fn put(files: &mut MemoryFiles, name: &str, mut bytes: Vec<u8>, summed: bool) {
     files.sync_directory().expect("the disk is sound");
 }
 
-/// Corrects all checksums, as an attacker would, or an older build with a bug.
-fn sum(name: &str, bytes: &mut [u8]) {
+/// Recomputes all checksums, so that the damage looks like the output of a buggy build or an attacker.
+fn fix_checksums(name: &str, bytes: &mut [u8]) {
     const HEADER: usize = 32;
     const BATCH: usize = 24;
     let segment = u64::from_str_radix(&name[..16], 16).expect("a name of ours");
@@ -173,15 +176,15 @@ fn sum(name: &str, bytes: &mut [u8]) {
 
 /// A write-ahead log of another version is refused because of its version, not as damaged.
 #[test]
-fn a_version_that_is_not_ours() {
+fn a_segment_of_another_version() {
     bolero::check!().with_type::<(u16, Write)>().for_each(|(version, write)| {
         let input = Input {
             preallocates: false,
             writes: vec![(write.clone(), true)],
-            damages: vec![Damage::Corrupted { file: 0, edits: edits(*version), summed: true }],
+            damages: vec![Damage::Corrupted { file: 0, edits: edits(*version), has_valid_checksums: true }],
         };
         let mut files = written(&input);
-        input.damages[0].befall(&mut files);
+        input.damages[0].apply(&mut files);
         let known =
             (coterie_core::base::wire::VERSION_MIN..=coterie_core::base::wire::VERSION).contains(version);
         match Wal::open(&mut files, SETTINGS) {

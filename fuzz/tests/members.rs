@@ -1,4 +1,4 @@
-//! A member that receives any messages. Malformed messages of a peer must never make it panic.
+//! A member that receives arbitrary messages. Malformed messages from a peer must never make it panic.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -17,21 +17,21 @@ use fuzz::{Edit, corrupt, examples};
 
 #[derive(Clone, Debug, TypeGenerator)]
 enum Step {
-    /// The member receives an example with edits, if that is still a message.
-    Hear {
+    /// The member receives an edited example, if it still decodes.
+    Receive {
         from: u8,
         which: u8,
         #[generator(bolero::produce::<Vec<Edit>>().with().len(0usize..4))]
         edits: Vec<Edit>,
     },
-    /// Time passes, and the alarm that is due first goes off.
+    /// Time passes, and the earliest timer fires.
     Expire,
-    /// A peer seems to be gone.
+    /// The connection to a peer goes down.
     Down(u8),
 }
 
 #[test]
-fn a_member_that_hears_anything() {
+fn a_member_that_receives_arbitrary_messages() {
     bolero::check!().with_type::<Vec<Step>>().for_each(|steps| {
         let mut member = Member::new();
         for step in steps {
@@ -74,7 +74,7 @@ impl Member {
     fn take(&mut self, step: &Step) {
         self.now = self.now + Duration::from_millis(1);
         match step {
-            Step::Hear { from, which, edits } => {
+            Step::Receive { from, which, edits } => {
                 let mut bytes = messages()[usize::from(*which) % messages().len()].to_vec();
                 corrupt(&mut bytes, edits);
                 if let Ok(message) = ReplicaMessage::from_bytes(bytes.into(), VERSION) {
@@ -97,7 +97,7 @@ impl Member {
         self.settle();
     }
 
-    /// Ends a batch. Promises to the member itself are delivered at once, as with a fast disk.
+    /// Ends a batch. Messages to the member itself that wait for a sync are delivered at once.
     fn settle(&mut self) {
         self.replica.flush(self.now, &mut self.out);
         while !self.out.is_empty() {

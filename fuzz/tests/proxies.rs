@@ -1,11 +1,12 @@
-//! Requests, responses and prefaces as a proxy may get them. Whatever is passed on has one meaning.
+//! Requests, responses and PROXY protocol headers as a proxy may receive them. Forwarded messages must be
+//! unambiguous.
 
 use bolero::TypeGenerator;
 use coterie_net::proxy::body::{Body, Recoding};
 use coterie_net::proxy::head::{self, Peer};
 use coterie_net::proxy::{normalized, preface};
 
-/// What requests are made of, so that many of them are nearly valid.
+/// Fragments from which requests are built, so that many of them are nearly valid.
 const PARTS: [&str; 28] = [
     "GET / HTTP/1.1\r\n",
     "POST /a?b HTTP/1.1\r\n",
@@ -41,12 +42,12 @@ const PARTS: [&str; 28] = [
 struct Input {
     #[generator(bolero::produce::<Vec<u8>>().with().len(0usize..14))]
     parts: Vec<u8>,
-    /// Where the body is cut.
+    /// The offset at which the body is split.
     cut: u8,
 }
 
 #[test]
-fn requests_with_one_meaning() {
+fn forwarded_requests_are_unambiguous() {
     bolero::check!().with_type::<Input>().for_each(|input| {
         let bytes: Vec<u8> =
             input.parts.iter().flat_map(|part| PARTS[usize::from(*part) % PARTS.len()].bytes()).collect();
@@ -73,7 +74,7 @@ fn requests_with_one_meaning() {
     });
 }
 
-/// How responses begin. [`PARTS`] follow.
+/// The beginnings of responses, which are followed by [`PARTS`].
 const STATUS_LINES: [&str; 7] = [
     "HTTP/1.1 200 OK\r\n",
     "HTTP/1.0 200\n",

@@ -1,5 +1,5 @@
-//! The readers of snapshots: that of the store, and that of a replica's whole machine. (That of the sessions
-//! is tested in `decoders`.)
+//! The snapshot decoders of the store and of a replica's whole state machine. The session table's decoder is
+//! tested in `decoders`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use fuzz::{Edit, bounded, corrupt};
 
 /// A small command. There are few keys, so that several commands use the same ones.
 #[derive(Clone, Copy, Debug, TypeGenerator)]
-enum Deed {
+enum Action {
     Put { key: u8, value: u8, lease: u8 },
     Delete { key: u8 },
     Swap { key: u8, value: u8 },
@@ -32,7 +32,7 @@ enum Deed {
     Several { key: u8, value: u8 },
 }
 
-impl Deed {
+impl Action {
     fn command(self) -> store::StoreCommand {
         let key = |key: u8| Bytes::from(format!("k{}", key % 4));
         let name = |name: u8| Bytes::from(format!("l{}", name % 2));
@@ -82,14 +82,14 @@ impl Deed {
 
 #[derive(Clone, Debug, TypeGenerator)]
 struct Input {
-    #[generator(bolero::produce::<Vec<Deed>>().with().len(0usize..24))]
-    before: Vec<Deed>,
+    #[generator(bolero::produce::<Vec<Action>>().with().len(0usize..24))]
+    before: Vec<Action>,
     #[generator(bolero::produce::<Vec<Edit>>().with().len(0usize..4))]
     edits: Vec<Edit>,
     /// Whether the checksum is corrected afterwards.
-    summed: bool,
-    #[generator(bolero::produce::<Vec<Deed>>().with().len(0usize..12))]
-    after: Vec<Deed>,
+    has_valid_checksum: bool,
+    #[generator(bolero::produce::<Vec<Action>>().with().len(0usize..12))]
+    after: Vec<Action>,
 }
 
 #[test]
@@ -104,30 +104,30 @@ fn a_snapshot_of_a_store() {
         // The store keeps its old state until the new one has proved valid, so there must be room for both.
         match bounded(bytes.len() + before.len(), || store.restore(bytes)) {
             Err(_) => assert_eq!(store.snapshot(), before, "a refused snapshot changes nothing"),
-            Ok(()) => says_the_same_again(&store),
+            Ok(()) => assert_snapshot_round_trip(&store),
         }
         ticket = run(&mut store, ticket, &input.after);
-        says_the_same_again(&store);
+        assert_snapshot_round_trip(&store);
         run(&mut store, ticket, &input.before);
     });
 }
 
-fn run(store: &mut Store, ticket: u64, deeds: &[Deed]) -> u64 {
+fn run(store: &mut Store, ticket: u64, actions: &[Action]) -> u64 {
     let mut ticket = ticket;
-    for deed in deeds {
+    for action in actions {
         ticket += 1;
-        let _ = store.execute(ticket, &deed.command().to_bytes());
+        let _ = store.execute(ticket, &action.command().to_bytes());
         let _ = store.take_woken();
         let _ = store.take_lease_changes();
     }
     ticket
 }
 
-fn says_the_same_again(store: &Store) {
+fn assert_snapshot_round_trip(store: &Store) {
     let written = store.snapshot();
-    let mut twin = Store::new(store::StoreLimits::default());
-    twin.restore(written.clone().into()).expect("what a store writes, a store reads");
-    assert_eq!(twin.snapshot(), written);
+    let mut restored = Store::new(store::StoreLimits::default());
+    restored.restore(written.clone().into()).expect("what a store writes, a store reads");
+    assert_eq!(restored.snapshot(), written);
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn a_snapshot_of_a_member() {
         let id = SnapshotId { last: machine.applied(), by: NodeId(1) };
         let mut bytes = machine.snapshots().read(id, 0, u64::MAX).expect("it was made").to_vec();
         corrupt(&mut bytes, &input.edits);
-        if input.summed {
+        if input.has_valid_checksum {
             sum(&mut bytes);
         }
         let snapshot =
@@ -162,11 +162,11 @@ fn open(snapshots: SnapshotStore) -> Machine<Store> {
 }
 
 /// Opens a session, and applies all commands, some of them under the session.
-fn apply(machine: &mut Machine<Store>, deeds: &[Deed]) {
+fn apply(machine: &mut Machine<Store>, actions: &[Action]) {
     let first = machine.applied().index + 1;
     let mut commands = vec![encoded(LogCommand::Open)];
-    for (position, deed) in deeds.iter().enumerate() {
-        let command = deed.command().to_bytes();
+    for (position, action) in actions.iter().enumerate() {
+        let command = action.command().to_bytes();
         let stamp = SessionStamp { session: first, sequence: position as u64 + 1, answered_below: 1 };
         commands.push(encoded(if position % 3 == 0 {
             LogCommand::Plain(&command)
@@ -176,7 +176,7 @@ fn apply(machine: &mut Machine<Store>, deeds: &[Deed]) {
     }
     let run = Run { term: 1, first, payload: RunPayload::Commands(CommandBatch::new(commands)) };
     machine.hear(ReplicaEvent::Apply { entries: Entries::one(run), wanted: true });
-    assert_eq!(machine.applied(), Position { term: 1, index: first + deeds.len() as u64 });
+    assert_eq!(machine.applied(), Position { term: 1, index: first + actions.len() as u64 });
 }
 
 fn encoded(command: LogCommand<'_>) -> Vec<u8> {
@@ -193,13 +193,13 @@ fn sum(bytes: &mut [u8]) {
     }
 }
 
-/// Commands and queries of clients arrive as bytes, too.
+/// Commands and queries from clients arrive as bytes, too.
 #[test]
-fn a_store_that_is_asked_anything() {
-    bolero::check!().with_type::<(Vec<Deed>, u16, Vec<Edit>, Vec<Edit>)>().for_each(
-        |(deeds, which, first, second)| {
+fn a_store_that_receives_arbitrary_requests() {
+    bolero::check!().with_type::<(Vec<Action>, u16, Vec<Edit>, Vec<Edit>)>().for_each(
+        |(actions, which, first, second)| {
             let mut store = Store::new(store::StoreLimits::default());
-            let mut ticket = run(&mut store, 0, deeds);
+            let mut ticket = run(&mut store, 0, actions);
             for edits in [first, second] {
                 let mut bytes = fuzz::all()[usize::from(*which) % fuzz::all().len()].to_vec();
                 corrupt(&mut bytes, edits);
@@ -210,7 +210,7 @@ fn a_store_that_is_asked_anything() {
                 let _ = store.take_woken();
                 let _ = store.take_watched();
             }
-            says_the_same_again(&store);
+            assert_snapshot_round_trip(&store);
         },
     );
 }

@@ -83,7 +83,7 @@ impl Client {
         let ids = self.send_all(asks, timeout)?;
         let mut replies = BTreeMap::new();
         while replies.len() < ids.clone().count() {
-            for AnswerEnvelope { id, reply } in self.hear()? {
+            for AnswerEnvelope { id, reply } in self.receive()? {
                 assert!(ids.contains(&id) && replies.insert(id, reply).is_none(), "one reply to each ask");
             }
         }
@@ -102,18 +102,18 @@ impl Client {
         timeout: Duration,
     ) -> Option<Range<u64>> {
         let first = self.next;
-        let asked = (first..).zip(asks).map(|(id, ask)| RequestEnvelope { id, timeout, ask });
-        let asked: Vec<RequestEnvelope> = asked.collect();
-        self.next += asked.len() as u64;
+        let envelopes = (first..).zip(asks).map(|(id, ask)| RequestEnvelope { id, timeout, ask });
+        let envelopes: Vec<RequestEnvelope> = envelopes.collect();
+        self.next += envelopes.len() as u64;
         let mut bytes = Vec::new();
-        frame::write_in(self.version, ASKS, 0, &mut bytes, |payload| asked.encode(payload));
+        frame::write_in(self.version, ASKS, 0, &mut bytes, |payload| envelopes.encode(payload));
         assert!(bytes.len() < CLIENT_PAYLOAD_MAX);
         self.runtime.block_on(self.sending.write_all(&bytes)).ok()?;
         Some(first..self.next)
     }
 
     /// Waits for the next frame, and returns its replies.
-    pub(crate) fn hear(&mut self) -> Option<Vec<AnswerEnvelope>> {
+    pub(crate) fn receive(&mut self) -> Option<Vec<AnswerEnvelope>> {
         loop {
             match self.frames.take().ok()? {
                 Some(frame) if frame.kind == PING => {}
@@ -126,15 +126,15 @@ impl Client {
         }
     }
 
-    /// Sends bytes that are no frame, or a frame that the member does not accept.
+    /// Sends arbitrary bytes, such as a malformed frame or one that the member does not accept.
     pub(crate) fn send_raw(&mut self, bytes: &[u8]) {
         let Self { runtime, sending, .. } = self;
         let _ = runtime.block_on(sending.write_all(bytes));
     }
 }
 
-/// A client that goes on to another member when its own is gone, and repeats a command with the same stamp.
-pub(crate) struct Persistent {
+/// A client that fails over to another member, and retries a command with the same stamp.
+pub(crate) struct RetryingClient {
     addresses: Vec<String>,
     client: Option<Client>,
     turn: usize,
@@ -142,7 +142,7 @@ pub(crate) struct Persistent {
     sequence: u64,
 }
 
-impl Persistent {
+impl RetryingClient {
     pub(crate) fn new(addresses: impl IntoIterator<Item = String>) -> Self {
         let addresses = addresses.into_iter().collect();
         Self { addresses, client: None, turn: 0, session: None, sequence: 0 }
@@ -150,15 +150,14 @@ impl Persistent {
 
     /// Repeats a request until there is an answer.
     pub(crate) fn ask(&mut self, ask: &MemberRequest) -> MemberAnswer {
-        let begun = std::time::Instant::now();
+        let started = std::time::Instant::now();
         loop {
-            assert!(begun.elapsed() < TIMEOUT * 2, "no answer in time to {ask:?}");
+            assert!(started.elapsed() < TIMEOUT * 2, "no answer in time to {ask:?}");
             let Some(client) = self.connected() else {
                 std::thread::sleep(Duration::from_millis(2));
                 continue;
             };
-            // This timeout is shorter than that of a test, so that the client leaves a member that is
-            // stopped.
+            // This timeout is shorter than the test's, so that the client moves on from a suspended member.
             match client
                 .ask_all([ask.clone()], Duration::from_millis(800))
                 .and_then(|mut replies| replies.pop())
@@ -199,7 +198,7 @@ impl Persistent {
     }
 }
 
-/// Returns the counts of everything that was refused, as far as they are not zero.
+/// Returns the nonzero counters of refused connections and frames.
 pub(crate) fn refused(now: &Statistics) -> BTreeMap<&'static str, u64> {
     let ordinary = ["accepted", "connected", "bytes_received", "bytes_sent"];
     now.each().filter(|(name, count)| *count > 0 && !ordinary.contains(name)).collect()

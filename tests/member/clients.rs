@@ -1,4 +1,4 @@
-//! Clients over TCP: they find a member, find the leader, and go on when members end.
+//! Clients over TCP: they find a member, find the leader, and fail over when members stop.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -65,7 +65,7 @@ fn acquire(client: &Client, name: &str, queues: bool) -> Option<HeldLock> {
 }
 
 #[test]
-fn a_client_writes_and_reads_and_settles_with_the_leader() {
+fn a_client_writes_and_reads_and_reconnects_to_the_leader() {
     let group = Group::start(3);
     let leader = group.members[&group.leader()].id();
     let (client, network) = connect(&group);
@@ -78,7 +78,7 @@ fn a_client_writes_and_reads_and_settles_with_the_leader() {
 }
 
 #[test]
-fn a_call_that_is_made_while_nobody_leads_waits_for_the_next_leader() {
+fn a_call_made_without_a_leader_waits_for_the_next_leader() {
     let mut group = Group::start(3);
     let (client, _) = connect(&group);
     for round in 0..3 {
@@ -95,18 +95,18 @@ fn a_call_that_is_made_while_nobody_leads_waits_for_the_next_leader() {
 }
 
 #[test]
-fn nothing_is_done_twice_and_nothing_is_lost_when_leaders_are_killed_under_load() {
+fn commands_apply_exactly_once_when_leaders_are_killed_under_load() {
     let mut group = Group::start(3);
     let (client, _) = connect(&group);
     put(&client, "first", "0").expect("written");
     let (sender, receiver) = crossbeam_channel::unbounded();
-    let mut asked = 0;
+    let mut sent = 0;
     for round in 0..3 {
         for _ in 0..200 {
-            let put = StoreCommand::Put(Put::new(format!("k{asked}").into(), Bytes::from_static(b"v")));
+            let put = StoreCommand::Put(Put::new(format!("k{sent}").into(), Bytes::from_static(b"v")));
             let sender = sender.clone();
             client.command(&put, TIMEOUT, move |answer| drop(sender.send(answer)));
-            asked += 1;
+            sent += 1;
         }
         let leader = group.leader();
         group.kill(&leader);
@@ -114,7 +114,7 @@ fn nothing_is_done_twice_and_nothing_is_lost_when_leaders_are_killed_under_load(
         group.start_one(&leader);
         println!("round {round}");
     }
-    for _ in 0..asked {
+    for _ in 0..sent {
         receiver.recv_timeout(TIMEOUT).expect("each is answered").expect("and written");
     }
     // Each key was set exactly once, so no command was applied twice, even if it was sent twice.
@@ -123,14 +123,14 @@ fn nothing_is_done_twice_and_nothing_is_lost_when_leaders_are_killed_under_load(
     let CommandAnswer::Done(OperationResult::Range { entries, .. }) = answer.reply else {
         panic!("{answer:?}")
     };
-    assert_eq!(entries.len(), asked);
+    assert_eq!(entries.len(), sent);
     assert!(entries.iter().all(|entry| entry.version == 1));
-    assert_eq!(answer.revision, 2 + asked as u64);
+    assert_eq!(answer.revision, 2 + sent as u64);
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_watch_goes_on_over_the_next_connection_and_tells_all_of_it_once() {
+fn a_watch_resumes_after_a_reconnect_and_reports_each_event_once() {
     let mut group = Group::start(3);
     let (client, network) = connect(&group);
     put(&client, "w/begin", "0").expect("written");
@@ -162,7 +162,7 @@ fn a_watch_goes_on_over_the_next_connection_and_tells_all_of_it_once() {
 }
 
 #[test]
-fn a_client_that_ends_without_goodbye_frees_its_lock_at_once() {
+fn a_client_that_disconnects_abruptly_frees_its_lock_at_once() {
     let group = Group::start(3);
     group.leader();
     let (first, network) = connect(&group);
@@ -195,7 +195,7 @@ fn a_lock_outlives_the_member_to_which_its_holder_was_connected() {
 }
 
 #[test]
-fn who_does_not_know_the_secret_is_told_so_at_once() {
+fn a_client_without_the_secret_is_refused_at_once() {
     let group = Group::start(1);
     group.leader();
     let endpoints = Endpoints { secret: None, ..endpoints(group.peers.values().cloned()) };
@@ -208,7 +208,7 @@ fn who_does_not_know_the_secret_is_told_so_at_once() {
 }
 
 #[test]
-fn nobody_there_is_unavailable_when_the_patience_is_over() {
+fn an_unreachable_cluster_is_reported_as_unavailable_after_the_timeout() {
     let address = free_addresses(1).remove(0);
     let client = Client::new(
         ClientNetwork::start(endpoints([address]), true).expect("a thread"),
@@ -222,7 +222,7 @@ fn nobody_there_is_unavailable_when_the_patience_is_over() {
 }
 
 #[test]
-fn what_no_member_takes_ends_no_connection() {
+fn an_oversized_command_is_refused_without_closing_the_connection() {
     let group = Group::start(1);
     let (client, network) = connect(&group);
     put(&client, "k", "v").expect("written");
@@ -235,7 +235,7 @@ fn what_no_member_takes_ends_no_connection() {
 }
 
 #[test]
-fn closing_says_goodbye() {
+fn closing_a_client_releases_its_locks_and_refuses_further_calls() {
     let group = Group::start(3);
     let ((one, _), (other, _)) = (connect(&group), connect(&group));
     let held = acquire(&one, "lock", true).expect("it is free");

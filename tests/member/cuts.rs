@@ -1,4 +1,4 @@
-//! Faulty networks: connections that end although both ends live, and links that fail in one direction only.
+//! Network faults: connections that break while both ends are running, and links that fail in one direction.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -17,17 +17,18 @@ use crate::group::{Group, TIMEOUT, ask, ask_within, eventually, get, put, put_co
 /// A proxy in front of a member. All connections to the member go through the proxy.
 struct Proxy {
     address: String,
-    /// Whether the proxy drops what is sent to the member.
-    deaf: Arc<AtomicBool>,
-    through: Arc<Mutex<Vec<TcpStream>>>,
+    /// Whether the proxy drops all bytes sent to the member.
+    drops_inbound: Arc<AtomicBool>,
+    streams: Arc<Mutex<Vec<TcpStream>>>,
 }
 
 impl Proxy {
     fn before(target: String) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
-        let (deaf, through) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
-        let proxy = Self { address, deaf: Arc::clone(&deaf), through: Arc::clone(&through) };
+        let (drops_inbound, streams) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::new(Vec::new())));
+        let proxy =
+            Self { address, drops_inbound: Arc::clone(&drops_inbound), streams: Arc::clone(&streams) };
         std::thread::spawn(move || {
             for outer in listener.incoming() {
                 let Ok(outer) = outer else { return };
@@ -37,30 +38,30 @@ impl Proxy {
                 };
                 for stream in [&outer, &inner] {
                     stream.set_nodelay(true).expect("set");
-                    through.lock().expect("a list").push(stream.try_clone().expect("a copy"));
+                    streams.lock().expect("a list").push(stream.try_clone().expect("a copy"));
                 }
                 let (back, forth) = (inner.try_clone().expect("a copy"), outer.try_clone().expect("a copy"));
-                let deaf = Arc::clone(&deaf);
-                std::thread::spawn(move || pass(outer, inner, Some(&deaf)));
-                std::thread::spawn(move || pass(back, forth, None));
+                let drops_inbound = Arc::clone(&drops_inbound);
+                std::thread::spawn(move || forward(outer, inner, Some(&drops_inbound)));
+                std::thread::spawn(move || forward(back, forth, None));
             }
         });
         proxy
     }
 
-    /// Ends all connections at once, though both ends live.
+    /// Breaks all connections through the proxy.
     fn break_all(&self) {
-        for stream in self.through.lock().expect("a list").drain(..) {
+        for stream in self.streams.lock().expect("a list").drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
 }
 
-fn pass(mut from: TcpStream, mut to: TcpStream, deaf: Option<&AtomicBool>) {
+fn forward(mut from: TcpStream, mut to: TcpStream, drops_inbound: Option<&AtomicBool>) {
     let mut bytes = [0; 1 << 14];
     while let Ok(count) = from.read(&mut bytes) {
         // Dropped bytes leave a gap, so a connection that has lost bytes is never used again.
-        let dropped = deaf.is_some_and(|deaf| deaf.load(SeqCst));
+        let dropped = drops_inbound.is_some_and(|drops_inbound| drops_inbound.load(SeqCst));
         if count == 0 || (!dropped && to.write_all(&bytes[..count]).is_err()) {
             break;
         }
@@ -90,11 +91,11 @@ fn behind_proxies() -> (Group, BTreeMap<String, Proxy>) {
 
 #[test]
 #[ignore = "slow"]
-fn false_evidence_costs_elections_and_never_a_stale_read() {
+fn broken_connections_cost_elections_but_never_cause_a_stale_read() {
     let (group, proxies) = behind_proxies();
     group.leader();
     put(&group.members["a"], "x", "0").expect("written");
-    let (over, acknowledged, leased) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
+    let (stop, acknowledged, leased) = (AtomicBool::new(false), AtomicU64::new(0), AtomicU64::new(0));
     let value = |member: &Member| {
         member.lease_read(|store| {
             let entry = store.get(b"x").expect("it is there");
@@ -104,16 +105,17 @@ fn false_evidence_costs_elections_and_never_a_stale_read() {
     let Ok(MemberAnswer::Session(session)) = ask(&group.members["a"], MemberRequest::OpenSession) else {
         panic!("a session")
     };
-    // With a stamp, because a member does not forward other commands again after a connection has broken.
+    // Writes carry a session stamp, because only stamped commands are forwarded again after a connection
+    // breaks.
     let write = |number: u64| MemberRequest::Command {
         stamp: Some(SessionStamp { session, sequence: number, answered_below: number }),
         command: put_command("x", &number.to_string()),
     };
     std::thread::scope(|scope| {
         for member in group.members.values() {
-            let (over, acknowledged, leased) = (&over, &acknowledged, &leased);
+            let (stop, acknowledged, leased) = (&stop, &acknowledged, &leased);
             scope.spawn(move || {
-                while !over.load(SeqCst) {
+                while !stop.load(SeqCst) {
                     let before = acknowledged.load(SeqCst);
                     if let Some(read) = value(member) {
                         assert!(read >= before, "read {read}, though {before} was acknowledged before");
@@ -123,11 +125,11 @@ fn false_evidence_costs_elections_and_never_a_stale_read() {
                 }
             });
         }
-        let (group, over, acknowledged) = (&group, &over, &acknowledged);
+        let (group, stop, acknowledged) = (&group, &stop, &acknowledged);
         scope.spawn(move || {
             // A session serves only one caller, so all writes go through the same member.
             let (mut number, member) = (1, &group.members["a"]);
-            while !over.load(SeqCst) {
+            while !stop.load(SeqCst) {
                 // Each number is sent until it is acknowledged, so that no write takes effect after that of a
                 // greater number.
                 if ask_within(member, Duration::from_millis(500), write(number)).is_ok() {
@@ -138,8 +140,8 @@ fn false_evidence_costs_elections_and_never_a_stale_read() {
         });
         let begun = Instant::now();
         let mut breaks = 0;
-        let has_seen = || acknowledged.load(SeqCst) > 0 && leased.load(SeqCst) > 0;
-        while begun.elapsed() < if has_seen() { Duration::from_secs(4) } else { TIMEOUT } {
+        let made_progress = || acknowledged.load(SeqCst) > 0 && leased.load(SeqCst) > 0;
+        while begun.elapsed() < if made_progress() { Duration::from_secs(4) } else { TIMEOUT } {
             std::thread::sleep(Duration::from_millis(if breaks % 4 == 0 { 300 } else { 30 }));
             let leader =
                 group.members.iter().find(|(_, member)| member.status().member.role == RaftRole::Leader);
@@ -148,7 +150,7 @@ fn false_evidence_costs_elections_and_never_a_stale_read() {
             }
             breaks += 1;
         }
-        over.store(true, SeqCst);
+        stop.store(true, SeqCst);
         println!(
             "{breaks} breaks, {} acknowledged, {} reads under a lease, term {}",
             acknowledged.load(SeqCst),
@@ -161,11 +163,11 @@ fn false_evidence_costs_elections_and_never_a_stale_read() {
 }
 
 #[test]
-fn a_leader_that_hears_nobody_is_replaced_and_serves_no_stale_read() {
+fn a_leader_that_receives_nothing_is_replaced_and_serves_no_stale_read() {
     let (group, proxies) = behind_proxies();
     let leader = group.leader();
     put(&group.members[&leader], "x", "1").expect("written");
-    proxies[&leader].deaf.store(true, SeqCst);
+    proxies[&leader].drops_inbound.store(true, SeqCst);
     let others: Vec<&Member> =
         group.members.iter().filter(|(name, _)| **name != leader).map(|(_, member)| member).collect();
     eventually("another leader", || {
@@ -184,14 +186,14 @@ fn a_leader_that_hears_nobody_is_replaced_and_serves_no_stale_read() {
         )
     };
     assert!(query(Duration::from_millis(200)).is_err(), "it cannot know");
-    proxies[&leader].deaf.store(false, SeqCst);
+    proxies[&leader].drops_inbound.store(false, SeqCst);
     proxies[&leader].break_all();
     let read = get(&group.members[&leader], "x", Consistency::Linearizable).expect("it is back");
     assert_eq!(read.as_deref(), Some("2"));
 }
 
 #[test]
-fn a_member_that_is_cut_off_silently_is_replaced_and_comes_back() {
+fn a_silently_partitioned_leader_is_replaced_and_rejoins() {
     let group = Group::start(3);
     let leader = group.leader();
     put(&group.members[&leader], "x", "1").expect("written");

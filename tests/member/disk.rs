@@ -1,4 +1,4 @@
-//! What happens to a member whose write-ahead log is damaged, torn or missing, and how snapshots shorten it.
+//! A member's write-ahead log: damaged, torn or missing files, and truncation after snapshots.
 
 use std::fs;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ fn segments(group: &Group, name: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_bit_that_has_flipped_is_named_with_its_file_its_place_and_the_way_out() {
+fn a_flipped_bit_is_reported_with_its_file_and_offset_and_a_remedy() {
     let mut group = Group::start(1);
     for number in 0..20 {
         put(&group.members["a"], "x", &number.to_string()).expect("written");
@@ -38,7 +38,7 @@ fn a_bit_that_has_flipped_is_named_with_its_file_its_place_and_the_way_out() {
 
 #[test]
 #[ignore = "slow"]
-fn a_torn_end_is_repaired_and_a_journal_that_is_gone_is_not() {
+fn a_torn_tail_is_repaired_but_a_missing_log_is_an_error() {
     let mut group = Group::start(1);
     put(&group.members["a"], "x", "1").expect("written");
     group.kill("a");
@@ -61,7 +61,7 @@ fn a_torn_end_is_repaired_and_a_journal_that_is_gone_is_not() {
 
 #[test]
 #[ignore = "slow"]
-fn snapshots_end_the_journal_and_bring_a_late_member_up_to_date() {
+fn snapshots_truncate_the_log_and_catch_up_a_lagging_member() {
     let small = |config: &mut coterie_net::node::Config| {
         config.snapshot_entries = 500;
         config.segment_bytes = 1 << 16;

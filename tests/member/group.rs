@@ -13,21 +13,21 @@ use coterie_core::store::{self, OperationResult, Put, RangeQuery, StoreCommand, 
 use coterie_net::node::{Config, Member, MemberPart, NodeStatus, SecretSource};
 use tempfile::TempDir;
 
-/// A timeout for everything that should succeed, which is much longer than any success takes.
+/// The timeout for operations that should succeed. It is much longer than they ever take.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Addresses on which nothing listens. Their ports lie below those that systems give to outgoing connections, so
-/// that no connection takes one before a member listens there, or while it restarts.
+/// Returns unused addresses. Their ports are below the ephemeral range, so that no outgoing connection takes
+/// one before a member listens on it, or while the member restarts.
 pub(crate) fn free_addresses(count: usize) -> Vec<String> {
     static NEXT: AtomicU64 = AtomicU64::new(0);
-    // Runs at the same time begin at different ports.
+    // Concurrent test runs start at different ports.
     let begin = u64::from(std::process::id()) * 100;
     let ports = std::iter::repeat_with(|| 20_000 + (begin + NEXT.fetch_add(1, Ordering::Relaxed)) % 10_000);
     let addresses = ports.map(|port| format!("127.0.0.1:{port}"));
     addresses.filter(|address| TcpListener::bind(address).is_ok()).take(count).collect()
 }
 
-/// The names a, b, c … with free addresses.
+/// Returns the names a, b, c …, each with an unused address.
 pub(crate) fn free_peers(count: usize) -> BTreeMap<String, String> {
     ('a'..).map(String::from).zip(free_addresses(count)).collect()
 }
@@ -104,11 +104,11 @@ impl Group {
     }
 }
 
-/// Waits until `look` returns a value.
-pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+/// Waits until `poll` returns a value.
+pub(crate) fn eventually<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let start = Instant::now();
     loop {
-        if let Some(result) = look() {
+        if let Some(result) = poll() {
             return result;
         }
         assert!(start.elapsed() < TIMEOUT, "no {what} in time");

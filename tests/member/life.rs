@@ -7,7 +7,7 @@ use coterie_net::node::{Member, MemberPart, StartError};
 use crate::group::{Group, ask, eventually, free_addresses, get, put};
 
 #[test]
-fn three_members_elect_one_and_all_of_them_write_and_read() {
+fn three_members_elect_a_leader_and_each_serves_writes_and_reads() {
     let group = Group::start(3);
     group.leader();
     for (number, (name, member)) in group.members.iter().enumerate() {
@@ -23,7 +23,7 @@ fn three_members_elect_one_and_all_of_them_write_and_read() {
 }
 
 #[test]
-fn what_was_acknowledged_survives_that_all_members_are_killed() {
+fn acknowledged_writes_survive_when_all_members_are_killed() {
     let mut group = Group::start(3);
     let leader = group.leader();
     for number in 0..50 {
@@ -46,13 +46,13 @@ fn what_was_acknowledged_survives_that_all_members_are_killed() {
 }
 
 #[test]
-fn a_member_alone_is_a_cluster() {
+fn a_single_member_forms_a_cluster() {
     let group = Group::start(1);
     assert_eq!(put(&group.members["a"], "x", "1").expect("written").revision, 2);
 }
 
 #[test]
-fn a_leader_that_closes_hands_over_and_what_it_said_holds() {
+fn a_leader_that_closes_hands_over_and_its_writes_survive() {
     let mut group = Group::start(3);
     let leader = group.leader();
     put(&group.members[&leader], "x", "1").expect("written");
@@ -66,28 +66,28 @@ fn a_leader_that_closes_hands_over_and_what_it_said_holds() {
 }
 
 #[test]
-fn a_folder_serves_one_member_and_one_name() {
+fn a_data_directory_serves_one_process_and_one_member_of_one_cluster() {
     let mut group = Group::start(1);
-    let complaint = |outcome: Result<Member, StartError>| match outcome {
+    let error_message = |outcome: Result<Member, StartError>| match outcome {
         Err(StartError::Config(error)) => error.to_string(),
         other => panic!("{other:?}"),
     };
-    let again = complaint(Member::start(&group.config("a")));
+    let again = error_message(Member::start(&group.config("a")));
     assert!(again.contains("in use by process"), "{again}");
     group.kill("a");
     let mut config = group.config("a");
     config.name = "z".to_owned();
     config.peers.clear();
-    let other = complaint(Member::start(&config));
+    let other = error_message(Member::start(&config));
     assert!(other.contains("belongs to the member \"a\""), "{other}");
     config = group.config("a");
     config.cluster = "another".to_owned();
-    let other = complaint(Member::start(&config));
+    let other = error_message(Member::start(&config));
     assert!(other.contains("belongs to the cluster \"coterie\""), "{other}");
 }
 
 #[test]
-fn blank_data_under_an_old_name_does_not_take_the_old_place() {
+fn a_member_with_a_wiped_directory_does_not_rejoin_under_its_old_name() {
     let mut group = Group::start(3);
     let follower = group.follower();
     group.kill(&follower);
@@ -100,7 +100,7 @@ fn blank_data_under_an_old_name_does_not_take_the_old_place() {
 }
 
 #[test]
-fn a_member_that_was_added_gets_everything_and_votes_when_it_is_promoted() {
+fn an_added_member_catches_up_and_votes_once_promoted() {
     let mut group = Group::start(3);
     let leader = group.leader();
     put(&group.members[&leader], "x", "1").expect("written");
@@ -117,7 +117,7 @@ fn a_member_that_was_added_gets_everything_and_votes_when_it_is_promoted() {
         ask(&group.members[&leader], MemberRequest::Change(vec![promote])).ok()
     });
     assert!(matches!(promoted, MemberAnswer::Changed(_)));
-    // One of the four voters is gone. The three others are just a majority, so the new member is needed.
+    // With one of the four voters down, the other three are a bare majority, so the new member is needed.
     let other = group.members.keys().find(|name| **name != leader && *name != "d").expect("another").clone();
     group.kill(&other);
     put(&group.members["d"], "y", "2").expect("written");
@@ -131,7 +131,7 @@ fn a_member_that_was_added_gets_everything_and_votes_when_it_is_promoted() {
 }
 
 #[test]
-fn an_observer_gets_everything_and_has_no_vote() {
+fn an_observer_replicates_the_data_but_does_not_vote() {
     let group = Group::start_with(3, |config| config.observer = config.name == "c");
     let leader = group.leader();
     put(&group.members[&leader], "x", "1").expect("written");
@@ -145,7 +145,7 @@ fn an_observer_gets_everything_and_has_no_vote() {
 }
 
 #[test]
-fn a_member_that_has_moved_tells_the_others_where_it_is() {
+fn a_member_announces_its_new_address_to_the_others() {
     let mut group = Group::start(3);
     group.leader();
     put(&group.members["a"], "x", "1").expect("written");
@@ -167,7 +167,7 @@ fn a_member_that_has_moved_tells_the_others_where_it_is() {
 }
 
 #[test]
-fn a_port_that_was_left_open_is_the_same_at_each_start() {
+fn an_automatically_chosen_port_stays_the_same_after_a_restart() {
     let mut group = Group::prepare(1);
     group.change = Box::new(|config| {
         config.listen = "127.0.0.1:0".to_owned();
@@ -175,7 +175,7 @@ fn a_port_that_was_left_open_is_the_same_at_each_start() {
     });
     group.start_all();
     let (address, id) = (group.members["a"].address(), group.members["a"].id());
-    // Linux gives outgoing connections the ports from 32,768 on, and macOS those from 49,152 on.
+    // Ephemeral ports start at 32,768 on Linux and at 49,152 on macOS.
     assert!(address.port() < 32_768, "a connection could take {address} while the member is stopped");
     put(&group.members["a"], "x", "1").expect("written");
     group.kill("a");

@@ -1,4 +1,4 @@
-//! Members on real sockets and disks: what a user may rely on when processes, disks and networks fail.
+//! Members on real sockets and disks, and their guarantees when processes, disks and networks fail.
 
 #![expect(clippy::disallowed_methods, reason = "members live by the real clock")]
 

@@ -1,4 +1,4 @@
-//! Members in processes of their own, which are killed or stopped, or whose disk is full.
+//! Members in separate processes that are killed, are suspended, or run out of disk space.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -15,14 +15,14 @@ use coterie_net::node::{Config, Member, SecretSource};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::client::{Client, Persistent, SECRET};
+use crate::client::{Client, RetryingClient, SECRET};
 use crate::group::{eventually, free_peers, get_request, put_command, value};
 use crate::upgrade::writes_are_kept;
 
 const MEMBER: &str = "COTERIE_TEST_MEMBER";
 
-/// Not a test by itself. Other tests run this binary with only this test, to have a member in a process of
-/// its own.
+/// Not a real test: other tests run this binary with only this test to start a member in a child process.
+/// They also run the binaries of earlier releases, so the name must not change.
 #[test]
 fn a_member_in_a_process_of_its_own() {
     let Ok(settings) = env::var(MEMBER) else { return };
@@ -40,25 +40,25 @@ fn a_member_in_a_process_of_its_own() {
     config.secret = SecretSource::Bytes(SECRET.to_vec());
     config.snapshot_entries = 2_000;
     config.segment_bytes = 1 << 20;
-    let tell = |failure: &dyn std::fmt::Display| {
+    let report = |failure: &dyn std::fmt::Display| {
         let mut file = std::fs::File::create(Path::new(directory).with_extension("failure")).expect("a file");
         write!(file, "{failure}").expect("written");
     };
     let member = match Member::start(&config) {
         Ok(member) => member,
         Err(error) => {
-            tell(&error);
+            report(&error);
             std::process::exit(4);
         }
     };
     std::thread::spawn(|| {
-        // Standard input ends when the parent process is gone, or when it wants the member to end.
+        // Standard input closes when the parent process exits or wants the member to stop.
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
         std::process::exit(0);
     });
     member.wait(Duration::from_secs(600));
     let failure = member.failure().expect("nobody has told it to end");
-    tell(&failure);
+    report(&failure);
     std::process::exit(3);
 }
 
@@ -66,7 +66,7 @@ pub(crate) struct Processes {
     scratch: TempDir,
     pub(crate) peers: BTreeMap<String, String>,
     children: BTreeMap<String, Child>,
-    /// By member: the test binary of another build that runs the member.
+    /// Members that run another build, each with the path of that build's test binary.
     pub(crate) builds: BTreeMap<String, PathBuf>,
 }
 
@@ -105,7 +105,7 @@ impl Processes {
         self.children.insert(name.to_owned(), child);
     }
 
-    /// Returns the members whose processes have ended by themselves.
+    /// Returns the members whose processes have exited without being killed.
     pub(crate) fn ended(&mut self) -> Vec<String> {
         let mut ended = Vec::new();
         for (name, child) in &mut self.children {
@@ -127,11 +127,11 @@ impl Processes {
         kill_process(Pid::from_child(&self.children[name]), signal).expect("a child");
     }
 
-    fn client(&self) -> Persistent {
-        Persistent::new(self.peers.values().cloned())
+    fn client(&self) -> RetryingClient {
+        RetryingClient::new(self.peers.values().cloned())
     }
 
-    /// Returns the leader, according to the running members without `except`.
+    /// Returns the leader, asking all running members but `except`.
     fn leader(&self, except: &str) -> String {
         eventually("a leader", || {
             let of = |name: &String| status(&self.peers[name]).map(|status| (name.clone(), status));
@@ -158,18 +158,18 @@ fn status(address: &str) -> Option<MemberStatus> {
     }
 }
 
-/// Returns the number under a key, by a linearizable read.
-pub(crate) fn read(client: &mut Persistent, key: &str) -> Option<u64> {
+/// Returns the number stored at `key`, using a linearizable read.
+pub(crate) fn read(client: &mut RetryingClient, key: &str) -> Option<u64> {
     let stored = value(client.ask(&get_request(key, Consistency::Linearizable)))?;
     Some(stored.parse().expect("a number"))
 }
 
 #[test]
 #[ignore = "slow"]
-fn no_acknowledged_write_is_lost_while_members_are_killed_again_and_again() {
+fn no_acknowledged_write_is_lost_while_members_are_killed_repeatedly() {
     let mut group = Processes::start(3);
     let addresses: Vec<String> = group.peers.values().cloned().collect();
-    let client = || Persistent::new(addresses.clone());
+    let client = || RetryingClient::new(addresses.clone());
     writes_are_kept(client, |acknowledged| {
         for round in 0..8 {
             // Every other round kills the leader, and the rounds between kill the members in turn.
@@ -185,7 +185,7 @@ fn no_acknowledged_write_is_lost_while_members_are_killed_again_and_again() {
 }
 
 #[test]
-fn a_leader_that_stood_still_reads_nothing_old_when_it_goes_on() {
+fn a_suspended_leader_serves_no_stale_read_when_it_resumes() {
     let group = Processes::start(3);
     let mut client = group.client();
     client.command(&put_command("x", "1"));
@@ -193,7 +193,7 @@ fn a_leader_that_stood_still_reads_nothing_old_when_it_goes_on() {
     let mut stopped = Client::connect(&group.peers[&leader]).expect("a connection");
     group.signal(&leader, Signal::STOP);
     let others = group.peers.iter().filter(|(name, _)| **name != leader).map(|(_, address)| address.clone());
-    let mut others = Persistent::new(others);
+    let mut others = RetryingClient::new(others);
     others.command(&put_command("x", "2"));
     assert_ne!(group.leader(&leader), leader);
     group.signal(&leader, Signal::CONT);
@@ -203,9 +203,9 @@ fn a_leader_that_stood_still_reads_nothing_old_when_it_goes_on() {
     }
 }
 
-/// Mounts a small disk for a member that has not started. Returns `None` if no disk can be mounted here; then
-/// the test is skipped.
-fn give_a_small_disk(directory: &Path, bytes: usize) -> Option<SmallDisk> {
+/// Mounts a small disk for a member that has not started. Returns `None` if mounting is not possible, and the
+/// caller then skips its test.
+fn mount_small_disk(directory: &Path, bytes: usize) -> Option<SmallDisk> {
     std::fs::create_dir_all(directory).expect("a folder");
     let size = format!("size={bytes}");
     let mounted = Command::new("mount").args(["-t", "tmpfs", "-o", &size, "coterie"]).arg(directory).status();
@@ -240,10 +240,10 @@ impl Drop for SmallDisk {
 }
 
 #[test]
-fn a_leader_whose_disk_is_full_hands_over_and_stops_and_comes_back_when_there_is_room() {
+fn a_leader_with_a_full_disk_hands_over_and_stops_and_restarts_once_space_is_free() {
     let mut group = Processes::prepare(3);
     let directory = group.scratch.path().join("c");
-    let Some(disk) = give_a_small_disk(&directory, 16 << 20) else { return };
+    let Some(disk) = mount_small_disk(&directory, 16 << 20) else { return };
     for name in ["a", "b", "c"] {
         group.start_one(name);
     }
@@ -251,9 +251,9 @@ fn a_leader_whose_disk_is_full_hands_over_and_stops_and_comes_back_when_there_is
     client.command(&put_command("x", "1"));
     eventually("the leadership of the one with the small disk", || {
         let leader = group.leader("");
-        let heir = status(&group.peers["c"])?.id;
+        let successor = status(&group.peers["c"])?.id;
         if leader != "c" {
-            Client::connect(&group.peers[&leader]).ok()?.ask(MemberRequest::Transfer(heir));
+            Client::connect(&group.peers[&leader]).ok()?.ask(MemberRequest::Transfer(successor));
         }
         (leader == "c").then_some(())
     });
@@ -273,7 +273,7 @@ fn a_leader_whose_disk_is_full_hands_over_and_stops_and_comes_back_when_there_is
     assert_ne!(group.leader("c"), "c");
     assert_eq!(read(&mut client, "x"), Some(number));
 
-    // A member refuses to start if its disk has no room for an orderly end.
+    // A member refuses to start if its disk has no room for the reserve that a clean shutdown needs.
     group.children.remove("c");
     disk.fill(100_000);
     group.start_one("c");

@@ -1,4 +1,5 @@
-//! Members of two releases in one cluster: the newer members send and write what the older ones can read.
+//! Members of two releases in one cluster: the newer ones send and write only formats that the older ones can
+//! read.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +15,7 @@ use coterie_core::replica::asks::MemberRequest;
 #[cfg(not(feature = "raised-version"))]
 use coterie_core::store;
 
-use crate::client::{Client, Persistent};
+use crate::client::{Client, RetryingClient};
 #[cfg(not(feature = "raised-version"))]
 use crate::group::execute;
 use crate::group::{Group, ask, eventually, get, put};
@@ -51,20 +52,20 @@ fn files(directory: &Path, ending: &str) -> Vec<PathBuf> {
     paths.filter(|path| path.extension().is_some_and(|extension| extension == ending)).collect()
 }
 
-fn word_at(file: &Path, at: usize) -> u16 {
+fn u16_at(file: &Path, at: usize) -> u16 {
     let bytes = fs::read(file).expect("readable");
     u16::from_le_bytes([bytes[at], bytes[at + 1]])
 }
 
-/// Returns the versions that the files of a member's write-ahead log and snapshots name.
-fn written(group: &Group, name: &str) -> (Vec<u16>, Vec<u16>) {
+/// Returns the format versions in the headers of a member's write-ahead log files and snapshots.
+fn stored_versions(group: &Group, name: &str) -> (Vec<u16>, Vec<u16>) {
     let directory = group.scratch.path().join(name);
-    let journal = files(&directory.join("wal"), "wal").iter().map(|file| word_at(file, 12)).collect();
-    let snapshots = files(&directory.join("snap"), "snap").iter().map(|file| word_at(file, 0)).collect();
+    let journal = files(&directory.join("wal"), "wal").iter().map(|file| u16_at(file, 12)).collect();
+    let snapshots = files(&directory.join("snap"), "snap").iter().map(|file| u16_at(file, 0)).collect();
     (journal, snapshots)
 }
 
-fn lead(group: &Group, name: &str) {
+fn make_leader(group: &Group, name: &str) {
     eventually("the leader that is wanted", || {
         let leader = group.leader();
         if leader == name {
@@ -95,12 +96,12 @@ fn no_frame_was_refused(group: &Group) {
 
 #[test]
 #[ignore = "slow"]
-fn entries_go_both_ways_and_a_snapshot_to_an_older_member() {
+fn mixed_releases_replicate_both_ways_and_an_older_member_gets_a_snapshot() {
     let releases = Releases::default();
     releases.set("a", NEW);
     let mut group = releases.start(3);
     for leader in ["a", "b"] {
-        lead(&group, leader);
+        make_leader(&group, leader);
         for through in ["a", "b", "c"] {
             put(&group.members[through], leader, through).expect("written");
             let read = get(&group.members[through], leader, Consistency::Linearizable).expect("read");
@@ -111,7 +112,7 @@ fn entries_go_both_ways_and_a_snapshot_to_an_older_member() {
         let client = Client::connect(&group.peers[name]).expect("a connection");
         assert_eq!(client.version, version, "clients, too, hear the version of their member");
     }
-    lead(&group, "a");
+    make_leader(&group, "a");
     group.kill("c");
     write_many(&group, "a", 4_000);
     group.start_one("c");
@@ -122,51 +123,51 @@ fn entries_go_both_ways_and_a_snapshot_to_an_older_member() {
     assert!(got.iter().any(theirs), "the leader's own snapshot: {got:?}");
     no_frame_was_refused(&group);
     for name in ["b", "c"] {
-        let (journal, snapshots) = written(&group, name);
+        let (journal, snapshots) = stored_versions(&group, name);
         assert!(journal.iter().chain(&snapshots).all(|version| *version == OLD), "{journal:?} {snapshots:?}");
     }
-    let (journal, _) = written(&group, "a");
+    let (journal, _) = stored_versions(&group, "a");
     assert!(journal.iter().all(|version| *version == NEW), "{journal:?}");
 }
 
-/// This works only between releases with the same semantics of commands, like version 3 and the next one.
+/// A downgrade works only between releases with the same command semantics, such as version 3 and the next.
 #[cfg(feature = "raised-version")]
 #[test]
-fn a_member_that_went_back_gets_a_snapshot_that_is_made_anew() {
+fn a_downgraded_member_gets_a_new_snapshot_in_its_own_format() {
     let releases = Releases::default();
     for name in ["a", "b", "c"] {
         releases.set(name, NEW);
     }
     let mut group = releases.start(3);
-    lead(&group, "a");
+    make_leader(&group, "a");
     group.kill("c");
     write_many(&group, "a", 4_000);
-    let (_, snapshots) = written(&group, "a");
+    let (_, snapshots) = stored_versions(&group, "a");
     assert!(snapshots.contains(&NEW), "one that all could read when it was made: {snapshots:?}");
     // The member has lost its disk, and was set up again with the previous build.
     releases.set("c", OLD);
     group.start_one("c");
     eventually("all of it, by a snapshot in its version", || {
         put(&group.members["a"], "more", "more").expect("written");
-        let (_, snapshots) = written(&group, "c");
+        let (_, snapshots) = stored_versions(&group, "c");
         let revision = |name: &str| group.members[name].status().revision;
         (snapshots == [OLD] && revision("c") + 5 > revision("a")).then_some(())
     });
     no_frame_was_refused(&group);
 }
 
-/// Version 3 has later semantics of commands. They begin when all members know them, and from then on no
-/// member can go back.
+/// Version 3 has newer command semantics. They take effect once all members support them, and from then on no
+/// member can be downgraded.
 #[cfg(not(feature = "raised-version"))]
 #[test]
 #[ignore = "slow"]
-fn no_member_goes_back_behind_semantics_that_have_begun() {
+fn no_member_can_be_downgraded_once_newer_semantics_are_in_effect() {
     let releases = Releases::default();
     for name in ["a", "b", "c"] {
         releases.set(name, NEW);
     }
     let mut group = releases.start(3);
-    // Before, the command is refused as unknown.
+    // Until the newer semantics take effect, this command is refused as unknown.
     let reads = store::StoreCommand::AcquireFor {
         purpose: store::QueuePurpose::Reader,
         name: "map".into(),
@@ -196,20 +197,20 @@ fn no_member_goes_back_behind_semantics_that_have_begun() {
 
 #[test]
 #[ignore = "slow"]
-fn a_cluster_is_upgraded_member_by_member_while_it_writes_and_loses_nothing() {
+fn a_rolling_upgrade_under_load_loses_no_write() {
     let releases = Releases::default();
     let mut group = releases.start(3);
     group.leader();
     let addresses: Vec<String> = group.peers.values().cloned().collect();
-    let client = || Persistent::new(addresses.clone());
+    let client = || RetryingClient::new(addresses.clone());
     writes_are_kept(client, |acknowledged| {
-        // Two members are upgraded, one of them goes back, and then all are upgraded.
+        // Upgrade two members, downgrade one of them, and then upgrade all.
         for (name, version) in [("a", NEW), ("b", NEW), ("a", OLD), ("a", NEW), ("c", NEW)] {
             let before = acknowledged.load(SeqCst);
             group.members.remove(name).expect("a member").close();
             releases.set(name, version);
             group.start_one(name);
-            // Enough for a snapshot. Each write has its own time, because their rate depends on the disk.
+            // Enough writes for a snapshot. Each has its own timeout, because their rate depends on the disk.
             for count in before..before + 400 {
                 eventually("write", || (acknowledged.load(SeqCst) > count).then_some(()));
             }
@@ -223,7 +224,7 @@ fn a_cluster_is_upgraded_member_by_member_while_it_writes_and_loses_nothing() {
     }
 }
 
-/// Waits until a member has everything that the cluster has now.
+/// Waits until a member reaches the cluster's current revision.
 fn caught_up_once(group: &Group, name: &str) {
     let revision = |name: &str| group.members[name].status().revision;
     let wanted = group.members.keys().map(|name| revision(name)).max().expect("members");

@@ -1,4 +1,5 @@
-//! Clients send requests over sockets. Strangers are refused and counted, and do no harm.
+//! Requests over raw client connections. Unauthorized or malformed connections are refused, counted and
+//! harmless.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -9,7 +10,7 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::wire::{Decode, Encode, VERSION, frame};
 use coterie_core::replica::Consistency;
 use coterie_core::replica::asks::{AnswerEnvelope, MemberAnswer, MemberRequest, ReplicaError};
-use coterie_core::store::{self, CommandAnswer as Said, KeyRange, Put, PutLease, StoreCommand, WatchQuery};
+use coterie_core::store::{self, CommandAnswer, KeyRange, Put, PutLease, StoreCommand, WatchQuery};
 use coterie_net::rpc::{ConnectionParty, HandshakeError, HandshakeRefusal, Hello, MESSAGE, Secret};
 
 use crate::client::{Client, SECRET, hello, refused};
@@ -17,8 +18,8 @@ use crate::group::{Group, eventually, get, get_request, put, put_command, result
 
 #[test]
 #[ignore = "slow"]
-fn a_client_of_any_member_asks_much_at_once_and_hears_of_everything_once() {
-    // On a busy machine, an election would fail these commands: nothing sends them again.
+fn each_member_answers_pipelined_requests_once_and_in_order() {
+    // On a busy machine, an election would fail these commands, because nothing retries them.
     let group = Group::start_with(3, |config| config.election_timeout = Duration::from_secs(2));
     group.leader();
     for address in group.peers.values() {
@@ -51,23 +52,23 @@ fn a_client_of_any_member_asks_much_at_once_and_hears_of_everything_once() {
 }
 
 #[test]
-fn a_client_that_was_slow_to_read_its_replies_is_heard_again() {
+fn a_member_resumes_reading_once_a_slow_client_reads_its_replies() {
     let group = Group::start(1);
     put(&group.members["a"], "x", &"x".repeat(1 << 20)).expect("written");
     let mut client = Client::connect(&group.peers["a"]).expect("a connection");
-    // The replies to the first requests exceed the bound at which the member stops reading the later ones.
+    // The unread replies to the first requests exceed the limit at which the member stops reading requests.
     for _ in 0..40 {
         client.send(get_request("x", Consistency::Stale));
         std::thread::sleep(Duration::from_millis(20));
     }
     let mut replies = 0;
     while replies < 40 {
-        replies += client.hear().expect("a reply to each request").len();
+        replies += client.receive().expect("a reply to each request").len();
     }
 }
 
 #[test]
-fn a_client_whose_watch_is_refused_is_still_heard() {
+fn a_connection_stays_usable_after_a_refused_watch() {
     let group = Group::start(1);
     let mut client = Client::connect(&group.peers["a"]).expect("a connection");
     let refused = client.ask(MemberRequest::Watch { watch: Bytes::from_static(b"?") });
@@ -76,7 +77,7 @@ fn a_client_whose_watch_is_refused_is_still_heard() {
 }
 
 #[test]
-fn a_watch_is_asked_for_once_and_answered_each_time_that_something_happens() {
+fn one_watch_request_gets_an_answer_for_each_change() {
     let group = Group::start(1);
     group.leader();
     let address = &group.peers["a"];
@@ -93,11 +94,13 @@ fn a_watch_is_asked_for_once_and_answered_each_time_that_something_happens() {
         watch: WatchQuery { keys, from, previous: false, wait: true, places: false }.to_bytes(),
     });
     let next = |watching: &mut Client| {
-        let [AnswerEnvelope { id, reply }] = &watching.hear().expect("up")[..] else { panic!("one reply") };
+        let [AnswerEnvelope { id, reply }] = &watching.receive().expect("up")[..] else {
+            panic!("one reply")
+        };
         assert_eq!(*id, watch);
         let Ok(MemberAnswer::Queried(answer)) = reply else { return None };
         let answer = store::StoreAnswer::from_bytes(answer.clone(), VERSION).expect("an answer");
-        let Said::Events { events, .. } = answer.reply else { panic!("events") };
+        let CommandAnswer::Events { events, .. } = answer.reply else { panic!("events") };
         Some(events.into_iter().map(|event| event.entry.mod_revision).collect::<Vec<_>>())
     };
     for number in 0..3 {
@@ -105,9 +108,9 @@ fn a_watch_is_asked_for_once_and_answered_each_time_that_something_happens() {
         let written = put(&format!("a/{number}"));
         assert_eq!(next(&mut watching), Some(vec![written]));
     }
-    // A watch that ends says so in its last answer.
+    // The last answer of a cancelled watch reports that it has ended.
     watching.send(MemberRequest::Unwatch(watch));
-    let last = watching.hear().expect("up");
+    let last = watching.receive().expect("up");
     assert!(last.iter().any(|replied| replied.id == watch + 1 && replied.reply == Ok(MemberAnswer::Done)));
     put("a/4");
     let mut after = last.iter().filter(|replied| replied.id == watch).map(|replied| replied.reply.is_ok());
@@ -120,14 +123,16 @@ fn a_watch_is_asked_for_once_and_answered_each_time_that_something_happens() {
 }
 
 #[test]
-fn a_lease_ends_soon_after_its_holder_s_connection_unless_it_is_held_elsewhere() {
+fn a_lease_ends_soon_after_its_holder_disconnects_and_other_leases_remain() {
     let group = Group::start(3);
     group.leader();
     let address = &group.peers["a"];
     let grant = |client: &mut Client, key: &str| {
         let grant = StoreCommand::Grant { lease: 0, ttl: Duration::from_secs(60), home: client.member.id.0 };
         let granted = client.ask(MemberRequest::Command { stamp: None, command: grant.to_bytes() });
-        let Said::Granted { lease, attachment } = result(granted.expect("up").expect("granted")).reply else {
+        let CommandAnswer::Granted { lease, attachment } =
+            result(granted.expect("up").expect("granted")).reply
+        else {
             panic!("a lease")
         };
         let put =
@@ -143,13 +148,13 @@ fn a_lease_ends_soon_after_its_holder_s_connection_unless_it_is_held_elsewhere()
     grant(&mut kept, "kept");
     drop(lost);
     let begun = Instant::now();
-    let there = |key| get(&group.members["b"], key, Consistency::Linearizable).expect("read").is_some();
-    eventually("an end of the lease", || (!there("lost")).then_some(()));
+    let exists = |key| get(&group.members["b"], key, Consistency::Linearizable).expect("read").is_some();
+    eventually("an end of the lease", || (!exists("lost")).then_some(()));
     assert!(begun.elapsed() < Duration::from_secs(10), "long before its time to live");
-    assert!(there("kept"));
+    assert!(exists("kept"));
 }
 
-/// Clients of earlier releases name their member as the home of a lease.
+/// Clients of earlier releases set the `home` of a lease to the member that they are connected to.
 #[test]
 fn a_lease_ends_with_a_member_only_if_its_holder_runs_in_that_process() {
     let mut group = Group::start(3);
@@ -162,15 +167,15 @@ fn a_lease_ends_with_a_member_only_if_its_holder_runs_in_that_process() {
     client.ask(MemberRequest::Command { stamp: None, command: grant(1) }).expect("up").expect("granted");
     crate::group::execute(&group.members[&victim], grant(2)).expect("granted");
     group.kill(&victim);
-    let lives = |lease| {
+    let is_alive = |lease| {
         crate::group::ask(&group.members[&leader], MemberRequest::Lease { lease, renew: false }).is_ok()
     };
-    eventually("the end of the lease in the member's process", || (!lives(2)).then_some(()));
-    assert!(lives(1));
+    eventually("the end of the lease in the member's process", || (!is_alive(2)).then_some(()));
+    assert!(is_alive(1));
 }
 
 #[test]
-fn strangers_are_refused_and_counted_and_the_cluster_goes_on() {
+fn invalid_connections_are_refused_and_counted_without_harming_the_cluster() {
     let group = Group::start(3);
     let leader = group.leader();
     let address = &group.peers[&leader];
@@ -180,7 +185,7 @@ fn strangers_are_refused_and_counted_and_the_cluster_goes_on() {
         eventually(what, || (count(what) >= at_least).then_some(()));
         put(&group.members[&leader], "x", "1").expect("the cluster goes on");
     };
-    let why = |hello: &Hello, secret: Option<&str>| {
+    let refusal_of = |hello: &Hello, secret: Option<&str>| {
         let secret = secret.map(|words| Secret::new(words.as_bytes()));
         match Client::connect_as(address, hello, secret.as_ref()) {
             Err(HandshakeError::Here(refusal) | HandshakeError::ByPeer(refusal)) => refusal,
@@ -188,15 +193,15 @@ fn strangers_are_refused_and_counted_and_the_cluster_goes_on() {
             Ok(_) => panic!("a stranger was let in"),
         }
     };
-    assert_eq!(why(&hello("coterie"), Some("another secret of somebody")), HandshakeRefusal::Secret);
-    assert_eq!(why(&hello("coterie"), None), HandshakeRefusal::Secret);
+    assert_eq!(refusal_of(&hello("coterie"), Some("another secret of somebody")), HandshakeRefusal::Secret);
+    assert_eq!(refusal_of(&hello("coterie"), None), HandshakeRefusal::Secret);
     counted("strangers", 2);
     let secret = std::str::from_utf8(SECRET).expect("text");
-    assert_eq!(why(&hello("theirs"), Some(secret)), HandshakeRefusal::OtherCluster);
+    assert_eq!(refusal_of(&hello("theirs"), Some(secret)), HandshakeRefusal::OtherCluster);
     counted("other_clusters", 1);
     let impostor =
         Hello { party: ConnectionParty::Peer, name: "b".to_owned(), id: NodeId(7), ..hello("coterie") };
-    assert!(matches!(why(&impostor, Some(secret)), HandshakeRefusal::NameTaken { .. }));
+    assert!(matches!(refusal_of(&impostor, Some(secret)), HandshakeRefusal::NameTaken { .. }));
     counted("names_taken", 1);
 
     let mut garbage = TcpStream::connect(address).expect("a connection");
@@ -206,7 +211,7 @@ fn strangers_are_refused_and_counted_and_the_cluster_goes_on() {
     drop(TcpStream::connect(address).expect("a connection"));
     counted("half_open", 1);
 
-    // Clients that are admitted, but then send something invalid.
+    // Clients that pass the handshake, but then send invalid frames.
     let mut client = Client::connect(address).expect("a connection");
     client.send_raw(&[0xff; 64]);
     assert_eq!(client.ask(MemberRequest::Status), None);

@@ -1,4 +1,4 @@
-//! TLS in both directions: only certificates of the same authority are accepted.
+//! Mutual TLS: only certificates from the same authority are accepted.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -47,7 +47,7 @@ fn dial(address: &str, certificates: &Certificates) -> Result<String, String> {
 }
 
 #[test]
-fn certificates_of_one_authority_let_members_and_clients_in_and_no_others() {
+fn only_certificates_from_the_same_authority_are_accepted() {
     let authority = Authority::new().expect("an authority");
     let group = encrypted(&authority);
     let leader = group.leader();
@@ -64,7 +64,7 @@ fn certificates_of_one_authority_let_members_and_clients_in_and_no_others() {
     // An unknown authority: neither end accepts the other's certificate.
     let other = Authority::new().expect("an authority");
     dial(address, &certificates(&other, &[])).expect_err("a stranger");
-    // The client accepts the member's certificate, but shows one of the other authority.
+    // The client accepts the member's certificate, but presents one from the other authority.
     let mut mixed = certificates(&other, &[]);
     mixed.authority = Pem::Bytes(authority.certificate().as_bytes().to_vec());
     dial(address, &mixed).expect_err("a stranger");
@@ -79,10 +79,10 @@ fn certificates_of_one_authority_let_members_and_clients_in_and_no_others() {
     put(member, "x", "2").expect("the cluster goes on");
 }
 
-/// A member may be killed, or a network may break, while a client shows its certificate. The error must not
-/// say that the certificate was refused, because the next attempt may succeed.
+/// A member may be killed, or the network may fail, during the TLS handshake. The error must not say that the
+/// certificate was refused, because the next attempt may succeed.
 #[test]
-fn a_connection_that_breaks_while_certificates_are_shown_is_no_verdict_on_them() {
+fn a_reset_during_the_handshake_is_not_reported_as_a_certificate_error() {
     let authority = Authority::new().expect("an authority");
     let tls = certificates(&authority, &["127.0.0.1"]).load().expect("certificates");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -103,7 +103,7 @@ fn a_connection_that_breaks_while_certificates_are_shown_is_no_verdict_on_them()
 }
 
 #[test]
-fn a_member_off_loopback_wants_certificates_or_to_be_told_that_it_needs_none() {
+fn a_member_off_loopback_needs_certificates_or_the_insecure_setting() {
     let group = Group::prepare(1);
     let mut config = group.config("a");
     config.listen = "0.0.0.0:0".to_owned();
@@ -122,9 +122,9 @@ fn a_member_off_loopback_wants_certificates_or_to_be_told_that_it_needs_none() {
 }
 
 #[test]
-fn certificates_that_do_not_fit_are_refused_before_anything_starts() {
+fn invalid_certificates_are_refused_at_startup() {
     let authority = Authority::new().expect("an authority");
-    let sound = certificates(&authority, &["127.0.0.1"]);
+    let valid = certificates(&authority, &["127.0.0.1"]);
     let refusal = |tls: Certificates| {
         let group = Group::prepare(1);
         let mut config = group.config("a");
@@ -135,12 +135,12 @@ fn certificates_that_do_not_fit_are_refused_before_anything_starts() {
         }
     };
     let nothing = Pem::File("/nowhere/at/all.pem".into());
-    assert!(refusal(Certificates { certificate: nothing, ..sound.clone() }).contains("/nowhere/at/all.pem"));
+    assert!(refusal(Certificates { certificate: nothing, ..valid.clone() }).contains("/nowhere/at/all.pem"));
     let empty = Pem::Bytes(b"no certificate".to_vec());
     assert!(
-        refusal(Certificates { authority: empty, ..sound.clone() })
+        refusal(Certificates { authority: empty, ..valid.clone() })
             .contains("the file contains no certificate")
     );
     let other = certificates(&authority, &["127.0.0.1"]);
-    assert!(refusal(Certificates { key: other.key, ..sound }).starts_with("tls: "));
+    assert!(refusal(Certificates { key: other.key, ..valid }).starts_with("tls: "));
 }

@@ -5,21 +5,21 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
 use coterie_core::base::wire::VERSION;
 
-use crate::client::{Client, Persistent};
+use crate::client::{Client, RetryingClient};
 use crate::group::{eventually, put_command};
 use crate::processes::{Processes, read};
 
-/// Clients write numbers under keys of their own while `meddle` disturbs the cluster. Afterwards, all
-/// acknowledged writes must be there.
-pub(crate) fn writes_are_kept(client: impl Fn() -> Persistent + Sync, meddle: impl FnOnce(&AtomicU64)) {
-    let (over, acknowledged) = (AtomicBool::new(false), AtomicU64::new(0));
+/// Clients write numbers, each to its own keys, while `disturb` disrupts the cluster. Afterwards, all
+/// acknowledged writes must be readable.
+pub(crate) fn writes_are_kept(client: impl Fn() -> RetryingClient + Sync, disturb: impl FnOnce(&AtomicU64)) {
+    let (stop, acknowledged) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         let writers: Vec<_> = (0..3)
             .map(|writer| {
-                let (mut client, over, acknowledged) = (client(), &over, &acknowledged);
+                let (mut client, stop, acknowledged) = (client(), &stop, &acknowledged);
                 scope.spawn(move || {
                     let mut number = 0u64;
-                    while !over.load(SeqCst) {
+                    while !stop.load(SeqCst) {
                         number += 1;
                         let key = format!("{writer}/{}", number % 100);
                         client.command(&put_command(&key, &number.to_string()));
@@ -29,9 +29,9 @@ pub(crate) fn writes_are_kept(client: impl Fn() -> Persistent + Sync, meddle: im
                 })
             })
             .collect();
-        // Even if `meddle` panics, the writers must be told to stop.
-        let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| meddle(&acknowledged)));
-        over.store(true, SeqCst);
+        // The writers must be stopped even if `disturb` panics.
+        let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| disturb(&acknowledged)));
+        stop.store(true, SeqCst);
         let mut reader = client();
         for (writer, thread) in writers.into_iter().enumerate() {
             let last = thread.join().expect("a writer");
@@ -44,10 +44,10 @@ pub(crate) fn writes_are_kept(client: impl Fn() -> Persistent + Sync, meddle: im
     });
 }
 
-/// `make test-upgrade` sets `COTERIE_BUILD_BEFORE` to the test binary of the previous build, which runs
+/// `make test-upgrade` sets `COTERIE_BUILD_BEFORE` to the test binary of the previous build, which can run
 /// members.
 #[test]
-fn processes_of_the_build_before_and_of_this_one_make_a_cluster() {
+fn members_of_the_previous_build_and_of_this_one_form_a_cluster() {
     let Some(before) = std::env::var_os("COTERIE_BUILD_BEFORE") else {
         println!("skipped: COTERIE_BUILD_BEFORE does not name the tests of a build of the version before");
         return;
@@ -58,9 +58,9 @@ fn processes_of_the_build_before_and_of_this_one_make_a_cluster() {
         group.start_one(name);
     }
     let addresses: Vec<String> = group.peers.values().cloned().collect();
-    let client = || Persistent::new(addresses.clone());
+    let client = || RetryingClient::new(addresses.clone());
     writes_are_kept(client, |acknowledged| {
-        // In steps, because all of them may take a slow machine longer than one wait.
+        // Wait in steps, because a slow machine may need more than one timeout for all the writes.
         let wait = |count| {
             let seen = acknowledged.load(SeqCst);
             for step in (100..=count).step_by(100) {
@@ -75,8 +75,7 @@ fn processes_of_the_build_before_and_of_this_one_make_a_cluster() {
             wait(3_000);
             let client = Client::connect(&group.peers[name]).expect("a member");
             assert_eq!(client.version, VERSION, "{name}");
-            // A member that is still of the previous build is killed for a while, and needs a snapshot when
-            // it comes back.
+            // Kill a member of the previous build for long enough that it needs a snapshot when it restarts.
             if let Some(old) = group.builds.keys().next().cloned() {
                 group.kill(&old);
                 wait(4_000);

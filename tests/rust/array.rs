@@ -1,5 +1,4 @@
-//! The engine of chunked arrays: its loops are compared with plain loops, and whole computations with
-//! expected results.
+//! The array engine: its kernels are compared with plain loops, and whole computations with expected results.
 
 #![expect(clippy::cast_ptr_alignment, reason = "results are aligned for every type")]
 #![expect(clippy::float_cmp, reason = "the same bits are meant")]
@@ -17,19 +16,19 @@ use coterie_array::{
 };
 use coterie_core::base::random::Random;
 
-type OfOne = fn(f64) -> f64;
-type OfTwo = fn(f64, f64) -> f64;
+type Unary = fn(f64) -> f64;
+type Binary = fn(f64, f64) -> f64;
 
-struct Nobody;
+struct NoObserver;
 
-impl ComputeObserver for Nobody {
+impl ComputeObserver for NoObserver {
     fn on_progress(&self, _share: f64) -> Result<(), FunctionFailure> {
         Ok(())
     }
 }
 
 fn settings(threads: usize, limit: Option<usize>) -> SolveSettings<'static> {
-    SolveSettings { threads, limit, remote_threads: 0, spills_results: false, watch: &Nobody }
+    SolveSettings { threads, limit, remote_threads: 0, spills_results: false, watch: &NoObserver }
 }
 
 fn array(values: Vec<f64>, shape: &[usize]) -> Expression {
@@ -38,7 +37,7 @@ fn array(values: Vec<f64>, shape: &[usize]) -> Expression {
         strides[dim - 1] = strides[dim] * shape[dim] as isize;
     }
     let owner = Arc::new(values);
-    // SAFETY: the vector has as many elements as the shape, and is its own owner.
+    // SAFETY: the vector has as many elements as the shape, and `owner` keeps it alive.
     let memory =
         unsafe { ElementMemory::borrow(owner.as_ptr().cast(), strides, shape, 8, Arc::clone(&owner) as _) };
     ExpressionNode::memory(memory, shape.to_vec(), DType::F64)
@@ -54,7 +53,7 @@ fn computed(root: &Expression, threads: usize) -> Vec<f64> {
         coterie_array::compute(slice::from_ref(root), settings(threads, None)).expect("nothing fails");
     let block = &blocks[0];
     let (start, _) = block.memory.layout();
-    // SAFETY: a result lies without gaps, and has as many elements as its shape.
+    // SAFETY: a result is contiguous, and has as many elements as its shape.
     unsafe { slice::from_raw_parts(start.cast::<f64>(), block.shape.iter().product()) }.to_vec()
 }
 
@@ -62,8 +61,8 @@ fn scalar(value: f64) -> Expression {
     array(vec![value], &[])
 }
 
-/// Runs a loop over doubles. An input that is shorter than the longest one must have a single element, which
-/// is used for all elements of the other input.
+/// Runs a kernel on doubles. An input that is shorter than the longest one must have a single element, which
+/// is broadcast.
 fn run(name: &str, inputs: &[&[f64]]) -> Vec<f64> {
     let chosen = kernel::find(name, DType::F64).expect("a loop of that name");
     let count = inputs.iter().map(|input| input.len()).max().unwrap_or(0);
@@ -72,15 +71,15 @@ fn run(name: &str, inputs: &[&[f64]]) -> Vec<f64> {
         .iter()
         .map(|input| Operand { start: input.as_ptr().cast(), is_scalar: input.len() < count })
         .collect();
-    // SAFETY: each operand has `count` elements or one, and so has the output.
+    // SAFETY: each operand has `count` elements or one, and the output has `count`.
     unsafe { (chosen.kernel)(&operands, &[output.as_mut_ptr().cast()], count) }
     output
 }
 
 #[test]
-fn loops_are_their_plain_twins() {
+fn kernels_match_plain_loops() {
     let (a, b) = (numbers(1003), numbers(1003).into_iter().rev().collect::<Vec<_>>());
-    let twins: [(&str, OfTwo); 7] = [
+    let references: [(&str, Binary); 7] = [
         ("add", |a, b| a + b),
         ("subtract", |a, b| a - b),
         ("multiply", |a, b| a * b),
@@ -89,17 +88,17 @@ fn loops_are_their_plain_twins() {
         ("minimum", f64::min),
         ("floor_divide", |a, b| (a / b).floor()),
     ];
-    for (name, plain) in twins {
-        let wanted: Vec<f64> = a.iter().zip(&b).map(|(a, b)| plain(*a, *b)).collect();
-        assert_eq!(run(name, &[&a, &b]), wanted, "{name}");
-        let wanted: Vec<f64> = a.iter().map(|a| plain(*a, 3.5)).collect();
-        assert_eq!(run(name, &[&a, &[3.5]]), wanted, "{name} with one number");
-        let wanted: Vec<f64> = a.iter().map(|a| plain(3.5, *a)).collect();
-        assert_eq!(run(name, &[&[3.5], &a]), wanted, "one number with {name}");
+    for (name, plain) in references {
+        let expected: Vec<f64> = a.iter().zip(&b).map(|(a, b)| plain(*a, *b)).collect();
+        assert_eq!(run(name, &[&a, &b]), expected, "{name}");
+        let expected: Vec<f64> = a.iter().map(|a| plain(*a, 3.5)).collect();
+        assert_eq!(run(name, &[&a, &[3.5]]), expected, "{name} with one number");
+        let expected: Vec<f64> = a.iter().map(|a| plain(3.5, *a)).collect();
+        assert_eq!(run(name, &[&[3.5], &a]), expected, "one number with {name}");
     }
 }
 
-/// Returns the number of steps from one double to the other.
+/// Returns the distance between two doubles in units in the last place.
 fn distance(a: f64, b: f64) -> u64 {
     if a == b || a.is_nan() && b.is_nan() {
         return 0;
@@ -135,12 +134,12 @@ fn functions_are_within_two_units_in_the_last_place() {
         1e-300,
     ];
     let mut arguments = special.to_vec();
-    // Sine and cosine lose most precision next to multiples of a right angle.
+    // Sine and cosine lose the most precision near multiples of π/2.
     arguments.extend((1..20_000).map(|k| f64::from(k) * std::f64::consts::FRAC_PI_2));
     for scale in [1e-8, 1.0, 1e3, 1e8] {
         arguments.extend(numbers(50_000).into_iter().map(|x| x * scale));
     }
-    let functions: [(&str, OfOne); 4] =
+    let functions: [(&str, Unary); 4] =
         [("sin", f64::sin), ("cos", f64::cos), ("exp", f64::exp), ("log", f64::ln)];
     for (name, plain) in functions {
         let actual = run(name, &[&arguments]);
@@ -152,7 +151,7 @@ fn functions_are_within_two_units_in_the_last_place() {
 }
 
 #[test]
-fn sums_are_as_good_as_those_with_twice_the_digits() {
+fn sums_are_as_accurate_as_compensated_summation() {
     let values: Vec<f64> = numbers(1_000_000).into_iter().map(|x| x * 1e6 + 0.1).collect();
     // Neumaier's summation (1974).
     let (mut sum, mut rest) = (0.0_f64, 0.0);
@@ -169,7 +168,7 @@ fn sums_are_as_good_as_those_with_twice_the_digits() {
 
 #[test]
 #[ignore = "slow"]
-fn the_same_bits_for_any_number_of_threads() {
+fn results_are_bitwise_equal_for_any_number_of_threads() {
     let x = ExpressionNode::random(vec![700, 900], Distribution::Normal, Random::new(3));
     let squares = ExpressionNode::map("multiply", vec![Arc::clone(&x), Arc::clone(&x)], &[700, 900])
         .expect("a product");
@@ -183,24 +182,24 @@ fn the_same_bits_for_any_number_of_threads() {
 }
 
 #[test]
-fn views_read_where_they_should() {
+fn views_read_the_right_elements() {
     let x = array((0..12).map(f64::from).collect(), &[3, 4]);
     let one = ExpressionNode::map("add", vec![Arc::clone(&x), scalar(0.0)], &[3, 4]).expect("a sum");
     for input in [&x, &one] {
-        let turned = ExpressionNode::view(
+        let transposed = ExpressionNode::view(
             input,
             vec![4, 3],
             vec![Axis::Along { dim: 1, start: 0, step: 1 }, Axis::Along { dim: 0, start: 0, step: 1 }],
         );
-        assert_eq!(computed(&turned, 1), [0., 4., 8., 1., 5., 9., 2., 6., 10., 3., 7., 11.]);
+        assert_eq!(computed(&transposed, 1), [0., 4., 8., 1., 5., 9., 2., 6., 10., 3., 7., 11.]);
         let diagonal = Axis::Along { dim: 0, start: 2, step: -1 };
         let crossed =
             ExpressionNode::view(input, vec![3], vec![diagonal, Axis::Along { dim: 0, start: 0, step: 1 }]);
         assert_eq!(computed(&crossed, 1), [8., 5., 2.]);
         let picked = Axis::Table { dim: 0, at: vec![3, 0, 3].into() };
-        let columns = ExpressionNode::view(&turned, vec![3], vec![picked, Axis::Fixed(1)]);
+        let columns = ExpressionNode::view(&transposed, vec![3], vec![picked, Axis::Fixed(1)]);
         assert_eq!(computed(&columns, 1), [7., 4., 7.]);
-        assert_eq!(computed(&ExpressionNode::reshape(&turned, vec![2, 6]), 1)[..4], [0., 4., 8., 1.]);
+        assert_eq!(computed(&ExpressionNode::reshape(&transposed, vec![2, 6]), 1)[..4], [0., 4., 8., 1.]);
     }
     let parts = vec![
         ArrayPart { origin: vec![0, 0], expression: Arc::clone(&x) },
@@ -247,18 +246,18 @@ fn functions_get_each_block_once() {
         borrows: true,
     };
     let result = ExpressionNode::call(call, vec![6, 10], DType::F64);
-    let wanted: Vec<f64> = numbers(60).into_iter().map(|x| x + 1.0).collect();
-    assert_eq!(computed(&result, 3), wanted);
+    let expected: Vec<f64> = numbers(60).into_iter().map(|x| x + 1.0).collect();
+    assert_eq!(computed(&result, 3), expected);
     assert_eq!(counted.0.swap(0, Ordering::Relaxed), 3);
     // The result is read in two orders, and the function is still called only once for each block.
-    let turned = ExpressionNode::view(
+    let transposed = ExpressionNode::view(
         &result,
         vec![10, 6],
         vec![Axis::Along { dim: 1, start: 0, step: 1 }, Axis::Along { dim: 0, start: 0, step: 1 }],
     );
     let roots = [
         ExpressionNode::fold(Fold::Sum, &result, vec![true, true]),
-        ExpressionNode::fold(Fold::Sum, &turned, vec![true, true]),
+        ExpressionNode::fold(Fold::Sum, &transposed, vec![true, true]),
     ];
     let roots = roots.map(|root| root.expect("a sum"));
     coterie_array::compute(&roots, settings(2, None)).expect("nothing fails");
@@ -266,7 +265,7 @@ fn functions_get_each_block_once() {
 }
 
 #[test]
-fn what_does_not_fit_is_refused_with_the_sizes() {
+fn an_array_over_the_memory_limit_is_refused_with_both_sizes() {
     let large = ExpressionNode::count(vec![1 << 20]);
     let refused = coterie_array::compute(&[large], settings(1, Some(1 << 20)));
     assert!(matches!(refused, Err(ComputeError::TooLarge { .. })));
@@ -277,17 +276,18 @@ fn what_does_not_fit_is_refused_with_the_sizes() {
 }
 
 #[test]
-fn reductions_of_transposed_arrays_meet_every_element_once() {
-    // Memory that is read across its rows is read in squares of 32 × 32: here a column is left over.
+fn reductions_of_transposed_arrays_visit_every_element_once() {
+    // A transposed array is read in tiles of 32 × 32, so a side of 33 leaves one column over.
     let (planes, side) = (2, 33);
     let values = numbers(planes * side * side);
     let along = |dim| Axis::Along { dim, start: 0, step: 1 };
     let stored = array(values.clone(), &[planes, side, side]);
-    let turned = ExpressionNode::view(&stored, vec![planes, side, side], vec![along(0), along(2), along(1)]);
-    let sums = ExpressionNode::fold(Fold::Sum, &turned, vec![true, false, false]).expect("a sum");
-    let wanted = (0..side * side).map(|at| {
+    let transposed =
+        ExpressionNode::view(&stored, vec![planes, side, side], vec![along(0), along(2), along(1)]);
+    let sums = ExpressionNode::fold(Fold::Sum, &transposed, vec![true, false, false]).expect("a sum");
+    let expected = (0..side * side).map(|at| {
         let (row, column) = (at / side, at % side);
         values[column * side + row] + values[side * side + column * side + row]
     });
-    assert_eq!(computed(&sums, 1), wanted.collect::<Vec<_>>());
+    assert_eq!(computed(&sums, 1), expected.collect::<Vec<_>>());
 }

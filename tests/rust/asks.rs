@@ -1,4 +1,4 @@
-//! Messages between clients and members are read back as they were written, and nothing else is accepted.
+//! Messages between clients and members round-trip through their encoding, and malformed bytes are refused.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,24 +22,24 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn asks_and_replies_come_back_as_they_went(asks in vec(asked(), 0..5), replies in vec(replied(), 0..5)) {
+    fn requests_and_replies_round_trip(asks in vec(request_envelope(), 0..5), replies in vec(answer_envelope(), 0..5)) {
         prop_assert_eq!(Vec::<RequestEnvelope>::from_bytes(asks.to_bytes(), VERSION), Ok(asks));
         prop_assert_eq!(Vec::<AnswerEnvelope>::from_bytes(replies.to_bytes(), VERSION), Ok(replies));
     }
 
     #[test]
-    fn a_damaged_ask_or_reply_is_refused_or_is_another_one(
-        ask in asked(), reply in replied(), at in any::<usize>(), damage in 1u8..
+    fn a_damaged_request_or_reply_is_refused_or_decodes_to_another_message(
+        ask in request_envelope(), reply in answer_envelope(), at in any::<usize>(), damage in 1u8..
     ) {
         for mut bytes in [ask.to_bytes().to_vec(), reply.to_bytes().to_vec()] {
             let at = at % bytes.len();
             bytes[at] ^= damage;
-            one_way_to_write_it(bytes);
+            assert_canonical(bytes);
         }
     }
 
     #[test]
-    fn nothing_shorter_or_longer_is_an_ask(ask in asked(), extra in 1usize..9, cut in any::<usize>()) {
+    fn a_truncated_or_padded_request_is_refused(ask in request_envelope(), extra in 1usize..9, cut in any::<usize>()) {
         let bytes = ask.to_bytes();
         let mut longer = bytes.to_vec();
         longer.resize(bytes.len() + extra, 0);
@@ -48,20 +48,20 @@ proptest! {
     }
 
     #[test]
-    fn random_bytes_are_refused_or_have_one_meaning(bytes in vec(any::<u8>(), 0..200)) {
-        one_way_to_write_it(bytes);
+    fn random_bytes_are_refused_or_are_a_canonical_encoding(bytes in vec(any::<u8>(), 0..200)) {
+        assert_canonical(bytes);
     }
 }
 
 #[test]
-fn version_1_of_asks_is_written_as_it_always_was() {
+fn the_version_1_encoding_of_requests_and_replies_is_unchanged() {
     let pinned: BTreeMap<String, String> =
         serde_json::from_str(include_str!("../data/asks-v1.json")).expect("names and hexadecimal bytes");
-    let asks = examples_of_asks().into_iter().map(|ask| {
+    let asks = example_requests().into_iter().map(|ask| {
         let name = format!("{ask:?}");
         (name, RequestEnvelope { id: 7, timeout: Duration::from_secs(5), ask }.to_bytes())
     });
-    let replies = examples_of_replies().into_iter().map(|reply| {
+    let replies = example_replies().into_iter().map(|reply| {
         let name = format!("{reply:?}");
         (name, AnswerEnvelope { id: 7, reply }.to_bytes())
     });
@@ -72,28 +72,29 @@ fn version_1_of_asks_is_written_as_it_always_was() {
 }
 
 #[test]
-fn patience_for_ever_is_a_deadline_that_never_comes() {
-    let asked = RequestEnvelope { id: 1, timeout: Duration::MAX, ask: MemberRequest::OpenSession };
-    let read = RequestEnvelope::from_bytes(asked.to_bytes(), VERSION).expect("what was written is read");
+fn an_infinite_timeout_becomes_a_deadline_that_never_expires() {
+    let request_envelope = RequestEnvelope { id: 1, timeout: Duration::MAX, ask: MemberRequest::OpenSession };
+    let read =
+        RequestEnvelope::from_bytes(request_envelope.to_bytes(), VERSION).expect("what was written is read");
     let deadline = Instant::from_nanos(123) + read.timeout;
     assert_eq!(read.ask.into_request(deadline), Ok(ReplicaRequest::OpenSession { deadline: Instant::NEVER }));
 }
 
 #[test]
-fn what_a_replica_does_not_know_comes_back_to_its_driver() {
-    for ask in examples_of_asks() {
-        let drivers = matches!(
+fn requests_that_a_replica_does_not_handle_are_returned_to_its_driver() {
+    for ask in example_requests() {
+        let is_for_driver = matches!(
             ask,
             MemberRequest::Hold { .. }
                 | MemberRequest::Status
                 | MemberRequest::Members
                 | MemberRequest::Change(_)
         );
-        assert_eq!(ask.clone().into_request(Instant::NEVER).is_err(), drivers, "{ask:?}");
+        assert_eq!(ask.clone().into_request(Instant::NEVER).is_err(), is_for_driver, "{ask:?}");
     }
 }
 
-fn one_way_to_write_it(bytes: Vec<u8>) {
+fn assert_canonical(bytes: Vec<u8>) {
     let bytes = Bytes::from(bytes);
     if let Ok(ask) = RequestEnvelope::from_bytes(bytes.clone(), VERSION) {
         assert_eq!(ask.to_bytes(), bytes);
@@ -103,7 +104,7 @@ fn one_way_to_write_it(bytes: Vec<u8>) {
     }
 }
 
-fn examples_of_asks() -> Vec<MemberRequest> {
+fn example_requests() -> Vec<MemberRequest> {
     let stamp = SessionStamp { session: 3, sequence: 9, answered_below: 8 };
     let command = Bytes::from_static(b"command");
     let query = Bytes::from_static(b"query");
@@ -127,7 +128,7 @@ fn examples_of_asks() -> Vec<MemberRequest> {
     ]
 }
 
-fn examples_of_replies() -> Vec<MemberResult> {
+fn example_replies() -> Vec<MemberResult> {
     let status = MemberStatus {
         cluster: 1,
         id: NodeId(2),
@@ -174,9 +175,9 @@ fn examples_of_replies() -> Vec<MemberResult> {
     ]
 }
 
-fn asked() -> impl Strategy<Value = RequestEnvelope> {
+fn request_envelope() -> impl Strategy<Value = RequestEnvelope> {
     let ask = prop_oneof![
-        3 => proptest::sample::select(examples_of_asks()),
+        3 => proptest::sample::select(example_requests()),
         1 => vec(any::<u8>(), 0..40).prop_map(|command| MemberRequest::Command { stamp: None, command: command.into() }),
     ];
     (any::<u64>(), any::<u64>(), ask).prop_map(|(id, timeout, ask)| RequestEnvelope {
@@ -186,9 +187,9 @@ fn asked() -> impl Strategy<Value = RequestEnvelope> {
     })
 }
 
-fn replied() -> impl Strategy<Value = AnswerEnvelope> {
+fn answer_envelope() -> impl Strategy<Value = AnswerEnvelope> {
     let reply = prop_oneof![
-        3 => proptest::sample::select(examples_of_replies()),
+        3 => proptest::sample::select(example_replies()),
         1 => (any::<u64>(), vec(any::<u8>(), 0..40))
             .prop_map(|(index, result)| Ok(MemberAnswer::Result { index, result: result.into() })),
     ];

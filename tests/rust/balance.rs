@@ -1,4 +1,4 @@
-//! What a user of `coterie_core::balance` may rely on.
+//! The guarantees of `coterie_core::balance`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -59,14 +59,14 @@ fn settings() -> HealthSettings {
 }
 
 /// Returns a balancer with round robin and a `Healthy` layer, and the view through that layer.
-fn watched(backends: usize, settings: HealthSettings) -> (Balancer, LayerView) {
+fn with_health(backends: usize, settings: HealthSettings) -> (Balancer, LayerView) {
     let mut balancer = balancer(RoundRobin::default(), &vec![1.0; backends]);
     let view = balancer.watch(&LayerView::default(), Healthy::new(settings, 1));
     (balancer, view)
 }
 
-/// Sends `requests` at `seconds`, and returns how many each backend got. Requests to the backends in
-/// `failing` fail.
+/// Sends `requests` requests at the time `seconds`, and returns how many each backend got. Requests to the
+/// backends in `failing` fail.
 fn serve(
     balancer: &mut Balancer,
     view: &LayerView,
@@ -84,7 +84,7 @@ fn serve(
 }
 
 #[test]
-fn the_weighted_sequence_is_nginx_s() {
+fn weighted_round_robin_matches_the_sequence_of_nginx() {
     let text = include_str!("../data/lb_oracles.json");
     let oracles: serde_json::Value = serde_json::from_str(text).unwrap();
     let sequences = oracles["nginx_wrr"].as_object().unwrap();
@@ -101,7 +101,7 @@ fn the_weighted_sequence_is_nginx_s() {
 }
 
 #[test]
-fn an_empty_balancer_refuses_and_names_nobody() {
+fn an_empty_balancer_refuses_with_no_reasons() {
     for (name, policy) in every_policy() {
         let mut balancer = Balancer::new(policy);
         let refusal = balancer.pick(request(0.0), &LayerView::default());
@@ -110,7 +110,7 @@ fn an_empty_balancer_refuses_and_names_nobody() {
 }
 
 #[test]
-fn a_removed_backend_drains_and_then_goes() {
+fn a_removed_backend_drains_before_it_disappears() {
     for (name, policy) in every_policy() {
         let mut balancer = Balancer::new(policy);
         let view = LayerView::default();
@@ -127,7 +127,7 @@ fn a_removed_backend_drains_and_then_goes() {
 }
 
 #[test]
-fn a_draining_backend_may_come_back() {
+fn a_draining_backend_can_be_resumed() {
     let mut balancer = balancer(LeastConnections::default(), &[1.0]);
     let slot = balancer.pick(request(0.0), &LayerView::default()).unwrap();
     balancer.drain(slot);
@@ -169,7 +169,7 @@ fn a_backend_that_fails_at_once_gets_no_more_than_its_share() {
 }
 
 #[test]
-fn least_connections_goes_round_among_equals() {
+fn least_connections_rotates_among_equally_loaded_backends() {
     let mut balancer = balancer(LeastConnections::default(), &[1.0; 5]);
     let view = LayerView::default();
     let mut shares = [0; 5];
@@ -182,7 +182,7 @@ fn least_connections_goes_round_among_equals() {
 }
 
 #[test]
-fn peak_ewma_avoids_the_slow_and_forgives_with_time() {
+fn peak_ewma_avoids_a_slow_backend_until_it_recovers() {
     let mut balancer = balancer(PeakEwma::new(3, SECOND * 10, SECOND), &[1.0, 1.0]);
     let view = LayerView::default();
     let latency = |slot: BackendIndex, slow: bool| if slot == 0 && slow { SECOND } else { SECOND / 100 };
@@ -201,8 +201,8 @@ fn peak_ewma_avoids_the_slow_and_forgives_with_time() {
 }
 
 #[test]
-fn ejects_after_failures_in_a_row_and_readmits() {
-    let (mut balancer, view) = watched(4, settings());
+fn a_backend_is_ejected_after_consecutive_failures_and_readmitted_later() {
+    let (mut balancer, view) = with_health(4, settings());
     serve(&mut balancer, &view, 0.0, 12, &[2]);
     let shares = serve(&mut balancer, &view, 1.0, 30, &[]);
     assert_eq!(shares, BTreeMap::from([(0, 10), (1, 10), (3, 10)]));
@@ -214,8 +214,8 @@ fn ejects_after_failures_in_a_row_and_readmits() {
 }
 
 #[test]
-fn the_bare_view_ignores_health_and_shares_the_counts() {
-    let (mut balancer, view) = watched(2, settings());
+fn the_default_view_ignores_health_and_shares_the_counters() {
+    let (mut balancer, view) = with_health(2, settings());
     serve(&mut balancer, &view, 0.0, 6, &[1]);
     assert_eq!(serve(&mut balancer, &LayerView::default(), 1.0, 10, &[])[&1], 5);
     assert_eq!(balancer.slots(at(1.0), &view).iter().map(|state| state.picks).sum::<u64>(), 16);
@@ -223,7 +223,7 @@ fn the_bare_view_ignores_health_and_shares_the_counts() {
 
 #[test]
 fn a_repeated_ejection_lasts_longer_up_to_its_bound() {
-    let (mut balancer, view) = watched(2, settings());
+    let (mut balancer, view) = with_health(2, settings());
     let mut lengths = Vec::new();
     let mut now = 0.0;
     for _ in 0..4 {
@@ -239,8 +239,8 @@ fn a_repeated_ejection_lasts_longer_up_to_its_bound() {
 }
 
 #[test]
-fn the_limit_never_disables_ejection_and_says_when_it_acts() {
-    let (mut balancer, view) = watched(4, HealthSettings { ejected_max: 0.1, ..settings() });
+fn the_ejection_limit_always_allows_one_ejection_and_reports_when_it_is_reached() {
+    let (mut balancer, view) = with_health(4, HealthSettings { ejected_max: 0.1, ..settings() });
     serve(&mut balancer, &view, 0.0, 40, &[0, 1]);
     let events = balancer.take_events();
     assert!(matches!(events[0], BalancerEvent::Ejected { slot: 0, .. }), "one may always go: {events:?}");
@@ -249,9 +249,9 @@ fn the_limit_never_disables_ejection_and_says_when_it_acts() {
 }
 
 #[test]
-fn panic_ignores_health_and_says_so() {
+fn panic_mode_ignores_health_and_is_reported() {
     let (mut balancer, view) =
-        watched(3, HealthSettings { ejected_max: 1.0, panic_threshold: 0.5, ..settings() });
+        with_health(3, HealthSettings { ejected_max: 1.0, panic_threshold: 0.5, ..settings() });
     serve(&mut balancer, &view, 0.0, 12, &[0, 1]);
     let shares = serve(&mut balancer, &view, 1.0, 30, &[]);
     assert_eq!(shares, BTreeMap::from([(0, 10), (1, 10), (2, 10)]));
@@ -264,8 +264,8 @@ fn panic_ignores_health_and_says_so() {
 }
 
 #[test]
-fn without_panic_an_all_ejected_pool_refuses_with_reasons() {
-    let (mut balancer, view) = watched(1, HealthSettings { panic_threshold: 0.0, ..settings() });
+fn without_panic_mode_a_fully_ejected_pool_refuses_with_reasons() {
+    let (mut balancer, view) = with_health(1, HealthSettings { panic_threshold: 0.0, ..settings() });
     serve(&mut balancer, &view, 0.0, 3, &[0]);
     let Err(NoBackend::Refused(reasons)) = balancer.pick(request(1.0), &view) else {
         panic!("it was picked")
@@ -275,9 +275,9 @@ fn without_panic_an_all_ejected_pool_refuses_with_reasons() {
 }
 
 #[test]
-fn a_sliding_success_rate_ejects_who_fails_often_but_never_in_a_row() {
+fn a_low_success_rate_ejects_a_backend_without_consecutive_failures() {
     let rate = HealthSettings { success_rate_min: 0.7, consecutive_failures: 0, ..settings() };
-    let (mut balancer, view) = watched(2, rate);
+    let (mut balancer, view) = with_health(2, rate);
     for turn in 0..40 {
         let slot = balancer.pick(request(0.1), &view).unwrap();
         let outcome = if slot == 1 && turn % 4 == 1 { BAD } else { FAST };
@@ -288,10 +288,10 @@ fn a_sliding_success_rate_ejects_who_fails_often_but_never_in_a_row() {
 }
 
 #[test]
-fn the_success_rate_forgets_what_is_older_than_its_window() {
+fn the_success_rate_ignores_requests_older_than_its_window() {
     let rate = HealthSettings { success_rate_min: 0.9, consecutive_failures: 0, ..settings() };
-    let (mut balancer, view) = watched(2, rate);
-    serve(&mut balancer, &view, 0.0, 16, &[1]); // eight failures of eight: too few to judge
+    let (mut balancer, view) = with_health(2, rate);
+    serve(&mut balancer, &view, 0.0, 16, &[1]); // eight failures of eight: below the minimum sample
     serve(&mut balancer, &view, 20.0, 40, &[]);
     assert_eq!(serve(&mut balancer, &view, 20.0, 2, &[1])[&1], 1);
     assert_eq!(balancer.take_events(), [], "one failure of twenty-one in the window is no reason");
@@ -299,20 +299,20 @@ fn the_success_rate_forgets_what_is_older_than_its_window() {
 
 #[test]
 fn a_returning_backend_starts_slowly() {
-    let (mut balancer, view) = watched(2, HealthSettings { slow_start: SECOND * 100, ..settings() });
+    let (mut balancer, view) = with_health(2, HealthSettings { slow_start: SECOND * 100, ..settings() });
     serve(&mut balancer, &view, 0.0, 6, &[1]);
     let early = serve(&mut balancer, &view, 10.0, 2_000, &[])[&1];
     let half = serve(&mut balancer, &view, 60.0, 2_000, &[])[&1];
     let full = serve(&mut balancer, &view, 110.0, 2_000, &[])[&1];
-    // A backend that is admitted to a share p of the requests gets p/2, because round robin alternates
-    // between two.
+    // A backend that accepts a share p of its turns gets p/2 of the requests, because round robin alternates
+    // between two backends.
     assert!((60..150).contains(&early), "a tenth of a half: {early}");
     assert!((420..580).contains(&half), "half of a half: {half}");
     assert_eq!(full, 1_000);
 }
 
 #[test]
-fn whoever_nobody_vouches_for_is_not_trusted() {
+fn only_approved_backends_are_trusted() {
     let mut balancer = balancer(RoundRobin::default(), &[1.0; 3]);
     let view = balancer.trust(&LayerView::default());
     let trusted = balancer.trusted_mut(&view).unwrap();
@@ -328,7 +328,7 @@ fn whoever_nobody_vouches_for_is_not_trusted() {
 }
 
 #[test]
-fn a_panic_never_widens_trust_however_the_layers_are_stacked() {
+fn panic_mode_never_admits_untrusted_backends_in_any_order_of_layers() {
     for health_first in [true, false] {
         let mut balancer = balancer(RoundRobin::default(), &[1.0; 3]);
         let harsh = HealthSettings { ejected_max: 1.0, panic_threshold: 1.0, ..settings() };
@@ -348,7 +348,7 @@ fn a_panic_never_widens_trust_however_the_layers_are_stacked() {
 }
 
 #[test]
-fn a_forgotten_lease_ends_by_itself_and_once() {
+fn a_lease_that_is_never_closed_expires_once() {
     let mut balancer = balancer(LeastConnections::default(), &[1.0]);
     let view = LayerView::default();
     let slot = balancer.pick(request(0.0), &view).unwrap();
@@ -362,24 +362,24 @@ fn a_forgotten_lease_ends_by_itself_and_once() {
 }
 
 #[test]
-fn peak_ewma_learns_from_requests_that_were_given_up() {
+fn peak_ewma_learns_from_abandoned_requests() {
     // The second backend never answers; callers give up after 50 ms.
     let mut balancer = balancer(PeakEwma::new(3, SECOND * 10, SECOND), &[1.0, 1.0]);
     let view = LayerView::default();
-    let mut given_up = 0;
+    let mut abandoned = 0;
     for turn in 0..300 {
         let now = f64::from(turn) * 0.1;
         let slot = balancer.pick(request(now), &view).unwrap();
         let (length, outcome): (f64, fn(Duration) -> RequestOutcome) =
             if slot == 1 { (0.05, RequestOutcome::Abandoned) } else { (0.005, RequestOutcome::Answered) };
-        given_up += usize::from(slot == 1);
+        abandoned += usize::from(slot == 1);
         balancer.done(at(now + length), slot, outcome(Duration::from_secs_f64(length)), &view);
     }
-    assert!((1..30).contains(&given_up), "{given_up} of 300 went to the backend that never answers");
+    assert!((1..30).contains(&abandoned), "{abandoned} of 300 went to the backend that never answers");
 }
 
 #[test]
-fn a_second_attempt_goes_elsewhere() {
+fn a_retry_goes_to_another_backend() {
     for (name, policy) in every_policy() {
         let mut balancer = Balancer::new(policy);
         for _ in 0..3 {
@@ -400,7 +400,7 @@ fn a_second_attempt_goes_elsewhere() {
 }
 
 #[test]
-fn a_backend_that_comes_back_is_judged_anew() {
+fn a_resumed_backend_must_be_approved_again() {
     let mut balancer = balancer(RoundRobin::default(), &[1.0, 1.0]);
     let view = balancer.trust(&LayerView::default());
     balancer.trusted_mut(&view).unwrap().judge(0, None);
@@ -411,9 +411,9 @@ fn a_backend_that_comes_back_is_judged_anew() {
 }
 
 #[test]
-fn a_spared_backend_is_news_once() {
+fn a_backend_spared_by_the_ejection_limit_is_reported_once_until_it_recovers() {
     let (mut balancer, view) =
-        watched(2, HealthSettings { ejected_max: 0.1, panic_threshold: 0.0, ..settings() });
+        with_health(2, HealthSettings { ejected_max: 0.1, panic_threshold: 0.0, ..settings() });
     for _ in 0..100 {
         balancer.done(at(0.0), 0, BAD, &view);
         balancer.done(at(0.0), 1, BAD, &view);
@@ -428,7 +428,7 @@ fn a_spared_backend_is_news_once() {
 }
 
 #[test]
-fn a_lease_measures_its_own_time() {
+fn a_lease_measures_the_latency_of_its_request() {
     let mut balancer = balancer(PeakEwma::new(1, SECOND * 10, SECOND), &[1.0]);
     let view = LayerView::default();
     let slot = balancer.pick(request(1.0), &view).unwrap();
@@ -477,7 +477,7 @@ fn idle_backends_take_turns_by_weight() {
 }
 
 #[test]
-fn two_choices_draws_every_pair_alike() {
+fn two_choices_draws_every_pair_equally_often() {
     // Loads 3, 2, 1, 0: slot 1 wins against slot 0 only, which is one pair of six.
     let mut balancer = balancer(TwoChoices::new(5), &[1.0; 4]);
     let view = LayerView::default();
@@ -499,7 +499,7 @@ fn two_choices_draws_every_pair_alike() {
 }
 
 #[test]
-fn peak_ewma_averages_what_is_below_its_peak() {
+fn peak_ewma_averages_latencies_below_its_peak() {
     let mut balancer = balancer(PeakEwma::new(1, SECOND * 10, SECOND), &[1.0]);
     let view = LayerView::default();
     for (now, latency) in [(0.0, 100), (1.0, 10)] {
@@ -526,7 +526,7 @@ fn peak_ewma_weighs_open_requests() {
 }
 
 #[test]
-fn a_backend_that_nobody_has_measured_gets_one_request_first() {
+fn an_unmeasured_backend_gets_only_one_request_at_first() {
     let mut balancer = balancer(PeakEwma::new(1, SECOND * 10, SECOND), &[1.0, 1.0]);
     let view = LayerView::default();
     balancer.done(at(0.0), 0, RequestOutcome::Answered(SECOND / 100), &view);
@@ -538,25 +538,25 @@ fn a_backend_that_nobody_has_measured_gets_one_request_first() {
 }
 
 #[test]
-fn slow_start_begins_when_the_ejection_ends_and_not_when_somebody_looks() {
-    let (mut balancer, view) = watched(2, HealthSettings { slow_start: SECOND * 100, ..settings() });
+fn slow_start_begins_when_the_ejection_ends_and_not_at_the_next_pick() {
+    let (mut balancer, view) = with_health(2, HealthSettings { slow_start: SECOND * 100, ..settings() });
     serve(&mut balancer, &view, 0.0, 6, &[1]);
     let half = serve(&mut balancer, &view, 60.0, 2_000, &[])[&1];
     assert!((420..580).contains(&half), "half of a half: {half}");
 }
 
 #[test]
-fn the_window_is_as_long_as_it_says() {
+fn the_success_rate_window_has_the_configured_length() {
     let rate = HealthSettings { success_rate_min: 0.9, consecutive_failures: 0, ..settings() };
     for (later, ejected) in [(8.0, true), (12.0, false)] {
-        let (mut balancer, view) = watched(2, rate.clone());
-        serve(&mut balancer, &view, 0.5, 16, &[1]); // eight failures: two too few to judge
-        serve(&mut balancer, &view, later, 4, &[1]); // two more, of ten within ten seconds
+        let (mut balancer, view) = with_health(2, rate.clone());
+        serve(&mut balancer, &view, 0.5, 16, &[1]); // eight failures: two fewer than the minimum sample
+        serve(&mut balancer, &view, later, 4, &[1]); // two more, which make ten if the window holds all
         assert_eq!(!balancer.take_events().is_empty(), ejected, "{later} s later");
     }
 }
 
-/// An event for a balancer.
+/// An operation on a balancer.
 #[derive(Clone, Debug)]
 enum Step {
     Add(u8),
@@ -580,7 +580,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #[test]
     #[ignore = "slow"]
-    fn every_policy_keeps_the_books(steps in steps(), layered in any::<bool>()) {
+    fn every_policy_tracks_its_backends_and_open_requests(steps in steps(), layered in any::<bool>()) {
         for (name, policy) in every_policy() {
             let mut balancer = Balancer::new(policy);
             let view = if layered {
@@ -625,7 +625,7 @@ proptest! {
     }
 
     #[test]
-    fn the_same_seed_picks_the_same(seed in any::<u64>()) {
+    fn the_same_seed_gives_the_same_picks(seed in any::<u64>()) {
         let run = |policy: Box<dyn Policy>| -> Vec<BackendIndex> {
             let mut balancer = Balancer::new(policy);
             for weight in 1..6 {
@@ -639,7 +639,7 @@ proptest! {
     }
 
     #[test]
-    fn smooth_rounds_are_exact_for_whole_weights(weights in prop::collection::vec(1u32..20, 1..12)) {
+    fn weighted_round_robin_is_exact_for_integer_weights(weights in prop::collection::vec(1u32..20, 1..12)) {
         let mut balancer = balancer(
             WeightedRoundRobin::default(),
             &weights.iter().copied().map(f64::from).collect::<Vec<_>>(),
@@ -653,7 +653,7 @@ proptest! {
     }
 
     #[test]
-    fn least_connections_agrees_with_its_naive_twin(weights in prop::collection::vec(1u32..5, 1..8), seed in any::<u64>()) {
+    fn least_connections_agrees_with_a_naive_model(weights in prop::collection::vec(1u32..5, 1..8), seed in any::<u64>()) {
         let weights: Vec<f64> = weights.into_iter().map(f64::from).collect();
         let mut balancer = balancer(LeastConnections::default(), &weights);
         let mut random = Random::new(seed);
@@ -662,7 +662,7 @@ proptest! {
             let slot = balancer.pick(request(0.0), &LayerView::default()).unwrap() as usize;
             let after = |slot: usize| f64::from(load[slot] + 1) * (1.0 / weights[slot]);
             let least = (0..load.len()).map(after).fold(f64::INFINITY, f64::min);
-            // Idle backends take turns, if one of them is the least loaded.
+            // If a least loaded backend is idle, any idle backend may be picked: they take turns.
             let idle = load[slot] == 0 && (0..load.len()).any(|other| load[other] == 0 && after(other) <= least);
             prop_assert!(after(slot) <= least || idle);
             load[slot] += 1;

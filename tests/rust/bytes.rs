@@ -1,5 +1,5 @@
-//! Worlds that send frames and write real write-ahead logs give the same guarantees as worlds that pass values. They
-//! also notice damaged bytes.
+//! Simulations that send encoded frames and write real write-ahead logs give the same guarantees as those
+//! that pass values. They also detect corrupted bytes.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ fn replicators<M: Medium<Replicator>>(
     World::with(settings, move |id| Replicator::new(id, members), Durable::default(), ())
 }
 
-fn ask<M: Medium<Replicator>>(
+fn send_requests<M: Medium<Replicator>>(
     world: &mut World<Replicator, NoApplication, Durable, (), M>,
 ) -> Result<(), WorldFailure> {
     for value in 0..300 {
@@ -41,7 +41,7 @@ fn ask<M: Medium<Replicator>>(
 }
 
 #[test]
-fn what_is_kept_by_all_is_answered_as_by_value() {
+fn replication_through_bytes_gives_the_same_answers_as_by_value() {
     let mut world = replicators::<ByteMedium>(WorldSettings::new(2, 3));
     let ids: Vec<_> = (0..20).map(|value| world.request(NodeId(1), 100 + value)).collect();
     world.run(ms(100)).unwrap_or_else(|failure| panic!("{failure}"));
@@ -55,20 +55,20 @@ fn what_is_kept_by_all_is_answered_as_by_value() {
 
 #[test]
 #[ignore = "slow"]
-fn a_promise_never_leaves_before_its_records_are_on_the_disk() {
-    let (mut promised, mut lives) = (0, 0);
+fn a_promise_is_never_sent_before_its_records_are_durable() {
+    let (mut promised, mut starts) = (0, 0);
     for seed in 0..60 {
         let mut world = replicators::<ByteMedium>(swarm(seed, 3));
-        ask(&mut world).unwrap_or_else(|failure| panic!("{failure}"));
+        send_requests(&mut world).unwrap_or_else(|failure| panic!("{failure}"));
         promised += world.watch().promised;
-        lives += world.watch().lives - 3;
+        starts += world.watch().starts - 3;
     }
-    assert!(promised > 10_000 && lives > 100, "{promised} promises, {lives} restarts");
+    assert!(promised > 10_000 && starts > 100, "{promised} promises, {starts} restarts");
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_world_is_the_same_twice() {
+fn a_simulation_through_bytes_is_deterministic() {
     for seed in 0..10 {
         replay(|| replicators::<ByteMedium>(swarm(seed, 3)), ms(3_000))
             .unwrap_or_else(|differs| panic!("{differs}"));
@@ -89,12 +89,12 @@ fn damaged_frames_are_refused_and_counted() {
     let statistics = world.statistics();
     let share = statistics.corrupted as f64 / statistics.sent as f64;
     assert!((0.2..0.3).contains(&share), "{statistics:?}");
-    let under_way = statistics.sent - statistics.delivered - statistics.corrupted;
-    assert!(under_way < 20, "the rest arrives, but for what was under way at the end: {statistics:?}");
+    let in_flight = statistics.sent - statistics.delivered - statistics.corrupted;
+    assert!(in_flight < 20, "the rest arrives, but for what was under way at the end: {statistics:?}");
 }
 
 #[test]
-fn whatever_flips_in_a_frame_is_noticed() {
+fn any_flipped_bit_in_a_frame_is_detected() {
     let pack = || <ByteMedium as Medium<Replicator>>::pack(Keep::All((0..40).collect()));
     let open = |frame: SentFrame| <ByteMedium as Medium<Replicator>>::open(frame);
     assert_eq!(open(pack()), Ok(Keep::All((0..40).collect())));
@@ -113,7 +113,7 @@ fn whatever_flips_in_a_frame_is_noticed() {
 }
 
 #[test]
-fn a_sound_frame_that_cannot_be_read_is_a_violation() {
+fn an_intact_frame_that_cannot_be_decoded_is_a_violation() {
     // The receiver expects a `Keep`, but gets a `Ping`.
     let frame = <ByteMedium as Medium<Pinger>>::pack(Ping::Ping(7));
     let Err(Damage::Missed(violation)) = <ByteMedium as Medium<Replicator>>::open(frame) else {
@@ -122,7 +122,7 @@ fn a_sound_frame_that_cannot_be_read_is_a_violation() {
     assert_eq!(violation.invariant, "valid frames are accepted");
 }
 
-/// A write-ahead log of numbers, and the disk below it.
+/// A write-ahead log of numbers on a simulated disk.
 struct Numbers {
     journal: ByteJournal<u64>,
     random: Random,
@@ -167,7 +167,7 @@ impl Numbers {
 }
 
 #[test]
-fn a_crash_in_the_middle_of_a_sync_loses_or_keeps_its_batch() {
+fn a_crash_during_a_sync_loses_or_keeps_the_whole_batch() {
     let (mut lost, mut kept) = (0, 0);
     for seed in 0..400 {
         let mut numbers = Numbers::new(seed);
@@ -188,7 +188,7 @@ fn a_crash_in_the_middle_of_a_sync_loses_or_keeps_its_batch() {
 }
 
 #[test]
-fn a_sync_that_fails_takes_nothing_back() {
+fn a_failed_sync_loses_no_earlier_records() {
     let (mut kept, mut failed) = (0, 0);
     for seed in 0..400 {
         let mut numbers = Numbers::new(seed);
@@ -208,7 +208,7 @@ fn a_sync_that_fails_takes_nothing_back() {
 }
 
 #[test]
-fn rot_is_noticed_at_the_next_start() {
+fn bit_rot_is_detected_at_the_next_start() {
     let (mut noticed, mut harmless) = (0, 0);
     for seed in 0..400 {
         let mut numbers = Numbers::new(seed);
@@ -229,10 +229,10 @@ fn rot_is_noticed_at_the_next_start() {
     assert!(noticed > 380, "a mark may rot without harm, and little else: {harmless} were harmless");
 }
 
-/// This includes rot in the last batch that a repair has left.
+/// This includes bit rot in the last batch that remains after a torn tail was repaired.
 #[test]
 #[ignore = "slow"]
-fn rot_is_noticed_wherever_it_is() {
+fn bit_rot_is_detected_anywhere_in_the_log() {
     for seed in 0..2_000 {
         let mut numbers = Numbers::new(seed);
         for batch in 1..=3 {
@@ -251,12 +251,12 @@ fn rot_is_noticed_wherever_it_is() {
 }
 
 #[test]
-fn what_was_durable_and_is_gone_without_a_word_is_a_violation() {
+fn silent_loss_of_durable_records_is_a_violation() {
     let mut numbers = Numbers::new(8);
     numbers.sync(5);
     let files = numbers.journal.files();
     let first = files.list().expect("a list").remove(0);
-    // The disk has lost what was written, without reporting an error.
+    // The disk loses written data without reporting an error.
     let written = files.read(&first).expect("a segment").len();
     files.write(&first, 32, &vec![0; written - 32]).expect("nothing fails");
     files.sync(&first).expect("nothing fails");
@@ -267,7 +267,7 @@ fn what_was_durable_and_is_gone_without_a_word_is_a_violation() {
 }
 
 #[test]
-fn a_process_whose_journal_is_rotten_stays_down_and_says_nothing() {
+fn a_process_with_a_corrupt_log_stays_down_and_sends_nothing() {
     let node = NodeId(3);
     let mut settings = WorldSettings::new(6, 3);
     settings.record = true;
@@ -278,7 +278,7 @@ fn a_process_whose_journal_is_rotten_stays_down_and_says_nothing() {
         Fault::new(ms(2_500), Fault::FOR_EVER, FaultKind::Heal { core: Vec::new() }),
     ]);
     let mut world = replicators::<ByteMedium>(settings);
-    ask(&mut world).unwrap_or_else(|failure| panic!("{failure}"));
+    send_requests(&mut world).unwrap_or_else(|failure| panic!("{failure}"));
     assert_eq!((world.statistics().rotted, world.statistics().damaged), (1, 1));
     assert!(world.machine(node).is_none());
     let crashed = world
@@ -287,31 +287,31 @@ fn a_process_whose_journal_is_rotten_stays_down_and_says_nothing() {
         .find(|row| row.verb == TraceVerb::Crash && row.node == Some(node))
         .expect("it crashed")
         .step;
-    // Messages to the process are lost there. Their rows do not count as something that the process says.
-    let said = (world.trace().rows())
+    // Messages to the stopped process are traced as lost at its node. Those rows are not its own activity.
+    let own_rows = (world.trace().rows())
         .filter(|row| row.step > crashed && row.node == Some(node) && row.verb != TraceVerb::Lost);
-    let words: Vec<String> = said.map(ToString::to_string).collect();
-    assert_eq!(words.len(), 1, "it tried to start, once: {words:?}");
-    assert!(words[0].contains("remove this member from the cluster"), "{words:?}");
+    let lines: Vec<String> = own_rows.map(ToString::to_string).collect();
+    assert_eq!(lines.len(), 1, "it tried to start, once: {lines:?}");
+    assert!(lines[0].contains("remove this member from the cluster"), "{lines:?}");
 }
 
-/// A planted bug: a write-ahead log that reports records as durable when a sync ends, but only begins to write them
-/// then.
-struct Hasty;
+/// A planted bug: a write-ahead log that reports records as durable at the end of a sync, but only then
+/// starts to write them.
+struct EarlyAck;
 
-struct HastyJournal<R>(ByteJournal<R>);
+struct EarlyAckJournal<R>(ByteJournal<R>);
 
-impl<P> Medium<P> for Hasty
+impl<P> Medium<P> for EarlyAck
 where
     P: Protocol,
     P::Message: Encode + Decode,
     P::Record: Encode + Decode,
 {
     type Parcel = SentFrame;
-    type Journal = HastyJournal<P::Record>;
+    type Journal = EarlyAckJournal<P::Record>;
 
     fn journal(word: u64) -> Self::Journal {
-        HastyJournal(ByteJournal::new(word))
+        EarlyAckJournal(ByteJournal::new(word))
     }
 
     fn pack(message: P::Message) -> SentFrame {
@@ -327,7 +327,7 @@ where
     }
 }
 
-impl<P: Protocol> SimulatedJournal<P> for HastyJournal<P::Record>
+impl<P: Protocol> SimulatedJournal<P> for EarlyAckJournal<P::Record>
 where
     P::Record: Encode + Decode,
 {
@@ -340,7 +340,7 @@ where
     }
 
     fn end_sync(&mut self, count: u64, failing: Option<u64>) -> Result<u64, DiskFailed> {
-        // End the sync that was begun at the end of the last one.
+        // End the real sync, which began at the end of the previous call.
         let _ = SimulatedJournal::<P>::end_sync(&mut self.0, count, failing);
         SimulatedJournal::<P>::begin_sync(&mut self.0);
         if failing.is_some() { Err(DiskFailed) } else { Ok(count) }
@@ -357,17 +357,18 @@ where
 
 #[test]
 #[ignore = "slow"]
-fn a_journal_that_acknowledges_too_early_is_found() {
-    let failures: Vec<WorldFailure> =
-        (0..60).filter_map(|seed| ask(&mut replicators::<Hasty>(swarm(seed, 3))).err()).collect();
+fn a_log_that_acknowledges_too_early_is_detected() {
+    let failures: Vec<WorldFailure> = (0..60)
+        .filter_map(|seed| send_requests(&mut replicators::<EarlyAck>(swarm(seed, 3))).err())
+        .collect();
     assert!(failures.len() > 10, "found in {} of 60 worlds", failures.len());
     assert!(failures.iter().all(|failure| failure.violation.invariant == "durability"), "{failures:?}");
 }
 
 #[test]
-fn the_standard_world_finds_a_journal_that_acknowledges_too_early() {
+fn the_standard_simulation_detects_a_log_that_acknowledges_too_early() {
     let failure = (0..30).find_map(|seed| {
-        let mut world: Standard<Hasty> = StandardScenario::new(seed).build_over();
+        let mut world: Standard<EarlyAck> = StandardScenario::new(seed).build_over();
         scenarios::finish(&mut world).err()
     });
     println!("{}", failure.expect("in 30 worlds"));
@@ -375,7 +376,7 @@ fn the_standard_world_finds_a_journal_that_acknowledges_too_early() {
 
 #[test]
 #[ignore = "slow"]
-fn standard_worlds_through_bytes_hold() {
+fn standard_simulations_through_bytes_keep_their_invariants() {
     let (mut reads, mut writes, mut corrupted, mut rotted, mut damaged) = (0, 0, 0, 0, 0);
     for seed in 0..24 {
         let world = scenarios::run_through_bytes(seed).unwrap_or_else(|failure| panic!("{failure}"));
@@ -396,7 +397,7 @@ fn standard_worlds_through_bytes_hold() {
 }
 
 #[test]
-fn rot_spares_the_core() {
+fn bit_rot_never_hits_the_members_that_must_make_progress() {
     for seed in 0..200 {
         let plan = StandardScenario::through_bytes(seed).world.faults;
         let core: Vec<NodeId> = plan
@@ -415,10 +416,10 @@ fn rot_spares_the_core() {
     }
 }
 
-/// Runs one world again and prints how it ends; `SEED=7 cargo test --test rust bytes::one_world -- --ignored
-/// --nocapture`.
+/// Reruns one simulation and prints how it ends:
+/// `SEED=7 cargo test --test rust bytes::one_world -- --ignored --nocapture`.
 #[test]
-#[ignore = "for one who looks into a failure"]
+#[ignore = "for debugging a failure"]
 fn one_world() {
     let number = |name: &str| std::env::var(name).ok().and_then(|number| number.parse().ok());
     let mut scenario = StandardScenario::through_bytes(number("SEED").unwrap_or(0));

@@ -68,7 +68,7 @@ proptest! {
             let answer = reply(store.execute(index, &caller(is_trusted).with_header(&command.to_bytes(), 0)));
             if !is_trusted {
                 seen = entries_in(answer);
-                // Her lease takes along whatever an administrator has attached to it.
+                // Ending Ann's lease also deletes any keys that an administrator attached to it.
                 if !matches!(command, StoreCommand::Revoke { .. } | StoreCommand::Release { .. }) {
                     seen.extend(store.contents().versions.into_iter().filter(|entry| entry.mod_revision > before));
                 }
@@ -81,7 +81,7 @@ proptest! {
 
     #[test]
     #[ignore = "slow"]
-    fn a_store_that_restarts_from_snapshots_answers_and_records_alike(
+    fn a_store_restored_from_snapshots_gives_the_same_answers_and_audit_lines(
         steps in vec((any::<bool>(), command(), any::<bool>()), 0..60),
     ) {
         let (mut steady, mut restarted) = (store(), store());
@@ -110,7 +110,7 @@ proptest! {
 }
 
 #[test]
-fn only_the_outermost_header_counts_and_none_gives_no_rights() {
+fn only_the_outermost_caller_header_counts_and_a_missing_one_grants_no_rights() {
     let mut store = store();
     let forged = caller(false).with_header(&caller(true).with_header(&put(b"k0", ""), 0), 0);
     assert_eq!(reply(store.execute(2, &forged)), Some(CommandAnswer::Refused(StoreRefusal::Malformed)));
@@ -119,7 +119,7 @@ fn only_the_outermost_header_counts_and_none_gives_no_rights() {
 }
 
 #[test]
-fn under_earlier_semantics_a_header_is_malformed_as_for_earlier_releases() {
+fn earlier_semantics_refuse_a_caller_header_as_malformed() {
     let mut store = Store::default();
     store.upgrade(3);
     let answer = reply(store.execute(1, &caller(true).with_header(&put(b"k1", ""), 0)));
@@ -127,17 +127,17 @@ fn under_earlier_semantics_a_header_is_malformed_as_for_earlier_releases() {
 }
 
 #[test]
-fn the_lines_of_the_trail_are_written_as_they_always_were() {
+fn the_format_of_audit_lines_is_unchanged() {
     let mut store = store();
     store.execute(2, &caller(false).with_header(&put(b"k0", ""), 1_924_991_940_120));
     let text = String::from_utf8(store.take_audit_lines().text).expect("text");
     let second = r#"{"line":2,"revision":2,"time":"2030-12-31T23:59:00.120Z","user":"ann","refused":"write","key":"k0","previous":"5bac118292338111ea86766f0545d2f6077e620ca02b54adb496549182d2e0fe"}"#;
-    // The hash, by `sha256sum`, covers the first line.
+    // `previous` is the hash of the first line, computed with `sha256sum`.
     assert_eq!(text.lines().nth(1), Some(second));
 }
 
 #[test]
-fn a_session_serves_only_its_first_user_also_after_a_snapshot() {
+fn a_session_serves_only_its_first_user_even_after_a_snapshot() {
     let mut sessions = SessionTable::new(SessionLimits::default());
     assert_eq!(sessions.open(5), EntryAnswer::Opened(5));
     assert!(sessions.claim(5, 71));

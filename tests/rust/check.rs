@@ -29,80 +29,80 @@ fn violates(invariant: &str, verdict: Result<(), Violation>) {
     }
 }
 
-/// Returns a checker with this history: A leads term 1 and has committed two entries; B has both entries, C has
-/// one.
+/// Returns a checker with this history: A leads term 1 and has committed two entries; B has both entries, C
+/// has one.
 fn two_committed() -> ConsensusJudge {
-    let mut judge = ConsensusJudge::default();
-    judge.elected(A, 1).expect("the first leader");
-    judge.appended(A, 1, entries(&[1, 1])).expect("it writes");
-    judge.appended(B, 1, entries(&[1, 1])).expect("it follows");
-    judge.appended(C, 1, entries(&[1])).expect("it follows");
-    judge.committed(A, 1, entries(&[1, 1])).expect("two have them");
-    judge
+    let mut checker = ConsensusJudge::default();
+    checker.elected(A, 1).expect("the first leader");
+    checker.appended(A, 1, entries(&[1, 1])).expect("it writes");
+    checker.appended(B, 1, entries(&[1, 1])).expect("it follows");
+    checker.appended(C, 1, entries(&[1])).expect("it follows");
+    checker.committed(A, 1, entries(&[1, 1])).expect("two have them");
+    checker
 }
 
 #[test]
-fn two_leaders_of_one_term_are_seen() {
-    let mut judge = two_committed();
-    judge.elected(A, 1).expect("the same again");
-    violates("election safety", judge.elected(B, 1));
+fn two_leaders_in_one_term_are_detected() {
+    let mut checker = two_committed();
+    checker.elected(A, 1).expect("the same again");
+    violates("election safety", checker.elected(B, 1));
 }
 
 #[test]
-fn a_member_that_leads_one_term_in_two_lives_is_seen() {
-    let mut judge = two_committed();
-    judge.crashed(A);
-    judge.recovered(A, 0, 0, entries(&[1, 1])).expect("it kept its log");
-    judge.clone().elected(A, 2).expect("another term");
-    violates("election safety", judge.elected(A, 1));
+fn leading_the_same_term_again_after_a_restart_is_detected() {
+    let mut checker = two_committed();
+    checker.crashed(A);
+    checker.recovered(A, 0, 0, entries(&[1, 1])).expect("it kept its log");
+    checker.clone().elected(A, 2).expect("another term");
+    violates("election safety", checker.elected(A, 1));
 }
 
 #[test]
-fn a_restart_that_forgets_an_acknowledged_entry_is_seen() {
-    let mut judge = two_committed();
-    judge.acknowledged(B, 2);
-    judge.crashed(B);
-    judge.clone().recovered(B, 0, 0, entries(&[1, 1])).expect("it kept both");
-    judge.clone().recovered(B, 0, 0, entries(&[1, 1, 1])).expect("more than it told");
-    judge.clone().recovered(B, 2, 1, []).expect("a snapshot holds both");
-    violates("a restart forgets no promise", judge.recovered(B, 0, 0, entries(&[1])));
+fn a_restart_that_loses_an_acknowledged_entry_is_detected() {
+    let mut checker = two_committed();
+    checker.acknowledged(B, 2);
+    checker.crashed(B);
+    checker.clone().recovered(B, 0, 0, entries(&[1, 1])).expect("it kept both");
+    checker.clone().recovered(B, 0, 0, entries(&[1, 1, 1])).expect("more than it told");
+    checker.clone().recovered(B, 2, 1, []).expect("a snapshot holds both");
+    violates("a restart forgets no promise", checker.recovered(B, 0, 0, entries(&[1])));
 }
 
 #[test]
-fn what_a_later_leader_replaced_is_owed_no_more() {
-    let mut judge = two_committed();
-    judge.appended(C, 2, entries(&[1, 1])).expect("one more than is committed");
-    judge.acknowledged(C, 3);
-    judge.appended(C, 3, entries(&[2])).expect("a later leader's");
-    judge.crashed(C);
-    judge.clone().recovered(C, 0, 0, entries(&[1, 1])).expect("neither third entry need survive");
-    violates("a restart forgets no promise", judge.recovered(C, 0, 0, entries(&[1])));
+fn an_entry_replaced_by_a_later_leader_need_not_survive_a_restart() {
+    let mut checker = two_committed();
+    checker.appended(C, 2, entries(&[1, 1])).expect("one more than is committed");
+    checker.acknowledged(C, 3);
+    checker.appended(C, 3, entries(&[2])).expect("a later leader's");
+    checker.crashed(C);
+    checker.clone().recovered(C, 0, 0, entries(&[1, 1])).expect("neither third entry need survive");
+    violates("a restart forgets no promise", checker.recovered(C, 0, 0, entries(&[1])));
 }
 
 #[test]
-fn a_commit_by_counting_an_earlier_terms_entry_is_seen() {
-    let mut judge = two_committed();
-    judge.elected(B, 2).expect("it has both");
-    judge.appended(B, 3, entries(&[2])).expect("its first");
-    violates("leaders commit by an entry of their own term", judge.counted(B, 2));
-    judge.counted(B, 3).expect("its own");
-    judge.stepped_down(B);
-    judge.counted(B, 2).expect("a follower is told");
+fn committing_an_entry_of_an_earlier_term_by_counting_replicas_is_detected() {
+    let mut checker = two_committed();
+    checker.elected(B, 2).expect("it has both");
+    checker.appended(B, 3, entries(&[2])).expect("its first");
+    violates("leaders commit by an entry of their own term", checker.counted(B, 2));
+    checker.counted(B, 3).expect("its own");
+    checker.stepped_down(B);
+    checker.counted(B, 2).expect("a follower is told");
 }
 
 #[test]
-fn a_change_over_a_change_is_seen() {
-    let mut judge = two_committed();
-    judge.changes(A, 2, 2).expect("the last one is committed");
-    violates("one membership change at a time", judge.changes(A, 2, 1));
-    judge.elected(B, 2).expect("it has both");
-    violates("one membership change at a time", judge.changes(B, 2, 2));
-    judge.appended(B, 3, entries(&[2])).expect("its first");
-    judge.changes(B, 2, 3).expect("its own entry is committed");
+fn overlapping_membership_changes_are_detected() {
+    let mut checker = two_committed();
+    checker.changes(A, 2, 2).expect("the last one is committed");
+    violates("one membership change at a time", checker.changes(A, 2, 1));
+    checker.elected(B, 2).expect("it has both");
+    violates("one membership change at a time", checker.changes(B, 2, 2));
+    checker.appended(B, 3, entries(&[2])).expect("its first");
+    checker.changes(B, 2, 3).expect("its own entry is committed");
 }
 
 #[test]
-fn a_second_vote_in_a_term_is_seen_over_all_lives() {
+fn a_second_vote_in_a_term_is_detected_across_restarts() {
     let mut votes = VoteJudge::default();
     votes.voted(A, 3, B).expect("the first");
     votes.voted(A, 3, B).expect("the same again");
@@ -120,7 +120,7 @@ const LEASE: Duration = Duration::from_nanos(100);
 const MARGIN: Duration = Duration::from_nanos(10);
 
 #[test]
-fn a_vote_within_a_lease_is_seen() {
+fn a_vote_during_a_granted_lease_is_detected() {
     let mut leases = LeaseJudge::default();
     leases.granted(A, at(1_000), (1, 5), LEASE, MARGIN);
     violates("no votes while a granted lease lasts", leases.voted(A, at(1_099)));
@@ -135,10 +135,10 @@ fn a_vote_within_a_lease_is_seen() {
 }
 
 #[test]
-fn a_lease_that_nobody_promised_is_seen() {
+fn a_lease_longer_than_the_quorum_promised_is_detected() {
     let mut leases = LeaseJudge::default();
     leases.granted(A, at(1_000), (1, 5), LEASE, MARGIN);
-    // The member's own clock may be slow by a tenth, and the leader's clock fast.
+    // The bound allows for the member's clock being 10% slow and the leader's being fast.
     assert_eq!(leases.promised_until(A), at(1_121));
     leases.counts(B, 1, at(1_000), LEASE, leases.promised_until(A)).expect("so much was promised");
     let left = Duration::from_nanos(150);
@@ -147,7 +147,7 @@ fn a_lease_that_nobody_promised_is_seen() {
 }
 
 #[test]
-fn a_leader_elected_while_another_has_a_lease_is_seen() {
+fn an_election_during_the_lease_of_another_leader_is_detected() {
     let mut leases = LeaseJudge::default();
     leases.counts(A, 1, at(1_000), LEASE, at(2_000)).expect("promised");
     violates("no new leader while a lease lasts", leases.elected(B, 2, at(1_089)));
@@ -158,145 +158,148 @@ fn a_leader_elected_while_another_has_a_lease_is_seen() {
 }
 
 #[test]
-fn a_life_begins_with_a_snapshot_and_a_log_that_begins_earlier() {
-    let mut judge = two_committed();
-    judge.crashed(A);
-    judge.recovered(A, 0, 0, entries(&[1, 1])).expect("it kept its log");
-    judge.restored(A, 2, 1).expect("and has a snapshot");
-    assert_eq!(judge.applied(A), 2);
-    judge.compacted(A, 1, 1).expect("its log began before");
-    violates("state-machine safety", judge.restored(A, 3, 1));
+fn a_member_may_restart_with_a_snapshot_and_a_log_that_starts_before_it() {
+    let mut checker = two_committed();
+    checker.crashed(A);
+    checker.recovered(A, 0, 0, entries(&[1, 1])).expect("it kept its log");
+    checker.restored(A, 2, 1).expect("and has a snapshot");
+    assert_eq!(checker.applied(A), 2);
+    checker.compacted(A, 1, 1).expect("its log began before");
+    violates("state-machine safety", checker.restored(A, 3, 1));
 }
 
 #[test]
-fn a_leader_that_lacks_what_is_committed_is_seen() {
-    let mut judge = two_committed();
-    violates("leader completeness", judge.clone().elected(C, 2));
-    judge.elected(B, 2).expect("it has both");
-    // B leads term 2 without a third entry, so an entry that A commits there without B is not safe.
-    judge.appended(A, 3, entries(&[1])).expect("it writes");
-    violates("leader completeness", judge.committed(A, 3, entries(&[1])));
+fn a_leader_that_lacks_a_committed_entry_is_detected() {
+    let mut checker = two_committed();
+    violates("leader completeness", checker.clone().elected(C, 2));
+    checker.elected(B, 2).expect("it has both");
+    // B leads term 2 without a third entry, so A must not commit one without B.
+    checker.appended(A, 3, entries(&[1])).expect("it writes");
+    violates("leader completeness", checker.committed(A, 3, entries(&[1])));
 }
 
 #[test]
 fn a_candidate_of_an_old_term_may_win_late() {
-    let mut judge = ConsensusJudge::default();
-    judge.elected(A, 5).expect("the first leader");
-    judge.appended(A, 1, entries(&[5])).expect("it writes");
-    judge.committed(A, 1, entries(&[5])).expect("it commits");
-    judge.elected(B, 4).expect("its last vote was long under way");
+    let mut checker = ConsensusJudge::default();
+    checker.elected(A, 5).expect("the first leader");
+    checker.appended(A, 1, entries(&[5])).expect("it writes");
+    checker.committed(A, 1, entries(&[5])).expect("it commits");
+    checker.elected(B, 4).expect("its last vote was long under way");
 }
 
 #[test]
-fn a_leader_that_overwrites_itself_is_seen() {
-    let mut judge = two_committed();
-    judge.appended(A, 3, entries(&[1, 1])).expect("it appends");
-    judge.appended(A, 3, entries(&[1, 1])).expect("the same again changes nothing");
-    violates("leader append-only", judge.appended(A, 4, [LogEntryDigest { term: 2, digest: 7 }]));
+fn a_leader_that_overwrites_its_own_entries_is_detected() {
+    let mut checker = two_committed();
+    checker.appended(A, 3, entries(&[1, 1])).expect("it appends");
+    checker.appended(A, 3, entries(&[1, 1])).expect("the same again changes nothing");
+    violates("leader append-only", checker.appended(A, 4, [LogEntryDigest { term: 2, digest: 7 }]));
 }
 
 #[test]
-fn a_follower_may_give_up_what_is_not_committed_and_nothing_else() {
-    let mut judge = two_committed();
-    judge.stepped_down(A);
-    judge.appended(A, 3, entries(&[1, 1])).expect("it appends");
-    judge.appended(A, 3, entries(&[2])).expect("a later leader's");
-    violates("committed entries stay", judge.clone().appended(A, 2, entries(&[3, 3])));
-    violates("committed entries stay", judge.appended(A, 2, []));
+fn a_follower_may_discard_only_uncommitted_entries() {
+    let mut checker = two_committed();
+    checker.stepped_down(A);
+    checker.appended(A, 3, entries(&[1, 1])).expect("it appends");
+    checker.appended(A, 3, entries(&[2])).expect("a later leader's");
+    violates("committed entries stay", checker.clone().appended(A, 2, entries(&[3, 3])));
+    violates("committed entries stay", checker.appended(A, 2, []));
 }
 
 #[test]
-fn who_has_not_heard_of_the_term_that_committed_it_may_give_it_up() {
-    // A's entry of term 1 is not committed when C replaces it as the leader of term 2, so A may give it up.
-    // Then B commits the entry in term 3, and A must keep it once A has heard of that term.
-    let mut judge = ConsensusJudge::default();
-    judge.elected(A, 1).expect("the first leader");
-    judge.appended(A, 1, entries(&[1])).expect("it writes");
-    judge.stepped_down(A);
-    judge.appended(B, 1, entries(&[1])).expect("it follows");
-    judge.elected(C, 2).expect("nothing is committed");
-    judge.appended(C, 1, entries(&[2])).expect("it writes");
-    judge.elected(B, 3).expect("the third leader");
-    judge.appended(B, 2, entries(&[3])).expect("it writes");
-    judge.committed(B, 1, entries(&[1, 3])).expect("of its own term");
-    judge.clone().appended(A, 1, entries(&[2])).expect("A knows nothing of term 3");
-    judge.appended(A, 2, entries(&[3])).expect("A hears of it");
-    violates("committed entries stay", judge.appended(A, 1, entries(&[2])));
+fn a_member_may_discard_an_entry_until_it_learns_of_the_term_that_committed_it() {
+    // A's entry of term 1 is uncommitted when C, the leader of term 2, replaces it, so A may discard it. Then
+    // B commits the entry in term 3, and A must keep it once A has learned of that term.
+    let mut checker = ConsensusJudge::default();
+    checker.elected(A, 1).expect("the first leader");
+    checker.appended(A, 1, entries(&[1])).expect("it writes");
+    checker.stepped_down(A);
+    checker.appended(B, 1, entries(&[1])).expect("it follows");
+    checker.elected(C, 2).expect("nothing is committed");
+    checker.appended(C, 1, entries(&[2])).expect("it writes");
+    checker.elected(B, 3).expect("the third leader");
+    checker.appended(B, 2, entries(&[3])).expect("it writes");
+    checker.committed(B, 1, entries(&[1, 3])).expect("of its own term");
+    checker.clone().appended(A, 1, entries(&[2])).expect("A knows nothing of term 3");
+    checker.appended(A, 2, entries(&[3])).expect("A hears of it");
+    violates("committed entries stay", checker.appended(A, 1, entries(&[2])));
 }
 
 #[test]
-fn logs_that_differ_under_an_equal_entry_are_seen() {
-    let mut judge = ConsensusJudge::default();
-    judge.appended(A, 1, entries(&[1, 2, 3])).expect("one log");
-    judge.appended(B, 1, entries(&[1, 1])).expect("another");
-    violates("log matching", judge.clone().appended(B, 3, entries(&[3])));
-    violates("log matching", judge.appended(C, 1, [LogEntryDigest { term: 1, digest: 5 }]));
+fn logs_that_differ_before_a_matching_entry_are_detected() {
+    let mut checker = ConsensusJudge::default();
+    checker.appended(A, 1, entries(&[1, 2, 3])).expect("one log");
+    checker.appended(B, 1, entries(&[1, 1])).expect("another");
+    violates("log matching", checker.clone().appended(B, 3, entries(&[3])));
+    violates("log matching", checker.appended(C, 1, [LogEntryDigest { term: 1, digest: 5 }]));
 }
 
 #[test]
-fn members_that_apply_different_entries_are_seen() {
-    let mut judge = two_committed();
-    violates("applied in order", judge.clone().committed(B, 2, entries(&[1])));
-    judge.committed(B, 1, entries(&[1])).expect("the same");
-    violates("state-machine safety", judge.clone().committed(B, 2, [LogEntryDigest { term: 1, digest: 5 }]));
-    violates("state-machine safety", judge.clone().committed(B, 2, entries(&[2])));
-    violates("applied in order", judge.committed(B, 1, entries(&[1])));
+fn members_that_apply_different_entries_are_detected() {
+    let mut checker = two_committed();
+    violates("applied in order", checker.clone().committed(B, 2, entries(&[1])));
+    checker.committed(B, 1, entries(&[1])).expect("the same");
+    violates(
+        "state-machine safety",
+        checker.clone().committed(B, 2, [LogEntryDigest { term: 1, digest: 5 }]),
+    );
+    violates("state-machine safety", checker.clone().committed(B, 2, entries(&[2])));
+    violates("applied in order", checker.committed(B, 1, entries(&[1])));
 }
 
 #[test]
-fn a_gap_in_a_log_is_seen() {
-    let mut judge = two_committed();
-    violates("a log without gaps", judge.clone().appended(C, 3, entries(&[1])));
-    violates("a log without gaps", judge.appended(C, 0, entries(&[1])));
+fn a_gap_in_a_log_is_detected() {
+    let mut checker = two_committed();
+    violates("a log without gaps", checker.clone().appended(C, 3, entries(&[1])));
+    violates("a log without gaps", checker.appended(C, 0, entries(&[1])));
 }
 
 #[test]
-fn snapshots_hold_what_is_committed_and_lives_go_on_from_them() {
-    let mut judge = two_committed();
-    violates("state-machine safety", judge.clone().installed(C, 3, 1));
-    violates("state-machine safety", judge.clone().installed(C, 2, 2));
-    judge.installed(C, 2, 1).expect("what A committed");
-    assert_eq!(judge.applied(C), 2);
-    judge.appended(C, 3, entries(&[1])).expect("it goes on from there");
-    judge.compacted(A, 1, 1).expect("it forgets the first");
-    judge.crashed(A);
-    judge.recovered(A, 1, 1, entries(&[1])).expect("it kept the second");
-    assert_eq!(judge.applied(A), 1);
-    judge.committed(A, 2, entries(&[1])).expect("it applies it again");
-    judge.elected(C, 2).expect("a snapshot is as good as the entries");
+fn snapshots_must_hold_committed_entries_and_members_continue_from_them() {
+    let mut checker = two_committed();
+    violates("state-machine safety", checker.clone().installed(C, 3, 1));
+    violates("state-machine safety", checker.clone().installed(C, 2, 2));
+    checker.installed(C, 2, 1).expect("what A committed");
+    assert_eq!(checker.applied(C), 2);
+    checker.appended(C, 3, entries(&[1])).expect("it goes on from there");
+    checker.compacted(A, 1, 1).expect("it forgets the first");
+    checker.crashed(A);
+    checker.recovered(A, 1, 1, entries(&[1])).expect("it kept the second");
+    assert_eq!(checker.applied(A), 1);
+    checker.committed(A, 2, entries(&[1])).expect("it applies it again");
+    checker.elected(C, 2).expect("a snapshot is as good as the entries");
 }
 
 #[test]
-fn logs_are_judged_as_a_naive_twin_judges_them() {
+fn the_log_matching_check_agrees_with_a_naive_model() {
     // The naive model keeps whole logs, and compares each pair entry by entry after each step.
     let mut agreed = [0; 2];
     for seed in 0..3_000 {
         let mut random = Random::new(seed);
-        let mut judge = ConsensusJudge::default();
+        let mut checker = ConsensusJudge::default();
         let mut logs: [Vec<LogEntryDigest>; 3] = Default::default();
-        let mut ever: Vec<Vec<LogEntryDigest>> = Vec::new();
+        let mut all_logs: Vec<Vec<LogEntryDigest>> = Vec::new();
         let mut broken = false;
         for _ in 0..12 {
-            let who = random.below(3) as usize;
-            let keep = random.below(logs[who].len() as u64 + 1) as usize;
+            let member = random.below(3) as usize;
+            let keep = random.below(logs[member].len() as u64 + 1) as usize;
             // Mostly entries of another member, and sometimes a new entry that may conflict.
             let source = logs[random.below(3) as usize].clone();
             let mut fresh: Vec<LogEntryDigest> = source.get(keep..).unwrap_or_default().to_vec();
-            if source.get(..keep) != Some(&logs[who][..keep]) && random.below(8) > 0 {
+            if source.get(..keep) != Some(&logs[member][..keep]) && random.below(8) > 0 {
                 fresh.clear();
             }
             if random.below(2) == 0 {
-                let last = fresh.last().or(logs[who][..keep].last()).map_or(1, |entry| entry.term);
+                let last = fresh.last().or(logs[member][..keep].last()).map_or(1, |entry| entry.term);
                 let term = last + random.below(2);
                 let digest = term * 10 + u64::from(random.below(12) == 0);
                 fresh.push(LogEntryDigest { term, digest });
             }
-            logs[who].truncate(keep);
-            logs[who].extend(&fresh);
-            ever.push(logs[who].clone());
-            broken |= !match_each_other(&ever);
-            let verdict = judge.appended(NodeId(who as u64 + 1), keep as u64 + 1, fresh);
-            assert_eq!(verdict.is_err(), broken, "seed {seed}: {verdict:?} {ever:?}");
+            logs[member].truncate(keep);
+            logs[member].extend(&fresh);
+            all_logs.push(logs[member].clone());
+            broken |= !match_each_other(&all_logs);
+            let verdict = checker.appended(NodeId(member as u64 + 1), keep as u64 + 1, fresh);
+            assert_eq!(verdict.is_err(), broken, "seed {seed}: {verdict:?} {all_logs:?}");
             if broken {
                 break;
             }
@@ -317,7 +320,7 @@ fn match_each_other(logs: &[Vec<LogEntryDigest>]) -> bool {
 }
 
 #[test]
-fn a_read_of_an_older_state_than_a_client_has_seen_is_seen() {
+fn a_stale_read_is_detected() {
     let mut requests = RequestJudge::default();
     requests.asked(7, false);
     let early = requests.seen();
@@ -330,7 +333,7 @@ fn a_read_of_an_older_state_than_a_client_has_seen_is_seen() {
 }
 
 #[test]
-fn a_lost_write_and_a_doubled_one_are_seen() {
+fn lost_and_duplicated_writes_are_detected() {
     let mut requests = RequestJudge::default();
     violates("only requested commands are applied", requests.clone().applied(9, 2));
     for command in [7, 8] {
@@ -346,7 +349,7 @@ fn a_lost_write_and_a_doubled_one_are_seen() {
 }
 
 #[test]
-fn a_command_that_is_repeated_under_its_stamp_may_be_refused_late_but_takes_effect_once() {
+fn a_retried_command_may_be_refused_late_but_takes_effect_once() {
     let mut requests = RequestJudge::default();
     for _ in 0..3 {
         requests.asked(7, true);
@@ -359,7 +362,7 @@ fn a_command_that_is_repeated_under_its_stamp_may_be_refused_late_but_takes_effe
 }
 
 #[test]
-fn a_standstill_is_seen_once_progress_is_due() {
+fn a_stall_is_detected_once_progress_is_due() {
     let mut progress = ProgressJudge::new(Duration::from_nanos(10));
     progress.check(at(1_000)).expect("nothing is due");
     progress.expect_from(at(100));

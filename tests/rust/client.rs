@@ -22,7 +22,7 @@ use crate::helpers::bytes;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Waits for the value that `call` passes to its continuation.
+/// Waits for the value that `call` passes to its callback.
 fn wait<T: Send + 'static>(call: impl FnOnce(Box<dyn FnOnce(T) + Send>)) -> T {
     let (sender, receiver) = crossbeam_channel::unbounded();
     call(Box::new(move |value| drop(sender.send(value))));
@@ -54,7 +54,7 @@ fn get(client: &Client, key: &str) -> Option<String> {
     entries.first().map(|entry| String::from_utf8_lossy(&entry.value).into_owned())
 }
 
-fn wanting(name: &str, wait: bool) -> AcquireOptions {
+fn lock_options(name: &str, wait: bool) -> AcquireOptions {
     AcquireOptions {
         purpose: QueuePurpose::Lock,
         name: bytes(name),
@@ -68,7 +68,7 @@ fn wanting(name: &str, wait: bool) -> AcquireOptions {
 
 fn acquire(client: &Client, name: &str, queues: bool) -> Option<HeldLock> {
     let held: Result<Option<HeldLock>, ClientFailure> =
-        wait(|done| drop(client.acquire(wanting(name, queues), done)));
+        wait(|done| drop(client.acquire(lock_options(name, queues), done)));
     held.expect("an answer of the lock")
 }
 
@@ -76,8 +76,8 @@ fn release(held: HeldLock) -> bool {
     wait(|done| held.release(TIMEOUT, done)).expect("a release")
 }
 
-/// Returns how many places there are in the queue of the lock "lock".
-fn places(client: &Client) -> u64 {
+/// Returns the length of the queue of the lock "lock", including the holder.
+fn queue_length(client: &Client) -> u64 {
     let range =
         RangeQuery { count_only: true, ..RangeQuery::of(KeyRange::prefix(bytes("\0queue/lock/lock\0"))) };
     let answer = wait(|done| client.query(&StoreQuery::Range(range), TIMEOUT, done)).expect("a count");
@@ -92,7 +92,7 @@ fn next(watcher: &Arc<Watcher>) -> Result<Option<EventBatch>, ClientFailure> {
 }
 
 #[test]
-fn what_one_client_puts_another_one_gets() {
+fn one_client_reads_the_writes_of_another() {
     let memory = memory();
     let (one, other) = (client(&memory), client(&memory));
     assert_eq!(get(&other, "k"), None);
@@ -121,7 +121,7 @@ fn thousands_of_commands_in_flight_are_each_applied_once() {
 }
 
 #[test]
-fn a_refusal_says_what_is_wrong_and_changes_nothing() {
+fn a_refused_command_names_its_cause_and_changes_nothing() {
     let memory = memory();
     let client = client(&memory);
     let refused = run(&client, &StoreCommand::Put(Put::new(Bytes::new(), bytes("v"))));
@@ -130,7 +130,7 @@ fn a_refusal_says_what_is_wrong_and_changes_nothing() {
 }
 
 #[test]
-fn memories_of_one_name_are_one_and_others_are_their_own() {
+fn in_memory_members_are_shared_by_name() {
     let one = client(&MemoryMember::named("shared by a test").expect("a thread"));
     let other = client(&MemoryMember::named("shared by a test").expect("a thread"));
     put(&one, "k", "v");
@@ -143,12 +143,12 @@ fn memories_of_one_name_are_one_and_others_are_their_own() {
         });
         closed.recv_timeout(TIMEOUT).expect("closed");
     }
-    let anew = client(&MemoryMember::named("shared by a test").expect("a thread"));
-    assert_eq!(get(&anew, "k"), None, "what it kept is gone with its last client");
+    let reopened = client(&MemoryMember::named("shared by a test").expect("a thread"));
+    assert_eq!(get(&reopened, "k"), None, "what it kept is gone with its last client");
 }
 
 #[test]
-fn a_lock_has_one_holder_whoever_asks_and_tokens_grow() {
+fn a_lock_has_one_holder_at_a_time_and_its_tokens_increase() {
     let memory = memory();
     let clients = [client(&memory), client(&memory)];
     let (inside, entries) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
@@ -180,15 +180,15 @@ fn a_lock_has_one_holder_whoever_asks_and_tokens_grow() {
 }
 
 #[test]
-fn a_lock_is_handed_on_in_the_order_of_asking() {
+fn a_lock_is_granted_in_request_order() {
     let memory = memory();
     let client = client(&memory);
     let first = acquire(&client, "lock", true).expect("it is free");
     let (sender, receiver) = crossbeam_channel::unbounded();
     for n in 0..20 {
         let sender = sender.clone();
-        client.acquire(wanting("lock", true), move |held| drop(sender.send((n, held))));
-        while places(&client) < n + 2 {}
+        client.acquire(lock_options("lock", true), move |held| drop(sender.send((n, held))));
+        while queue_length(&client) < n + 2 {}
     }
     assert!(release(first));
     for expected in 0..20 {
@@ -196,41 +196,41 @@ fn a_lock_is_handed_on_in_the_order_of_asking() {
         assert_eq!(n, expected);
         assert!(release(held.expect("held").expect("held")));
     }
-    assert_eq!(places(&client), 0);
+    assert_eq!(queue_length(&client), 0);
 }
 
 #[test]
-fn who_does_not_wait_is_told_at_once_and_leaves_nothing_behind() {
+fn a_nonblocking_acquire_fails_at_once_and_leaves_no_queue_entry() {
     let memory = memory();
     let client = client(&memory);
     let held = acquire(&client, "lock", false).expect("it is free");
     assert!(acquire(&client, "lock", false).is_none());
-    assert_eq!(places(&client), 1);
+    assert_eq!(queue_length(&client), 1);
     assert!(release(held));
     assert!(acquire(&client, "lock", false).is_some());
 }
 
 #[test]
-fn a_place_in_the_queue_is_given_up() {
+fn a_cancelled_acquire_leaves_the_queue() {
     let memory = memory();
     let client = client(&memory);
     let held = acquire(&client, "lock", true).expect("it is free");
     for _ in 0..20 {
-        let waiting = client.acquire(wanting("lock", true), |_| panic!("nobody wants to know"));
+        let waiting = client.acquire(lock_options("lock", true), |_| panic!("nobody wants to know"));
         assert!(waiting.cancel());
         assert!(!waiting.cancel());
     }
-    let later = client.acquire(wanting("lock", true), |_| panic!("nobody wants to know"));
-    while places(&client) != 2 {}
+    let later = client.acquire(lock_options("lock", true), |_| panic!("nobody wants to know"));
+    while queue_length(&client) != 2 {}
     assert!(later.cancel());
-    while places(&client) != 1 {}
+    while queue_length(&client) != 1 {}
     assert!(release(held));
     let again = acquire(&client, "lock", false);
     assert!(again.is_some(), "those who gave up have left nothing");
 }
 
 #[test]
-fn what_is_dropped_unreleased_is_given_back() {
+fn dropping_a_held_lock_releases_it() {
     let memory = memory();
     let client = client(&memory);
     drop(acquire(&client, "lock", true));
@@ -238,11 +238,11 @@ fn what_is_dropped_unreleased_is_given_back() {
 }
 
 #[test]
-fn a_lock_is_lost_when_its_lease_ends_and_the_next_one_gets_it() {
+fn a_lock_is_lost_when_its_lease_ends_and_can_be_acquired_again() {
     let memory = memory();
     let (one, other) = (client(&memory), client(&memory));
-    let acquire_shortly = AcquireOptions { ttl: Duration::from_millis(300), ..wanting("lock", true) };
-    let held: Result<Option<HeldLock>, ClientFailure> = wait(|done| drop(one.acquire(acquire_shortly, done)));
+    let short_ttl = AcquireOptions { ttl: Duration::from_millis(300), ..lock_options("lock", true) };
+    let held: Result<Option<HeldLock>, ClientFailure> = wait(|done| drop(one.acquire(short_ttl, done)));
     let held = held.expect("an answer").expect("it is free");
     let (sender, receiver) = crossbeam_channel::unbounded();
     held.lost().listen(move || {
@@ -259,7 +259,7 @@ fn a_lock_is_lost_when_its_lease_ends_and_the_next_one_gets_it() {
 }
 
 #[test]
-fn a_callback_for_a_lost_lock_may_add_another_one() {
+fn a_callback_for_a_lost_lock_may_register_another_callback() {
     let client = client(&memory());
     let held = acquire(&client, "lock", true).expect("it is free");
     let lost = Arc::clone(held.lost());
@@ -270,25 +270,25 @@ fn a_callback_for_a_lost_lock_may_add_another_one() {
 }
 
 #[test]
-fn locks_of_a_client_that_goes_without_goodbye_are_free_soon() {
+fn the_locks_of_a_dropped_client_are_freed_before_they_expire() {
     let memory = memory();
     let (one, other) = (client(&memory), client(&memory));
     let mut held = acquire(&one, "lock", true).expect("it is free");
     held.keep();
     drop((held, one));
-    // The lease lives for ten seconds, so it cannot have expired within half of that time.
+    // The lease has a time to live of ten seconds, so it cannot have expired within five.
     let (sender, receiver) = crossbeam_channel::unbounded();
-    other.acquire(wanting("lock", true), move |held| drop(sender.send(held.map(|held| held.is_some()))));
+    other.acquire(lock_options("lock", true), move |held| drop(sender.send(held.map(|held| held.is_some()))));
     assert_eq!(receiver.recv_timeout(TIMEOUT / 2), Ok(Ok(true)));
 }
 
 #[test]
-fn closing_gives_back_and_ends_what_waits() {
+fn closing_releases_locks_and_fails_pending_acquires() {
     let memory = memory();
     let (one, other) = (client(&memory), client(&memory));
     let held = acquire(&one, "lock", true).expect("it is free");
     let (sender, receiver) = crossbeam_channel::unbounded();
-    one.acquire(wanting("lock", true), move |held| drop(sender.send(held.map(|held| held.is_some()))));
+    one.acquire(lock_options("lock", true), move |held| drop(sender.send(held.map(|held| held.is_some()))));
     wait(|done| one.close(move || done(())));
     assert!(held.lost().is_lost());
     assert!(acquire(&other, "lock", false).is_some());
@@ -300,7 +300,7 @@ fn closing_gives_back_and_ends_what_waits() {
 }
 
 #[test]
-fn a_watch_misses_nothing_and_goes_on_where_another_one_stopped() {
+fn a_watch_misses_no_event_and_resumes_where_another_one_stopped() {
     let memory = memory();
     let client = client(&memory);
     put(&client, "a/before", "0");
@@ -328,7 +328,7 @@ fn a_watch_misses_nothing_and_goes_on_where_another_one_stopped() {
 }
 
 #[test]
-fn what_comes_when_nobody_waits_is_kept_and_what_is_put_back_comes_again() {
+fn a_watcher_buffers_events_and_redelivers_a_batch_that_is_put_back() {
     let memory = memory();
     let client = client(&memory);
     let watcher = client.watch(KeyRange::prefix(bytes("a/")), Some(1), false);
@@ -346,7 +346,7 @@ fn what_comes_when_nobody_waits_is_kept_and_what_is_put_back_comes_again() {
 }
 
 #[test]
-fn who_is_too_late_for_history_is_told() {
+fn a_watch_from_a_compacted_revision_is_refused() {
     let client = client(&memory());
     for n in 0..50 {
         put(&client, "a/1", &n.to_string());

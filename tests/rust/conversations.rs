@@ -1,9 +1,9 @@
-//! Replays the conversations of `tests/raft-scenarios`, which are commands to a small cluster with their expected
-//! output.
+//! Replays the conversations in `tests/raft-scenarios`: scripts of commands to a small Raft cluster, with
+//! their expected output.
 //!
-//! `tests/raft-scenarios/README.md` describes the language. `COTERIE_REWRITE=1 cargo test conversations` writes the
-//! expected output anew. Review the differences afterwards: the new output shows what members do now, which
-//! may be wrong.
+//! `tests/raft-scenarios/README.md` describes the language. `COTERIE_REWRITE=1 cargo test conversations`
+//! regenerates the expected output. Review the differences afterwards: the new output shows what members do
+//! now, which may be wrong.
 
 mod cluster;
 mod commands;
@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use cluster::Cluster;
 
 #[test]
-fn conversations_go_as_they_are_written() {
+fn conversations_produce_their_expected_output() {
     let scripts = scripts();
     let mut problems = Vec::new();
     let mut commands = 0;
@@ -52,15 +52,15 @@ fn scripts() -> Vec<PathBuf> {
         .collect();
     paths.sort();
     // To run a single conversation: COTERIE_SCRIPT=figure-7 cargo test conversations
-    if let Ok(wanted) = std::env::var("COTERIE_SCRIPT") {
-        paths.retain(|path| path.to_string_lossy().contains(&wanted));
+    if let Ok(filter) = std::env::var("COTERIE_SCRIPT") {
+        paths.retain(|path| path.to_string_lossy().contains(&filter));
     }
     paths
 }
 
 /// The result of a replay.
 struct Replay {
-    /// The script with its present output.
+    /// The script with the output of this replay.
     text: String,
     /// The first expectation or invariant that failed, or the first command that is invalid.
     broken: Option<String>,
@@ -76,32 +76,31 @@ fn replay_in(mut cluster: Cluster, script: &str) -> Replay {
     let mut expected = false;
     for (number, line) in script.lines().enumerate() {
         if expected {
-            // Skip the old output, which ends at the next blank line. The present output has been written
-            // already.
+            // Skip the old output, which ends at the next blank line. The new output is already written.
             expected = !line.is_empty();
             continue;
         }
         writeln!(replay.text, "{line}").expect("a String takes all");
         if line == "----" {
             expected = true;
-            for said in cluster.said.drain(..) {
-                writeln!(replay.text, "{said}").expect("a String takes all");
+            for printed in cluster.output.drain(..) {
+                writeln!(replay.text, "{printed}").expect("a String takes all");
             }
             replay.text.push('\n');
         } else if !line.is_empty() && !line.starts_with('#') {
             replay.commands += 1;
-            if let Err(problem) = commands::obey(&mut cluster, line) {
-                let said = cluster.said.join("\n    ");
+            if let Err(problem) = commands::execute(&mut cluster, line) {
+                let output = cluster.output.join("\n    ");
                 replay.broken = Some(format!(
-                    "line {}: `{line}`: {problem}\n  said since the last ----:\n    {said}",
+                    "line {}: `{line}`: {problem}\n  said since the last ----:\n    {output}",
                     number + 1
                 ));
                 return replay;
             }
         }
     }
-    if !cluster.said.is_empty() {
-        replay.broken = Some(format!("something was said after the last ----: {:?}", cluster.said));
+    if !cluster.output.is_empty() {
+        replay.broken = Some(format!("something was said after the last ----: {:?}", cluster.output));
     }
     replay
 }
@@ -120,19 +119,19 @@ fn difference(expected: &str, actual: &str) -> Option<String> {
 }
 
 #[test]
-fn an_expectation_that_does_not_hold_is_reported_even_while_rewriting() {
+fn a_failed_expectation_is_reported_even_while_rewriting() {
     let replay = replay("members 1\nexpect-leader 1\n----\n");
     assert!(replay.broken.is_some_and(|problem| problem.contains("line 2")));
 }
 
 #[test]
-fn nonsense_in_a_script_is_reported() {
+fn an_invalid_command_in_a_script_is_reported() {
     for line in ["fly 1", "propose 9 \"x\"", "members 1 2 colour=red", "advance soon"] {
         assert!(replay(line).broken.is_some(), "{line}");
     }
 }
 
-/// If no conversation fails under a planted bug, no conversation tests the code that the bug breaks.
+/// A planted bug that breaks no conversation reveals code that no conversation tests.
 #[cfg(feature = "mutants")]
 #[test]
 #[ignore = "slow"]
@@ -142,8 +141,8 @@ fn each_planted_bug_breaks_a_conversation() {
     let scripts: Vec<String> =
         scripts().iter().map(|path| fs::read_to_string(path).expect("a script is UTF-8")).collect();
     // Scripts that fail without a planted bug prove nothing.
-    let sound: Vec<String> = scripts.into_iter().filter(|script| replay(script).broken.is_none()).collect();
-    let mut unseen = Vec::new();
+    let passing: Vec<String> = scripts.into_iter().filter(|script| replay(script).broken.is_none()).collect();
+    let mut undetected = Vec::new();
     for &mutant in RaftMutant::ALL {
         let broken = |script: &&String| {
             let mut cluster = Cluster::default();
@@ -151,11 +150,14 @@ fn each_planted_bug_breaks_a_conversation() {
             let replay = replay_in(cluster, script);
             replay.broken.is_some()
         };
-        let count = sound.iter().filter(broken).count();
-        println!("{mutant:?} breaks {count} of {}", sound.len());
+        let count = passing.iter().filter(broken).count();
+        println!("{mutant:?} breaks {count} of {}", passing.len());
         if count == 0 {
-            unseen.push(mutant);
+            undetected.push(mutant);
         }
     }
-    assert!(unseen.is_empty(), "{unseen:?} break no expectation and no invariant of any conversation");
+    assert!(
+        undetected.is_empty(),
+        "{undetected:?} break no expectation and no invariant of any conversation"
+    );
 }

@@ -1,5 +1,5 @@
-//! Python's modules of messages are generated from the declarations in Rust. `COTERIE_REWRITE=1 cargo test
-//! declarations` writes them anew.
+//! Python's message modules are generated from the declarations in Rust.
+//! `COTERIE_REWRITE=1 cargo test declarations` regenerates them.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -13,8 +13,8 @@ use coterie_core::raft::{
 };
 use coterie_core::verification::sim::Links;
 
-/// The declarations in one Python module. The first is the family that gives the module its name and
-/// documentation; the others are classes of their own.
+/// The declarations in one Python module. The first is the enum (a "family" of classes) that gives the module
+/// its name and documentation; the others are standalone classes.
 type Module = &'static [PythonModule];
 
 const MODULES: [Module; 6] = [
@@ -42,7 +42,7 @@ const WIDTH: usize = 120;
 
 #[test]
 fn python_has_the_messages_that_rust_declares() {
-    let mut behind = Vec::new();
+    let mut outdated = Vec::new();
     for module in MODULES {
         let file = format!("python/{}.py", module[0].module.replace('.', "/"));
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(&file);
@@ -50,13 +50,13 @@ fn python_has_the_messages_that_rust_declares() {
         if std::env::var_os("COTERIE_REWRITE").is_some() {
             fs::write(path, written).expect("a module can be written");
         } else if fs::read_to_string(path).ok().as_deref() != Some(&written) {
-            behind.push(file);
+            outdated.push(file);
         }
     }
     assert!(
-        behind.is_empty(),
+        outdated.is_empty(),
         "behind their declarations: {}\nCOTERIE_REWRITE=1 cargo test declarations writes them anew",
-        behind.join(", ")
+        outdated.join(", ")
     );
 }
 
@@ -73,7 +73,7 @@ const BY_HAND: [(PythonModule, &str); 8] = [
 ];
 
 #[test]
-fn classes_that_are_written_by_hand_have_the_fields_that_rust_declares() {
+fn handwritten_classes_have_the_fields_that_rust_declares() {
     for (declared, file) in BY_HAND {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../python/coterie").join(file);
         let text = fs::read_to_string(path).expect("a module");
@@ -84,7 +84,7 @@ fn classes_that_are_written_by_hand_have_the_fields_that_rust_declares() {
     }
 }
 
-/// Returns the names of a dataclass's fields, which stand between its docstring and its first method.
+/// Returns the names of a dataclass's fields, which come between its docstring and its first method.
 fn fields_of<'a>(module: &'a str, class: &str) -> Vec<&'a str> {
     let (_, body) = module.split_once(&format!("\nclass {class}:\n")).unwrap_or_else(|| panic!("no {class}"));
     let after_docs = body.splitn(3, "\"\"\"").nth(2).expect("a docstring");
@@ -95,7 +95,7 @@ fn fields_of<'a>(module: &'a str, class: &str) -> Vec<&'a str> {
 /// Writes one module.
 struct Writer {
     module: Module,
-    /// The names that the module defines. An imported name that is equal to one of them gets an underscore.
+    /// The names that the module defines. An import that clashes with one of them gets a leading underscore.
     defined: BTreeSet<&'static str>,
     imported: BTreeSet<&'static str>,
 }
@@ -191,7 +191,7 @@ impl Writer {
         if is_error(family) {
             text += "    _words: ClassVar[str] = \"\"\n\n    def __str__(self) -> str:\n        return self._words.format(self)\n";
         } else if kind != "request" {
-            text += &line_of(&kind);
+            text += &str_method(&kind);
         }
         text
     }
@@ -213,12 +213,14 @@ impl Writer {
         }
         let attributes = class.fields.iter().zip(&fields);
         let attributes: Vec<_> = attributes
-            .map(|(field, (name, of, _))| (format!("{name} : {}", in_words(of)), self.docs(field.docs).0))
+            .map(|(field, (name, of, _))| {
+                (format!("{name} : {}", numpydoc_type(of)), self.docs(field.docs).0)
+            })
             .collect();
         let mut text = format!("\n\n@dataclass(frozen=True, slots=True)\nclass {}{base}:\n", class.name);
         text += &docstring("    ", &self.docs(class.docs), &attributes);
         if family.is_some_and(is_error) {
-            let _ = write!(text, "\n    _words = \"{}\"\n", words_of(class));
+            let _ = write!(text, "\n    _words = \"{}\"\n", message_template(class));
         }
         if !fields.is_empty() {
             text += "\n";
@@ -228,7 +230,7 @@ impl Writer {
             let _ = writeln!(text, "    {name}: {of}{default}");
         }
         if family.is_none() {
-            text += &line_of(&class.name.to_lowercase());
+            text += &str_method(&class.name.to_lowercase());
         }
         text
     }
@@ -303,7 +305,7 @@ impl Writer {
                 continue;
             };
             let (family, name) = code.split_once("::").unwrap_or((code, ""));
-            // In Python, the module says to which protocol a class belongs. In Rust, the name does.
+            // In Python the module identifies a class's protocol, so the Rust name's prefix is dropped.
             let family = family.trim_start_matches("Raft");
             let module = MODULES.iter().find(|module| module[0].name == family);
             out = before;
@@ -326,12 +328,12 @@ fn is_error(family: &PythonModule) -> bool {
 }
 
 /// Returns a `__str__` method that uses Rust's text for the object.
-fn line_of(kind: &str) -> String {
+fn str_method(kind: &str) -> String {
     format!("\n    def __str__(self) -> str:\n        return _coterie.raft_line(\"{kind}\", self)\n")
 }
 
 /// Returns the message of an error as a template for Python's `str.format`.
-fn words_of(class: &PythonClass) -> String {
+fn message_template(class: &PythonClass) -> String {
     let Some(first) = class.fields.first() else { return class.message.to_owned() };
     if class.message.is_empty() {
         return format!("{{0.{}}}", first.name);
@@ -340,9 +342,9 @@ fn words_of(class: &PythonClass) -> String {
 }
 
 /// Returns a type as numpydoc writes it.
-fn in_words(of: &str) -> String {
+fn numpydoc_type(of: &str) -> String {
     if let Some(some) = of.strip_suffix(" | None") {
-        let words = in_words(some);
+        let words = numpydoc_type(some);
         return if words.contains(' ') { format!("{words}, or None") } else { format!("{words} or None") };
     }
     if of == "RoleName" {

@@ -1,5 +1,4 @@
-//! Batches, runs and entries share memory with the buffers that they come from, and must still contain what
-//! was put in.
+//! Batches, runs and entries share memory with their source buffers, and must still hold the right commands.
 
 use std::sync::Arc;
 
@@ -21,8 +20,8 @@ fn size(command: &[u8]) -> usize {
     command.len() + 4
 }
 
-/// Returns whether `inner` lies in the memory of `outer`.
-fn lies_in(inner: &Bytes, outer: &Bytes) -> bool {
+/// Returns whether `inner` points into the memory of `outer`.
+fn points_into(inner: &Bytes, outer: &Bytes) -> bool {
     outer.as_ptr_range().start <= inner.as_ptr_range().start
         && inner.as_ptr_range().end <= outer.as_ptr_range().end
 }
@@ -32,7 +31,7 @@ mod batches {
 
     proptest! {
         #[test]
-        fn hold_what_was_put_in(commands in commands()) {
+        fn hold_their_commands(commands in commands()) {
             let batch = CommandBatch::new(&commands);
             prop_assert_eq!(batch.len(), commands.len());
             prop_assert_eq!(batch.is_empty(), commands.is_empty());
@@ -40,14 +39,14 @@ mod batches {
         }
 
         #[test]
-        fn come_back_from_their_wire_form_and_from_no_other_count(commands in commands(), other in 0..20u32) {
+        fn decode_only_with_the_right_count(commands in commands(), other in 0..20u32) {
             let batch = CommandBatch::new(&commands);
             let read = CommandBatch::from_bytes(batch.bytes().clone(), other);
             prop_assert_eq!(read, (other as usize == commands.len()).then_some(batch));
         }
 
         #[test]
-        fn are_not_read_from_bytes_that_were_cut_or_lengthened(
+        fn do_not_decode_from_truncated_or_padded_bytes(
             commands in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..20), 1..8),
             cut in 1..200usize,
         ) {
@@ -59,7 +58,7 @@ mod batches {
         }
 
         #[test]
-        fn are_read_from_no_noise_without_being_what_they_say(noise in prop::collection::vec(any::<u8>(), 0..40), count in 0..6u32) {
+        fn decode_from_random_bytes_only_if_those_are_a_valid_encoding(noise in prop::collection::vec(any::<u8>(), 0..40), count in 0..6u32) {
             if let Some(batch) = CommandBatch::from_bytes(noise.clone().into(), count) {
                 prop_assert_eq!(listed(&batch).len(), count as usize);
                 prop_assert_eq!(CommandBatch::new(listed(&batch)).bytes().to_vec(), noise);
@@ -72,7 +71,7 @@ mod batches {
             let slice = batch.slice(from, from + more);
             let (start, end) = (from.min(commands.len()), (from + more).min(commands.len()));
             prop_assert_eq!(listed(&slice), &commands[start..end]);
-            prop_assert!(slice.is_empty() || lies_in(slice.bytes(), batch.bytes()));
+            prop_assert!(slice.is_empty() || points_into(slice.bytes(), batch.bytes()));
         }
 
         #[test]
@@ -80,13 +79,13 @@ mod batches {
             let batch = CommandBatch::new(&commands);
             for (shared, command) in batch.shared().zip(&commands) {
                 prop_assert_eq!(&shared[..], &command[..]);
-                prop_assert!(shared.is_empty() || lies_in(&shared, batch.bytes()));
+                prop_assert!(shared.is_empty() || points_into(&shared, batch.bytes()));
             }
             prop_assert_eq!(batch.shared().count(), commands.len());
         }
 
         #[test]
-        fn fit_as_many_as_go_into_the_bytes(commands in commands(), bytes in 0..120usize) {
+        fn count_the_commands_that_fit_a_byte_limit(commands in commands(), bytes in 0..120usize) {
             let naive = (0..=commands.len())
                 .rev()
                 .find(|&count| commands[..count].iter().map(|command| size(command)).sum::<usize>() <= bytes);
@@ -94,7 +93,7 @@ mod batches {
         }
 
         #[test]
-        fn are_the_same_however_they_were_gathered(one in commands(), two in commands()) {
+        fn are_equal_however_they_were_built(one in commands(), two in commands()) {
             let mut builder = CommandBatchBuilder::default();
             for command in &one {
                 builder.push(command);
@@ -109,7 +108,7 @@ mod batches {
     }
 
     #[test]
-    fn a_length_near_the_end_of_all_numbers_is_refused() {
+    fn refuse_a_huge_length_or_count() {
         assert_eq!(CommandBatch::from_bytes(Bytes::from_static(&[0xff; 4]), 1), None);
         assert_eq!(CommandBatch::from_bytes(Bytes::from_static(&[0xff; 9]), 1), None);
         assert_eq!(CommandBatch::from_bytes(Bytes::new(), u32::MAX), None);
@@ -124,7 +123,7 @@ mod runs {
     }
 
     #[test]
-    fn know_where_they_end() {
+    fn report_their_last_index() {
         assert_eq!(run(2, 5, &["a", "b", "c"]).last(), 7);
         let blank = Run { term: 3, first: 8, payload: RunPayload::Blank };
         let membership = Membership::of([NodeId(1)]);
@@ -134,7 +133,7 @@ mod runs {
 
     proptest! {
         #[test]
-        fn slice_by_index_as_far_as_they_reach(first in 1..50u64, count in 1..10u64, from in 0..60u64, length in 0..60u64) {
+        fn slice_by_index_within_their_bounds(first in 1..50u64, count in 1..10u64, from in 0..60u64, length in 0..60u64) {
             let commands: Vec<String> = (first..first + count).map(|index| format!("c{index}")).collect();
             let run = Run { term: 4, first, payload: RunPayload::Commands(CommandBatch::new(&commands)) };
             let to = from + length;
@@ -152,7 +151,7 @@ mod runs {
     }
 
     #[test]
-    fn of_one_term_after_another_are_well_formed() {
+    fn with_consecutive_indexes_and_nondecreasing_terms_are_well_formed() {
         let good: Entries =
             [run(1, 1, &["a"]), run(1, 2, &["b", "c"]), run(4, 4, &["d"])].into_iter().collect();
         assert!(good.well_formed() && Entries::new().well_formed());
@@ -162,7 +161,7 @@ mod runs {
     }
 
     #[test]
-    fn with_a_gap_an_earlier_term_a_void_or_no_room_for_their_indexes_are_not_well_formed() {
+    fn with_a_gap_a_lower_term_no_entries_or_an_invalid_index_are_malformed() {
         let cases: [&[Run]; 6] = [
             &[run(1, 1, &["a"]), run(1, 3, &["b"])],
             &[run(1, 1, &["a", "b"]), run(1, 2, &["c"])],
@@ -179,7 +178,7 @@ mod runs {
     }
 
     #[test]
-    fn are_ordered_like_logs_that_are_compared_by_a_voter() {
+    fn have_positions_ordered_by_term_and_then_by_index() {
         // §3.6.1: the log with the later last term is more up-to-date; if the terms are equal, the longer log
         // is.
         let at = |term, index| Position { term, index };

@@ -1,5 +1,5 @@
-//! False evidence that a leader is gone costs at most an election, and never leads to a stale read.
-//! `docs/design.md` promises both: evidence ends the stickiness of followers, but never a lease.
+//! False evidence that a leader is gone, such as a broken connection, costs at most an election and never
+//! causes a stale read. `docs/design.md` promises both: evidence ends leader stickiness, but never a lease.
 
 use std::time::Duration;
 
@@ -12,73 +12,76 @@ use coterie_core::verification::sim::{
 };
 
 const MEMBERS: u64 = 5;
-/// The time for the first election.
-const FIRST: Duration = Duration::from_secs(2);
-/// The time after the first election, in which the world is observed.
-const WATCHED: Duration = Duration::from_secs(28);
+/// The time allowed for the first election.
+const FIRST_ELECTION: Duration = Duration::from_secs(2);
+/// How long the simulation is observed after the first election.
+const OBSERVED: Duration = Duration::from_secs(28);
 const INTERVAL: Duration = Duration::from_millis(400);
 const SEEDS: u64 = 16;
 
-/// With leases, the heartbeats that still arrive renew the lease, so misled members do not even ask for
-/// votes.
+/// With leases, heartbeats still arrive and renew the lease, so misled members do not even request votes.
 #[test]
 #[ignore = "slow"]
 fn false_evidence_costs_nothing_while_a_lease_is_renewed() {
-    let sum = over_seeds(&settings());
-    println!("with leases: {sum:?}");
-    assert!(sum.elections <= sum.rumours / 20 && sum.reads > 10_000, "{sum:?}");
+    let totals = over_seeds(&settings());
+    println!("with leases: {totals:?}");
+    assert!(totals.elections <= totals.false_reports / 20 && totals.reads > 10_000, "{totals:?}");
 }
 
 #[test]
 #[ignore = "slow"]
 fn false_evidence_costs_at_most_an_election_and_never_a_stale_read() {
-    let sum = over_seeds(&raft::RaftSettings { lease: None, ..settings() });
-    println!("without leases: {sum:?}");
+    let totals = over_seeds(&raft::RaftSettings { lease: None, ..settings() });
+    println!("without leases: {totals:?}");
     // Otherwise the evidence had no effect, and nothing was tested.
-    assert!(sum.elections > sum.rumours / 4 && sum.reads > 10_000, "{sum:?}");
-    assert!(sum.costs_an_election(), "more than an election: {sum:?}");
+    assert!(totals.elections > totals.false_reports / 4 && totals.reads > 10_000, "{totals:?}");
+    assert!(totals.costs_an_election(), "more than an election: {totals:?}");
 }
 
 #[derive(Debug, Default)]
-struct Sum {
-    rumours: u64,
+struct Totals {
+    false_reports: u64,
     elections: u64,
     reads: u64,
     gap_median: Duration,
     /// The 99th percentile.
-    gap_usual: Duration,
-    gap_most: Duration,
+    gap_p99: Duration,
+    gap_max: Duration,
 }
 
-impl Sum {
-    /// Returns whether the gaps are short enough for elections. An election takes messages and syncs, and a
-    /// few pauses when votes are split, but no member waits for a timeout.
+impl Totals {
+    /// Returns whether each leaderless period was no longer than an election. An election takes messages and
+    /// syncs, and a few pauses when votes are split, but no member waits for a timeout.
     fn costs_an_election(&self) -> bool {
-        self.gap_usual <= Duration::from_millis(50) && self.gap_most <= settings().election_timeout
+        self.gap_p99 <= Duration::from_millis(50) && self.gap_max <= settings().election_timeout
     }
 }
 
-fn over_seeds(settings: &raft::RaftSettings) -> Sum {
-    let (mut sum, mut gaps) = (Sum::default(), Vec::new());
+fn over_seeds(settings: &raft::RaftSettings) -> Totals {
+    let (mut totals, mut gaps) = (Totals::default(), Vec::new());
     for seed in 0..SEEDS {
-        let mut world = world(seed, &rumour, settings.clone());
+        let mut world = world(seed, &false_report, settings.clone());
         let run = watch(&mut world).unwrap_or_else(|failure| panic!("{failure}"));
-        let rumours =
+        let false_reports =
             world.statistics().faults[FaultKind::FalseEvidence { about: LEADER, refused: false }.number()];
-        assert!(run.elections <= rumours, "seed {seed}: {} elections by {rumours} rumours", run.elections);
-        sum.rumours += rumours;
-        sum.elections += run.elections;
-        sum.reads += world.watch().requests.counts().0;
+        assert!(
+            run.elections <= false_reports,
+            "seed {seed}: {} elections by {false_reports} rumours",
+            run.elections
+        );
+        totals.false_reports += false_reports;
+        totals.elections += run.elections;
+        totals.reads += world.watch().requests.counts().0;
         gaps.extend(run.gaps);
     }
     gaps.sort_unstable();
     let at = |rank: usize| gaps.get(rank).copied().unwrap_or_default();
-    (sum.gap_median, sum.gap_usual) = (at(gaps.len() / 2), at(gaps.len() * 99 / 100));
-    sum.gap_most = at(gaps.len().saturating_sub(1));
-    sum
+    (totals.gap_median, totals.gap_p99) = (at(gaps.len() / 2), at(gaps.len() * 99 / 100));
+    totals.gap_max = at(gaps.len().saturating_sub(1));
+    totals
 }
 
-/// Fail-over does not wait for an election timeout (300 ms here). It waits only for the lease, if one was
+/// Failover does not wait for an election timeout (300 ms here). It waits only for the lease, if one was
 /// granted.
 #[test]
 #[ignore = "slow"]
@@ -89,7 +92,7 @@ fn a_leader_that_dies_is_replaced_within_milliseconds() {
         let raft = raft::RaftSettings { lease, ..settings() };
         let mut gaps = Vec::new();
         for seed in 0..3 {
-            let mut world = world(seed, &death, raft.clone());
+            let mut world = world(seed, &leader_crash, raft.clone());
             gaps.extend(watch(&mut world).unwrap_or_else(|failure| panic!("{failure}")).gaps);
         }
         gaps.sort_unstable();
@@ -99,8 +102,8 @@ fn a_leader_that_dies_is_replaced_within_milliseconds() {
     }
 }
 
-/// On a busy machine messages take milliseconds, so that two survivors often ask each other for pre-votes at the same
-/// time. If neither gave way, they would split the vote.
+/// On a busy machine messages take milliseconds, so two survivors often ask each other for pre-votes at the
+/// same time. If neither gave way, they would split the vote.
 #[cfg(feature = "mutants")]
 #[test]
 #[ignore = "slow"]
@@ -111,7 +114,7 @@ fn two_survivors_that_campaign_at_the_same_time_rarely_split_the_vote() {
             let mut settings = WorldSettings::new(seed, 3);
             settings.network.latency = coterie_core::verification::sim::Latency::new(ms(1), ms(2));
             let raft = raft::RaftSettings { lease: None, mutant, ..self::settings() };
-            let mut world = world_of(settings, &death, raft);
+            let mut world = world_of(settings, &leader_crash, raft);
             gaps.extend(watch(&mut world).unwrap_or_else(|failure| panic!("{failure}")).gaps);
         }
         gaps.sort_unstable();
@@ -122,13 +125,13 @@ fn two_survivors_that_campaign_at_the_same_time_rarely_split_the_vote() {
     assert!(slow_deaths(None) * 2 < slow_deaths(Some(raft::RaftMutant::BothCandidatesGoOn)));
 }
 
-/// Members that the leader cannot reach believe that it is gone, while the leader goes on serving reads by
-/// its lease.
+/// Members cut off from the leader believe that it is gone, while the leader keeps serving reads under its
+/// lease.
 #[test]
 #[ignore = "slow"]
-fn a_leader_that_is_cut_off_and_said_to_be_gone_serves_no_stale_read() {
+fn a_partitioned_leader_that_is_reported_dead_serves_no_stale_read() {
     for seed in 0..4 {
-        let mut world = world(seed, &rumour_and_cut, settings());
+        let mut world = world(seed, &false_report_and_partition, settings());
         let run = watch(&mut world).unwrap_or_else(|failure| panic!("{failure}"));
         println!("cut off: {} elections", run.elections);
         assert!(run.elections > 20, "seed {seed}: {} elections", run.elections);
@@ -137,11 +140,11 @@ fn a_leader_that_is_cut_off_and_said_to_be_gone_serves_no_stale_read() {
 
 #[cfg(feature = "mutants")]
 #[test]
-fn mutants_that_mix_the_two_promises_are_found() {
+fn mutants_that_let_evidence_end_a_lease_are_detected() {
     let mut mixed = settings();
     mixed.mutant = Some(raft::RaftMutant::EvidenceEndsTheLease);
     let caught = (0..6).find_map(|seed| {
-        let failure = watch(&mut world(seed, &rumour_and_cut, mixed.clone())).err()?;
+        let failure = watch(&mut world(seed, &false_report_and_partition, mixed.clone())).err()?;
         Some((seed + 1, failure))
     });
     let (worlds, failure) = caught.expect("in its first worlds");
@@ -152,11 +155,11 @@ fn mutants_that_mix_the_two_promises_are_found() {
 #[cfg(feature = "mutants")]
 #[test]
 #[ignore = "slow"]
-fn a_mutant_whose_false_evidence_costs_more_than_an_election_is_found() {
+fn a_mutant_whose_false_evidence_costs_more_than_an_election_is_detected() {
     let mutant = Some(raft::RaftMutant::PreVoteIsForgotten);
-    let sum = over_seeds(&raft::RaftSettings { lease: None, mutant, ..settings() });
-    println!("with the mutant: {sum:?}");
-    assert!(!sum.costs_an_election(), "{sum:?}");
+    let totals = over_seeds(&raft::RaftSettings { lease: None, mutant, ..settings() });
+    println!("with the mutant: {totals:?}");
+    assert!(!totals.costs_an_election(), "{totals:?}");
 }
 
 fn settings() -> raft::RaftSettings {
@@ -176,7 +179,8 @@ fn world_of(
     faults: &dyn Fn(Duration) -> Vec<Fault>,
     raft: raft::RaftSettings,
 ) -> Replicated {
-    let starts = (0u32..).map(|number| FIRST + INTERVAL * number).take_while(|start| *start < WATCHED);
+    let starts =
+        (0u32..).map(|number| FIRST_ELECTION + INTERVAL * number).take_while(|start| *start < OBSERVED);
     world.faults = FaultPlan::new(starts.flat_map(faults));
     let clients = ClientWorkload {
         count: 6,
@@ -189,18 +193,18 @@ fn world_of(
     replicated::world(world, replica, clients).expect("settings that work")
 }
 
-fn rumour(start: Duration) -> Vec<Fault> {
+fn false_report(start: Duration) -> Vec<Fault> {
     let refused = start.as_millis().is_multiple_of(800);
     vec![Fault::new(start, Duration::from_millis(30), FaultKind::FalseEvidence { about: LEADER, refused })]
 }
 
-fn death(start: Duration) -> Vec<Fault> {
+fn leader_crash(start: Duration) -> Vec<Fault> {
     vec![Fault::new(start, Duration::from_millis(200), FaultKind::Crash { node: LEADER })]
 }
 
-fn rumour_and_cut(start: Duration) -> Vec<Fault> {
+fn false_report_and_partition(start: Duration) -> Vec<Fault> {
     let cut = FaultKind::Partition { side: vec![LEADER] };
-    let mut faults = rumour(start);
+    let mut faults = false_report(start);
     faults.push(Fault::new(start, Duration::from_millis(150), cut));
     faults
 }
@@ -212,13 +216,13 @@ struct Run {
     gaps: Vec<Duration>,
 }
 
-/// Runs a world, and looks for a leader at short intervals.
+/// Runs a simulation, and checks for a leader at short intervals.
 fn watch(world: &mut Replicated) -> Result<Run, WorldFailure> {
     const STEP: Duration = Duration::from_micros(200);
-    world.run(FIRST)?;
+    world.run(FIRST_ELECTION)?;
     let (first, _) = newest(world);
     let (mut gaps, mut gap) = (Vec::new(), Duration::ZERO);
-    for _ in 0..WATCHED.as_micros() / STEP.as_micros() {
+    for _ in 0..OBSERVED.as_micros() / STEP.as_micros() {
         world.run(STEP)?;
         let (_, led) = newest(world);
         if !led {

@@ -1,4 +1,4 @@
-//! Short ways to write values in tests.
+//! Shorthands for values in tests.
 
 pub(crate) const fn ms(milliseconds: u64) -> std::time::Duration {
     std::time::Duration::from_millis(milliseconds)

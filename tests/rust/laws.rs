@@ -18,45 +18,44 @@ use coterie_core::base::protocol::{Effect, Outbox, PeerLink, Promises, Protocol}
 use coterie_core::base::random::Random;
 use coterie_core::base::time::Instant;
 
-/// What the tests must know of a protocol to check the laws.
+/// The protocol-specific knowledge that the tests need to check the laws.
 pub(crate) trait Subject: Protocol + Clone + Debug + PartialEq + Promises {
     /// Returns a member before its start.
     fn fresh(id: NodeId, seed: u64) -> Self;
-    /// Returns the request that each of the first members gets once, at the beginning.
-    fn beginning(members: &[NodeId]) -> Option<Self::Request>;
+    /// Returns the request that each founding member gets once, at the start.
+    fn bootstrap_request(members: &[NodeId]) -> Option<Self::Request>;
     /// Returns a random request of a user.
     fn any_request(random: &mut Random, now: Instant) -> Self::Request;
     /// Returns the application's request in response to an event, if there is one.
     fn reaction(&self, event: &Self::Event) -> Option<Self::Request>;
-    /// Returns a message that no correct member would send now: a random one, or one `like` a real message
-    /// with altered fields.
-    fn nonsense(random: &mut Random, like: Option<&Self::Message>) -> Self::Message;
+    /// Returns a message that no correct member would send now: a random one, or a copy of `like` with
+    /// altered fields.
+    fn invalid_message(random: &mut Random, like: Option<&Self::Message>) -> Self::Message;
     /// Returns all timers of the protocol.
     fn timers() -> Vec<Self::Timer>;
-    /// Returns whether the error leaves open what happened.
+    /// Returns whether the error means that the outcome is unknown.
     fn is_unknown(error: &Self::Error) -> bool;
-    /// Law 3: returns whether the message says something that a crash could undo. Such a message must be a
-    /// promise.
-    fn binds(message: &Self::Message) -> bool;
-    /// Law 3: checks that the records contain what the promise says. Records before the last checkpoint do
-    /// not count.
-    fn backs(records: &[Self::Record], to: NodeId, promise: &Self::Message) -> Result<(), String>;
+    /// Law 3: returns whether the message states something that a crash could undo. Such a message must be a
+    /// promise, which is sent only after a sync.
+    fn needs_sync(message: &Self::Message) -> bool;
+    /// Law 3: checks that the records back the promise. Records before the last checkpoint do not count.
+    fn check_promise(records: &[Self::Record], to: NodeId, promise: &Self::Message) -> Result<(), String>;
     /// Law 4: returns the decisions in an event, by slot. No two members may decide differently.
     fn decided(event: &Self::Event) -> Vec<(u64, String)>;
 }
 
-macro_rules! hold_to_the_laws {
+macro_rules! law_tests {
     ($($name:ident: $protocol:ty, $seeds:expr, $steps:expr;)*) => {$(
         #[test]
         #[ignore = "slow"]
         fn $name() {
-            hold::<$protocol>($seeds, $steps);
+            check_laws::<$protocol>($seeds, $steps);
         }
     )*};
 }
 
 // A new protocol gets a line here, and an implementation of `Subject`.
-hold_to_the_laws! {
+law_tests! {
     raft_keeps_the_laws: coterie_core::raft::Raft, 300, 2000;
     replica_keeps_the_laws: coterie_core::replica::Replica, 200, 2000;
     paxos_keeps_the_laws: coterie_core::textbook::paxos::Paxos, 500, 400;
@@ -67,34 +66,34 @@ hold_to_the_laws! {
     replication_keeps_the_laws: coterie_core::textbook::replication::Replication, 200, 1000;
 }
 
-fn hold<P: Subject>(seeds: u64, steps: usize) {
-    let wanted: Option<u64> = std::env::var("COTERIE_SEED").ok().and_then(|seed| seed.parse().ok());
-    let mut seen = Seen::default();
-    for seed in wanted.map_or(0..seeds, |seed| seed..seed + 1) {
+fn check_laws<P: Subject>(seeds: u64, steps: usize) {
+    let only_seed: Option<u64> = std::env::var("COTERIE_SEED").ok().and_then(|seed| seed.parse().ok());
+    let mut coverage = Coverage::default();
+    for seed in only_seed.map_or(0..seeds, |seed| seed..seed + 1) {
         let run = || {
             let mut world = World::<P>::new(seed);
             (0..steps).for_each(|_| world.step());
-            world.seen
+            world.coverage
         };
         match catch_unwind(AssertUnwindSafe(run)) {
-            Ok(run) => seen.add(&run),
+            Ok(run) => coverage.add(&run),
             Err(broken) => {
                 eprintln!("to see it again: COTERIE_SEED={seed} cargo test laws");
                 resume_unwind(broken)
             }
         }
     }
-    println!("{seen:?}");
+    println!("{coverage:?}");
     // A law that is never exercised cannot fail.
-    assert!(wanted.is_some() || seen.is_full(), "a law was hardly ever tried: {seen:?}");
+    assert!(only_seed.is_some() || coverage.is_sufficient(), "a law was hardly ever tried: {coverage:?}");
 }
 
-/// Planted bugs that break a law which is checked at each call. Stale reads break no law, and the situation
-/// of figure 3.7 is too rare here: conversations and worlds find those bugs.
+/// Only bugs that break a law are planted. Stale reads break none, and the situation of the thesis's figure
+/// 3.7 is too rare here: conversations and simulations find those bugs.
 #[cfg(feature = "mutants")]
 #[test]
 #[ignore = "slow"]
-fn the_laws_see_planted_bugs() {
+fn the_laws_detect_planted_bugs() {
     use coterie_core::raft::RaftMutant;
 
     let visible = [
@@ -106,7 +105,7 @@ fn the_laws_see_planted_bugs() {
         RaftMutant::TruncationBelowCommit,
         RaftMutant::CommitBeyondALostTail,
     ];
-    let mut unseen = Vec::new();
+    let mut undetected = Vec::new();
     for mutant in visible {
         let number =
             RaftMutant::ALL.iter().position(|other| *other == mutant).expect("one of all") as u64 + 1;
@@ -119,26 +118,26 @@ fn the_laws_see_planted_bugs() {
         };
         match (0..3000).find(breaks) {
             Some(seed) => println!("{mutant:?}: seed {seed}"),
-            None => unseen.push(mutant),
+            None => undetected.push(mutant),
         }
     }
-    assert!(unseen.is_empty(), "no law sees {unseen:?}");
+    assert!(undetected.is_empty(), "no law sees {undetected:?}");
 }
 
 /// How often each law was checked.
 #[derive(Debug, Default)]
-struct Seen {
+struct Coverage {
     calls: u64,
     refusals: u64,
     promises: u64,
     decisions: u64,
     restarts: u64,
     stale_alarms: u64,
-    nonsense: u64,
+    invalid_messages: u64,
     answers: u64,
 }
 
-impl Seen {
+impl Coverage {
     fn add(&mut self, other: &Self) {
         self.calls += other.calls;
         self.refusals += other.refusals;
@@ -146,11 +145,11 @@ impl Seen {
         self.decisions += other.decisions;
         self.restarts += other.restarts;
         self.stale_alarms += other.stale_alarms;
-        self.nonsense += other.nonsense;
+        self.invalid_messages += other.invalid_messages;
         self.answers += other.answers;
     }
 
-    fn is_full(&self) -> bool {
+    fn is_sufficient(&self) -> bool {
         [
             self.calls,
             self.refusals,
@@ -158,7 +157,7 @@ impl Seen {
             self.decisions,
             self.restarts,
             self.stale_alarms,
-            self.nonsense,
+            self.invalid_messages,
             self.answers,
         ]
         .iter()
@@ -167,31 +166,31 @@ impl Seen {
 }
 
 const MEMBERS: u64 = 4;
-/// The number of members that begin together. The others join by request, if at all.
-const FIRST: u64 = 3;
+/// The number of founding members. The others join only if a request adds them.
+const FOUNDERS: u64 = 3;
 
 struct World<P: Subject> {
     seed: u64,
     random: Random,
     now: Instant,
-    seats: Vec<Seat<P>>,
-    letters: Vec<(NodeId, NodeId, P::Message)>,
+    nodes: Vec<Node<P>>,
+    in_flight: Vec<(NodeId, NodeId, P::Message)>,
     decided: BTreeMap<u64, String>,
     asked: u64,
-    seen: Seen,
+    coverage: Coverage,
 }
 
-struct Seat<P: Subject> {
+struct Node<P: Subject> {
     id: NodeId,
     machine: P,
-    lives: u64,
-    /// All records that no crash has taken, of all lives; and how many of them are durable.
+    starts: u64,
+    /// All records that have survived crashes so far. The first `durable` of them are synced.
     journal: Vec<(P::Record, Kind)>,
     durable: usize,
     /// Promises that are not sent yet, each with the number of records that must be durable first.
     waiting: VecDeque<(usize, NodeId, P::Message)>,
-    /// What was promised, with two numbers of records: those for which the promise waited, and all up to the
-    /// end of that call.
+    /// The promises made so far, each with two record counts: how many it waited for, and how many there were
+    /// at the end of that call.
     given: Vec<(usize, usize, P::Promised)>,
     alarms: BTreeMap<P::Timer, Instant>,
     pending: BTreeSet<RequestId>,
@@ -232,12 +231,12 @@ impl<P: Protocol> Input<P> {
 impl<P: Subject> World<P> {
     fn new(seed: u64) -> Self {
         let ids: Vec<NodeId> = (1..=MEMBERS).map(NodeId).collect();
-        let seats = ids
+        let nodes = ids
             .iter()
-            .map(|&id| Seat {
+            .map(|&id| Node {
                 id,
                 machine: P::fresh(id, seed),
-                lives: 0,
+                starts: 0,
                 journal: Vec::new(),
                 durable: 0,
                 waiting: VecDeque::new(),
@@ -250,16 +249,16 @@ impl<P: Subject> World<P> {
             seed,
             random: Random::new(seed),
             now: Instant::ZERO,
-            seats,
-            letters: Vec::new(),
+            nodes,
+            in_flight: Vec::new(),
             decided: BTreeMap::new(),
             asked: 0,
-            seen: Seen::default(),
+            coverage: Coverage::default(),
         };
-        for at in 0..world.seats.len() {
+        for at in 0..world.nodes.len() {
             world.start(at);
-            if at < FIRST as usize
-                && let Some(request) = P::beginning(&ids[..FIRST as usize])
+            if at < FOUNDERS as usize
+                && let Some(request) = P::bootstrap_request(&ids[..FOUNDERS as usize])
             {
                 world.ask(at, request);
             }
@@ -271,7 +270,7 @@ impl<P: Subject> World<P> {
         let at = self.random.below(MEMBERS) as usize;
         match self.random.below(100) {
             0..66 => self.deliver(),
-            66..70 => self.ring_next(),
+            66..70 => self.fire_next_timer(),
             70..77 => {
                 let request = P::any_request(&mut self.random, self.now);
                 self.ask(at, request);
@@ -283,36 +282,36 @@ impl<P: Subject> World<P> {
             }
             78..95 => self.sync(at),
             95..96 => self.crash(at),
-            96..98 => self.ring_stale(at),
-            _ => self.hear_nonsense(at),
+            96..98 => self.fire_unset_timers(at),
+            _ => self.receive_invalid(at),
         }
     }
 
     /// Delivers a message, not always the oldest. Sometimes the message is kept and comes again, and
     /// sometimes it is lost.
     fn deliver(&mut self) {
-        let Some(last) = (self.letters.len() as u64).checked_sub(1) else { return };
-        // Mostly the oldest message, or the members would make no progress.
+        let Some(last) = (self.in_flight.len() as u64).checked_sub(1) else { return };
+        // Usually the oldest message, or the members would make no progress.
         let at = if self.random.below(8) > 0 { 0 } else { self.random.below(last + 1) } as usize;
         let (from, to, message) = match self.random.below(20) {
-            0 => self.letters[at].clone(),
-            1 => return drop(self.letters.remove(at)),
-            _ => self.letters.remove(at),
+            0 => self.in_flight[at].clone(),
+            1 => return drop(self.in_flight.remove(at)),
+            _ => self.in_flight.remove(at),
         };
         self.give(to.0 as usize - 1, &Input::Receive(from, message));
     }
 
-    fn ring_next(&mut self) {
+    fn fire_next_timer(&mut self) {
         let due = self
-            .seats
+            .nodes
             .iter()
             .enumerate()
-            .flat_map(|(at, seat)| seat.alarms.iter().map(move |(timer, when)| (*when, at, *timer)));
+            .flat_map(|(at, node)| node.alarms.iter().map(move |(timer, when)| (*when, at, *timer)));
         if let Some((when, at, timer)) = due.min() {
-            // Alarms may ring late, but not early.
+            // Timers may fire late, but not early.
             let late = Duration::from_micros(self.random.below(2_000));
             self.now = self.now.max(when) + late;
-            self.seats[at].alarms.remove(&timer);
+            self.nodes[at].alarms.remove(&timer);
             self.give(at, &Input::Expire(timer));
         }
     }
@@ -320,60 +319,60 @@ impl<P: Subject> World<P> {
     fn ask(&mut self, at: usize, request: P::Request) {
         self.asked += 1;
         let id = RequestId(self.asked);
-        self.seats[at].pending.insert(id);
-        // After a flush, the machine has gathered nothing and knows the time. Then a refused request must
-        // change nothing at all.
+        self.nodes[at].pending.insert(id);
+        // After a flush, the machine has nothing batched and knows the current time, so a refused request
+        // must change nothing at all.
         self.give(at, &Input::Flush);
-        let before = self.seats[at].machine.clone();
+        let before = self.nodes[at].machine.clone();
         let out = self.call(at, &Input::Request(id, request));
         let refused = |effect: &Effect<P>| matches!(effect, Effect::Answer(asked, Err(error)) if *asked == id && !P::is_unknown(error));
         if out.as_slice().iter().any(refused) {
             assert_eq!(out.len(), 1, "law 2: a refused request has effects: {out:?}");
             assert!(
-                self.seats[at].machine == before,
+                self.nodes[at].machine == before,
                 "law 2: a refused request changes the machine: {out:?}\nbefore: {before:?}\nafter:  {:?}",
-                self.seats[at].machine
+                self.nodes[at].machine
             );
-            self.seen.refusals += 1;
+            self.coverage.refusals += 1;
         }
         self.act(at, out);
         self.give(at, &Input::Flush);
     }
 
     /// Checks law 6 on a copy of the machine.
-    fn ring_stale(&mut self, at: usize) {
+    fn fire_unset_timers(&mut self, at: usize) {
         self.give(at, &Input::Flush);
         for timer in P::timers() {
-            if self.seats[at].alarms.contains_key(&timer) {
+            if self.nodes[at].alarms.contains_key(&timer) {
                 continue;
             }
-            let mut copy = self.seats[at].machine.clone();
+            let mut copy = self.nodes[at].machine.clone();
             let mut out = Outbox::new();
             copy.expire(self.now, timer, &mut out);
             assert!(out.is_empty(), "law 6: {timer:?} was not set, and does {out:?}");
-            assert!(copy == self.seats[at].machine, "law 6: {timer:?} was not set, and changes the machine");
-            self.seen.stale_alarms += 1;
+            assert!(copy == self.nodes[at].machine, "law 6: {timer:?} was not set, and changes the machine");
+            self.coverage.stale_alarms += 1;
         }
     }
 
     /// Checks law 7 on a copy of the machine, which must not panic. More inputs follow the message, because
     /// its effect may show only later.
-    fn hear_nonsense(&mut self, at: usize) {
-        let mut copy = self.seats[at].machine.clone();
+    fn receive_invalid(&mut self, at: usize) {
+        let mut copy = self.nodes[at].machine.clone();
         let mut out = Outbox::new();
         let mut now = self.now;
         for _ in 0..20 {
-            let like = (self.random.below(2) > 0 && !self.letters.is_empty())
-                .then(|| self.random.below(self.letters.len() as u64) as usize)
-                .map(|at| &self.letters[at].2);
-            let message = P::nonsense(&mut self.random, like);
+            let like = (self.random.below(2) > 0 && !self.in_flight.is_empty())
+                .then(|| self.random.below(self.in_flight.len() as u64) as usize)
+                .map(|at| &self.in_flight[at].2);
+            let message = P::invalid_message(&mut self.random, like);
             let from = NodeId(if self.random.below(5) == 0 {
                 self.random.word()
             } else {
                 1 + self.random.below(MEMBERS)
             });
             copy.receive(now, from, message, &mut out);
-            self.seen.nonsense += 1;
+            self.coverage.invalid_messages += 1;
             match self.random.below(6) {
                 0 => now = now + Duration::from_millis(self.random.below(500)),
                 1 => copy.request(now, RequestId(u64::MAX), P::any_request(&mut self.random, now), &mut out),
@@ -393,12 +392,12 @@ impl<P: Subject> World<P> {
     }
 
     fn start(&mut self, at: usize) {
-        let seat = &mut self.seats[at];
-        seat.lives += 1;
-        seat.machine = P::fresh(seat.id, self.seed);
+        let node = &mut self.nodes[at];
+        node.starts += 1;
+        node.machine = P::fresh(node.id, self.seed);
         let mut out = Outbox::new();
-        let random = Random::new(seat.id.0 << 32 | seat.lives);
-        seat.machine.start(self.now, random, records_of(&seat.journal), &mut out);
+        let random = Random::new(node.id.0 << 32 | node.starts);
+        node.machine.start(self.now, random, records_of(&node.journal), &mut out);
         self.act(at, out);
         self.give(at, &Input::Flush);
     }
@@ -406,40 +405,40 @@ impl<P: Subject> World<P> {
     /// Crashes a member, and checks law 5. Some of the records that are not durable survive, and all promises
     /// that are not sent yet are lost.
     fn crash(&mut self, at: usize) {
-        let seat = &mut self.seats[at];
-        let unsynced = (seat.journal.len() - seat.durable) as u64;
-        let kept = seat.durable + self.random.below(unsynced + 1) as usize;
-        let durable = seat.durable;
-        seat.journal.truncate(kept);
-        seat.durable = kept;
-        seat.waiting.clear();
-        seat.alarms.clear();
-        seat.pending.clear();
-        let mut given = std::mem::take(&mut seat.given);
+        let node = &mut self.nodes[at];
+        let unsynced = (node.journal.len() - node.durable) as u64;
+        let kept = node.durable + self.random.below(unsynced + 1) as usize;
+        let durable = node.durable;
+        node.journal.truncate(kept);
+        node.durable = kept;
+        node.waiting.clear();
+        node.alarms.clear();
+        node.pending.clear();
+        let mut given = std::mem::take(&mut node.given);
         given.retain(|(waited, all, _)| *waited <= durable && *all <= kept);
         self.start(at);
         if let Some((.., promised)) = given.pop() {
-            let now = self.seats[at].machine.promised();
+            let now = self.nodes[at].machine.promised();
             assert!(now >= promised, "law 5: {now:?} after a restart, {promised:?} had been promised");
-            self.seen.restarts += 1;
+            self.coverage.restarts += 1;
         }
     }
 
     /// Makes some more records durable, and sends the promises that waited for them.
     fn sync(&mut self, at: usize) {
-        let seat = &mut self.seats[at];
-        let unsynced = (seat.journal.len() - seat.durable) as u64;
-        seat.durable += self.random.below(unsynced + 1) as usize;
-        // Mostly all of them.
+        let node = &mut self.nodes[at];
+        let unsynced = (node.journal.len() - node.durable) as u64;
+        node.durable += self.random.below(unsynced + 1) as usize;
+        // Usually all records become durable.
         if self.random.below(3) > 0 {
-            seat.durable = seat.journal.len();
+            node.durable = node.journal.len();
         }
-        let (id, lives) = (seat.id, seat.lives);
-        let ready = seat.waiting.iter().take_while(|(records, ..)| *records <= seat.durable).count();
-        for (_, to, message) in seat.waiting.drain(..ready).collect::<Vec<_>>() {
+        let (id, starts) = (node.id, node.starts);
+        let ready = node.waiting.iter().take_while(|(records, ..)| *records <= node.durable).count();
+        for (_, to, message) in node.waiting.drain(..ready).collect::<Vec<_>>() {
             if to != id {
-                self.letters.push((id, to, message));
-            } else if self.seats[at].lives == lives {
+                self.in_flight.push((id, to, message));
+            } else if self.nodes[at].starts == starts {
                 self.give(at, &Input::Receive(id, message));
             }
         }
@@ -456,14 +455,14 @@ impl<P: Subject> World<P> {
 
     /// Gives a machine an input, and checks law 1: a copy of the machine must do the same.
     fn call(&mut self, at: usize, input: &Input<P>) -> Outbox<P> {
-        self.seen.calls += 1;
-        let machine = &mut self.seats[at].machine;
-        let mut twin = machine.clone();
+        self.coverage.calls += 1;
+        let machine = &mut self.nodes[at].machine;
+        let mut copy = machine.clone();
         let (mut out, mut again) = (Outbox::new(), Outbox::new());
         input.give(machine, self.now, &mut out);
-        input.give(&mut twin, self.now, &mut again);
+        input.give(&mut copy, self.now, &mut again);
         assert_eq!(out.as_slice(), again.as_slice(), "law 1: the same input, another outbox");
-        assert!(twin == *machine, "law 1: the same input, another machine");
+        assert!(copy == *machine, "law 1: the same input, another machine");
         out
     }
 
@@ -471,34 +470,34 @@ impl<P: Subject> World<P> {
         let mut waited = None;
         let mut reactions = Vec::new();
         for effect in out.drain() {
-            let seat = &mut self.seats[at];
+            let node = &mut self.nodes[at];
             match effect {
                 Effect::Send(to, message) => {
-                    assert_ne!(to, seat.id, "only a promise goes to oneself");
-                    assert!(!P::binds(&message), "law 3: {message:?} does not wait for the disk");
-                    self.letters.push((seat.id, to, message));
+                    assert_ne!(to, node.id, "only a promise goes to oneself");
+                    assert!(!P::needs_sync(&message), "law 3: {message:?} does not wait for the disk");
+                    self.in_flight.push((node.id, to, message));
                 }
-                Effect::Persist(record) => seat.journal.push((record, Kind::Appended)),
-                Effect::Checkpoint(record) => seat.journal.push((record, Kind::Checkpoint)),
+                Effect::Persist(record) => node.journal.push((record, Kind::Appended)),
+                Effect::Checkpoint(record) => node.journal.push((record, Kind::Checkpoint)),
                 Effect::SendAfterSync(to, message) => {
                     // Law 3.
-                    if let Err(complaint) = P::backs(&records_of(&seat.journal), to, &message) {
-                        panic!("law 3: {message:?} to {to}: {complaint}");
+                    if let Err(reason) = P::check_promise(&records_of(&node.journal), to, &message) {
+                        panic!("law 3: {message:?} to {to}: {reason}");
                     }
-                    self.seen.promises += 1;
-                    waited = Some(seat.journal.len());
-                    seat.waiting.push_back((seat.journal.len(), to, message));
+                    self.coverage.promises += 1;
+                    waited = Some(node.journal.len());
+                    node.waiting.push_back((node.journal.len(), to, message));
                 }
-                Effect::Set(timer, when) => drop(seat.alarms.insert(timer, when)),
-                Effect::Cancel(timer) => drop(seat.alarms.remove(&timer)),
+                Effect::Set(timer, when) => drop(node.alarms.insert(timer, when)),
+                Effect::Cancel(timer) => drop(node.alarms.remove(&timer)),
                 Effect::Answer(id, _) => {
-                    self.seen.answers += 1;
-                    assert!(seat.pending.remove(&id), "{id:?} was not asked, or is answered twice");
+                    self.coverage.answers += 1;
+                    assert!(node.pending.remove(&id), "{id:?} was not asked, or is answered twice");
                 }
                 Effect::Notify(event) => {
-                    reactions.extend(seat.machine.reaction(&event));
+                    reactions.extend(node.machine.reaction(&event));
                     for (slot, what) in P::decided(&event) {
-                        self.seen.decisions += 1;
+                        self.coverage.decisions += 1;
                         let known = self.decided.entry(slot).or_insert_with(|| what.clone());
                         assert_eq!(*known, what, "law 4: two decisions at {slot}");
                     }
@@ -506,15 +505,15 @@ impl<P: Subject> World<P> {
             }
         }
         if let Some(waited) = waited {
-            let seat = &mut self.seats[at];
-            let promised = seat.machine.promised();
-            seat.given.push((waited, seat.journal.len(), promised));
+            let node = &mut self.nodes[at];
+            let promised = node.machine.promised();
+            node.given.push((waited, node.journal.len(), promised));
         }
         for request in reactions {
             self.ask(at, request);
         }
-        // Limit the messages under way, so that members can keep up.
-        let excess = self.letters.len().saturating_sub(200);
-        self.letters.drain(..excess);
+        // Limit the messages in flight, so that members can keep up.
+        let excess = self.in_flight.len().saturating_sub(200);
+        self.in_flight.drain(..excess);
     }
 }

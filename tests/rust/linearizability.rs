@@ -1,4 +1,4 @@
-//! Compares the checker of histories with a naive search, and with known verdicts.
+//! Compares the linearizability checker with a naive search, and with known verdicts.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt::Debug;
@@ -25,7 +25,7 @@ use proptest::prelude::*;
 
 use crate::scenarios;
 
-/// An object in its most obvious implementation.
+/// A plain sequential implementation of an object, used as the reference.
 trait Object: Clone {
     type Action: Copy + Ord + Debug;
 
@@ -34,14 +34,14 @@ trait Object: Clone {
     /// Executes an operation, and returns it with its answer.
     fn answer(&mut self, asked: Self::Action) -> Self::Action;
 
-    /// Returns whether an answer that may leave out a value agrees with the complete answer.
+    /// Returns whether a reported answer, which may omit its value, agrees with the complete answer.
     fn agrees(reported: Self::Action, all: Self::Action) -> bool {
         reported == all
     }
 }
 
 /// The naive search: tries every order of the operations. Returns whether one of them explains the answers.
-fn explained<O: Object>(object: &O, left: &[Operation<O::Action>]) -> bool {
+fn is_linearizable<O: Object>(object: &O, left: &[Operation<O::Action>]) -> bool {
     if left.iter().all(|operation| !operation.is_known()) {
         return true;
     }
@@ -57,14 +57,14 @@ fn explained<O: Object>(object: &O, left: &[Operation<O::Action>]) -> bool {
         }
         let mut rest = left.to_vec();
         rest.remove(next);
-        explained(&after, &rest)
+        is_linearizable(&after, &rest)
     })
 }
 
 fn judge<M: Model>(model: M, operations: &[Operation<M::Action>]) -> (Verdict, Judge<M>) {
     let mut judge = Judge::new(model, operations.to_vec(), JudgeLimits::default());
     loop {
-        // Advance by single steps, to test interruptions of the search as well.
+        // Advance one step at a time, so that resuming the search is tested as well.
         if let JudgeProgress::Done(verdict) = judge.advance(1) {
             return (verdict, judge);
         }
@@ -73,22 +73,22 @@ fn judge<M: Model>(model: M, operations: &[Operation<M::Action>]) -> (Verdict, J
 
 /// An operation of a random history.
 #[derive(Clone, Copy, Debug)]
-struct Drawn<A> {
+struct Generated<A> {
     asked: A,
     begin: u32,
     length: u32,
-    /// When the operation takes effect, in hundredths of its duration.
+    /// When the operation takes effect, in percent of its duration.
     point: u32,
-    /// The answer is replaced by a wrong one.
+    /// Whether the answer is replaced by a wrong one.
     corrupt: bool,
     unknown: bool,
-    /// The operation has no effect, if its outcome is unknown.
+    /// Whether the operation has no effect. This applies only if its outcome is unknown.
     lost: bool,
 }
 
-fn drawn<A: Debug + Copy>(asked: impl Strategy<Value = A>) -> impl Strategy<Value = Drawn<A>> {
+fn generated<A: Debug + Copy>(asked: impl Strategy<Value = A>) -> impl Strategy<Value = Generated<A>> {
     (asked, 0..24_u32, 1..14_u32, 0..100_u32, 0..20_u32, 0..6_u32, any::<bool>()).prop_map(
-        |(asked, begin, length, point, corrupt, unknown, lost)| Drawn {
+        |(asked, begin, length, point, corrupt, unknown, lost)| Generated {
             asked,
             begin,
             length,
@@ -100,29 +100,31 @@ fn drawn<A: Debug + Copy>(asked: impl Strategy<Value = A>) -> impl Strategy<Valu
     )
 }
 
-/// Returns a history of the object, with wrong answers where `drawn` asks for them.
+/// Returns a history of the object, with wrong answers where `generated` asks for them.
 fn history<O: Object>(
-    drawn: &[Drawn<O::Action>],
-    twisted: impl Fn(O::Action) -> O::Action,
+    generated: &[Generated<O::Action>],
+    falsify: impl Fn(O::Action) -> O::Action,
 ) -> Vec<Operation<O::Action>> {
-    let mut order: Vec<usize> = (0..drawn.len()).collect();
-    order.sort_by_key(|&index| (drawn[index].begin * 100 + drawn[index].length * drawn[index].point, index));
+    let mut order: Vec<usize> = (0..generated.len()).collect();
+    order.sort_by_key(|&index| {
+        (generated[index].begin * 100 + generated[index].length * generated[index].point, index)
+    });
     let mut object = O::new();
-    let mut actions: Vec<O::Action> = drawn.iter().map(|one| one.asked).collect();
+    let mut actions: Vec<O::Action> = generated.iter().map(|one| one.asked).collect();
     for index in order {
-        let one = drawn[index];
+        let one = generated[index];
         if one.unknown && one.lost {
             continue;
         }
         let answer = object.answer(one.asked);
-        // If the outcome is unknown, the history does not have the answer.
+        // If the outcome is unknown, the history does not contain the answer.
         if !one.unknown {
-            actions[index] = if one.corrupt { twisted(answer) } else { answer };
+            actions[index] = if one.corrupt { falsify(answer) } else { answer };
         }
     }
-    // Number all beginnings and ends in the order of time. At the same time, beginnings come first.
+    // Number all calls and returns in time order. On a tie, calls come first.
     let mut marks: Vec<(u32, bool, usize)> = Vec::new();
-    for (index, one) in drawn.iter().enumerate() {
+    for (index, one) in generated.iter().enumerate() {
         marks.push((one.begin, false, index));
         marks.push((one.begin + one.length, true, index));
     }
@@ -132,7 +134,7 @@ fn history<O: Object>(
     for (position, (_, is_end, index)) in (0..).zip(marks) {
         match is_end {
             false => operations[index].call = position,
-            true if drawn[index].unknown => operations[index].end = NEVER,
+            true if generated[index].unknown => operations[index].end = NEVER,
             true => operations[index].end = position,
         }
     }
@@ -140,13 +142,13 @@ fn history<O: Object>(
     operations
 }
 
-/// Checks that the checker agrees with the naive search and that a conflict, if the checker finds one, has the
-/// properties that it claims.
+/// Asserts that the checker agrees with the naive search, and that any conflict that it reports is minimal
+/// and really has no linearization.
 fn agree<O: Object, M: Model<Action = O::Action> + Clone>(
     model: &M,
     operations: &[Operation<O::Action>],
 ) -> Result<bool, TestCaseError> {
-    let expected = explained(&O::new(), operations);
+    let expected = is_linearizable(&O::new(), operations);
     let (verdict, judge) = judge(model.clone(), operations);
     prop_assert_eq!(verdict == Verdict::Linearizable, expected, "{:?} of {:#?}", verdict, operations);
     prop_assert!(!matches!(verdict, Verdict::Unknown(_)));
@@ -155,20 +157,20 @@ fn agree<O: Object, M: Model<Action = O::Action> + Clone>(
         let whole = part.clone();
         let mut conflict = Conflict::new(model, part, position, JudgeLimits::default());
         while !conflict.advance(1) {}
-        holds::<O, M>(&conflict, &whole)?;
+        check_conflict::<O, M>(&conflict, &whole)?;
     }
     Ok(expected)
 }
 
-fn holds<O: Object, M: Model<Action = O::Action>>(
+fn check_conflict<O: Object, M: Model<Action = O::Action>>(
     conflict: &Conflict<M>,
     whole: &[Operation<O::Action>],
 ) -> Result<(), TestCaseError> {
     let culprits: Vec<_> = conflict.operations().collect();
     let last = culprits.iter().find(|(_, role)| *role == ConflictRole::Last).map_or(0, |(last, _)| last.end);
     let forget = |operation: &Operation<O::Action>| {
-        // Leave out operations that are known to have changed nothing. Nothing is known of those that ended
-        // after the last one.
+        // Leave out operations that are known to have changed nothing. Nothing is known about those that
+        // ended after the conflict's last operation.
         let changed = operation.end > last || !conflict.model().is_pure(operation.action);
         let action = conflict.model().forget(operation.action).filter(|_| changed);
         action.map(|action| Operation { action, end: NEVER, ..*operation })
@@ -177,10 +179,10 @@ fn holds<O: Object, M: Model<Action = O::Action>>(
         if *role == ConflictRole::Perhaps { forget(operation) } else { Some(*operation) }
     };
     let as_recorded: Vec<_> = culprits.iter().filter_map(as_is).collect();
-    prop_assert!(!explained(&O::new(), &as_recorded), "no order explains {culprits:#?}");
+    prop_assert!(!is_linearizable(&O::new(), &as_recorded), "no order explains {culprits:#?}");
     let lasts = culprits.iter().filter(|(_, role)| *role == ConflictRole::Last).count();
     prop_assert_eq!(lasts, 1);
-    // The operations outside of the conflict may have had any answer: the history still has no explanation.
+    // Whatever the operations outside the conflict had answered, the history would not be linearizable.
     let answered = |operation: &Operation<O::Action>| {
         culprits.iter().any(|(other, role)| other.call == operation.call && *role != ConflictRole::Perhaps)
     };
@@ -189,10 +191,10 @@ fn holds<O: Object, M: Model<Action = O::Action>>(
         .filter_map(|operation| if answered(operation) { Some(*operation) } else { forget(operation) })
         .collect();
     prop_assert!(
-        !explained(&O::new(), &weaker),
+        !is_linearizable(&O::new(), &weaker),
         "{culprits:#?} stand in the way whatever else was in {whole:#?}"
     );
-    // Without the last answer the rest has an explanation, since the last operation may then have any effect.
+    // Without the last answer the rest is linearizable, since the last operation may then have any effect.
     let pending = |operation: &Operation<O::Action>| {
         let action = conflict.model().forget(operation.action);
         action.map(|action| Operation { action, end: NEVER, ..*operation })
@@ -201,7 +203,7 @@ fn holds<O: Object, M: Model<Action = O::Action>>(
         .iter()
         .filter_map(|one| if one.1 == ConflictRole::Last { pending(&one.0) } else { as_is(one) })
         .collect();
-    prop_assert!(explained(&O::new(), &rest), "all but the last of {culprits:#?}");
+    prop_assert!(is_linearizable(&O::new(), &rest), "all but the last of {culprits:#?}");
     // Each of the other answers is necessary, too.
     for (spared, role) in &culprits {
         if *role == ConflictRole::Answered {
@@ -213,7 +215,7 @@ fn holds<O: Object, M: Model<Action = O::Action>>(
                 }
             });
             let weaker: Vec<_> = weaker.filter(|operation| operation.call < last).collect();
-            prop_assert!(explained(&O::new(), &weaker), "{spared:?} can be spared in {culprits:#?}");
+            prop_assert!(is_linearizable(&O::new(), &weaker), "{spared:?} can be spared in {culprits:#?}");
         }
     }
     Ok(())
@@ -249,7 +251,7 @@ impl Object for PlainRegister {
     }
 }
 
-fn twist_register(answer: RegisterAction) -> RegisterAction {
+fn falsify_register(answer: RegisterAction) -> RegisterAction {
     use RegisterAction::{CompareAndSwap, Read};
     match answer {
         Read(value) => Read((value + 1) % 4),
@@ -258,7 +260,7 @@ fn twist_register(answer: RegisterAction) -> RegisterAction {
     }
 }
 
-fn register_asked() -> impl Strategy<Value = RegisterAction> {
+fn register_action() -> impl Strategy<Value = RegisterAction> {
     prop_oneof![
         Just(RegisterAction::Read(0)),
         (1..4_u32).prop_map(RegisterAction::Write),
@@ -271,8 +273,8 @@ fn register_asked() -> impl Strategy<Value = RegisterAction> {
 }
 
 /// Gives each operation a number of its own, so that written values are unique.
-fn unique<A: Copy>(drawn: &mut [Drawn<A>], with: impl Fn(A, u32) -> A) {
-    for (number, one) in (1..).zip(drawn) {
+fn unique<A: Copy>(generated: &mut [Generated<A>], with: impl Fn(A, u32) -> A) {
+    for (number, one) in (1..).zip(generated) {
         one.asked = with(one.asked, number);
     }
 }
@@ -281,8 +283,8 @@ fn unique<A: Copy>(drawn: &mut [Drawn<A>], with: impl Fn(A, u32) -> A) {
 #[derive(Clone)]
 struct PlainSequence(Option<Vec<u32>>);
 
-/// Returns all texts of up to three symbols from an alphabet of two, in the order of their numbers. Number 0
-/// is no text, and 1 is the empty text.
+/// Returns the table of all texts of up to three symbols from an alphabet of two. A text is identified by its
+/// index: 0 means no value, and 1 is the empty text.
 fn texts(kind: SequenceKind) -> Vec<(SequenceKind, Box<[u32]>)> {
     let mut all: Vec<(SequenceKind, Box<[u32]>)> = vec![(SequenceKind::Opaque, [].into())];
     for length in 0..=3_u32 {
@@ -295,7 +297,7 @@ fn texts(kind: SequenceKind) -> Vec<(SequenceKind, Box<[u32]>)> {
 
 fn number_of(symbols: Option<&Vec<u32>>) -> u32 {
     let Some(symbols) = symbols else { return 0 };
-    // Longer texts are not in the table. They all get the same number, and the tests leave out reads of it.
+    // Longer texts are not in the table. They all map to `u32::MAX`, and the tests drop reads of that value.
     texts(SequenceKind::Text)
         .iter()
         .skip(1)
@@ -379,9 +381,8 @@ impl Object for PlainLock {
                 self.token += 1;
                 LockAction::Acquire { process, token: Some(self.token) }
             }
-            // The lock is free and would not refuse. Return an action that agrees with no answer in a
-            // history.
-            LockAction::AcquireRefused if self.holder.is_none() => asked_of_nobody(),
+            // A free lock would not refuse, so return an action that matches no answer in a history.
+            LockAction::AcquireRefused if self.holder.is_none() => impossible_answer(),
             LockAction::Acquire { .. } | LockAction::AcquireRefused => LockAction::AcquireRefused,
             LockAction::Release { process } | LockAction::ReleaseRefused { process } => {
                 if self.holder == Some(process) {
@@ -424,7 +425,7 @@ impl Object for PlainCounter {
 #[derive(Clone)]
 struct PlainSet(BTreeSet<u32>);
 
-/// Returns all subsets of three elements. The bits of an index are the elements.
+/// Returns all subsets of three elements. A subset's index is the bit mask of its elements.
 fn subsets() -> Vec<Box<[u32]>> {
     (0..8_u32).map(|bits| (0..3).filter(|bit| bits >> bit & 1 == 1).collect()).collect()
 }
@@ -455,10 +456,10 @@ impl Object for PlainSet {
 }
 
 /// Removes the returned values from the answers that `bits` selects.
-fn hide_results<A: Copy>(operations: &mut [Operation<A>], bits: u8, silent: impl Fn(A) -> A) {
+fn hide_results<A: Copy>(operations: &mut [Operation<A>], bits: u8, hidden: impl Fn(A) -> A) {
     for (position, operation) in operations.iter_mut().enumerate() {
         if bits >> (position % 8) & 1 == 1 {
-            operation.action = silent(operation.action);
+            operation.action = hidden(operation.action);
         }
     }
 }
@@ -467,19 +468,19 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 3000, ..ProptestConfig::default() })]
 
     #[test]
-    fn registers_are_judged_as_by_the_twin(drawn in prop::collection::vec(drawn(register_asked()), 0..8)) {
-        agree::<PlainRegister, _>(&Register::default(), &history::<PlainRegister>(&drawn, twist_register))?;
+    fn registers_match_the_naive_search(generated in prop::collection::vec(generated(register_action()), 0..8)) {
+        agree::<PlainRegister, _>(&Register::default(), &history::<PlainRegister>(&generated, falsify_register))?;
     }
 
     #[test]
-    fn registers_whose_values_are_written_once_are_judged_as_by_the_twin(
-        mut drawn in prop::collection::vec(drawn(register_asked()), 0..8),
+    fn registers_with_unique_writes_match_the_naive_search(
+        mut generated in prop::collection::vec(generated(register_action()), 0..8),
     ) {
-        unique(&mut drawn, |asked, number| match asked {
+        unique(&mut generated, |asked, number| match asked {
             RegisterAction::Read(_) => asked,
             _ => RegisterAction::Write(number),
         });
-        let operations = history::<PlainRegister>(&drawn, |answer| match answer {
+        let operations = history::<PlainRegister>(&generated, |answer| match answer {
             RegisterAction::Read(value) => RegisterAction::Read((value + 1) % 8),
             other => other,
         });
@@ -489,32 +490,32 @@ proptest! {
 
     #[test]
     #[ignore = "slow"]
-    fn texts_that_grow_are_judged_as_by_the_twin(
-        drawn in prop::collection::vec(drawn(prop_oneof![
+    fn appendable_texts_match_the_naive_search(
+        generated in prop::collection::vec(generated(prop_oneof![
             2 => Just(RegisterAction::Read(0)),
             1 => (0..4_u32).prop_map(RegisterAction::Write),
             1 => (0..8_u32, 0..8_u32)
                 .prop_map(|(expected, new)| RegisterAction::CompareAndSwap { expected, new, swapped: false }),
             3 => (2..4_u32).prop_map(|piece| RegisterAction::Append(piece, None)),
         ]), 0..7),
-        silent in any::<u8>(),
+        hidden in any::<u8>(),
         only_grows in any::<bool>(),
     ) {
-        let mut drawn = drawn;
-        for one in &mut drawn {
+        let mut generated = generated;
+        for one in &mut generated {
             // If no operation overwrites the text, the search looks ahead.
             if only_grows && !matches!(one.asked, RegisterAction::Read(_)) {
                 one.asked = RegisterAction::Append(2 + one.begin % 2, None);
             }
         }
-        let mut operations = history::<PlainSequence>(&drawn, |answer| match answer {
+        let mut operations = history::<PlainSequence>(&generated, |answer| match answer {
             RegisterAction::Read(value) => RegisterAction::Read(value.wrapping_add(1) % 15),
             RegisterAction::Append(piece, length) => RegisterAction::Append(piece, length.map(|length| length + 1)),
-            other => twist_register(other),
+            other => falsify_register(other),
         });
         // Leave out reads of texts that are longer than those of the table.
         operations.retain(|operation| operation.action != RegisterAction::Read(u32::MAX));
-        hide_results(&mut operations, silent, |action| match action {
+        hide_results(&mut operations, hidden, |action| match action {
             RegisterAction::Append(piece, _) => RegisterAction::Append(piece, None),
             other => other,
         });
@@ -523,13 +524,13 @@ proptest! {
     }
 
     #[test]
-    fn queues_are_judged_as_by_the_twin(
-        drawn in prop::collection::vec(drawn(prop_oneof![
+    fn queues_match_the_naive_search(
+        generated in prop::collection::vec(generated(prop_oneof![
             (1..4_u32).prop_map(QueueAction::Enqueue),
             Just(QueueAction::DequeueEmpty),
         ]), 0..8),
     ) {
-        let operations = history::<PlainQueue>(&drawn, |answer| match answer {
+        let operations = history::<PlainQueue>(&generated, |answer| match answer {
             QueueAction::Dequeue(value) => QueueAction::Dequeue(value % 3 + 1),
             QueueAction::DequeueEmpty => QueueAction::Dequeue(1),
             other => other,
@@ -539,23 +540,23 @@ proptest! {
 
     #[test]
     #[ignore = "slow"]
-    fn queues_whose_values_are_put_in_once_are_judged_as_by_the_twin(
-        mut drawn in prop::collection::vec(drawn(prop_oneof![
+    fn queues_with_unique_values_match_the_naive_search(
+        mut generated in prop::collection::vec(generated(prop_oneof![
             Just(QueueAction::Enqueue(0)),
             Just(QueueAction::DequeueEmpty),
         ]), 0..9),
-        twist in 0..9_u32,
+        wrong_value in 0..9_u32,
     ) {
-        unique(&mut drawn, |asked, number| match asked {
+        unique(&mut generated, |asked, number| match asked {
             QueueAction::Enqueue(_) => QueueAction::Enqueue(number),
             other => other,
         });
-        for one in &mut drawn {
+        for one in &mut generated {
             one.unknown &= matches!(one.asked, QueueAction::Enqueue(_));
         }
-        let operations = history::<PlainQueue>(&drawn, |answer| match answer {
-            QueueAction::Dequeue(_) if twist == 0 => QueueAction::DequeueEmpty,
-            QueueAction::Dequeue(_) | QueueAction::DequeueEmpty => QueueAction::Dequeue(twist),
+        let operations = history::<PlainQueue>(&generated, |answer| match answer {
+            QueueAction::Dequeue(_) if wrong_value == 0 => QueueAction::DequeueEmpty,
+            QueueAction::Dequeue(_) | QueueAction::DequeueEmpty => QueueAction::Dequeue(wrong_value),
             other => other,
         });
         prop_assert!(Queue::default().by_values(&operations).is_some());
@@ -564,36 +565,36 @@ proptest! {
 
     #[test]
     #[ignore = "slow"]
-    fn queues_of_whose_dequeues_nobody_heard_are_judged_as_by_the_twin(
-        mut drawn in prop::collection::vec(drawn(prop_oneof![
+    fn queues_with_unanswered_dequeues_match_the_naive_search(
+        mut generated in prop::collection::vec(generated(prop_oneof![
             Just(QueueAction::Enqueue(0)),
             Just(QueueAction::DequeueEmpty),
         ]), 0..9),
-        twist in 0..9_u32,
+        wrong_value in 0..9_u32,
         lost in any::<bool>(),
     ) {
-        unique(&mut drawn, |asked, number| match asked {
+        unique(&mut generated, |asked, number| match asked {
             QueueAction::Enqueue(_) => QueueAction::Enqueue(number),
             other => other,
         });
-        for one in &mut drawn {
+        for one in &mut generated {
             one.unknown |= lost && one.point % 2 == 0 && one.asked == QueueAction::DequeueEmpty;
         }
-        let operations = history::<PlainQueue>(&drawn, |answer| match answer {
-            QueueAction::Dequeue(_) if twist == 0 => QueueAction::DequeueEmpty,
-            QueueAction::Dequeue(_) | QueueAction::DequeueEmpty => QueueAction::Dequeue(twist),
+        let operations = history::<PlainQueue>(&generated, |answer| match answer {
+            QueueAction::Dequeue(_) if wrong_value == 0 => QueueAction::DequeueEmpty,
+            QueueAction::Dequeue(_) | QueueAction::DequeueEmpty => QueueAction::Dequeue(wrong_value),
             other => other,
         });
         agree::<PlainQueue, _>(&Queue::default(), &operations)?;
     }
 
     #[test]
-    fn locks_that_expire_are_judged_as_by_the_twin(
-        drawn in prop::collection::vec(drawn((0..3_u32, any::<bool>()).prop_map(|(process, acquires)| {
+    fn expiring_locks_match_the_naive_search(
+        generated in prop::collection::vec(generated((0..3_u32, any::<bool>()).prop_map(|(process, acquires)| {
             if acquires { LockAction::Acquire { process, token: None } } else { LockAction::Release { process } }
         })), 0..8),
     ) {
-        let operations = history::<ExpiringLock>(&drawn, |answer| match answer {
+        let operations = history::<ExpiringLock>(&generated, |answer| match answer {
             LockAction::Acquire { process, token } => {
                 LockAction::Acquire { process, token: token.map(|token| token % 3 + 1) }
             }
@@ -605,12 +606,12 @@ proptest! {
     }
 
     #[test]
-    fn locks_are_judged_as_by_the_twin(
-        drawn in prop::collection::vec(drawn((0..3_u32, any::<bool>()).prop_map(|(process, acquires)| {
+    fn locks_match_the_naive_search(
+        generated in prop::collection::vec(generated((0..3_u32, any::<bool>()).prop_map(|(process, acquires)| {
             if acquires { LockAction::Acquire { process, token: None } } else { LockAction::Release { process } }
         })), 0..8),
     ) {
-        let operations = history::<PlainLock>(&drawn, |answer| match answer {
+        let operations = history::<PlainLock>(&generated, |answer| match answer {
             LockAction::Acquire { process, token } => LockAction::Acquire { process, token: token.map(|token| token % 3 + 1) },
             LockAction::AcquireRefused => LockAction::Acquire { process: 0, token: Some(2) },
             LockAction::Release { process } => LockAction::ReleaseRefused { process },
@@ -620,76 +621,76 @@ proptest! {
     }
 
     #[test]
-    fn counters_are_judged_as_by_the_twin(
-        drawn in prop::collection::vec(drawn(prop_oneof![
+    fn counters_match_the_naive_search(
+        generated in prop::collection::vec(generated(prop_oneof![
             3 => (-1..3_i64).prop_map(|amount| CounterAction::Add(amount, None)),
             2 => Just(CounterAction::Read(0)),
         ]), 0..8),
-        silent in any::<u8>(),
+        hidden in any::<u8>(),
     ) {
-        let operations = counters(&drawn, silent);
+        let operations = counters(&generated, hidden);
         agree::<PlainCounter, _>(&Counter::new(0), &operations)?;
     }
 
     #[test]
-    fn counters_that_grow_by_one_are_judged_as_by_the_twin(
-        drawn in prop::collection::vec(drawn(prop_oneof![
+    fn counters_that_grow_by_one_match_the_naive_search(
+        generated in prop::collection::vec(generated(prop_oneof![
             3 => Just(CounterAction::Add(1, None)),
             2 => Just(CounterAction::Read(0)),
         ]), 0..9),
     ) {
-        let operations = counters(&drawn, 0xff);
+        let operations = counters(&generated, 0xff);
         prop_assert!(Counter::new(0).by_values(&operations).is_some());
         agree::<PlainCounter, _>(&Counter::new(0), &operations)?;
     }
 
     #[test]
-    fn counters_that_tell_where_they_are_are_judged_as_by_the_twin(
-        mut drawn in prop::collection::vec(drawn(prop_oneof![
+    fn counters_that_return_their_value_match_the_naive_search(
+        mut generated in prop::collection::vec(generated(prop_oneof![
             3 => (1..3_i64).prop_map(|amount| CounterAction::Add(amount, None)),
             2 => Just(CounterAction::Read(0)),
         ]), 0..9),
     ) {
-        for one in &mut drawn {
+        for one in &mut generated {
             one.unknown &= matches!(one.asked, CounterAction::Read(_));
         }
-        let operations = counters(&drawn, 0);
+        let operations = counters(&generated, 0);
         prop_assert!(Counter::new(0).by_values(&operations).is_some());
         agree::<PlainCounter, _>(&Counter::new(0), &operations)?;
     }
 
     #[test]
     #[ignore = "slow"]
-    fn sets_are_judged_as_by_the_twin(
-        drawn in prop::collection::vec(drawn(prop_oneof![
+    fn sets_match_the_naive_search(
+        generated in prop::collection::vec(generated(prop_oneof![
             2 => (0..3_u32).prop_map(|element| SetAction::Insert(element, None)),
             2 => (0..3_u32).prop_map(|element| SetAction::Remove(element, None)),
             2 => (0..3_u32).prop_map(|element| SetAction::Contains(element, false)),
             1 => Just(SetAction::Members(0)),
         ]), 0..8),
-        silent in any::<u8>(),
+        hidden in any::<u8>(),
         whole in any::<bool>(),
     ) {
-        let mut operations = sets(&drawn, silent);
+        let mut operations = sets(&generated, hidden);
         if !whole {
             operations.retain(|operation| !matches!(operation.action, SetAction::Members(_)));
         }
-        let expected = explained(&PlainSet::new(), &operations);
+        let expected = is_linearizable(&PlainSet::new(), &operations);
         let (verdict, _) = judge(Set::new(subsets()), &operations);
         prop_assert_eq!(verdict == Verdict::Linearizable, expected, "{:?} of {:#?}", verdict, operations);
     }
 
     #[test]
     #[ignore = "slow"]
-    fn sets_that_only_grow_are_judged_as_by_the_twin(
-        mut drawn in prop::collection::vec(drawn(prop_oneof![
+    fn grow_only_sets_match_the_naive_search(
+        mut generated in prop::collection::vec(generated(prop_oneof![
             2 => Just(SetAction::Insert(0, None)),
             3 => Just(SetAction::Members(0)),
         ]), 0..9),
-        silent in any::<u8>(),
+        hidden in any::<u8>(),
     ) {
         let mut next = 0;
-        for one in &mut drawn {
+        for one in &mut generated {
             one.asked = match one.asked {
                 SetAction::Insert(..) if next < 3 => {
                     next += 1;
@@ -698,21 +699,21 @@ proptest! {
                 _ => SetAction::Members(0),
             };
         }
-        let operations = sets(&drawn, silent);
+        let operations = sets(&generated, hidden);
         prop_assert!(Set::new(subsets()).by_values(&operations).is_some());
         agree::<PlainSet, _>(&Set::new(subsets()), &operations)?;
     }
 
     #[test]
     #[ignore = "slow"]
-    fn lists_whose_items_are_appended_once_are_judged_as_by_the_twin(
-        mut drawn in prop::collection::vec(drawn(prop_oneof![
+    fn lists_with_unique_items_match_the_naive_search(
+        mut generated in prop::collection::vec(generated(prop_oneof![
             2 => Just(RegisterAction::Append(0, None)),
             3 => Just(RegisterAction::Read(0)),
         ]), 0..9),
     ) {
         let mut next = 0;
-        for one in &mut drawn {
+        for one in &mut generated {
             one.asked = match one.asked {
                 RegisterAction::Append(..) if next < 3 => {
                     next += 1;
@@ -721,41 +722,41 @@ proptest! {
                 _ => RegisterAction::Read(0),
             };
         }
-        let operations = history::<PlainList>(&drawn, |answer| match answer {
+        let operations = history::<PlainList>(&generated, |answer| match answer {
             RegisterAction::Read(value) => RegisterAction::Read(4 + (value + 1) % 13),
             other => other,
         });
         let model = Register::new(4, Some(Sequences::new(lists())));
-        let mut silent = operations;
-        hide_results(&mut silent, 0xff, |action| match action {
+        let mut hidden = operations;
+        hide_results(&mut hidden, 0xff, |action| match action {
             RegisterAction::Append(piece, _) => RegisterAction::Append(piece, None),
             other => other,
         });
-        prop_assert!(model.by_values(&silent).is_some());
-        agree::<PlainList, _>(&model, &silent)?;
+        prop_assert!(model.by_values(&hidden).is_some());
+        agree::<PlainList, _>(&model, &hidden)?;
     }
 }
 
-fn counters(drawn: &[Drawn<CounterAction>], silent: u8) -> Vec<Operation<CounterAction>> {
-    let mut operations = history::<PlainCounter>(drawn, |answer| match answer {
+fn counters(generated: &[Generated<CounterAction>], hidden: u8) -> Vec<Operation<CounterAction>> {
+    let mut operations = history::<PlainCounter>(generated, |answer| match answer {
         CounterAction::Read(value) => CounterAction::Read(value - 1),
         CounterAction::Add(amount, reported) => CounterAction::Add(amount, reported.map(|it| it + 1)),
     });
-    hide_results(&mut operations, silent, |action| match action {
+    hide_results(&mut operations, hidden, |action| match action {
         CounterAction::Add(amount, _) => CounterAction::Add(amount, None),
         other @ CounterAction::Read(_) => other,
     });
     operations
 }
 
-fn sets(drawn: &[Drawn<SetAction>], silent: u8) -> Vec<Operation<SetAction>> {
-    let mut operations = history::<PlainSet>(drawn, |answer| match answer {
+fn sets(generated: &[Generated<SetAction>], hidden: u8) -> Vec<Operation<SetAction>> {
+    let mut operations = history::<PlainSet>(generated, |answer| match answer {
         SetAction::Members(bits) => SetAction::Members((bits + 1) % 8),
         SetAction::Contains(element, reported) => SetAction::Contains(element, !reported),
         SetAction::Remove(element, reported) => SetAction::Remove(element, reported.map(|it| !it)),
         other @ SetAction::Insert(..) => other,
     });
-    hide_results(&mut operations, silent, |action| match action {
+    hide_results(&mut operations, hidden, |action| match action {
         SetAction::Insert(element, _) => SetAction::Insert(element, None),
         SetAction::Remove(element, _) => SetAction::Remove(element, None),
         other => other,
@@ -763,11 +764,11 @@ fn sets(drawn: &[Drawn<SetAction>], silent: u8) -> Vec<Operation<SetAction>> {
     operations
 }
 
-const fn asked_of_nobody() -> LockAction {
+const fn impossible_answer() -> LockAction {
     LockAction::Acquire { process: u32::MAX, token: None }
 }
 
-/// A lock that may skip tokens: it grants the token that the history names, if that is greater than the last.
+/// A lock that may skip tokens: it grants the token in the history, if that is greater than the previous one.
 #[derive(Clone)]
 struct SkippingLock(PlainLock);
 
@@ -806,8 +807,8 @@ impl Object for ExpiringLock {
     }
 }
 
-/// Returns all lists without repetition of the items 1 to 3, in the order of their numbers: first no list,
-/// then the lists of one item, the empty list, and the longer lists.
+/// Returns the table of all lists of distinct items from 1 to 3. Index 0 means no value; then come the lists
+/// of one item, the empty list, and the longer lists.
 fn lists() -> Vec<(SequenceKind, Box<[u32]>)> {
     let mut all: Vec<Vec<u32>> = vec![vec![1], vec![2], vec![3], vec![]];
     for one in 1..4_u32 {
@@ -848,7 +849,7 @@ const fn operation<A>(action: A, call: u32, end: u32) -> Operation<A> {
 }
 
 #[test]
-fn a_stale_read_is_told_with_the_write_that_it_missed() {
+fn a_stale_read_is_reported_with_the_write_that_it_missed() {
     use RegisterAction::{Read, Write};
     let mut operations = vec![operation(Write(1), 0, 1), operation(Write(2), 2, 3)];
     operations.extend((2..50).map(|number| operation(Read(2), 2 * number, 2 * number + 1)));
@@ -871,7 +872,7 @@ fn a_stale_read_is_told_with_the_write_that_it_missed() {
 }
 
 #[test]
-fn the_work_for_a_key_does_not_grow_with_the_numbers_of_its_values() {
+fn the_cost_of_checking_a_key_does_not_depend_on_the_size_of_its_value_ids() {
     let (initial, written) = (4_000_000_000, 4_000_000_001);
     let register = Register::new(initial, None);
     let write = Operation { object: 0, action: RegisterAction::Write(written), call: 0, end: 1 };
@@ -882,7 +883,7 @@ fn the_work_for_a_key_does_not_grow_with_the_numbers_of_its_values() {
 }
 
 #[test]
-fn objects_are_judged_one_by_one() {
+fn objects_are_checked_independently() {
     use RegisterAction::{Read, Write};
     let on = |object, operation: Operation<RegisterAction>| Operation { object, ..operation };
     let operations = [
@@ -898,8 +899,8 @@ fn objects_are_judged_one_by_one() {
 }
 
 #[test]
-fn a_hard_object_does_not_keep_the_judge_from_one_that_is_wrong() {
-    let hard = crowded();
+fn a_hard_object_does_not_delay_finding_a_violation_in_another() {
+    let hard = hard_history();
     let single = |symbol: u32| (SequenceKind::Text, Box::from([symbol]));
     let texts = std::iter::once((SequenceKind::Opaque, Box::from([]))).chain((1..40).map(single)).collect();
     let wrong = Operation { object: 7, action: RegisterAction::Read(3), call: 300, end: 301 };
@@ -913,9 +914,9 @@ fn a_hard_object_does_not_keep_the_judge_from_one_that_is_wrong() {
     assert_eq!(judge.part(), [wrong]);
 }
 
-/// Returns a history that is hard to judge. Thirty appends run at once, and each order gives another text. A
-/// pending write may overwrite the text at any time, so looking ahead does not help.
-fn crowded() -> Vec<Operation<RegisterAction>> {
+/// Returns a history that is hard to check. Thirty appends run concurrently, and each order gives a different
+/// text. A pending write may overwrite the text at any time, so looking ahead does not help.
+fn hard_history() -> Vec<Operation<RegisterAction>> {
     let mut operations = vec![operation(RegisterAction::Write(38), 0, NEVER)];
     operations
         .extend((1..31).map(|piece| operation(RegisterAction::Append(piece, None), piece, 100 + piece)));
@@ -925,8 +926,8 @@ fn crowded() -> Vec<Operation<RegisterAction>> {
 
 #[test]
 #[ignore = "slow"]
-fn a_search_that_would_hold_too_much_gives_up() {
-    let operations = crowded();
+fn a_search_gives_up_at_its_memory_limit() {
+    let operations = hard_history();
     let single = |symbol: u32| (SequenceKind::Text, Box::from([symbol]));
     let texts = std::iter::once((SequenceKind::Opaque, Box::from([]))).chain((1..40).map(single)).collect();
     let model = Register::new(0, Some(Sequences::new(texts)));
@@ -944,7 +945,7 @@ fn a_search_that_would_hold_too_much_gives_up() {
 }
 
 #[test]
-fn a_violation_elsewhere_counts_although_another_object_was_given_up() {
+fn a_violation_is_reported_even_if_the_search_gave_up_on_another_object() {
     let on = |object, operation: Operation<RegisterAction>| Operation { object, ..operation };
     let crowd =
         (0..2000).map(|number| on(0, operation(RegisterAction::Write(number % 7), number, 10_000 + number)));
@@ -960,9 +961,9 @@ fn a_violation_elsewhere_counts_although_another_object_was_given_up() {
 /// Clients that put and read keys of a replicated store, and record what they saw as operations on registers.
 struct Recorder {
     random: Random,
-    /// The number of events so far, which orders them.
+    /// The number of calls and answers so far, used as a logical clock.
     events: u32,
-    /// By request: its operation, which ends with the answer. Refused operations are removed.
+    /// The operation of each request. Refused operations are removed.
     operations: BTreeMap<RequestId, Operation<RegisterAction>>,
 }
 
@@ -976,10 +977,10 @@ impl Recorder {
 
     /// Returns all operations, without the reads that were not answered.
     fn operations(&self) -> Vec<Operation<RegisterAction>> {
-        let tells = |operation: &&Operation<RegisterAction>| {
+        let is_informative = |operation: &&Operation<RegisterAction>| {
             operation.is_known() || matches!(operation.action, RegisterAction::Write(_))
         };
-        self.operations.values().filter(tells).copied().collect()
+        self.operations.values().filter(is_informative).copied().collect()
     }
 }
 
@@ -1041,7 +1042,7 @@ impl WorldLoad<Replica> for Recorder {
 
 #[test]
 #[ignore = "slow"]
-fn what_clients_of_a_store_saw_is_linearizable_by_search() {
+fn client_histories_of_a_simulated_store_are_linearizable() {
     let (mut judged, mut planted) = (0, 0);
     for seed in 0..10 {
         let ReplicatedScenario { world, replica, .. } = scenarios::replicated_scenario(seed);
@@ -1051,12 +1052,12 @@ fn what_clients_of_a_store_saw_is_linearizable_by_search() {
         world.run(HORIZON).unwrap_or_else(|failure| panic!("{failure}"));
         let operations = world.load().operations();
         judged += operations.len();
-        let (verdict, _) = patiently(Register::default(), &operations);
+        let (verdict, _) = judge_in_large_steps(Register::default(), &operations);
         assert_eq!(verdict, Verdict::Linearizable, "seed {seed}");
         // Plant a stale read in the middle: its value was certainly overwritten before the read began.
         let Some(stale) = with_a_stale_read(&operations) else { continue };
         planted += 1;
-        let (verdict, judge) = patiently(Register::default(), &stale);
+        let (verdict, judge) = judge_in_large_steps(Register::default(), &stale);
         assert!(matches!(verdict, Verdict::Violation { .. }), "seed {seed}: {verdict:?}");
         let Verdict::Violation { position } = verdict else { continue };
         let (model, part) = judge.into_part();
@@ -1069,7 +1070,7 @@ fn what_clients_of_a_store_saw_is_linearizable_by_search() {
     assert!(judged > 10_000 && planted >= 4, "{judged} operations, {planted} plants");
 }
 
-fn patiently<M: Model>(model: M, operations: &[Operation<M::Action>]) -> (Verdict, Judge<M>) {
+fn judge_in_large_steps<M: Model>(model: M, operations: &[Operation<M::Action>]) -> (Verdict, Judge<M>) {
     let mut judge = Judge::new(model, operations.to_vec(), JudgeLimits::default());
     loop {
         if let JudgeProgress::Done(verdict) = judge.advance(1_000_000) {

@@ -1,4 +1,4 @@
-//! Histories of fenced locks, which are judged by their tokens and by a search. Both must agree.
+//! Histories of fenced locks are checked in two ways, by their tokens and by a search. Both must agree.
 
 use std::collections::BTreeMap;
 
@@ -14,26 +14,26 @@ use proptest::prelude::*;
 struct Simulated {
     random: Random,
     expires: bool,
-    /// How many of a thousand answers are lost.
-    unheard: u64,
+    /// How many answers in a thousand are lost.
+    unanswered: u64,
     holder: Option<u32>,
     token: u32,
-    clients: Vec<Believes>,
-    /// How many acquires are still to come.
+    clients: Vec<Belief>,
+    /// The number of acquires still to be made.
     acquires: usize,
-    /// The events to come, by their time.
+    /// The scheduled events, ordered by time.
     queue: BTreeMap<(u64, u64), Event>,
     events: u64,
     operations: Vec<Operation<LockAction>>,
-    /// By operation: the process that began it.
+    /// The process that called each operation.
     processes: Vec<u32>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Believes {
+enum Belief {
     Nothing,
-    ItIsMine,
-    ItMayBeMine,
+    Holds,
+    MayHold,
 }
 
 #[derive(Clone, Copy)]
@@ -49,7 +49,7 @@ enum Event {
 struct Waits {
     times: u64,
     /// Whether the client gets the answer.
-    heard: bool,
+    is_answered: bool,
 }
 
 impl Simulated {
@@ -57,16 +57,16 @@ impl Simulated {
         seed: u64,
         clients: u32,
         acquires: usize,
-        unheard: u64,
+        unanswered: u64,
         expires: bool,
     ) -> Vec<Operation<LockAction>> {
         let mut simulated = Self {
             random: Random::new(seed),
             expires,
-            unheard,
+            unanswered,
             holder: None,
             token: 0,
-            clients: vec![Believes::Nothing; clients as usize],
+            clients: vec![Belief::Nothing; clients as usize],
             acquires,
             queue: BTreeMap::new(),
             events: 0,
@@ -74,63 +74,63 @@ impl Simulated {
             processes: Vec::new(),
         };
         for client in 0..clients {
-            simulated.after(0, 10, Event::Call(client));
+            simulated.schedule(0, 10, Event::Call(client));
         }
         let mut position = 0;
         while let Some(((now, _), event)) = simulated.queue.pop_first() {
             position += 1;
-            simulated.happens(now, position, event);
+            simulated.handle(now, position, event);
         }
         simulated.operations
     }
 
-    fn after(&mut self, now: u64, within: u64, event: Event) {
+    fn schedule(&mut self, now: u64, within: u64, event: Event) {
         self.events += 1;
         let at = now + 1 + self.random.below(within);
         self.queue.insert((at, self.events), event);
     }
 
-    fn happens(&mut self, now: u64, position: u32, event: Event) {
-        let (process, believes) = match event {
+    fn handle(&mut self, now: u64, position: u32, event: Event) {
+        let (process, belief) = match event {
             Event::Call(process) => return self.call(now, position, process),
             Event::Effect(number, waits) => return self.effect(now, number, waits),
-            Event::GiveUp(number) => (self.processes[number], Believes::ItMayBeMine),
+            Event::GiveUp(number) => (self.processes[number], Belief::MayHold),
             Event::End(number) => {
                 self.operations[number].end = position;
-                let believes = match self.operations[number].action {
-                    Acquire { .. } => Believes::ItIsMine,
-                    // The process itself may hold the lock, by an acquire whose answer was lost.
-                    AcquireRefused if self.random.below(2) == 0 => Believes::ItMayBeMine,
-                    _ => Believes::Nothing,
+                let belief = match self.operations[number].action {
+                    Acquire { .. } => Belief::Holds,
+                    // The process may itself hold the lock, through an acquire whose answer was lost.
+                    AcquireRefused if self.random.below(2) == 0 => Belief::MayHold,
+                    _ => Belief::Nothing,
                 };
-                (self.processes[number], believes)
+                (self.processes[number], belief)
             }
         };
-        self.clients[process as usize] = believes;
-        self.after(now, 10, Event::Call(process));
+        self.clients[process as usize] = belief;
+        self.schedule(now, 10, Event::Call(process));
     }
 
     fn call(&mut self, now: u64, position: u32, process: u32) {
         let action = match self.clients[process as usize] {
-            Believes::Nothing if self.acquires == 0 => return,
-            Believes::Nothing => Acquire { process, token: None },
+            Belief::Nothing if self.acquires == 0 => return,
+            Belief::Nothing => Acquire { process, token: None },
             _ => Release { process },
         };
         self.acquires -= usize::from(matches!(action, Acquire { .. }));
         let number = self.operations.len();
         self.operations.push(Operation { object: 0, action, call: position, end: NEVER });
         self.processes.push(process);
-        let heard = self.random.below(1_000) >= self.unheard;
-        if !heard {
-            self.after(now, 20, Event::GiveUp(number));
+        let is_answered = self.random.below(1_000) >= self.unanswered;
+        if !is_answered {
+            self.schedule(now, 20, Event::GiveUp(number));
         }
-        if heard || self.random.below(2) == 0 {
+        if is_answered || self.random.below(2) == 0 {
             let times = self.random.below(60);
-            self.after(now, 15, Event::Effect(number, Waits { times, heard }));
+            self.schedule(now, 15, Event::Effect(number, Waits { times, is_answered }));
         }
     }
 
-    fn effect(&mut self, now: u64, number: usize, Waits { times, heard }: Waits) {
+    fn effect(&mut self, now: u64, number: usize, Waits { times, is_answered }: Waits) {
         let process = self.processes[number];
         let answer = match self.operations[number].action {
             Acquire { .. } if self.expires || self.holder.is_none() => {
@@ -139,7 +139,7 @@ impl Simulated {
                 Acquire { process, token: Some(self.token) }
             }
             Acquire { .. } if times > 0 => {
-                return self.after(now, 3, Event::Effect(number, Waits { times: times - 1, heard }));
+                return self.schedule(now, 3, Event::Effect(number, Waits { times: times - 1, is_answered }));
             }
             Acquire { .. } => AcquireRefused,
             _ if self.holder == Some(process) => {
@@ -148,14 +148,14 @@ impl Simulated {
             }
             _ => ReleaseRefused { process },
         };
-        if heard {
+        if is_answered {
             self.operations[number].action = answer;
-            self.after(now, 10, Event::End(number));
+            self.schedule(now, 10, Event::End(number));
         }
     }
 }
 
-/// A lock that is judged by the search alone.
+/// A lock model that is checked by search alone, without the shortcut through tokens.
 #[derive(Clone)]
 struct Searched(Lock);
 
@@ -175,14 +175,14 @@ impl Model for Searched {
     }
 
     fn forget(&self, action: LockAction) -> Option<LockAction> {
-        // The search itself has to find out which operations without an answer are not needed.
+        // Keep unanswered operations, so that the search itself must find out which are not needed.
         Lock::new(true, false).forget(action)
     }
 }
 
 fn judge<M: Model>(model: M, operations: &[Operation<M::Action>]) -> (Verdict, Judge<M>) {
     let mut judge = Judge::new(model, operations.to_vec(), JudgeLimits::default());
-    // No history of these tests needs more steps.
+    // No history in these tests needs more steps.
     for _ in 0..200 {
         if let JudgeProgress::Done(verdict) = judge.advance(100_000) {
             return (verdict, judge);
@@ -192,7 +192,7 @@ fn judge<M: Model>(model: M, operations: &[Operation<M::Action>]) -> (Verdict, J
 }
 
 /// Alters an answer, a token or a process.
-fn twist(operations: &mut [Operation<LockAction>], random: &mut Random) {
+fn mutate(operations: &mut [Operation<LockAction>], random: &mut Random) {
     let count = operations.len() as u64;
     let mut some = || random.below(count) as usize;
     let (one, other, kind) = (some(), some(), some() % 6);
@@ -221,17 +221,17 @@ proptest! {
 
     #[test]
     #[ignore = "slow"]
-    fn tokens_say_what_the_search_says(
+    fn the_token_check_agrees_with_the_search(
         (seed, clients, acquires) in (any::<u64>(), 2..4_u32, 2..8_usize),
-        (unheard, twists, expires) in (0..500_u64, 0..3_u32, any::<bool>()),
+        (unanswered, mutations, expires) in (0..500_u64, 0..3_u32, any::<bool>()),
     ) {
-        let mut operations = Simulated::history(seed, clients, acquires, unheard, expires);
+        let mut operations = Simulated::history(seed, clients, acquires, unanswered, expires);
         let mut random = Random::new(seed);
-        (0..twists).for_each(|_| twist(&mut operations, &mut random));
+        (0..mutations).for_each(|_| mutate(&mut operations, &mut random));
         let lock = Lock::new(true, expires);
         let (searched, _) = judge(Searched(lock.clone()), &operations);
         prop_assert!(!matches!(searched, Verdict::Unknown(_)));
-        prop_assert!(twists > 0 || searched == Verdict::Linearizable, "it was a lock");
+        prop_assert!(mutations > 0 || searched == Verdict::Linearizable, "it was a lock");
         if let Some(is_explained) = lock.by_values(&operations) {
             prop_assert_eq!(is_explained, searched == Verdict::Linearizable, "{:#?}", operations);
         }
@@ -240,12 +240,12 @@ proptest! {
 
 /// Measures how many histories are decided without a search, both correct and incorrect ones.
 #[test]
-fn few_locks_need_a_search() {
+fn few_lock_histories_need_a_search() {
     let mut counts = BTreeMap::<_, usize>::new();
     for seed in 0..2_000 {
         let mut operations = Simulated::history(seed, 4, 10, 100, false);
         if seed % 2 == 1 {
-            twist(&mut operations, &mut Random::new(seed));
+            mutate(&mut operations, &mut Random::new(seed));
         }
         let lock = Lock::new(true, false);
         let decided = lock.by_values(&operations);
@@ -288,18 +288,18 @@ fn one_after_the_other(operations: &[Operation<LockAction>]) -> (usize, usize) {
 
 #[test]
 #[ignore = "slow"]
-fn a_long_history_is_judged_whatever_nobody_heard() {
+fn a_long_history_with_lost_answers_is_decided() {
     for (seed, expires) in [(7, false), (8, false), (9, false), (7, true)] {
         let operations = long(seed, expires);
-        let unheard = operations.iter().filter(|operation| !operation.is_known()).count();
-        assert!(unheard > 150 && operations.len() > 25_000, "{unheard} of {}", operations.len());
+        let unanswered = operations.iter().filter(|operation| !operation.is_known()).count();
+        assert!(unanswered > 150 && operations.len() > 25_000, "{unanswered} of {}", operations.len());
         assert_eq!(judge(Lock::new(true, expires), &operations).0, Verdict::Linearizable);
     }
 }
 
 #[test]
 #[ignore = "slow"]
-fn tokens_that_contradict_time_are_told_in_a_long_history() {
+fn misordered_or_repeated_tokens_are_found_in_a_long_history() {
     for expires in [false, true] {
         let lock = Lock::new(true, expires);
         let operations = long(7, expires);
@@ -316,16 +316,18 @@ fn tokens_that_contradict_time_are_told_in_a_long_history() {
 }
 
 #[test]
-fn sections_that_overlap_are_told_in_a_long_history() {
+fn overlapping_critical_sections_are_found_in_a_long_history() {
     let lock = Lock::new(true, false);
     let operations = long(7, false);
     // A release whose answer was lost may have released the lock.
-    let is_unheard = |process| {
+    let has_unanswered_release = |process| {
         operations.iter().any(|it| !it.is_known() && it.action == Release { process } && it.call < 1_000)
     };
     let first =
         operations.iter().enumerate().skip(20).find_map(|(index, operation)| match operation.action {
-            Release { process } if operation.is_known() && !is_unheard(process) => Some((index, process)),
+            Release { process } if operation.is_known() && !has_unanswered_release(process) => {
+                Some((index, process))
+            }
             _ => None,
         });
     let (index, process) = first.expect("somebody released it");

@@ -1,4 +1,4 @@
-//! The one binary of Rust tests that look at the crate from outside: one link, one run.
+//! The integration tests of the crates, in a single binary so that they are linked only once.
 
 mod architecture;
 mod array;

@@ -1,5 +1,6 @@
-//! Runs the pool with real rings and threads, whose workers die at any moment. Every item must be answered
-//! exactly once and in its place, and may run again only if its worker has died. Planted bugs must be found.
+//! Runs the pool with real ring buffers and with worker threads that die at random. Every item must be
+//! answered exactly once and at its own index, and may run again only if its worker died. Planted bugs must
+//! be found.
 
 #[cfg(feature = "mutants")]
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -18,34 +19,34 @@ use coterie_pool::store::{ResultOrder, ResultRun};
 use coterie_pool::system;
 
 /// Decides when workers die, and counts what happens to each item.
-struct Fates {
+struct Tracker {
     pool: OnceLock<Weak<Pool>>,
     seed: u64,
-    workers_begun: AtomicU64,
-    /// On average, a worker dies once in so many items; 0: never.
+    workers_started: AtomicU64,
+    /// On average, a worker dies once in this many items. With 0, workers never die.
     deaths: u64,
-    /// By item: how often it was begun, and how often its worker died before the result.
-    begun: Vec<AtomicU32>,
+    /// For each item, how often it was started. `died` counts how often its worker died before the result.
+    started: Vec<AtomicU32>,
     died: Vec<AtomicU32>,
 }
 
-impl Fates {
+impl Tracker {
     fn new(seed: u64, items: usize, deaths: u64) -> Arc<Self> {
         let counts = || (0..items).map(|_| AtomicU32::new(0)).collect();
         Arc::new(Self {
             pool: OnceLock::new(),
             seed,
-            workers_begun: AtomicU64::new(0),
+            workers_started: AtomicU64::new(0),
             deaths,
-            begun: counts(),
+            started: counts(),
             died: counts(),
         })
     }
 
     /// Runs a worker, until the pool dismisses it or it dies.
     #[expect(clippy::disallowed_methods, reason = "an item that takes long is what is tested")]
-    fn live(&self, memory: &Arc<PoolMemory>, worker: usize) {
-        let mut random = Random::new(self.seed ^ self.workers_begun.fetch_add(1, Ordering::Relaxed) << 20);
+    fn run_worker(&self, memory: &Arc<PoolMemory>, worker: usize) {
+        let mut random = Random::new(self.seed ^ self.workers_started.fetch_add(1, Ordering::Relaxed) << 20);
         let mut channel = WorkerChannel::new(Arc::clone(memory), worker);
         channel.ready();
         loop {
@@ -55,14 +56,14 @@ impl Fates {
                 NextTask::Item => {
                     let value = take(&mut channel);
                     let item = value as usize;
-                    self.begun[item].fetch_add(1, Ordering::SeqCst);
-                    let fate = if self.deaths > 0 { random.below(self.deaths * 2) } else { 2 };
-                    if fate == 0 {
+                    self.started[item].fetch_add(1, Ordering::SeqCst);
+                    let roll = if self.deaths > 0 { random.below(self.deaths * 2) } else { 2 };
+                    if roll == 0 {
                         self.died[item].fetch_add(1, Ordering::SeqCst);
                         return; // it dies before it writes the result
                     }
                     if random.below(2000) == 0 {
-                        thread::sleep(Duration::from_micros(random.below(4000))); // later results wait
+                        thread::sleep(Duration::from_micros(random.below(4000))); // delays later results
                     }
                     let result = (value * 3).to_le_bytes();
                     while !channel.write(BodyKind::Int, &result) {
@@ -70,7 +71,7 @@ impl Fates {
                         channel.ring();
                         channel.wait(move |channel| channel.has_room_since(head));
                     }
-                    if fate == 1 {
+                    if roll == 1 {
                         return; // it dies after it has written the result
                     }
                 }
@@ -96,17 +97,17 @@ fn take(channel: &mut WorkerChannel) -> i64 {
     }
 }
 
-struct Workers(Arc<Fates>);
+struct Workers(Arc<Tracker>);
 
 impl PoolHost for Workers {
     fn start(&self, worker: usize) -> Result<i32, String> {
-        let fates = Arc::clone(&self.0);
-        let pool = fates.pool.get().and_then(Weak::upgrade).ok_or("it is gone")?;
-        let life = move || {
-            fates.live(pool.memory(), worker);
+        let tracker = Arc::clone(&self.0);
+        let pool = tracker.pool.get().and_then(Weak::upgrade).ok_or("it is gone")?;
+        let body = move || {
+            tracker.run_worker(pool.memory(), worker);
             pool.left(worker);
         };
-        let thread = thread::Builder::new().name("worker".into()).spawn(life);
+        let thread = thread::Builder::new().name("worker".into()).spawn(body);
         thread.map(|_| 0).map_err(|error| error.to_string())
     }
 
@@ -119,7 +120,7 @@ impl PoolHost for Workers {
     fn notify(&self, _: Vec<PoolNotice>) {}
 }
 
-/// Runs a job, and returns what is wrong with its answers, if anything is.
+/// Runs a job. Returns an error if its answers are wrong.
 fn soak(
     order: ResultOrder,
     seed: u64,
@@ -127,19 +128,20 @@ fn soak(
     deaths: u64,
     settings: PoolSettings,
 ) -> Result<(), String> {
-    let fates = Fates::new(seed, items, deaths);
+    let tracker = Tracker::new(seed, items, deaths);
     let memory = PoolMemory::private(settings.workers).expect("memory");
-    let pool = Pool::new(memory, settings, Arc::new(Workers(Arc::clone(&fates)))).expect("a pool");
-    fates.pool.set(Arc::downgrade(&pool)).expect("once");
+    let pool = Pool::new(memory, settings, Arc::new(Workers(Arc::clone(&tracker)))).expect("a pool");
+    tracker.pool.set(Arc::downgrade(&pool)).expect("once");
     pool.populate(usize::MAX)?;
     pool.watch().expect("threads");
-    let judged = answers(&pool, order, items).and_then(|runs| judge(&fates, &runs, items, settings.retries));
+    let outcome =
+        answers(&pool, order, items).and_then(|runs| check(&tracker, &runs, items, settings.retries));
     pool.terminate();
-    let everybody =
+    let wait_for_workers =
         |pool: &Pool| pool.wait_stopped(system::now() + Duration::from_secs(60), || Ok::<_, ()>(()));
-    everybody(&pool).expect("nobody interrupts");
+    wait_for_workers(&pool).expect("nobody interrupts");
     pool.join_threads();
-    judged
+    outcome
 }
 
 fn answers(pool: &Pool, order: ResultOrder, items: usize) -> Result<Vec<ResultRun>, String> {
@@ -175,7 +177,7 @@ fn answers(pool: &Pool, order: ResultOrder, items: usize) -> Result<Vec<ResultRu
     }
 }
 
-fn judge(fates: &Fates, runs: &[ResultRun], items: usize, retries: u32) -> Result<(), String> {
+fn check(tracker: &Tracker, runs: &[ResultRun], items: usize, retries: u32) -> Result<(), String> {
     let mut answered = vec![0_u32; items];
     for run in runs {
         let mut bytes = &run.bytes[..];
@@ -183,7 +185,7 @@ fn judge(fates: &Fates, runs: &[ResultRun], items: usize, retries: u32) -> Resul
             let index = index as usize;
             let (header, body, rest) = split(bytes).ok_or("no message")?;
             bytes = rest;
-            let died = fates.died[index].load(Ordering::SeqCst);
+            let died = tracker.died[index].load(Ordering::SeqCst);
             answered[index] += 1;
             match header.kind {
                 BodyKind::Int if body == (index as i64 * 3).to_le_bytes() && died <= retries => {}
@@ -193,14 +195,14 @@ fn judge(fates: &Fates, runs: &[ResultRun], items: usize, retries: u32) -> Resul
         }
     }
     for (index, &count) in answered.iter().enumerate() {
-        let (begun, died) = (&fates.begun[index], &fates.died[index]);
-        let (begun, died) = (begun.load(Ordering::SeqCst), died.load(Ordering::SeqCst));
+        let (started, died) = (&tracker.started[index], &tracker.died[index]);
+        let (started, died) = (started.load(Ordering::SeqCst), died.load(Ordering::SeqCst));
         if count != 1 {
             return Err(format!("item {index} was answered {count} times"));
         }
         let done = u32::from(died <= retries);
-        if begun != died + done {
-            return Err(format!("item {index} was begun {begun} times in {died} deaths"));
+        if started != died + done {
+            return Err(format!("item {index} was begun {started} times in {died} deaths"));
         }
     }
     Ok(())
@@ -219,19 +221,19 @@ fn settings(workers: usize, retries: u32) -> PoolSettings {
 
 #[test]
 #[ignore = "slow"]
-fn every_item_is_answered_once_in_its_place_while_workers_die() {
+fn every_item_is_answered_once_at_its_index_while_workers_die() {
     for (seed, order) in [ResultOrder::Sorted, ResultOrder::Arrival].into_iter().enumerate() {
         for (workers, retries, deaths) in [(1, 0, 50), (2, 1, 20), (4, 0, 500), (3, 2, 0)] {
-            let judged = soak(order, seed as u64, 20_000, deaths, settings(workers, retries));
-            assert_eq!(judged, Ok(()), "{order:?} {workers} workers, {retries} retries");
+            let outcome = soak(order, seed as u64, 20_000, deaths, settings(workers, retries));
+            assert_eq!(outcome, Ok(()), "{order:?} {workers} workers, {retries} retries");
         }
     }
 }
 
-/// Workers that all die. The pool's question for their exit status panics.
-struct Unaskable(Arc<Fates>);
+/// A host whose `reap`, which fetches the exit status of a dead worker, panics.
+struct PanickingHost(Arc<Tracker>);
 
-impl PoolHost for Unaskable {
+impl PoolHost for PanickingHost {
     fn start(&self, worker: usize) -> Result<i32, String> {
         Workers(Arc::clone(&self.0)).start(worker)
     }
@@ -246,13 +248,13 @@ impl PoolHost for Unaskable {
 }
 
 #[test]
-fn a_pool_whose_own_thread_panics_says_so_and_nobody_waits_for_ever() {
+fn a_panic_in_a_pool_thread_is_reported_and_no_caller_hangs() {
     const ITEMS: usize = 1000;
-    let fates = Fates::new(1, ITEMS, 1);
+    let tracker = Tracker::new(1, ITEMS, 1);
     let memory = PoolMemory::private(2).expect("memory");
-    let host = Arc::new(Unaskable(Arc::clone(&fates)));
+    let host = Arc::new(PanickingHost(Arc::clone(&tracker)));
     let pool = Pool::new(memory, settings(2, 0), host).expect("a pool");
-    fates.pool.set(Arc::downgrade(&pool)).expect("once");
+    tracker.pool.set(Arc::downgrade(&pool)).expect("once");
     pool.populate(usize::MAX).expect("threads start");
     pool.watch().expect("threads");
     let answered = answers(&pool, ResultOrder::Arrival, ITEMS);
@@ -271,11 +273,11 @@ fn a_pool_whose_own_thread_panics_says_so_and_nobody_waits_for_ever() {
 #[cfg(feature = "mutants")]
 #[test]
 #[ignore = "slow"]
-fn mutants_of_the_pool_are_seen() {
+fn mutants_of_the_pool_are_detected() {
     for &mutant in coterie_pool::scheduler::PoolMutant::ALL {
         let settings = PoolSettings { mutant: Some(mutant), ..settings(3, 1) };
-        // If the pool checks its own counts, a mutant may also make it panic. Then the mutant is found, too.
-        let judged = catch_unwind(AssertUnwindSafe(|| soak(ResultOrder::Arrival, 1, 20_000, 50, settings)));
-        assert!(!matches!(judged, Ok(Ok(()))), "{mutant:?} went by");
+        // A mutant may also trip the pool's own consistency checks. Such a panic counts as detection.
+        let outcome = catch_unwind(AssertUnwindSafe(|| soak(ResultOrder::Arrival, 1, 20_000, 50, settings)));
+        assert!(!matches!(outcome, Ok(Ok(()))), "{mutant:?} went by");
     }
 }

@@ -1,4 +1,5 @@
-//! Power loss: worlds of a store with real write-ahead logs hold, and disks and drivers that do not sync are found.
+//! Power loss in simulations of a store with real write-ahead logs: the invariants hold, and disks and
+//! drivers that skip a sync are detected.
 
 use std::cell::Cell;
 
@@ -16,11 +17,11 @@ use coterie_core::verification::sim::{
 };
 
 use crate::helpers::ms;
-use crate::stores::{self as stored, Disk, Judge, Patrons, Scenario, StoreHost, Stored};
+use crate::stores::{self as stored, Disk, Judge, Scenario, StoreClients, StoreHost, Stored};
 
 #[test]
 #[ignore = "slow"]
-fn worlds_of_a_store_through_bytes_hold() {
+fn store_simulations_through_bytes_keep_their_invariants() {
     let (mut crashes, mut rotted, mut damaged, mut answers) = (0, 0, 0, 0);
     for seed in 0..10 {
         let mut world: Stored<ByteMedium> = Scenario::through_bytes(seed).build_over();
@@ -36,18 +37,18 @@ fn worlds_of_a_store_through_bytes_hold() {
 }
 
 #[test]
-fn a_disk_that_never_syncs_is_found() {
-    found_by_everybody(FileAction::Sync);
+fn a_disk_that_never_syncs_is_detected() {
+    assert_detected_both_ways(FileAction::Sync);
 }
 
 #[test]
-fn a_directory_that_is_never_synced_is_found() {
-    found_by_everybody(FileAction::SyncDirectory);
+fn a_directory_that_is_never_synced_is_detected() {
+    assert_detected_both_ways(FileAction::SyncDirectory);
 }
 
 #[test]
 #[ignore = "slow"]
-fn worlds_whose_disks_lose_the_ends_of_logs_hold_only_with_the_high_water_mark() {
+fn a_lost_log_tail_is_detected_only_with_the_high_water_mark() {
     let run = |seed| {
         let (mut scenario, node) = (Scenario::new(seed), NodeId(1));
         scenario.world.faults = FaultPlan::new([
@@ -57,7 +58,7 @@ fn worlds_whose_disks_lose_the_ends_of_logs_hold_only_with_the_high_water_mark()
         let mut world: Stored<Lying> = scenario.build_over();
         world.run(ms(1_500)).map(|()| world.statistics().damaged)
     };
-    // Disks ignore no removal, so these do not lie.
+    // The simulated disk never skips a removal, so this setting plants no bug.
     LIE.set((FileAction::Remove, true));
     let refused: u64 = (0..12).map(|seed| run(seed).unwrap_or_else(|failure| panic!("{failure}"))).sum();
     assert!(refused > 6, "{refused} logs were refused");
@@ -67,14 +68,14 @@ fn worlds_whose_disks_lose_the_ends_of_logs_hold_only_with_the_high_water_mark()
 }
 
 #[test]
-fn a_snapshot_that_is_not_durable_when_the_journal_forgets_is_found() {
-    let (worlds, failure) = find::<ByteMedium, Careless>().expect("in its first worlds");
+fn truncating_the_log_before_its_snapshot_is_durable_is_detected() {
+    let (worlds, failure) = find::<ByteMedium, UnsyncedSnapshots>().expect("in its first worlds");
     println!("the snapshot: in world {worlds}: {}", failure.violation);
 }
 
-/// Checks that a bug is found in two ways: by the write-ahead log's witness, which knows what was durable, and by
-/// judges that see only members and clients.
-fn found_by_everybody(ignored: FileAction) {
+/// Checks that a bug is found in two ways: by the simulated log, which compares recovery with what was
+/// durable, and by checkers that see only members and clients.
+fn assert_detected_both_ways(ignored: FileAction) {
     for is_watched in [true, false] {
         LIE.set((ignored, is_watched));
         let (worlds, failure) = find::<Lying, StoreHost>().expect("in its first worlds");
@@ -82,7 +83,7 @@ fn found_by_everybody(ignored: FileAction) {
     }
 }
 
-/// Returns the first failure in 40 worlds, and how many worlds it took.
+/// Returns the first failure in 40 simulations, and how many simulations it took.
 fn find<M, H>() -> Option<(u64, WorldFailure)>
 where
     M: Medium<Replica>,
@@ -90,18 +91,19 @@ where
 {
     const WORLDS: u64 = 40;
     (0..WORLDS).find_map(|count| {
-        let mut world: World<Replica, H, Judge, Patrons, M> = Scenario::new(count).build_of();
+        let mut world: World<Replica, H, Judge, StoreClients, M> = Scenario::new(count).build_of();
         stored::finish(&mut world).err().map(|failure| (count + 1, failure))
     })
 }
 
 thread_local! {
-    /// What the disks of `Lying` leave out, and whether the write-ahead log's witness compares what recovery finds with what was
-    /// durable. As parameters of the type, each choice would compile all of a world once more.
+    /// The file operation that `Lying` disks skip, and whether the simulated log compares recovery with what
+    /// was durable. These are not type parameters, because each choice would compile the whole simulation
+    /// again.
     static LIE: Cell<(FileAction, bool)> = const { Cell::new((FileAction::Sync, true)) };
 }
 
-/// A planted bug: disks that report an operation as done without doing it. Their rot destroys the end of the log.
+/// A planted bug: disks that report an operation as done without doing it. Their bit rot hits the log's tail.
 struct Lying;
 
 impl<P> Medium<P> for Lying
@@ -139,24 +141,24 @@ where
 
 /// A planted bug: a driver that reports a snapshot as durable before it has synced the snapshot. A crash may
 /// lose the newest snapshot since the last start.
-struct Careless {
+struct UnsyncedSnapshots {
     host: StoreHost,
     kept: Vec<SnapshotId>,
 }
 
-impl AsRef<Machine<Store>> for Careless {
+impl AsRef<Machine<Store>> for UnsyncedSnapshots {
     fn as_ref(&self) -> &Machine<Store> {
         self.host.as_ref()
     }
 }
 
-impl Application<Replica> for Careless {
+impl Application<Replica> for UnsyncedSnapshots {
     fn hear(&mut self, event: ReplicaEvent) -> Vec<ReplicaRequest> {
         Application::<Replica>::hear(&mut self.host, event)
     }
 }
 
-impl SimulatedHost<Replica> for Careless {
+impl SimulatedHost<Replica> for UnsyncedSnapshots {
     type Disk = Disk;
 
     fn open(id: NodeId, disk: Disk) -> Self {

@@ -1,5 +1,4 @@
-//! Compares the arithmetic of quorums with naive definitions, and checks cases that other implementations
-//! have found worth testing.
+//! Compares quorum arithmetic with naive definitions, and with the test cases of other implementations.
 //!
 //! The tables have the cases of etcd-io/raft's `quorum/testdata` and `confchange/testdata` in another
 //! notation.
@@ -21,7 +20,7 @@ fn ids(text: &str) -> Vec<NodeId> {
     text.split_whitespace().map(|word| n(word.parse().expect("a number"))).collect()
 }
 
-/// Parses a membership: `"1 2 3"` or, with the outgoing voters behind a bar, `"1 2 3 | 3 4"`.
+/// Parses a membership: `"1 2 3"` or, with the outgoing voters after a bar, `"1 2 3 | 3 4"`.
 fn membership(text: &str) -> Membership {
     let (voters, outgoing) = text.split_once('|').unwrap_or((text, ""));
     Membership::joint(ids(voters).into_iter().map(|id| (id, WEIGHT)), ids(outgoing), [])
@@ -30,8 +29,8 @@ fn membership(text: &str) -> Membership {
 mod commit_index {
     use super::*;
 
-    /// The voters; the index that each of the members 1, 2, … has reached (`_`: unknown); the index that a
-    /// quorum has reached.
+    /// Each case has the voters, the index that each of the members 1, 2, … has reached (`_` if unknown), and
+    /// the index that a quorum has reached.
     const CASES: &[(&str, &str, Option<u64>)] = &[
         // Without voters nothing is decided. `None` cannot be mistaken for a commit index.
         ("", "", None),
@@ -51,7 +50,7 @@ mod commit_index {
         ("1 2 3", "5 5 _", Some(5)),
         ("1 2 3", "5 5 12", Some(5)),
         ("1 2 3", "100 101 103", Some(101)),
-        // Five voters, one of them silent: three at 103 decide, two at 103 do not.
+        // Five voters, one without an index: three at 103 make a quorum, two do not.
         ("1 2 3 4 5", "101 104 103 103 _", Some(103)),
         ("1 2 3 4 5", "101 102 103 103 _", Some(102)),
         // openraft#1802: index 6 is stored by two of five. An implementation that updates an index without
@@ -59,7 +58,7 @@ mod commit_index {
         ("1 2 3 4 5", "6 2 6 3 2", Some(3)),
     ];
 
-    /// The same for two sets of voters: the lower of their two indexes counts.
+    /// Cases for joint memberships, where the lower of the two majorities' indexes counts.
     const JOINT: &[(&str, &str, u64)] = &[
         ("1 | 2", "_ _", 0),
         ("1 | 2", "100 _", 0),
@@ -94,34 +93,35 @@ mod commit_index {
         ("1 2 3 4 | 2 3 4 5", "7 7 7 _ 9", 7),
     ];
 
-    fn reached(members: &str, marks: &str) -> Option<u64> {
-        let marks: Vec<u64> = marks.split_whitespace().map(|mark| mark.parse().unwrap_or(0)).collect();
-        membership(members).reached(|id| marks[id.0 as usize - 1])
+    fn reached(members: &str, indexes: &str) -> Option<u64> {
+        let indexes: Vec<u64> =
+            indexes.split_whitespace().map(|index_of| index_of.parse().unwrap_or(0)).collect();
+        membership(members).reached(|id| indexes[id.0 as usize - 1])
     }
 
     #[test]
-    fn is_what_a_majority_has_reached() {
-        for (voters, marks, expected) in CASES {
-            assert_eq!(reached(voters, marks), *expected, "{voters} at {marks}");
+    fn is_the_index_that_a_majority_has_reached() {
+        for (voters, indexes, expected) in CASES {
+            assert_eq!(reached(voters, indexes), *expected, "{voters} at {indexes}");
         }
     }
 
     #[test]
-    fn is_the_smaller_of_two_majorities_while_a_change_is_under_way() {
-        for (voters, marks, expected) in JOINT {
-            assert_eq!(reached(voters, marks), Some(*expected), "{voters} at {marks}");
+    fn is_the_lower_of_two_majorities_in_a_joint_membership() {
+        for (voters, indexes, expected) in JOINT {
+            assert_eq!(reached(voters, indexes), Some(*expected), "{voters} at {indexes}");
         }
     }
 
     #[test]
-    fn a_set_joint_with_itself_decides_like_itself() {
-        for (voters, marks, expected) in CASES.iter().filter(|(voters, ..)| !voters.is_empty()) {
-            assert_eq!(reached(&format!("{voters} | {voters}"), marks), *expected, "{voters} at {marks}");
+    fn is_unchanged_when_a_set_is_joint_with_itself() {
+        for (voters, indexes, expected) in CASES.iter().filter(|(voters, ..)| !voters.is_empty()) {
+            assert_eq!(reached(&format!("{voters} | {voters}"), indexes), *expected, "{voters} at {indexes}");
         }
     }
 
     #[test]
-    fn does_not_listen_to_learners() {
+    fn ignores_learners() {
         let members = Membership::new([(n(1), 1), (n(2), 1), (n(3), 1)], [n(4), n(5)]);
         assert_eq!(members.reached(|id| if id.0 > 3 { 100 } else { id.0 }), Some(2));
     }
@@ -130,7 +130,7 @@ mod commit_index {
 mod votes {
     use super::*;
 
-    /// The voters; the answers of the members 1, 2, … (`_`: none); the result.
+    /// Each case has the voters, the votes of the members 1, 2, … (`_` if missing), and the result.
     const CASES: &[(&str, &str, VoteResult)] = &[
         ("1", "_", Pending),
         ("1", "n", Lost),
@@ -187,48 +187,48 @@ mod votes {
     ];
 
     #[test]
-    fn stand_as_the_table_says() {
-        for (voters, said, expected) in CASES {
-            let answer = |id: NodeId| match said.as_bytes()[id.0 as usize - 1] {
+    fn give_the_results_in_the_table() {
+        for (voters, ballots, expected) in CASES {
+            let answer = |id: NodeId| match ballots.as_bytes()[id.0 as usize - 1] {
                 b'y' => Some(true),
                 b'n' => Some(false),
                 _ => None,
             };
-            assert_eq!(membership(voters).vote(answer), *expected, "{voters} said {said}");
+            assert_eq!(membership(voters).vote(answer), *expected, "{voters} said {ballots}");
         }
     }
 
     #[test]
-    fn of_nobody_are_won_so_that_an_empty_half_asks_for_nothing() {
+    fn of_an_empty_set_are_won_so_that_it_does_not_block_a_joint_vote() {
         assert_eq!(majority_vote([].into_iter(), |_| None), Won);
         assert_eq!(both(Won, Pending), Pending);
     }
 
     #[test]
-    fn of_strangers_and_learners_do_not_count() {
+    fn of_nonmembers_and_learners_do_not_count() {
         let members = Membership::new([(n(1), 1), (n(2), 1), (n(3), 1)], [n(4)]);
         assert_eq!(members.vote(|id| Some(id.0 > 2)), Lost);
         assert_eq!(members.vote(|id| (id.0 > 2).then_some(true)), Pending);
     }
 }
 
-mod twins {
+mod naive_models {
     use super::*;
 
     /// The definition: the greatest index that more than half of the voters have reached, found by trying
     /// each.
-    fn naive_reached(voters: &BTreeSet<u64>, marks: &BTreeMap<u64, u64>) -> u64 {
-        let mark = |voter: &u64| marks.get(voter).copied().unwrap_or(0);
+    fn naive_reached(voters: &BTreeSet<u64>, indexes: &BTreeMap<u64, u64>) -> u64 {
+        let index_of = |voter: &u64| indexes.get(voter).copied().unwrap_or(0);
         let holds =
-            |index: u64| voters.iter().filter(|voter| mark(voter) >= index).count() * 2 > voters.len();
-        voters.iter().map(mark).chain([0]).filter(|&index| holds(index)).max().unwrap_or(0)
+            |index: u64| voters.iter().filter(|voter| index_of(voter) >= index).count() * 2 > voters.len();
+        voters.iter().map(index_of).chain([0]).filter(|&index| holds(index)).max().unwrap_or(0)
     }
 
-    /// The definition: the vote is decided if the silent voters cannot change the result, found by trying
-    /// both answers.
-    fn naive_vote(voters: &BTreeSet<u64>, said: &BTreeMap<u64, bool>) -> VoteResult {
+    /// The definition: a vote is decided if the missing votes cannot change the result. Both extremes are
+    /// tried.
+    fn naive_vote(voters: &BTreeSet<u64>, ballots: &BTreeMap<u64, bool>) -> VoteResult {
         let outcome = |silent: bool| {
-            let yes = voters.iter().filter(|voter| said.get(voter).copied().unwrap_or(silent)).count();
+            let yes = voters.iter().filter(|voter| ballots.get(voter).copied().unwrap_or(silent)).count();
             yes * 2 > voters.len()
         };
         match (outcome(false), outcome(true)) {
@@ -238,7 +238,7 @@ mod twins {
         }
     }
 
-    /// Returns up to forty voters, so that both ways of sorting are used: for small sets and for large ones.
+    /// Generates up to forty voters, to exercise the sorting code for both small and large sets.
     fn voters() -> impl Strategy<Value = BTreeSet<u64>> {
         prop_oneof![prop::collection::btree_set(1..9u64, 1..8), prop::collection::btree_set(1..60u64, 1..40)]
     }
@@ -253,7 +253,7 @@ mod twins {
 
     proptest! {
         #[test]
-        fn a_majority_is_the_least_that_two_groups_must_share_a_member(voters in 1..200usize) {
+        fn a_majority_is_the_smallest_size_at_which_any_two_groups_overlap(voters in 1..200usize) {
             let needed = majority(voters);
             prop_assert!(needed * 2 > voters && (needed - 1) * 2 <= voters);
         }
@@ -261,47 +261,47 @@ mod twins {
         #[test]
         fn the_commit_index_is_the_naive_one(
             voters in voters(),
-            marks in prop::collection::btree_map(1..60u64, prop_oneof![0..10u64, any::<u64>()], 0..60),
+            indexes in prop::collection::btree_map(1..60u64, prop_oneof![0..10u64, any::<u64>()], 0..60),
         ) {
             let actual = reached_by_majority(
                 voters.iter().map(|&id| n(id)).collect::<Vec<_>>().into_iter(),
-                |id| marks.get(&id.0).copied().unwrap_or(0),
+                |id| indexes.get(&id.0).copied().unwrap_or(0),
             );
-            prop_assert_eq!(actual, Some(naive_reached(&voters, &marks)));
+            prop_assert_eq!(actual, Some(naive_reached(&voters, &indexes)));
         }
 
         #[test]
         fn the_joint_commit_index_is_the_smaller_naive_one(
             voters in voters(),
             outgoing in voters(),
-            marks in prop::collection::btree_map(1..60u64, 0..20u64, 0..60),
+            indexes in prop::collection::btree_map(1..60u64, 0..20u64, 0..60),
         ) {
-            let actual = of(&voters, &outgoing).reached(|id| marks.get(&id.0).copied().unwrap_or(0));
-            let expected = naive_reached(&voters, &marks).min(naive_reached(&outgoing, &marks));
+            let actual = of(&voters, &outgoing).reached(|id| indexes.get(&id.0).copied().unwrap_or(0));
+            let expected = naive_reached(&voters, &indexes).min(naive_reached(&outgoing, &indexes));
             prop_assert_eq!(actual, Some(expected));
         }
 
         #[test]
-        fn a_vote_stands_as_the_naive_one(
+        fn a_vote_has_the_naive_result(
             voters in voters(),
             outgoing in voters(),
-            said in prop::collection::btree_map(1..60u64, any::<bool>(), 0..60),
+            ballots in prop::collection::btree_map(1..60u64, any::<bool>(), 0..60),
         ) {
-            let answer = |id: NodeId| said.get(&id.0).copied();
-            let (new, old) = (naive_vote(&voters, &said), naive_vote(&outgoing, &said));
+            let answer = |id: NodeId| ballots.get(&id.0).copied();
+            let (new, old) = (naive_vote(&voters, &ballots), naive_vote(&outgoing, &ballots));
             prop_assert_eq!(of(&voters, &BTreeSet::new()).vote(answer), new);
             prop_assert_eq!(of(&voters, &outgoing).vote(answer), both(new, old));
         }
 
         #[test]
-        fn what_is_decided_is_never_undone_by_more_votes_or_higher_marks(
+        fn a_decided_vote_is_not_changed_by_later_votes(
             voters in voters(),
-            said in prop::collection::btree_map(1..60u64, any::<bool>(), 0..60),
+            ballots in prop::collection::btree_map(1..60u64, any::<bool>(), 0..60),
             late in prop::collection::btree_map(1..60u64, any::<bool>(), 0..60),
         ) {
             let members = of(&voters, &BTreeSet::new());
-            let before = members.vote(|id| said.get(&id.0).copied());
-            let after = members.vote(|id| said.get(&id.0).or(late.get(&id.0)).copied());
+            let before = members.vote(|id| ballots.get(&id.0).copied());
+            let after = members.vote(|id| ballots.get(&id.0).or(late.get(&id.0)).copied());
             prop_assert!(before == Pending || before == after);
         }
     }
@@ -314,10 +314,10 @@ mod changes {
         membership("1 2 3")
     }
 
-    /// The membership before; the changes; the joint membership; the membership afterwards.
+    /// Each case has the initial membership, the changes, the joint membership and the final membership.
     fn cases() -> Vec<(Membership, Vec<MembershipChange>, &'static str, &'static str)> {
         let alone = membership("1");
-        let watched = Membership::new([(n(1), WEIGHT)], [n(2)]);
+        let with_learner = Membership::new([(n(1), WEIGHT)], [n(2)]);
         vec![
             (alone.clone(), vec![AddVoter(n(2), 1)], "{1 2}-{1}", "{1 2}"),
             (alone.clone(), vec![AddVoter(n(2), 1), AddVoter(n(3), 1)], "{1 2 3}-{1}", "{1 2 3}"),
@@ -331,8 +331,8 @@ mod changes {
                 "{2 3}-{1}+{4}",
                 "{2 3}+{4}",
             ),
-            (watched.clone(), vec![AddVoter(n(2), 1)], "{1 2}-{1}", "{1 2}"),
-            (watched, vec![Remove(n(2))], "{1}-{1}", "{1}"),
+            (with_learner.clone(), vec![AddVoter(n(2), 1)], "{1 2}-{1}", "{1 2}"),
+            (with_learner, vec![Remove(n(2))], "{1}-{1}", "{1}"),
             (three(), vec![Demote(n(2))], "{1 3}-{1 2 3}+{2}", "{1 3}+{2}"),
             (three(), vec![Remove(n(1))], "{2 3}-{1 2 3}", "{2 3}"),
             (three(), vec![Remove(n(1)), Remove(n(2)), AddVoter(n(4), 1)], "{3 4}-{1 2 3}", "{3 4}"),
@@ -354,20 +354,20 @@ mod changes {
     }
 
     #[test]
-    fn that_make_no_sense_are_refused() {
-        let watched = Membership::new([(n(1), WEIGHT)], [n(2)]);
+    fn that_are_invalid_are_refused() {
+        let with_learner = Membership::new([(n(1), WEIGHT)], [n(2)]);
         let cases: Vec<(Membership, Vec<MembershipChange>, InvalidChange)> = vec![
             (three(), vec![], InvalidChange::Nothing),
             (three(), vec![AddVoter(n(1), WEIGHT)], InvalidChange::Nothing),
             (membership("1"), vec![Remove(n(1))], InvalidChange::NoVoters),
             (membership("1"), vec![Demote(n(1))], InvalidChange::NoVoters),
             (membership("1 2"), vec![Demote(n(1)), Remove(n(2))], InvalidChange::NoVoters),
-            (watched.clone(), vec![Remove(n(1))], InvalidChange::NoVoters),
+            (with_learner.clone(), vec![Remove(n(1))], InvalidChange::NoVoters),
             (membership("1"), vec![AddVoter(n(1), 0)], InvalidChange::NoCandidates),
             (three(), vec![Remove(n(9))], InvalidChange::Unknown(n(9))),
             (three(), vec![Demote(n(9))], InvalidChange::Unknown(n(9))),
-            (watched.clone(), vec![Demote(n(2))], InvalidChange::Unknown(n(2))),
-            (watched, vec![AddLearner(n(2))], InvalidChange::Known(n(2))),
+            (with_learner.clone(), vec![Demote(n(2))], InvalidChange::Unknown(n(2))),
+            (with_learner, vec![AddLearner(n(2))], InvalidChange::Known(n(2))),
             (three(), vec![AddLearner(n(1))], InvalidChange::Known(n(1))),
             (three(), vec![Remove(n(1)), AddVoter(n(1), 1)], InvalidChange::Twice(n(1))),
             (three(), vec![AddVoter(n(4), 1), Demote(n(4))], InvalidChange::Twice(n(4))),
@@ -378,7 +378,7 @@ mod changes {
     }
 
     #[test]
-    fn may_not_make_a_cluster_larger_than_any() {
+    fn may_not_exceed_the_maximum_cluster_size() {
         let many: Vec<MembershipChange> = (10..10 + MEMBERS_MAX as u64).map(|id| AddLearner(n(id))).collect();
         assert_eq!(three().begin(&many), Err(InvalidChange::TooMany(MEMBERS_MAX)));
         assert!(three().begin(&many[..MEMBERS_MAX - 3]).is_ok());
@@ -404,7 +404,7 @@ mod changes {
 
     proptest! {
         #[test]
-        fn do_to_each_member_what_they_say_and_nothing_to_others(
+        fn affect_only_the_members_that_they_name(
             from in roles(),
             changes in prop::collection::vec(change(), 1..4),
         ) {
@@ -438,16 +438,16 @@ mod changes {
         }
 
         #[test]
-        fn leave_no_moment_in_which_old_and_new_decide_apart(
+        fn never_let_the_old_and_new_memberships_decide_differently(
             from in roles(),
             changes in prop::collection::vec(change(), 1..4),
-            said in prop::collection::btree_map(1..9u64, any::<bool>(), 0..9),
+            ballots in prop::collection::btree_map(1..9u64, any::<bool>(), 0..9),
         ) {
-            // A candidate that wins the joint vote has won in the old and in the new membership. So no other
-            // candidate can have been elected in either by those who refused this one (thesis §4.3).
+            // A candidate that wins the joint vote has won in both the old and the new membership. So the
+            // members that refused it cannot elect another candidate in either (thesis §4.3).
             let Ok(begun) = from.begin(&changes) else { return Ok(()) };
-            let answer = |id: NodeId| said.get(&id.0).copied();
-            let refused = |id: NodeId| said.get(&id.0).map(|yes| !yes);
+            let answer = |id: NodeId| ballots.get(&id.0).copied();
+            let refused = |id: NodeId| ballots.get(&id.0).map(|yes| !yes);
             if begun.vote(answer) == Won {
                 prop_assert_eq!(from.vote(answer), Won);
                 prop_assert_eq!(begun.leave().vote(answer), Won);

@@ -1,4 +1,4 @@
-//! The simplest cases: three members in one thread, with disks that sync at once.
+//! Basic Raft tests: three members in one thread, with disks that sync instantly.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -114,7 +114,7 @@ impl Cluster {
         }
     }
 
-    fn pass(&mut self, span: Duration) {
+    fn advance(&mut self, span: Duration) {
         let end = self.now + span;
         loop {
             self.settle();
@@ -146,15 +146,15 @@ impl Cluster {
 }
 
 #[test]
-fn three_members_elect_one_and_all_apply_what_it_takes() {
+fn three_members_elect_a_leader_and_all_apply_its_commands() {
     let mut cluster = Cluster::new(3);
-    cluster.pass(Duration::from_secs(1));
+    cluster.advance(Duration::from_secs(1));
     let leader = cluster.leader();
     let id = cluster.ask(
         leader,
         RaftRequest::Propose { commands: CommandBatch::new(["a", "b"]), deadline: Instant::NEVER },
     );
-    cluster.pass(Duration::from_secs(1));
+    cluster.advance(Duration::from_secs(1));
     assert!(cluster.members.iter().all(|m| m.applied == ["a", "b"]));
     assert!(
         matches!(cluster.members[leader].answers.last(), Some((other, Ok(RaftAnswer::Committed(_)))) if *other == id)
@@ -162,17 +162,17 @@ fn three_members_elect_one_and_all_apply_what_it_takes() {
 }
 
 #[test]
-fn a_leader_that_is_cut_off_is_replaced_and_follows_when_it_is_back() {
+fn a_partitioned_leader_is_replaced_and_rejoins_as_a_follower() {
     let mut cluster = Cluster::new(3);
-    cluster.pass(Duration::from_secs(1));
+    cluster.advance(Duration::from_secs(1));
     let old = cluster.leader();
     cluster.cut = Some(NodeId(old as u64 + 1));
-    cluster.pass(Duration::from_secs(1));
+    cluster.advance(Duration::from_secs(1));
     let new = cluster.leader();
     assert_ne!(old, new);
     cluster.ask(new, RaftRequest::Propose { commands: CommandBatch::new(["x"]), deadline: Instant::NEVER });
     cluster.cut = None;
-    cluster.pass(Duration::from_secs(1));
+    cluster.advance(Duration::from_secs(1));
     assert_eq!(cluster.leader(), new);
     assert!(cluster.members.iter().all(|m| m.applied == ["x"]));
 }

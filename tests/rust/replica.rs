@@ -1,4 +1,4 @@
-//! Replicas in a small simulated world, whose network and disks the tests control.
+//! Replicas in a small simulation, whose network and disks the tests control.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,7 +28,7 @@ const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 const C: NodeId = NodeId(3);
 
-// ── The world ──────────────────────────────────────────────────────────────────────────────────────────────
+// ── The simulation ─────────────────────────────────────────────────────────────────────────────────────────
 
 /// A text to which each command appends. It shows which commands were applied, in which order, and how often.
 #[derive(Debug, Default, PartialEq)]
@@ -63,7 +63,7 @@ enum Step {
     },
     Alarm(ReplicaTimer),
     Flush,
-    /// So many of the items that were queued for the disk are durable.
+    /// This many of the items queued for the disk have become durable.
     Synced(usize),
     /// A request of the application.
     Applied(ReplicaRequest),
@@ -102,16 +102,17 @@ struct World {
     settings: ReplicaSettings,
     limits: SessionLimits,
     members: BTreeMap<NodeId, Member>,
-    /// By time and order: the member, its life, and the step.
-    agenda: BTreeMap<(Instant, u64), (NodeId, u64, Step)>,
+    /// The scheduled steps, ordered by time and sequence number, each with its member and that member's
+    /// incarnation.
+    schedule: BTreeMap<(Instant, u64), (NodeId, u64, Step)>,
     count: u64,
     cut: BTreeSet<(NodeId, NodeId)>,
     faults: Faults,
     answers: BTreeMap<RequestId, Result<MemberAnswer, ReplicaError>>,
     requests: u64,
-    /// All messages that were sent while `watching` is set.
+    /// All messages that were sent while `records_sent` is set.
     sent: Vec<(NodeId, NodeId, ReplicaMessage)>,
-    watching: bool,
+    records_sent: bool,
 }
 
 impl World {
@@ -122,17 +123,17 @@ impl World {
             settings,
             limits: SessionLimits::default(),
             members: BTreeMap::new(),
-            agenda: BTreeMap::new(),
+            schedule: BTreeMap::new(),
             count: 0,
             cut: BTreeSet::new(),
             faults: Faults { loss: 0.0, duplication: 0.0, latency: ms(1), jitter: Duration::ZERO },
             answers: BTreeMap::new(),
             requests: 0,
             sent: Vec::new(),
-            watching: false,
+            records_sent: false,
         };
         for id in (1..=members).map(NodeId) {
-            let member = world.born(id, 0, Vec::new(), SnapshotStore::new());
+            let member = world.new_member(id, 0, Vec::new(), SnapshotStore::new());
             world.members.insert(id, member);
             world.start(id);
         }
@@ -143,7 +144,7 @@ impl World {
         world
     }
 
-    /// Returns a world of three members, with A as the leader.
+    /// Returns a simulation of three members, with A as the leader.
     fn three() -> Self {
         Self::led_by_a(ReplicaSettings::default())
     }
@@ -178,7 +179,13 @@ impl World {
             .all(|member| member.replica.raft().leader() == Some(leader))
     }
 
-    fn born(&self, id: NodeId, life: u64, durable: Vec<RaftRecord>, snapshots: SnapshotStore) -> Member {
+    fn new_member(
+        &self,
+        id: NodeId,
+        life: u64,
+        durable: Vec<RaftRecord>,
+        snapshots: SnapshotStore,
+    ) -> Member {
         Member {
             replica: Replica::new(id, self.settings.clone()).expect("good settings"),
             machine: Machine::open(id, Text::default(), self.limits, snapshots),
@@ -217,7 +224,7 @@ impl World {
     fn restart(&mut self, id: NodeId) {
         let old = self.members.remove(&id).expect("a member");
         assert!(!old.up);
-        let member = self.born(id, old.life, old.durable, old.machine.crash());
+        let member = self.new_member(id, old.life, old.durable, old.machine.crash());
         self.members.insert(id, member);
         self.start(id);
     }
@@ -225,7 +232,7 @@ impl World {
     fn plan(&mut self, at: Instant, id: NodeId, step: Step) {
         self.count += 1;
         let life = self.members[&id].life;
-        self.agenda.insert((at, self.count), (id, life, step));
+        self.schedule.insert((at, self.count), (id, life, step));
     }
 
     fn ask(&mut self, id: NodeId, request: ReplicaRequest) -> RequestId {
@@ -271,11 +278,11 @@ impl World {
                     assert_eq!(before, None, "{asked:?} is answered twice");
                 }
             }
-            Effect::Notify(event) => self.tell(id, event),
+            Effect::Notify(event) => self.notify(id, event),
         }
     }
 
-    fn tell(&mut self, id: NodeId, event: ReplicaEvent) {
+    fn notify(&mut self, id: NodeId, event: ReplicaEvent) {
         let spread = self.faults.jitter.as_nanos() as u64 / 4;
         let at = self.now + Duration::from_nanos(self.random.below(1 + spread));
         let member = self.members.get_mut(&id).expect("a member");
@@ -298,7 +305,7 @@ impl World {
     }
 
     fn send(&mut self, from: NodeId, to: NodeId, message: &ReplicaMessage) {
-        if self.watching {
+        if self.records_sent {
             self.sent.push((from, to, message.clone()));
         }
         if self.cut.contains(&(from, to)) || !self.members.contains_key(&to) {
@@ -309,21 +316,21 @@ impl World {
         for _ in 0..copies {
             let jitter = Duration::from_nanos(self.random.below(1 + self.faults.jitter.as_nanos() as u64));
             let at = self.now + self.faults.latency + jitter;
-            // The message is for whichever life of the member runs when it arrives.
+            // The message goes to whichever incarnation of the member is running when it arrives.
             self.count += 1;
             let step = Step::Deliver { from, message: message.clone() };
-            self.agenda.insert((at, self.count), (to, u64::MAX, step));
+            self.schedule.insert((at, self.count), (to, u64::MAX, step));
         }
     }
 
     fn run(&mut self, span: Duration) {
         let end = self.now + span;
-        while let Some((&(at, n), _)) = self.agenda.first_key_value() {
+        while let Some((&(at, n), _)) = self.schedule.first_key_value() {
             if at > end {
                 break;
             }
             self.now = self.now.max(at);
-            let (id, life, step) = self.agenda.remove(&(at, n)).expect("it is there");
+            let (id, life, step) = self.schedule.remove(&(at, n)).expect("it is there");
             let member = &self.members[&id];
             if member.up && (life == member.life || life == u64::MAX) {
                 self.step(id, step);
@@ -453,7 +460,7 @@ const fn stamp(session: SessionId, sequence: u64) -> SessionStamp {
 // ── Commands at any member ─────────────────────────────────────────────────────────────────────────────────
 
 #[test]
-fn a_command_is_applied_once_on_every_member_whoever_is_asked() {
+fn a_command_sent_to_any_member_is_applied_once_on_every_member() {
     let mut world = World::three();
     let asked: Vec<_> = [(A, "a"), (B, "b"), (C, "c")]
         .into_iter()
@@ -471,9 +478,9 @@ fn a_command_is_applied_once_on_every_member_whoever_is_asked() {
 }
 
 #[test]
-fn commands_of_one_batch_of_inputs_leave_in_one_message_and_keep_their_order() {
+fn a_batch_of_commands_is_forwarded_in_one_message_and_keeps_its_order() {
     let mut world = World::three();
-    world.watching = true;
+    world.records_sent = true;
     let asked: Vec<_> = (0..50).map(|n| world.append(B, &format!("{n},"), None, ms(1_000))).collect();
     world.run(ms(150));
     assert!(asked.iter().all(|asked| world.is_done(*asked)));
@@ -484,7 +491,7 @@ fn commands_of_one_batch_of_inputs_leave_in_one_message_and_keep_their_order() {
 }
 
 #[test]
-fn a_stamped_command_asked_again_gets_its_first_answer() {
+fn a_retried_stamped_command_gets_its_first_answer() {
     let mut world = World::three();
     let session = world.open_session(B);
     let asked: Vec<_> = [B, C, A]
@@ -501,7 +508,7 @@ fn a_stamped_command_asked_again_gets_its_first_answer() {
 }
 
 #[test]
-fn a_proposal_waits_for_the_next_leader_inside_the_library() {
+fn a_command_sent_to_a_dead_leader_ends_as_unknown_and_later_ones_succeed() {
     let mut world = World::three();
     world.crash(A);
     let asked = world.append(B, "x", None, ms(5_000));
@@ -519,7 +526,7 @@ fn a_proposal_waits_for_the_next_leader_inside_the_library() {
 }
 
 #[test]
-fn a_command_without_a_leader_ends_in_time_and_nothing_happened() {
+fn a_command_without_a_leader_times_out_with_no_effect() {
     let mut world = World::three();
     world.crash(A);
     world.crash(C);
@@ -537,7 +544,7 @@ fn a_command_without_a_leader_ends_in_time_and_nothing_happened() {
 }
 
 #[test]
-fn what_nobody_waits_for_any_more_ends_as_if_its_deadline_had_come() {
+fn an_abandoned_request_ends_as_if_it_had_timed_out() {
     let mut world = World::three();
     world.isolate(A);
     world.run(ms(1_000));
@@ -558,7 +565,7 @@ fn what_nobody_waits_for_any_more_ends_as_if_its_deadline_had_come() {
 }
 
 #[test]
-fn a_refused_request_says_why_and_changes_nothing() {
+fn a_refused_request_names_its_cause_and_changes_nothing() {
     let settings = ReplicaSettings { pending_max: 2, ..ReplicaSettings::default() };
     let mut world = World::led_by_a(settings);
     world.isolate(B);
@@ -583,7 +590,7 @@ fn a_refused_request_says_why_and_changes_nothing() {
 }
 
 #[test]
-fn a_bounded_number_of_bytes_waits_for_a_leader() {
+fn the_bytes_that_wait_for_a_leader_are_limited() {
     let settings = ReplicaSettings { pending_bytes_max: 1_000, ..ReplicaSettings::default() };
     let mut world = World::led_by_a(settings);
     world.isolate(B);
@@ -603,9 +610,9 @@ fn a_bounded_number_of_bytes_waits_for_a_leader() {
 // ── Forwarding ─────────────────────────────────────────────────────────────────────────────────────────────
 
 #[test]
-fn a_duplicated_forward_is_taken_once_even_without_a_session() {
+fn a_duplicated_forward_is_applied_once_even_without_a_session() {
     let mut world = World::three();
-    world.watching = true;
+    world.records_sent = true;
     let asked = world.append(B, "x", None, ms(1_000));
     world.run(ms(100));
     let forward =
@@ -615,7 +622,7 @@ fn a_duplicated_forward_is_taken_once_even_without_a_session() {
         world.send(B, A, &forward);
         world.run(ms(100));
     }
-    // A does not take the command again as the leader of a later term, nor after a restart.
+    // A does not accept the command again as the leader of a later term, nor after a restart.
     world.make_leader(C);
     world.make_leader(A);
     world.send(B, A, &forward);
@@ -643,9 +650,9 @@ fn a_forwarded_transfer_counts_only_in_its_term() {
 }
 
 #[test]
-fn a_member_that_does_not_lead_refuses_with_a_hint_and_sends_nothing_on() {
+fn a_follower_refuses_a_forward_with_a_leader_hint_and_does_not_relay_it() {
     let mut world = World::three();
-    world.watching = true;
+    world.records_sent = true;
     let term = world.members[&A].replica.raft().term();
     let mut entry = Vec::new();
     coterie_core::replica::LogCommand::Plain(b"x").encode(&mut entry);
@@ -670,7 +677,7 @@ fn a_member_that_does_not_lead_refuses_with_a_hint_and_sends_nothing_on() {
         1
     );
     assert_eq!(world.value(A), "");
-    // Malformed messages of a peer are counted, and change nothing.
+    // Malformed messages from a peer are counted, and change nothing.
     for (life, settled, first, commands) in [
         (5, 4, 9, commands.clone()),
         (5, 10, 9, commands.clone()),
@@ -698,7 +705,7 @@ fn a_member_that_does_not_lead_refuses_with_a_hint_and_sends_nothing_on() {
 }
 
 #[test]
-fn raft_rs_58_forwarded_proposals_do_not_hang_when_their_leader_goes() {
+fn raft_rs_58_forwarded_proposals_do_not_hang_when_the_leader_crashes() {
     for stamped in [true, false] {
         let mut world = World::three();
         let session = world.open_session(B);
@@ -723,7 +730,7 @@ fn raft_rs_58_forwarded_proposals_do_not_hang_when_their_leader_goes() {
 }
 
 #[test]
-fn a_lost_forward_is_sent_again_when_it_bears_a_stamp() {
+fn a_lost_forward_is_resent_if_it_is_stamped() {
     let mut world = World::three();
     let session = world.open_session(B);
     world.faults.loss = 1.0;
@@ -738,7 +745,7 @@ fn a_lost_forward_is_sent_again_when_it_bears_a_stamp() {
 // ── Bugs of other implementations (each test names its issue) ──────────────────────────────────────────────
 
 #[test]
-fn hashicorp_raft_696_a_transfer_that_fails_does_not_fence_proposals_for_ever() {
+fn hashicorp_raft_696_a_failed_transfer_does_not_block_proposals_forever() {
     let mut world = World::three();
     world.isolate(C);
     world.ask(A, ReplicaRequest::Raft(raft::RaftRequest::Transfer { to: C }));
@@ -765,7 +772,7 @@ fn hashicorp_raft_696_a_transfer_that_fails_does_not_fence_proposals_for_ever() 
 }
 
 #[test]
-fn redpanda_2606_commands_asked_during_a_transfer_are_done_under_the_next_leader() {
+fn redpanda_2606_commands_sent_during_a_transfer_complete_under_the_next_leader() {
     let mut world = World::three();
     // B lacks an entry that A and C commit, so the transfer must wait for B.
     world.cut.insert((A, B));
@@ -785,7 +792,7 @@ fn redpanda_2606_commands_asked_during_a_transfer_are_done_under_the_next_leader
 }
 
 #[test]
-fn redpanda_3003_only_what_is_committed_is_answered() {
+fn redpanda_3003_only_committed_commands_are_answered() {
     let mut world = World::three();
     world.isolate(A);
     let lost = world.append(A, "lost?", None, ms(10_000));
@@ -818,11 +825,11 @@ fn etcd_741_a_leader_in_a_minority_serves_no_linearizable_read() {
     let second = world.append(B, "+new", None, ms(1_000));
     world.run(ms(500));
     assert!(world.is_done(second));
-    let hopeless = world.read(A, Consistency::Linearizable, ms(100));
+    let timing_out = world.read(A, Consistency::Linearizable, ms(100));
     let stale = world.read(A, Consistency::Stale, ms(100));
     world.run(ms(200));
     assert_eq!(world.answer(at_once), None);
-    assert_eq!(world.answer(hopeless), Some(&Err(ReplicaError::TimedOut)));
+    assert_eq!(world.answer(timing_out), Some(&Err(ReplicaError::TimedOut)));
     assert_eq!(world.seen(stale).as_deref(), Some("old"), "who asks for stale gets stale");
     world.heal();
     world.run(ms(1_000));
@@ -870,7 +877,7 @@ fn openraft_1828_an_idle_cluster_converges_though_the_log_is_purged() {
     assert_eq!(world.value(C), "");
     world.heal();
     world.run(ms(1_000));
-    // C crashes while it receives the snapshot, and still gets all of it.
+    // C crashes while it receives the snapshot, and still catches up.
     world.crash(C);
     world.restart(C);
     world.run(ms(5_000));
@@ -883,9 +890,9 @@ fn openraft_1828_an_idle_cluster_converges_though_the_log_is_purged() {
 }
 
 #[test]
-fn dragonboat_25_what_an_earlier_life_asked_answers_nothing_in_this_one() {
+fn dragonboat_25_replies_from_before_a_restart_answer_no_new_request() {
     let mut world = World::three();
-    world.watching = true;
+    world.records_sent = true;
     let read = world.read(B, Consistency::Linearizable, ms(1_000));
     let command = world.append(B, "1", None, ms(1_000));
     world.run(Duration::from_micros(1_500));
@@ -920,7 +927,7 @@ fn dragonboat_25_what_an_earlier_life_asked_answers_nothing_in_this_one() {
 }
 
 #[test]
-fn etcd_11456_a_session_that_ends_while_its_command_waits_is_noticed_by_the_entry_that_applies_it() {
+fn etcd_11456_a_command_fails_if_its_session_ends_while_it_waits() {
     let mut world = World::three();
     let session = world.open_session(B);
     world.isolate(B);
@@ -956,7 +963,7 @@ fn nats_jepsen_2025_a_member_with_a_damaged_snapshot_neither_votes_nor_leads() {
     damaged.put(name, bytes.into());
     world.members.get_mut(&C).expect("C").machine =
         Machine::open(C, Text::default(), SessionLimits::default(), damaged);
-    world.watching = true;
+    world.records_sent = true;
     world.restart(C);
     world.sent.clear();
     world.run(ms(1));
@@ -970,14 +977,15 @@ fn nats_jepsen_2025_a_member_with_a_damaged_snapshot_neither_votes_nor_leads() {
 }
 
 #[test]
-fn braft_461_a_snapshot_is_kept_until_the_journal_has_forgotten_it() {
+fn braft_461_a_snapshot_is_kept_while_the_log_refers_to_it() {
     let mut settings = ReplicaSettings::default();
     settings.raft.snapshot_log_entries = 20;
     let mut world = World::led_by_a(settings);
     let mut names = 0;
     for n in 0..200 {
         world.append(A, &format!("{n},"), None, ms(1_000));
-        // Whenever the power fails, the snapshot that the write-ahead log names must exist.
+        // At any moment at which the power could fail, the snapshot that the write-ahead log names must
+        // exist.
         for _ in 0..50 {
             world.run(Duration::from_micros(100));
             let member = &world.members[&A];
@@ -1002,7 +1010,7 @@ fn braft_461_a_snapshot_is_kept_until_the_journal_has_forgotten_it() {
 // ── The application's side ─────────────────────────────────────────────────────────────────────────────────
 
 #[test]
-fn an_application_that_names_what_is_not_so_is_told() {
+fn an_application_request_with_a_wrong_index_or_token_is_refused() {
     let mut world = World::three();
     let applied = world.members[&A].replica.applied();
     for request in [
@@ -1070,7 +1078,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_message_comes_back_as_it_went_and_nothing_shorter_is_one(message in message(), cut in any::<usize>()) {
+    fn every_message_round_trips_and_no_prefix_of_it_decodes(message in message(), cut in any::<usize>()) {
         let bytes = message.to_bytes();
         let back = ReplicaMessage::from_bytes(bytes.clone(), VERSION);
         prop_assert_eq!(back.as_ref(), Ok(&message));
@@ -1078,7 +1086,7 @@ proptest! {
     }
 
     #[test]
-    fn random_bytes_are_no_message_or_have_one_meaning(tag in 0u8..6, bytes in vec(any::<u8>(), 0..80)) {
+    fn random_bytes_are_refused_or_are_a_canonical_encoding(tag in 0u8..6, bytes in vec(any::<u8>(), 0..80)) {
         let bytes = Bytes::from([&[tag][..], &bytes].concat());
         if let Ok(message) = ReplicaMessage::from_bytes(bytes.clone(), VERSION) {
             prop_assert_eq!(message.to_bytes(), bytes);
@@ -1092,14 +1100,14 @@ proptest! {
 struct Client {
     session: Option<SessionId>,
     sequence: u64,
-    /// The request under way, the member that has it, the life of that member, and what was asked.
-    asked: Option<(RequestId, NodeId, u64, Deed)>,
+    /// The request in flight, the member that has it, that member's incarnation, and the operation.
+    asked: Option<(RequestId, NodeId, u64, Operation)>,
     /// The operation to send again.
-    again: Option<Deed>,
+    again: Option<Operation>,
 }
 
 #[derive(Clone, Debug)]
-enum Deed {
+enum Operation {
     Open,
     Stamped(u64, String),
     Plain(String),
@@ -1121,7 +1129,7 @@ fn words(value: &str) -> Vec<String> {
 
 impl Client {
     fn act(&mut self, world: &mut World, tally: &mut Tally, random: &mut Random) {
-        if let Some((asked, at, life, deed)) = self.asked.clone() {
+        if let Some((asked, at, life, operation)) = self.asked.clone() {
             let answer = world.answer(asked).cloned();
             let member = &world.members[&at];
             let dead = member.life != life || !member.up;
@@ -1129,77 +1137,82 @@ impl Client {
                 return;
             }
             self.asked = None;
-            self.learn(answer, deed, tally);
+            self.learn(answer, operation, tally);
         }
         if random.below(3) > 0 {
             return;
         }
-        let deed = self.again.take().unwrap_or_else(|| self.decide(tally, random));
+        let operation = self.again.take().unwrap_or_else(|| self.decide(tally, random));
         let at = NodeId(1 + random.below(world.members.len() as u64));
         let deadline = world.within(ms(50 + random.below(1_500)));
-        let request = match &deed {
-            Deed::Open => ReplicaRequest::OpenSession { deadline },
-            Deed::Stamped(sequence, text) => {
+        let request = match &operation {
+            Operation::Open => ReplicaRequest::OpenSession { deadline },
+            Operation::Stamped(sequence, text) => {
                 let session = self.session.expect("a session");
                 let stamp = SessionStamp { session, sequence: *sequence, answered_below: *sequence };
                 ReplicaRequest::Command { session: Some(stamp), command: text.clone().into(), deadline }
             }
-            Deed::Plain(text) => {
+            Operation::Plain(text) => {
                 ReplicaRequest::Command { session: None, command: text.clone().into(), deadline }
             }
-            Deed::Query(_) => {
+            Operation::Query(_) => {
                 let consistency = Consistency::Linearizable;
                 ReplicaRequest::Query { query: Bytes::new(), consistency, deadline }
             }
         };
         if world.members[&at].up {
             let life = world.members[&at].life;
-            self.asked = Some((world.ask(at, request), at, life, deed));
+            self.asked = Some((world.ask(at, request), at, life, operation));
         } else {
-            self.again = Some(deed);
+            self.again = Some(operation);
         }
     }
 
-    fn decide(&mut self, tally: &mut Tally, random: &mut Random) -> Deed {
+    fn decide(&mut self, tally: &mut Tally, random: &mut Random) -> Operation {
         if self.session.is_none() {
-            return Deed::Open;
+            return Operation::Open;
         }
         tally.texts += 1;
         match random.below(3) {
             0 => {
                 self.sequence += 1;
-                Deed::Stamped(self.sequence, format!("s{},", tally.texts))
+                Operation::Stamped(self.sequence, format!("s{},", tally.texts))
             }
-            1 => Deed::Plain(format!("p{},", tally.texts)),
-            _ => Deed::Query(tally.acknowledged.clone()),
+            1 => Operation::Plain(format!("p{},", tally.texts)),
+            _ => Operation::Query(tally.acknowledged.clone()),
         }
     }
 
-    /// Handles an answer. `None`: the member crashed and will not answer.
-    fn learn(&mut self, answer: Option<Result<MemberAnswer, ReplicaError>>, deed: Deed, tally: &mut Tally) {
+    /// Handles an answer. `None` means that the member crashed and will not answer.
+    fn learn(
+        &mut self,
+        answer: Option<Result<MemberAnswer, ReplicaError>>,
+        operation: Operation,
+        tally: &mut Tally,
+    ) {
         let dead = answer.is_none();
-        match (deed, answer.unwrap_or(Err(ReplicaError::Unknown))) {
-            (Deed::Open, Ok(MemberAnswer::Session(session))) => {
+        match (operation, answer.unwrap_or(Err(ReplicaError::Unknown))) {
+            (Operation::Open, Ok(MemberAnswer::Session(session))) => {
                 self.session = Some(session);
                 self.sequence = 0;
             }
-            (Deed::Stamped(_, text) | Deed::Plain(text), Ok(MemberAnswer::Result { .. })) => {
+            (Operation::Stamped(_, text) | Operation::Plain(text), Ok(MemberAnswer::Result { .. })) => {
                 tally.acknowledged.insert(text.trim_end_matches(',').to_owned());
             }
-            (Deed::Stamped(..), Err(ReplicaError::SessionExpired)) => self.session = None,
-            (deed @ Deed::Stamped(..), Err(_)) => self.again = Some(deed),
-            (Deed::Open, Err(_)) | (Deed::Plain(_), Err(ReplicaError::Unknown)) => {}
-            (Deed::Plain(text), Err(_)) => {
+            (Operation::Stamped(..), Err(ReplicaError::SessionExpired)) => self.session = None,
+            (operation @ Operation::Stamped(..), Err(_)) => self.again = Some(operation),
+            (Operation::Open, Err(_)) | (Operation::Plain(_), Err(ReplicaError::Unknown)) => {}
+            (Operation::Plain(text), Err(_)) => {
                 tally.never.insert(text.trim_end_matches(',').to_owned());
             }
-            (Deed::Query(before), Ok(MemberAnswer::Queried(result))) => {
+            (Operation::Query(before), Ok(MemberAnswer::Queried(result))) => {
                 let seen: BTreeSet<String> = words(&String::from_utf8_lossy(&result)).into_iter().collect();
                 let missing: Vec<_> = before.difference(&seen).collect();
                 assert!(missing.is_empty(), "a linearizable read misses {missing:?}");
                 tally.queries += 1;
             }
-            (Deed::Query(_), Err(error)) => assert!(dead || error != ReplicaError::Unknown),
-            (deed, answer) => panic!("{deed:?} is answered with {answer:?}"),
+            (Operation::Query(_), Err(error)) => assert!(dead || error != ReplicaError::Unknown),
+            (operation, answer) => panic!("{operation:?} is answered with {answer:?}"),
         }
     }
 }
@@ -1236,7 +1249,7 @@ fn exactly_once(seed: u64) -> (usize, u64) {
         for client in &mut clients {
             client.act(&mut world, &mut tally, &mut random);
         }
-        trouble(&mut world, &mut random, crashes, cuts);
+        inject_faults(&mut world, &mut random, crashes, cuts);
     }
     // Then all faults end, and the open requests get their answers.
     world.heal();
@@ -1248,9 +1261,9 @@ fn exactly_once(seed: u64) -> (usize, u64) {
     }
     world.run(ms(5_000));
     for client in &mut clients {
-        if let Some((asked, _, _, deed)) = client.asked.take() {
+        if let Some((asked, _, _, operation)) = client.asked.take() {
             let answer = world.answer(asked).cloned();
-            client.learn(answer, deed, &mut tally);
+            client.learn(answer, operation, &mut tally);
         }
     }
     let value = world.value(NodeId(1));
@@ -1259,8 +1272,8 @@ fn exactly_once(seed: u64) -> (usize, u64) {
     assert_eq!(distinct.len(), applied.len(), "a command was applied twice");
     let lost: Vec<_> = tally.acknowledged.difference(&distinct).collect();
     assert!(lost.is_empty(), "acknowledged and lost: {lost:?}");
-    let risen: Vec<_> = tally.never.intersection(&distinct).collect();
-    assert!(risen.is_empty(), "said never to happen, and happened: {risen:?}");
+    let wrongly_applied: Vec<_> = tally.never.intersection(&distinct).collect();
+    assert!(wrongly_applied.is_empty(), "said never to happen, and happened: {wrongly_applied:?}");
     for member in world.members.values() {
         assert_eq!(member.machine.state(), world.members[&A].machine.state(), "{:?}", member.replica.id());
         assert!(member.machine.sessions() == world.members[&A].machine.sessions());
@@ -1269,7 +1282,7 @@ fn exactly_once(seed: u64) -> (usize, u64) {
     (tally.acknowledged.len(), tally.queries)
 }
 
-fn trouble(world: &mut World, random: &mut Random, crashes: bool, cuts: bool) {
+fn inject_faults(world: &mut World, random: &mut Random, crashes: bool, cuts: bool) {
     let id = NodeId(1 + random.below(world.members.len() as u64));
     let up = world.members[&id].up;
     if !up && random.below(20) == 0 {

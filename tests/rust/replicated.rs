@@ -1,4 +1,4 @@
-//! Standard worlds of a replica hold, and their checker finds planted bugs.
+//! The standard simulations of a replica keep their invariants, and their checker finds planted bugs.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -24,11 +24,11 @@ use coterie_core::verification::sim::{
 
 use crate::scenarios;
 
-// ── Worlds ─────────────────────────────────────────────────────────────────────────────────────────────────
+// ── Simulations ────────────────────────────────────────────────────────────────────────────────────────────
 
 #[test]
 #[ignore = "slow"]
-fn worlds_of_a_replica_hold() {
+fn replica_simulations_keep_their_invariants() {
     let (mut reads, mut writes) = (0, 0);
     let mut seen = [0; 5];
     for seed in 0..15 {
@@ -46,11 +46,11 @@ fn worlds_of_a_replica_hold() {
     assert!(seen.iter().all(|&count| count > 20), "the worlds are too tame: {seen:?}");
 }
 
-/// In these worlds the only member that could win had stored its last vote while its disk was stalled, and waited for
-/// other candidates as if all disks were that slow.
+/// With these seeds, the only member that could win had stored its last vote while its disk was stalled. It
+/// then waited for other candidates as if all disks were that slow.
 #[test]
 #[ignore = "slow"]
-fn a_disk_that_was_stalled_once_holds_up_no_election_for_long() {
+fn a_past_disk_stall_does_not_delay_elections_for_long() {
     for seed in [5_000_237, 5_000_404, 5_001_515, 9_001_434, 1_798_108_269_096] {
         scenarios::run_replicated(seed).unwrap_or_else(|failure| panic!("{failure}"));
     }
@@ -58,7 +58,7 @@ fn a_disk_that_was_stalled_once_holds_up_no_election_for_long() {
 
 #[test]
 #[ignore = "slow"]
-fn a_world_of_a_replica_is_the_same_twice() {
+fn a_replica_simulation_is_deterministic() {
     for seed in [3, 4] {
         replay(|| scenarios::replicated_scenario(seed).build(), Duration::from_secs(20))
             .unwrap_or_else(|differs| panic!("{differs}"));
@@ -66,7 +66,7 @@ fn a_world_of_a_replica_is_the_same_twice() {
 }
 
 #[test]
-fn clients_ask_what_their_settings_say() {
+fn simulated_clients_follow_their_workload_settings() {
     let clients = ClientWorkload {
         count: 5,
         rate: 50.0,
@@ -86,7 +86,7 @@ fn clients_ask_what_their_settings_say() {
 }
 
 #[test]
-fn operations_have_names() {
+fn operation_names_round_trip() {
     for kind in ClientOperation::ALL {
         assert_eq!(ClientOperation::from_name(kind.name()), Some(kind));
     }
@@ -95,129 +95,133 @@ fn operations_have_names() {
 
 // ── Planted violations ─────────────────────────────────────────────────────────────────────────────────────
 
-/// Returns the name of the invariant that is violated first, in the first of 30 worlds with a violation.
+/// Runs up to 30 simulations, and returns the name of the first invariant that is violated.
 #[track_caller]
-fn seen(mut run: impl FnMut(ReplicatedScenario) -> Result<(), WorldFailure>) -> &'static str {
+fn violated(mut run: impl FnMut(ReplicatedScenario) -> Result<(), WorldFailure>) -> &'static str {
     let failure = (100..130).find_map(|seed| run(scenarios::replicated_scenario(seed)).err());
     failure.expect("the judge should see it").violation.invariant
 }
 
-fn with_trick(trick: Trick) -> impl FnMut(ReplicatedScenario) -> Result<(), WorldFailure> {
-    BUG.set(NOT);
+fn with_replica_bug(replica_bug: ReplicaBug) -> impl FnMut(ReplicatedScenario) -> Result<(), WorldFailure> {
+    BUG.set(NO_BUG);
     move |scenario| {
-        let make = move |id, settings| Disguise {
+        let make = move |id, settings| BuggyReplica {
             inner: Replica::new(id, settings).expect("settings that work"),
             effects: Outbox::new(),
-            trick,
+            replica_bug,
             count: 0,
         };
-        replicated::finish(&mut scenario.build_with::<Disguise, Altered, ValueMedium>(make))
+        replicated::finish(&mut scenario.build_with::<BuggyReplica, Altered, ValueMedium>(make))
     }
 }
 
 fn with_bug(bug: u8) -> impl FnMut(ReplicatedScenario) -> Result<(), WorldFailure> {
-    let run = with_trick(Trick::None);
+    let run = with_replica_bug(ReplicaBug::None);
     BUG.set(bug);
     run
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_disguise_without_a_trick_is_not_seen() {
+fn a_wrapped_replica_without_a_bug_passes() {
     for seed in 100..103 {
-        with_trick(Trick::None)(scenarios::replicated_scenario(seed))
+        with_replica_bug(ReplicaBug::None)(scenarios::replicated_scenario(seed))
             .unwrap_or_else(|failure| panic!("{failure}"));
     }
 }
 
 #[test]
-fn an_answer_before_the_commit_is_seen() {
-    assert_eq!(seen(with_trick(Trick::AnswersEarly)), "no acknowledged write lost");
+fn an_answer_before_the_commit_is_detected() {
+    assert_eq!(violated(with_replica_bug(ReplicaBug::AnswersEarly)), "no acknowledged write lost");
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_lie_that_nothing_happened_is_seen() {
-    assert_eq!(seen(with_trick(Trick::Denies)), "refused operations have no effect");
+fn an_unknown_outcome_reported_as_having_no_effect_is_detected() {
+    assert_eq!(violated(with_replica_bug(ReplicaBug::DeniesEffect)), "refused operations have no effect");
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_swallowed_answer_is_seen() {
-    assert_eq!(seen(with_trick(Trick::Swallows)), "requests are answered by their deadlines");
+fn a_dropped_answer_is_detected() {
+    assert_eq!(
+        violated(with_replica_bug(ReplicaBug::DropsAnswers)),
+        "requests are answered by their deadlines"
+    );
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_second_answer_is_seen() {
-    assert_eq!(seen(with_trick(Trick::Repeats)), "answered once");
+fn a_second_answer_is_detected() {
+    assert_eq!(violated(with_replica_bug(ReplicaBug::AnswersTwice)), "answered once");
 }
 
 #[test]
-fn a_stale_read_that_is_called_linearizable_is_seen() {
-    assert_eq!(seen(with_trick(Trick::ReadsStale)), "linearizable reads");
-}
-
-#[test]
-#[ignore = "slow"]
-fn a_replica_that_serves_nobody_is_seen() {
-    assert_eq!(seen(with_trick(Trick::ServesNobody)), "liveness");
-}
-
-#[test]
-fn a_machine_that_skips_a_command_is_seen() {
-    assert_eq!(seen(with_bug(SKIPS)), "state-machine safety");
+fn a_stale_answer_to_a_linearizable_read_is_detected() {
+    assert_eq!(violated(with_replica_bug(ReplicaBug::ReadsStale)), "linearizable reads");
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_compare_and_swap_that_lies_is_seen() {
-    assert_eq!(seen(with_bug(SWAPS_IN_WORDS)), "results match the log");
+fn a_replica_that_refuses_all_commands_is_detected() {
+    assert_eq!(violated(with_replica_bug(ReplicaBug::RefusesCommands)), "liveness");
 }
 
 #[test]
-fn a_machine_that_does_not_know_a_duplicate_is_seen() {
+fn a_state_machine_that_skips_a_command_is_detected() {
+    assert_eq!(violated(with_bug(SKIPS)), "state-machine safety");
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_falsely_reported_swap_is_detected() {
+    assert_eq!(violated(with_bug(FAKES_SWAPS)), "results match the log");
+}
+
+#[test]
+fn a_state_machine_that_applies_duplicates_is_detected() {
     // The checker sees either an answer that names the second entry, or a state with both effects.
-    let name = seen(with_bug(STAMPLESS));
+    let name = violated(with_bug(IGNORES_STAMPS));
     assert!(["no acknowledged write lost", "state-machine safety"].contains(&name), "{name}");
 }
 
 #[test]
-fn a_member_that_forgets_sessions_is_seen() {
-    // The checker sees either the answer that an open session has expired, or a state that lacks its commands.
-    let name = seen(with_bug(AMNESIAC));
+fn a_member_that_forgets_sessions_is_detected() {
+    // The checker sees either an open session reported as expired, or a state that lacks the session's
+    // commands.
+    let name = violated(with_bug(FORGETS_SESSIONS));
     assert!(["a closed session stays closed", "state-machine safety"].contains(&name), "{name}");
 }
 
 // ── Replicas with a planted bug ────────────────────────────────────────────────────────────────────────────
 
 /// A replica with a planted bug that affects its clients.
-struct Disguise {
+struct BuggyReplica {
     inner: Replica,
     effects: Outbox<Replica>,
-    trick: Trick,
+    replica_bug: ReplicaBug,
     count: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Trick {
+enum ReplicaBug {
     None,
     /// Acknowledges a command before it is committed.
     AnswersEarly,
     /// Reports that a command had no effect, although the outcome is unknown.
-    Denies,
-    /// Sometimes leaves out an answer.
-    Swallows,
+    DeniesEffect,
+    /// Sometimes drops an answer.
+    DropsAnswers,
     /// Sometimes answers twice.
-    Repeats,
+    AnswersTwice,
     /// Answers all queries at once, without asking the other members.
     ReadsStale,
     /// Refuses all commands.
-    ServesNobody,
+    RefusesCommands,
 }
 
-impl Disguise {
-    fn pass(&mut self, out: &mut Outbox<Self>) {
+impl BuggyReplica {
+    fn forward_effects(&mut self, out: &mut Outbox<Self>) {
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain() {
             match effect {
@@ -235,16 +239,16 @@ impl Disguise {
     }
 
     fn answer(&mut self, id: RequestId, answer: Result<MemberAnswer, ReplicaError>, out: &mut Outbox<Self>) {
-        let theirs = matches!(answer, Ok(MemberAnswer::Result { .. } | MemberAnswer::Queried(_)));
-        self.count += u64::from(theirs);
-        let now_and_then = theirs && self.count.is_multiple_of(64);
-        match self.trick {
-            Trick::Swallows if now_and_then => {}
-            Trick::Repeats if now_and_then => {
+        let is_for_client = matches!(answer, Ok(MemberAnswer::Result { .. } | MemberAnswer::Queried(_)));
+        self.count += u64::from(is_for_client);
+        let now_and_then = is_for_client && self.count.is_multiple_of(64);
+        match self.replica_bug {
+            ReplicaBug::DropsAnswers if now_and_then => {}
+            ReplicaBug::AnswersTwice if now_and_then => {
                 out.answer(id, answer.clone());
                 out.answer(id, answer);
             }
-            Trick::Denies => out.answer(
+            ReplicaBug::DeniesEffect => out.answer(
                 id,
                 answer.map_err(
                     |error| if error == ReplicaError::Unknown { ReplicaError::TimedOut } else { error },
@@ -255,7 +259,7 @@ impl Disguise {
     }
 }
 
-impl Protocol for Disguise {
+impl Protocol for BuggyReplica {
     type Message = ReplicaMessage;
     type Record = RaftRecord;
     type Timer = ReplicaTimer;
@@ -266,53 +270,53 @@ impl Protocol for Disguise {
 
     fn start(&mut self, now: Instant, random: Random, records: Vec<RaftRecord>, out: &mut Outbox<Self>) {
         self.inner.start(now, random, records, &mut self.effects);
-        self.pass(out);
+        self.forward_effects(out);
     }
 
     fn receive(&mut self, now: Instant, from: NodeId, message: ReplicaMessage, out: &mut Outbox<Self>) {
         self.inner.receive(now, from, message, &mut self.effects);
-        self.pass(out);
+        self.forward_effects(out);
     }
 
     fn expire(&mut self, now: Instant, timer: ReplicaTimer, out: &mut Outbox<Self>) {
         self.inner.expire(now, timer, &mut self.effects);
-        self.pass(out);
+        self.forward_effects(out);
     }
 
     fn request(&mut self, now: Instant, id: RequestId, request: ReplicaRequest, out: &mut Outbox<Self>) {
-        let request = match (self.trick, request) {
-            (Trick::AnswersEarly, ReplicaRequest::Command { .. }) => {
+        let request = match (self.replica_bug, request) {
+            (ReplicaBug::AnswersEarly, ReplicaRequest::Command { .. }) => {
                 let index = self.inner.raft().last().index + 1;
                 out.answer(id, Ok(MemberAnswer::Result { index, result: Bytes::new() }));
                 return;
             }
-            (Trick::ServesNobody, ReplicaRequest::Command { .. }) => {
+            (ReplicaBug::RefusesCommands, ReplicaRequest::Command { .. }) => {
                 out.answer(id, Err(ReplicaError::Overloaded { limit: "goodwill".into() }));
                 return;
             }
-            (Trick::ReadsStale, ReplicaRequest::Query { query, deadline, .. }) => {
+            (ReplicaBug::ReadsStale, ReplicaRequest::Query { query, deadline, .. }) => {
                 ReplicaRequest::Query { query, consistency: Consistency::Stale, deadline }
             }
             (_, request) => request,
         };
         self.inner.request(now, id, request, &mut self.effects);
-        self.pass(out);
+        self.forward_effects(out);
     }
 
     fn link(&mut self, now: Instant, peer: NodeId, link: PeerLink, out: &mut Outbox<Self>) {
         self.inner.link(now, peer, link, &mut self.effects);
-        self.pass(out);
+        self.forward_effects(out);
     }
 
     fn flush(&mut self, now: Instant, out: &mut Outbox<Self>) {
         self.inner.flush(now, &mut self.effects);
-        self.pass(out);
+        self.forward_effects(out);
     }
 }
 
-impl Fingerprint for Disguise {}
+impl Fingerprint for BuggyReplica {}
 
-impl RaftInside for Disguise {
+impl RaftInside for BuggyReplica {
     fn raft_request(request: raft::RaftRequest) -> ReplicaRequest {
         ReplicaRequest::Raft(request)
     }
@@ -340,20 +344,21 @@ impl RaftInside for Disguise {
 struct Altered(Machine<Store>);
 
 thread_local! {
-    /// The bug of `Altered` in this test. As a parameter of the type, each bug would compile all of a world once more.
-    static BUG: Cell<u8> = const { Cell::new(NOT) };
+    /// The bug of `Altered` in this test. It is not a type parameter, because each bug would compile the
+    /// whole simulation again.
+    static BUG: Cell<u8> = const { Cell::new(NO_BUG) };
 }
 
 /// No bug.
-const NOT: u8 = 0;
+const NO_BUG: u8 = 0;
 /// Applies stamped commands as if they had no stamp.
-const STAMPLESS: u8 = 1;
-/// Keeps fewer sessions than the log demands.
-const AMNESIAC: u8 = 2;
+const IGNORES_STAMPS: u8 = 1;
+/// Keeps fewer sessions than the other members.
+const FORGETS_SESSIONS: u8 = 2;
 /// Skips some commands.
 const SKIPS: u8 = 3;
 /// Reports a swap that has not happened.
-const SWAPS_IN_WORDS: u8 = 4;
+const FAKES_SWAPS: u8 = 4;
 
 impl AsRef<Machine<Store>> for Altered {
     fn as_ref(&self) -> &Machine<Store> {
@@ -370,7 +375,7 @@ impl<P: Protocol<Event = ReplicaEvent, Request = ReplicaRequest>> Application<P>
             event => event,
         });
         for request in &mut requests {
-            if let (SWAPS_IN_WORDS, ReplicaRequest::Applied { outcomes, .. }) = (BUG.get(), request) {
+            if let (FAKES_SWAPS, ReplicaRequest::Applied { outcomes, .. }) = (BUG.get(), request) {
                 outcomes.iter_mut().for_each(claim_the_swap);
             }
         }
@@ -382,7 +387,8 @@ impl<P: Protocol<Event = ReplicaEvent, Request = ReplicaRequest>> SimulatedHost<
     type Disk = SnapshotStore;
 
     fn open(id: NodeId, snapshots: SnapshotStore) -> Self {
-        let sessions_max = if BUG.get() == AMNESIAC && id == NodeId(1) { 1 } else { LIMITS.sessions_max };
+        let sessions_max =
+            if BUG.get() == FORGETS_SESSIONS && id == NodeId(1) { 1 } else { LIMITS.sessions_max };
         let limits = SessionLimits { sessions_max, ..LIMITS };
         Self(Machine::open(id, Store::default(), limits, snapshots))
     }
@@ -401,7 +407,7 @@ fn altered(bug: u8, entries: &Entries) -> Entries {
                 let commands = (run.first..).zip(batch.iter()).map(|(index, entry)| {
                     let mut bytes = Vec::new();
                     match LogCommand::decode(entry) {
-                        Some(LogCommand::Stamped(_, command)) if bug == STAMPLESS => {
+                        Some(LogCommand::Stamped(_, command)) if bug == IGNORES_STAMPS => {
                             LogCommand::Plain(command).encode(&mut bytes);
                         }
                         Some(LogCommand::Plain(_)) if bug == SKIPS && index.is_multiple_of(10) => {

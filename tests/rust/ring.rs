@@ -69,7 +69,7 @@ mod md5_digests {
     }
 
     #[test]
-    fn are_those_of_the_published_vectors() {
+    fn match_the_published_vectors() {
         let vectors = data("hashes.json");
         let vectors = vectors["vectors"].as_array().unwrap();
         assert_eq!(vectors.len(), 21);
@@ -86,7 +86,7 @@ mod md5_digests {
     }
 
     #[test]
-    fn agree_at_every_length_around_the_block_borders() {
+    fn match_the_reference_at_every_length_around_block_boundaries() {
         for length in 0..200 {
             let text = vec![b'x'; length];
             assert_eq!(md5::digest(&text), expected(&text), "{length} bytes");
@@ -95,12 +95,12 @@ mod md5_digests {
 
     proptest! {
         #[test]
-        fn of_a_batch_are_those_of_its_keys(texts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..130), 0..70)) {
+        fn of_a_batch_match_those_of_its_keys(texts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..130), 0..70)) {
             let keys: Vec<RingKey<'_>> = texts.iter().map(|text| RingKey::Text(text)).collect();
             let mut digests = vec![md5::Md5Digest::default(); keys.len()];
             md5::digests(&keys, &mut digests);
-            let twins: Vec<md5::Md5Digest> = texts.iter().map(|text| expected(text)).collect();
-            prop_assert_eq!(digests, twins);
+            let references: Vec<md5::Md5Digest> = texts.iter().map(|text| expected(text)).collect();
+            prop_assert_eq!(digests, references);
         }
 
         #[test]
@@ -108,8 +108,8 @@ mod md5_digests {
             let keys: Vec<RingKey<'_>> = integers.iter().map(|&integer| RingKey::Integer(integer)).collect();
             let mut digests = vec![md5::Md5Digest::default(); keys.len()];
             md5::digests(&keys, &mut digests);
-            let twins: Vec<md5::Md5Digest> = integers.iter().map(|integer| expected(integer.to_string().as_bytes())).collect();
-            prop_assert_eq!(digests, twins);
+            let references: Vec<md5::Md5Digest> = integers.iter().map(|integer| expected(integer.to_string().as_bytes())).collect();
+            prop_assert_eq!(digests, references);
         }
     }
 }
@@ -157,10 +157,10 @@ mod consistent {
 
         #[test]
         #[ignore = "slow"]
-        fn a_changed_ring_is_the_ring_built_so(changes in prop::collection::vec((any::<bool>(), 0usize..9), 1..30)) {
+        fn an_updated_ring_equals_one_built_from_scratch(changes in prop::collection::vec((any::<bool>(), 0usize..9), 1..30)) {
             let mut ring = circle(Vec::new(), 7);
             for (add, i) in changes {
-                // Names that share points: "1" + "10" and "11" + "0".
+                // These names share points: "1" + "10" equals "11" + "0".
                 let name = "1".repeat(i + 1);
                 let changed = if add { ring.insert(RingNode::new(&name)).is_ok() } else { ring.remove(&name).is_ok() };
                 let built = circle(ring.nodes().to_vec(), 7);
@@ -176,7 +176,7 @@ mod consistent {
 
     #[test]
     #[ignore = "slow"]
-    fn what_moved_is_what_a_sample_says() {
+    fn the_exact_moved_share_matches_a_sample() {
         // Few pairs, because a sample has 100,000 keys.
         for (before, after) in [(1, 1), (1, 2), (2, 1), (3, 4), (5, 11), (11, 5), (10, 11), (11, 11)] {
             let (before, after) = (circle(numbered(before), 40), circle(numbered(after), 40));
@@ -187,8 +187,8 @@ mod consistent {
     }
 
     #[test]
-    fn a_point_of_two_nodes_belongs_to_the_smaller_name_until_it_leaves() {
-        // "10.0.0.1" + "11" and "10.0.0.11" + "1" are one text, hence one point.
+    fn a_shared_point_belongs_to_the_smaller_name_until_that_node_leaves() {
+        // "10.0.0.1" + "11" and "10.0.0.11" + "1" are the same text, hence the same point.
         let shared = "10.0.0.111";
         for order in [["10.0.0.1", "10.0.0.11"], ["10.0.0.11", "10.0.0.1"]] {
             let mut ring = circle(nodes(&order), 12);
@@ -206,7 +206,7 @@ mod consistent {
     }
 
     #[test]
-    fn a_point_owns_a_key_of_its_own_text() {
+    fn a_key_equal_to_the_name_of_a_point_maps_to_its_node() {
         let ring = circle(numbered(10), 5);
         for (i, node) in ring.nodes().iter().enumerate() {
             for replica in 0..5 {
@@ -223,7 +223,7 @@ mod consistent {
     }
 
     #[test]
-    fn refuses_more_points_than_memory_has() {
+    fn refuses_more_points_than_fit_in_memory() {
         let nodes = vec![RingNode::weighted("huge", 1e300)];
         let refusal = ConsistentHash::new(nodes, 128, HashFunction::Md5).unwrap_err();
         assert_eq!(refusal, RingError::TooManyPoints { points: 1.28e302 });
@@ -271,13 +271,13 @@ mod ketama {
     }
 
     #[test]
-    fn one_server_by_two_names_is_refused() {
+    fn one_server_under_two_names_is_refused() {
         let refusal = Ketama::new(nodes(&["cache", "cache:11211"]), Variant::Ketama).unwrap_err();
         assert_eq!(refusal, RingError::DuplicateName { name: "cache:11211".into() });
     }
 
     #[test]
-    fn an_address_with_colons_of_its_own_keeps_them() {
+    fn ipv6_addresses_keep_their_colons() {
         let ring = Ketama::new(nodes(&["[::1]:11211", "[::2]:11212", "::3"]), Variant::Ketama).unwrap();
         // Points are named after the server. At memcached's default port, the name is the host alone.
         for (i, point) in ["[::1]-0", "[::2]:11212-0", "::3-0"].iter().enumerate() {
@@ -290,7 +290,7 @@ mod jump_hash {
     use super::*;
 
     #[test]
-    fn is_the_published_one() {
+    fn matches_the_published_vectors() {
         let vectors = data("jump.json");
         let mut seen = 0;
         for list in ["published", "recorded"] {
@@ -304,7 +304,7 @@ mod jump_hash {
     }
 
     #[test]
-    fn takes_an_integer_as_its_bits_and_a_text_by_its_hash() {
+    fn uses_the_bits_of_an_integer_and_the_hash_of_a_text() {
         let ring = Jump::new(numbered(1024)).unwrap();
         assert_eq!(ring.owner(RingKey::Integer(256)), Some(520));
         assert_eq!(ring.owner(RingKey::Integer(-1)), Some(jump(u64::MAX, 1024)));
@@ -312,7 +312,7 @@ mod jump_hash {
     }
 
     #[test]
-    fn lets_only_the_last_node_go() {
+    fn can_remove_only_the_last_node() {
         let mut ring = Jump::new(nodes(&["a", "b"])).unwrap();
         assert_eq!(ring.remove("a"), Err(RingError::NotLast { name: "a".into(), last: "b".into() }));
         assert_eq!(ring.remove("c"), Err(RingError::UnknownName { name: "c".into() }));
@@ -327,19 +327,20 @@ mod rendezvous {
 
     /// Returns the node with the greatest `-w / ln(u)`, computed for every node.
     fn naive(nodes: &[RingNode], key: &str) -> u32 {
-        let bid = |node: &RingNode| {
+        let score = |node: &RingNode| {
             let word =
                 coterie_core::base::random::mix(xxh3_64(key.as_bytes()) ^ xxh3_64(node.name.as_bytes()));
             let unit = ((word >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
             -node.weight / libm::log(unit)
         };
-        let winner = nodes.iter().enumerate().max_by(|(_, one), (_, other)| bid(one).total_cmp(&bid(other)));
+        let winner =
+            nodes.iter().enumerate().max_by(|(_, one), (_, other)| score(one).total_cmp(&score(other)));
         winner.unwrap().0 as u32
     }
 
     proptest! {
         #[test]
-        fn the_highest_bid_wins(weights in prop::collection::vec(0.01f64..100.0, 1..20), even: bool, keys in prop::collection::vec(".{0,12}", 1..60)) {
+        fn the_node_with_the_highest_score_wins(weights in prop::collection::vec(0.01f64..100.0, 1..20), even: bool, keys in prop::collection::vec(".{0,12}", 1..60)) {
             let weight = |i: usize| if even { 1.0 } else { weights[i] };
             let nodes: Vec<RingNode> = (0..weights.len()).map(|i| RingNode::weighted(&format!("n{i}"), weight(i))).collect();
             let ring = Rendezvous::new(nodes.clone()).unwrap();
@@ -363,7 +364,7 @@ mod rendezvous {
 mod maglev {
     use super::*;
 
-    /// The algorithm of figure 4 in the paper, with a list of each permutation.
+    /// The algorithm of figure 4 in the paper, with each permutation stored as a list.
     fn naive(nodes: &[RingNode], size: usize) -> Vec<String> {
         let mut sorted = nodes.to_vec();
         sorted.sort_by(|one, other| one.name.cmp(&other.name));
@@ -409,7 +410,7 @@ mod maglev {
     }
 
     #[test]
-    fn a_table_is_prime_and_larger_than_the_ring() {
+    fn the_table_size_must_be_a_prime_greater_than_the_node_count() {
         assert_eq!(Maglev::new(numbered(2), 100).unwrap_err(), RingError::TableSize { size: 100 });
         assert_eq!(Maglev::new(numbered(2), 1).unwrap_err(), RingError::TableSize { size: 1 });
         let mut ring = Maglev::new(numbered(2), 3).unwrap();
@@ -454,7 +455,7 @@ mod anchor {
 
     proptest! {
         #[test]
-        fn finds_the_bucket_that_the_sets_of_the_paper_say(start in 1usize..12, changes in prop::collection::vec((any::<bool>(), any::<prop::sample::Index>()), 0..25)) {
+        fn finds_the_same_bucket_as_the_naive_algorithm_of_the_paper(start in 1usize..12, changes in prop::collection::vec((any::<bool>(), any::<prop::sample::Index>()), 0..25)) {
             let mut ring = Anchor::new(numbered(start), 12).unwrap();
             let mut naive = Naive { capacity: 12, removed: Vec::new() };
             for bucket in (start as u32..12).rev() {
@@ -499,7 +500,7 @@ mod anchor {
     }
 
     #[test]
-    fn a_state_that_no_history_leads_to_is_refused() {
+    fn restoring_an_impossible_state_is_refused() {
         for (removed, buckets) in
             [(vec![1], vec![1]), (vec![2], vec![0]), (vec![1, 1], vec![0]), (vec![], vec![0])]
         {
@@ -534,14 +535,14 @@ mod bounded {
     }
 
     #[test]
-    fn without_load_it_is_the_ring_below() {
+    fn without_load_it_matches_the_underlying_ring() {
         let ring = circle(numbered(10), 128);
         let bounded = BoundedLoad::new(ring.clone(), 0.25).unwrap();
         assert_eq!(owners(&bounded, &some_keys(1000)), owners(&ring, &some_keys(1000)));
     }
 
     #[test]
-    fn a_full_node_passes_the_key_to_the_next_one_and_takes_it_back_when_it_has_room() {
+    fn a_full_node_passes_a_key_to_the_next_until_it_has_room() {
         let mut ring = BoundedLoad::new(circle(numbered(3), 128), 0.5).unwrap();
         let order = ring.several(text("hot"), 3);
         assert_eq!(ring.acquire(text("hot")), Some(order[0]));
@@ -554,7 +555,7 @@ mod bounded {
     }
 
     #[test]
-    fn a_node_that_leaves_takes_its_load_along() {
+    fn removing_a_node_discards_its_load() {
         let mut ring = BoundedLoad::new(circle(numbered(2), 128), 0.25).unwrap();
         for i in 0..10 {
             ring.acquire(RingKey::Integer(i));
@@ -570,7 +571,7 @@ mod bounded {
     }
 
     #[test]
-    fn slack_is_needed() {
+    fn epsilon_must_be_positive_and_finite() {
         for epsilon in [0.0, -1.0, f64::NAN, f64::INFINITY] {
             assert!(matches!(
                 BoundedLoad::new(circle(numbered(2), 8), epsilon),
@@ -611,7 +612,7 @@ fn only_keys_of_the_node_that_leaves_move() {
 }
 
 #[test]
-fn several_are_distinct_and_begin_with_the_owner() {
+fn several_owners_are_distinct_and_start_with_the_primary_one() {
     for (kind, ring) in rings(9) {
         for key in some_keys(100) {
             for count in [1, 3, 8, 9, 20] {
@@ -627,16 +628,16 @@ fn several_are_distinct_and_begin_with_the_owner() {
 
 #[test]
 #[ignore = "slow"]
-fn shares_are_what_keys_meet() {
+fn shares_match_the_distribution_of_keys() {
     for (kind, ring) in rings(10) {
         let keys = some_keys(100_000);
-        let mut met: BTreeMap<u32, f64> = BTreeMap::new();
+        let mut observed: BTreeMap<u32, f64> = BTreeMap::new();
         for key in &keys {
-            *met.entry(ring.owner(text(key)).unwrap()).or_default() += 1.0 / keys.len() as f64;
+            *observed.entry(ring.owner(text(key)).unwrap()).or_default() += 1.0 / keys.len() as f64;
         }
         assert!((ring.shares().iter().sum::<f64>() - 1.0).abs() < 1e-9, "{kind}");
         for (position, share) in ring.shares().into_iter().enumerate() {
-            assert!((share - met[&(position as u32)]).abs() < 0.006, "{kind}: {share} {met:?}");
+            assert!((share - observed[&(position as u32)]).abs() < 0.006, "{kind}: {share} {observed:?}");
         }
     }
 }
@@ -658,7 +659,7 @@ fn a_refused_change_changes_nothing() {
 }
 
 #[test]
-fn rings_that_take_no_weights_say_so() {
+fn unweighted_rings_refuse_weights() {
     let heavy = || vec![RingNode::weighted("heavy", 2.0)];
     assert!(matches!(Jump::new(heavy()), Err(RingError::Unweighted { ring: "Jump", .. })));
     assert!(matches!(Anchor::new(heavy(), 16), Err(RingError::Unweighted { ring: "Anchor", .. })));

@@ -15,18 +15,18 @@ fn swarm(seed: u64) -> FaultPlan {
     Swarm { share: 1.0, ..Swarm::new(5, Duration::from_secs(50)) }.draw(seed)
 }
 
-/// Returns the first moment at which two faults are in force together, one that `fails` selects and one that
-/// `also` selects.
+/// Returns the first moment at which a fault that `first` selects and one that `second` selects are both
+/// active.
 fn overlap(
     plan: &FaultPlan,
-    fails: impl Fn(&FaultKind) -> bool,
-    also: impl Fn(&FaultKind) -> bool,
+    first: impl Fn(&FaultKind) -> bool,
+    second: impl Fn(&FaultKind) -> bool,
 ) -> Option<Duration> {
-    let of = |fails: &dyn Fn(&FaultKind) -> bool| {
-        plan.faults.iter().filter(|fault| fails(&fault.kind)).cloned().collect::<Vec<Fault>>()
+    let of = |selects: &dyn Fn(&FaultKind) -> bool| {
+        plan.faults.iter().filter(|fault| selects(&fault.kind)).cloned().collect::<Vec<Fault>>()
     };
     let pairs =
-        of(&fails).into_iter().flat_map(|one| of(&also).into_iter().map(move |two| (one.clone(), two)));
+        of(&first).into_iter().flat_map(|one| of(&second).into_iter().map(move |two| (one.clone(), two)));
     pairs
         .filter_map(|(one, two)| {
             let start = one.start.max(two.start);
@@ -48,12 +48,12 @@ fn within(at: Option<Duration>, length: Duration) -> ShrinkTrial {
 }
 
 #[test]
-fn two_faults_that_must_overlap_are_all_that_is_left() {
-    let mut looked = 0;
+fn shrinking_keeps_only_the_two_faults_that_must_overlap() {
+    let mut tested = 0;
     for seed in 0..40 {
         let plan = swarm(seed);
         let Some(at) = overlap(&plan, is_crash, is_slow_disk) else { continue };
-        looked += 1;
+        tested += 1;
         let shrunk = shrink(&plan, at, |plan, length| {
             assert!(length <= at, "a run is never longer than the first");
             within(overlap(plan, is_crash, is_slow_disk), length)
@@ -64,11 +64,11 @@ fn two_faults_that_must_overlap_are_all_that_is_left() {
         assert!(shrunk.length < Duration::from_millis(2), "both can begin at once: {shrunk:?}");
         assert!(shrunk.exhausted);
     }
-    assert!(looked > 5, "{looked} of 40 plans had such a pair");
+    assert!(tested > 5, "{tested} of 40 plans had such a pair");
 }
 
 #[test]
-fn numbers_become_round_and_keys_need_not_be_written() {
+fn shrinking_rounds_times_and_renumbers_keys() {
     // The crash must not begin before this moment.
     let fails = |plan: &FaultPlan| {
         let late = |fault: &&Fault| is_crash(&fault.kind) && fault.start >= Instant::from_seconds(1.2345);
@@ -86,7 +86,7 @@ fn numbers_become_round_and_keys_need_not_be_written() {
 }
 
 #[test]
-fn kinds_become_plainer() {
+fn shrinking_simplifies_each_fault() {
     let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<Vec<_>>();
     let plan = FaultPlan::new([
         Fault::new(Duration::ZERO, MINUTE, FaultKind::Partition { side: nodes(&[1, 2, 4]) }),
@@ -120,7 +120,7 @@ fn a_run_that_does_not_fail_again_is_not_shrunk() {
 }
 
 #[test]
-fn who_has_no_patience_gets_what_there_is() {
+fn stopping_early_returns_the_best_plan_so_far() {
     let plan = swarm(2);
     let at = Duration::from_secs(10);
     let mut trials = 0;
@@ -135,7 +135,7 @@ fn who_has_no_patience_gets_what_there_is() {
 }
 
 #[test]
-fn the_same_failure_shrinks_in_the_same_way() {
+fn shrinking_is_deterministic() {
     let shrunk = |seed| {
         let plan = swarm(seed);
         let at = overlap(&plan, is_crash, is_slow_disk)?;
@@ -147,7 +147,7 @@ fn the_same_failure_shrinks_in_the_same_way() {
 }
 
 #[test]
-fn failures_of_a_kind_differ_in_names_and_numbers_alone() {
+fn failure_patterns_mask_names_and_numbers() {
     assert_eq!(pattern("n3 and n12 both lead term 7"), "# and # both lead term #");
     assert_eq!(pattern("waits 2.75s, not 10.5ms"), "waits #, not #");
     assert_eq!(pattern("no leader"), "no leader");

@@ -1,4 +1,4 @@
-//! Simulated worlds keep their own guarantees.
+//! The simulator's own guarantees.
 
 mod rows;
 pub(crate) mod toys;
@@ -40,7 +40,7 @@ pub(crate) fn swarm(seed: u64, members: u64) -> WorldSettings {
 }
 
 #[test]
-fn a_quiet_world_answers_every_ping() {
+fn every_ping_is_answered_when_there_are_no_faults() {
     let mut world = pingers(WorldSettings::new(1, 5));
     world.run(ms(1_000)).expect("nothing is watched");
     for node in world.nodes() {
@@ -51,7 +51,7 @@ fn a_quiet_world_answers_every_ping() {
 }
 
 #[test]
-fn a_heal_ends_a_partition_that_is_due_but_has_not_begun() {
+fn a_heal_cancels_a_partition_that_is_due_but_has_not_begun() {
     let mut world = pingers(WorldSettings::new(1, 3));
     world.strike(Fault::FOR_EVER, FaultKind::Partition { side: vec![NodeId(1)] });
     world.heal();
@@ -60,7 +60,7 @@ fn a_heal_ends_a_partition_that_is_due_but_has_not_begun() {
 }
 
 #[test]
-fn what_is_kept_by_all_is_answered_once() {
+fn a_value_stored_by_all_processes_is_answered_once() {
     let mut world = replicators(WorldSettings::new(2, 3));
     let ids: Vec<_> = (0..20).map(|value| world.request(NodeId(1), 100 + value)).collect();
     let refused = world.request(NodeId(2), 7);
@@ -75,7 +75,7 @@ fn what_is_kept_by_all_is_answered_once() {
 }
 
 #[test]
-fn the_same_seed_tells_the_same_story_and_another_seed_another() {
+fn equal_seeds_give_equal_digests_and_different_seeds_differ() {
     let mut digests: Vec<u64> = (0..20)
         .map(|seed| {
             replay(|| replicators(swarm(seed, 3)), ms(3_000)).unwrap_or_else(|differs| panic!("{differs}"))
@@ -97,7 +97,7 @@ fn digests_are_the_same_on_every_platform() {
 }
 
 #[test]
-fn a_leak_is_named_by_its_first_step() {
+fn nondeterminism_is_reported_at_the_first_step_that_differs() {
     // The factory behaves differently in its second run, as it would if it used a clock, a hash seed or an
     // address.
     let mut runs = 0;
@@ -115,20 +115,20 @@ fn a_leak_is_named_by_its_first_step() {
     assert_ne!(divergence.one, divergence.two);
 }
 
-/// Checks the durability law: a promise is sent only when all records before it are durable, in order, and
-/// what it says is still true after a crash.
+/// Checks durability: promises (messages that wait for a sync) are sent in order, and the records that they
+/// acknowledge survive a crash.
 #[derive(Default)]
 pub(crate) struct Durable {
-    /// By process: the greatest number of records that a sent promise has acknowledged.
+    /// For each process, the greatest number of records that it has acknowledged.
     acknowledged: Vec<u64>,
     pub(crate) promised: u64,
-    pub(crate) lives: u64,
+    pub(crate) starts: u64,
 }
 
 impl WorldWatch<Replicator, NoApplication> for Durable {
     fn recovered(&mut self, _at: Instant, node: NodeId, records: &[u64]) -> Result<(), Violation> {
         self.acknowledged.resize(self.acknowledged.len().max(node.0 as usize + 1), 0);
-        self.lives += 1;
+        self.starts += 1;
         let acknowledged = self.acknowledged[node.0 as usize];
         if (records.len() as u64) < acknowledged {
             return Err(Violation::new(
@@ -161,7 +161,7 @@ impl WorldWatch<Replicator, NoApplication> for Durable {
         seen: &ProcessView<'_, Replicator, NoApplication>,
         effect: &Effect<Replicator>,
     ) -> Result<(), Violation> {
-        // The planted bug uses `Send` for a message that must be a promise.
+        // The planted bug uses `Send` for a message that must wait for a sync.
         if let Effect::Send(_, Keep::Kept(count)) = effect {
             self.acknowledged[seen.node.0 as usize] = *count;
         }
@@ -169,11 +169,11 @@ impl WorldWatch<Replicator, NoApplication> for Durable {
     }
 }
 
-fn watched_replicators(seed: u64, hasty: bool) -> World<Replicator, NoApplication, Durable> {
+fn watched_replicators(seed: u64, acks_early: bool) -> World<Replicator, NoApplication, Durable> {
     let members = 3;
     let make = move |id| {
         let mut replicator = Replicator::new(id, members);
-        replicator.hasty = hasty;
+        replicator.acks_early = acks_early;
         replicator
     };
     World::with(swarm(seed, members), make, Durable::default(), ())
@@ -191,28 +191,28 @@ fn run_with_requests(
 
 #[test]
 #[ignore = "slow"]
-fn a_promise_never_leaves_before_its_records_are_durable() {
-    let (mut promised, mut lives) = (0, 0);
+fn a_promise_is_never_sent_before_its_records_are_durable() {
+    let (mut promised, mut starts) = (0, 0);
     for seed in 0..60 {
         let mut world = watched_replicators(seed, false);
         run_with_requests(&mut world).unwrap_or_else(|failure| panic!("{failure}"));
         promised += world.watch().promised;
-        lives += world.watch().lives - 3;
+        starts += world.watch().starts - 3;
     }
-    println!("{promised} promises, {lives} restarts");
-    assert!(promised > 10_000 && lives > 100, "{promised} promises, {lives} restarts");
+    println!("{promised} promises, {starts} restarts");
+    assert!(promised > 10_000 && starts > 100, "{promised} promises, {starts} restarts");
 }
 
 #[test]
 #[ignore = "slow"]
-fn an_acknowledgement_before_the_disk_is_found() {
+fn an_acknowledgement_before_the_sync_is_detected() {
     let failures =
         (0..60).filter(|&seed| run_with_requests(&mut watched_replicators(seed, true)).is_err()).count();
     assert!(failures > 5, "found in {failures} of 60 worlds");
 }
 
 #[test]
-fn promises_to_oneself_come_back_in_order() {
+fn promises_to_the_sender_itself_arrive_in_order() {
     let mut world = replicators(WorldSettings::new(3, 3));
     for value in 0..200 {
         world.request(NodeId(1), value);
@@ -258,7 +258,7 @@ impl WorldWatch<Replicator, NoApplication> for Cuts {
 }
 
 #[test]
-fn a_crash_falls_between_any_two_effects() {
+fn a_crash_can_happen_between_any_two_effects() {
     let mut seen = [0; 7];
     for seed in 0..200 {
         let mut settings = WorldSettings::new(seed, 3);
@@ -267,7 +267,8 @@ fn a_crash_falls_between_any_two_effects() {
         let mut world: World<Replicator, NoApplication, Cuts> =
             World::with(settings, |id| Replicator::new(id, 3), Cuts::default(), ());
         world.run(ms(30)).expect("nothing is judged");
-        // The outbox of the primary's alarm: two messages, two alarms set, and one cancelled.
+        // The outbox of the primary's timer has five effects: two messages, two timers set, and one
+        // cancelled.
         assert_eq!(world.watch().cut.len(), 1);
         let (done, planned) = world.watch().cut[0];
         assert_eq!(planned, 5);
@@ -278,20 +279,20 @@ fn a_crash_falls_between_any_two_effects() {
 }
 
 #[test]
-fn a_cancelled_alarm_never_rings_and_one_set_anew_rings_once() {
+fn a_cancelled_timer_never_fires_and_a_reset_one_fires_once() {
     let mut settings = WorldSettings::new(4, 3);
     settings.record = true;
     let mut world = replicators(settings);
     world.run(ms(1_000)).expect("nothing breaks");
-    let rung: Vec<_> = world.trace().rows().filter(|row| row.verb == TraceVerb::Expire).collect();
-    assert!(rung.iter().all(|row| row.text == "0"), "alarm 1 was cancelled");
-    assert!((195..=200).contains(&rung.len()), "every 5 ms: {}", rung.len());
+    let fired: Vec<_> = world.trace().rows().filter(|row| row.verb == TraceVerb::Expire).collect();
+    assert!(fired.iter().all(|row| row.text == "0"), "alarm 1 was cancelled");
+    assert!((195..=200).contains(&fired.len()), "every 5 ms: {}", fired.len());
 }
 
 #[test]
-fn taking_a_fault_away_shifts_no_draw_of_the_others() {
-    // The faults that are taken away concern only the links between 3 and 4, so messages between 1 and 2 must
-    // arrive at the same nanoseconds.
+fn removing_a_fault_does_not_change_the_random_draws_of_the_others() {
+    // The removed faults affect only the links between 3 and 4, so messages between 1 and 2 must arrive at
+    // exactly the same times.
     let heard = |plan: FaultPlan| {
         let mut settings = WorldSettings::new(9, 4);
         settings.faults = plan;
@@ -315,7 +316,8 @@ fn taking_a_fault_away_shifts_no_draw_of_the_others() {
     let all = heard(plan.clone());
     assert!(all.len() > 100);
     let fewer = heard(plan.without(3).without(0));
-    // The pings carry the number of all answers so far, so only times, senders and receivers are compared.
+    // Pings carry the number of answers so far, which may differ, so only times, senders and receivers are
+    // compared.
     let times = |rows: &[(Instant, Option<NodeId>, Option<NodeId>, u64)]| {
         rows.iter().map(|&(at, node, peer, _)| (at, node, peer)).collect::<Vec<_>>()
     };
@@ -323,7 +325,7 @@ fn taking_a_fault_away_shifts_no_draw_of_the_others() {
 }
 
 #[test]
-fn what_arrives_during_a_pause_is_taken_after_it() {
+fn messages_that_arrive_during_a_pause_are_delivered_after_it() {
     let mut settings = WorldSettings::new(5, 3);
     settings.faults = FaultPlan::new([Fault::new(ms(100), ms(300), FaultKind::Pause { node: NodeId(2) })]);
     settings.record = true;
@@ -341,8 +343,8 @@ fn what_arrives_during_a_pause_is_taken_after_it() {
 }
 
 #[test]
-fn now_never_goes_back_whatever_clocks_do() {
-    // The keeper asserts this at each call. The test also compares the times before and after a crash.
+fn the_time_of_a_process_never_goes_back_under_clock_faults() {
+    // `Replicator` asserts this at each call. The test also compares the times before and after a crash.
     let mut latest = [Instant::ZERO; 4];
     for seed in 0..30 {
         let mut settings = swarm(seed, 3);
@@ -363,7 +365,7 @@ fn now_never_goes_back_whatever_clocks_do() {
 }
 
 #[test]
-fn alarms_follow_the_clock_of_their_process() {
+fn timers_follow_the_clock_of_their_process() {
     let mut settings = WorldSettings::new(6, 2);
     settings.faults = FaultPlan::new([
         Fault::new(ms(0), Fault::FOR_EVER, FaultKind::Drift { node: NodeId(1), ppm: 500_000 }),
@@ -371,16 +373,16 @@ fn alarms_follow_the_clock_of_their_process() {
     ]);
     let mut world = pingers(settings);
     world.run(ms(1_000)).expect("nothing is watched");
-    let rung = |node| world.machine(NodeId(node)).expect("it runs").times.clone();
-    assert!((148..=151).contains(&rung(1).len()), "half as fast again: {}", rung(1).len());
-    assert!((99..=101).contains(&rung(2).len()), "one leap: {}", rung(2).len());
-    let longest = rung(2).windows(2).map(|pair| pair[1] - pair[0]).max();
+    let fired = |node| world.machine(NodeId(node)).expect("it runs").times.clone();
+    assert!((148..=151).contains(&fired(1).len()), "half as fast again: {}", fired(1).len());
+    assert!((99..=101).contains(&fired(2).len()), "one leap: {}", fired(2).len());
+    let longest = fired(2).windows(2).map(|pair| pair[1] - pair[0]).max();
     assert!(longest >= Some(ms(90)) && longest < Some(ms(115)), "{longest:?}");
-    assert!(rung(1).windows(2).all(|pair| pair[1] - pair[0] >= PING_INTERVAL));
+    assert!(fired(1).windows(2).all(|pair| pair[1] - pair[0] >= PING_INTERVAL));
 }
 
 #[test]
-fn partitions_cut_what_they_name() {
+fn partitions_cut_exactly_the_named_links() {
     let n = |ids: &[u64]| ids.iter().copied().map(NodeId).collect::<Vec<_>>();
     let cut = |kind: FaultKind| {
         let mut settings = WorldSettings::new(7, 4);
@@ -406,7 +408,7 @@ fn partitions_cut_what_they_name() {
 }
 
 #[test]
-fn a_heal_ends_the_faults_before_it_in_the_plan_and_the_rest_stays_broken() {
+fn a_heal_ends_only_earlier_faults_and_only_for_the_named_processes() {
     let mut settings = WorldSettings::new(8, 3);
     let core = vec![NodeId(1), NodeId(2)];
     settings.faults = FaultPlan::new([
@@ -431,7 +433,7 @@ fn a_heal_ends_the_faults_before_it_in_the_plan_and_the_rest_stays_broken() {
 }
 
 #[test]
-fn disks_that_do_not_answer_hold_back_promises_until_they_do() {
+fn slow_stalled_or_full_disks_delay_promises_until_they_recover() {
     for kind in [
         FaultKind::FullDisk { node: NodeId(2) },
         FaultKind::StalledDisk { node: NodeId(2) },
@@ -450,7 +452,7 @@ fn disks_that_do_not_answer_hold_back_promises_until_they_do() {
 }
 
 #[test]
-fn a_failed_sync_ends_the_life_and_keeps_its_promises_back() {
+fn a_failed_sync_crashes_the_process_without_sending_its_promises() {
     let mut settings = WorldSettings::new(11, 3);
     settings.faults = FaultPlan::new([Fault::new(ms(5), ms(50), FaultKind::FailSync { node: NodeId(2) })]);
     let mut world = replicators(settings);
@@ -463,7 +465,7 @@ fn a_failed_sync_ends_the_life_and_keeps_its_promises_back() {
 }
 
 #[test]
-fn peers_hear_of_crashes_and_of_false_ones() {
+fn peers_are_notified_of_real_and_falsely_reported_crashes() {
     let mut settings = WorldSettings::new(12, 3);
     settings.faults = FaultPlan::new([
         Fault::new(ms(50), ms(20), FaultKind::Crash { node: NodeId(2) }),
@@ -492,7 +494,7 @@ fn a_process_takes_several_inputs_before_it_flushes() {
 }
 
 #[test]
-fn links_in_order_stay_so_and_others_do_not() {
+fn only_fifo_links_preserve_order() {
     let overtaken = |fifo| {
         let mut settings = WorldSettings::new(14, 3);
         settings.network.fifo = fifo;
@@ -513,7 +515,7 @@ fn links_in_order_stay_so_and_others_do_not() {
 }
 
 #[test]
-fn a_plan_names_each_fault_by_a_key_of_its_own() {
+fn each_fault_in_a_plan_has_a_unique_key() {
     for seed in 0..200 {
         let plan = Swarm::new(5, Duration::from_secs(30)).draw(seed);
         let mut keys: Vec<u64> = plan.faults.iter().map(|fault| fault.key).collect();
@@ -532,13 +534,13 @@ fn a_plan_names_each_fault_by_a_key_of_its_own() {
     }
 }
 
-/// Says that the second process leads and the third has voted last, and records which processes crash.
+/// Names process 2 as the leader and process 3 as the latest voter, and records which processes crash.
 #[derive(Default)]
-struct Pointer {
+struct FixedTargets {
     crashed: Vec<NodeId>,
 }
 
-impl WorldWatch<Replicator, NoApplication> for Pointer {
+impl WorldWatch<Replicator, NoApplication> for FixedTargets {
     fn target(&self, whom: NodeId) -> Option<NodeId> {
         [(LEADER, NodeId(2)), (VOTER, NodeId(3))]
             .into_iter()
@@ -553,19 +555,19 @@ impl WorldWatch<Replicator, NoApplication> for Pointer {
 }
 
 #[test]
-fn a_fault_may_befall_whoever_leads_at_the_moment() {
+fn a_fault_can_target_the_current_leader_or_voter() {
     let mut settings = WorldSettings::new(5, 3);
     let crash = |at, node| Fault::new(ms(at), ms(5), FaultKind::Crash { node });
     settings.faults = FaultPlan::new([crash(10, LEADER), crash(50, VOTER)]);
     let mut world: World<_, _, _, _> =
-        World::with(settings, |id| Replicator::new(id, 3), Pointer::default(), ());
+        World::with(settings, |id| Replicator::new(id, 3), FixedTargets::default(), ());
     world.run(ms(100)).expect("nothing is judged");
     assert_eq!(world.watch().crashed, [NodeId(2), NodeId(3)]);
     assert!(world.nodes().all(|node| world.machine(node).is_some()), "they came back");
 }
 
 #[test]
-fn a_fault_that_finds_no_leader_draws_one() {
+fn a_fault_aimed_at_an_unknown_leader_hits_a_random_process() {
     let crashed: std::collections::BTreeSet<_> = (0..40)
         .map(|seed| {
             let mut settings = WorldSettings::new(seed, 3);
@@ -582,7 +584,7 @@ fn a_fault_that_finds_no_leader_draws_one() {
 }
 
 #[test]
-fn what_came_in_a_pause_is_taken_by_sender() {
+fn messages_held_during_a_pause_keep_their_order_per_sender() {
     let mut firsts = std::collections::BTreeSet::new();
     for seed in 0..40 {
         let mut settings = WorldSettings::new(seed, 4);

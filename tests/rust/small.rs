@@ -1,5 +1,5 @@
-//! Worlds of the small protocols: each keeps its guarantees under all faults that it claims to survive, and
-//! planted bugs are found.
+//! Simulations of the textbook protocols: each keeps its guarantees under all faults that it claims to
+//! survive, and planted bugs are found.
 
 mod commit;
 mod election;
@@ -18,10 +18,10 @@ use coterie_core::verification::sim::{Latency, LoadRequests, Swarm, WorldLoad, W
 
 /// Faults occur until this time, and then heal.
 const HORIZON: Duration = Duration::from_secs(3);
-/// Long enough afterwards for everything to come to an end.
+/// The time after the faults, which is long enough for every protocol to finish.
 const CALM: Duration = Duration::from_secs(8);
 
-/// Returns the settings of a world with all kinds of frequent, short faults, and with slow disks.
+/// Returns the settings of a simulation with frequent, short faults of all kinds, and with slow disks.
 fn broken(seed: u64, members: u64) -> WorldSettings {
     let swarm = Swarm {
         heals: false,
@@ -67,15 +67,15 @@ impl<P: Protocol> WorldLoad<P> for Callers<P> {
     }
 }
 
-/// Looks for each planted bug in the worlds of the first `seeds` seeds, and fails if one is not found.
+/// Looks for each planted bug in the simulations of the first `seeds` seeds, and fails if one is not found.
 #[cfg(feature = "mutants")]
 fn find<M: Copy + std::fmt::Debug>(mutants: &[M], seeds: u64, holds: impl Fn(u64, M) -> Result<(), String>) {
-    let mut unseen = Vec::new();
+    let mut undetected = Vec::new();
     for &mutant in mutants {
         match (0..seeds).find_map(|seed| Some((seed, holds(seed, mutant).err()?))) {
-            Some((seed, complaint)) => println!("{mutant:?}: seed {seed}: {complaint}"),
-            None => unseen.push(mutant),
+            Some((seed, error)) => println!("{mutant:?}: seed {seed}: {error}"),
+            None => undetected.push(mutant),
         }
     }
-    assert!(unseen.is_empty(), "no world shows {unseen:?}");
+    assert!(undetected.is_empty(), "no world shows {undetected:?}");
 }

@@ -1,4 +1,4 @@
-//! Compares the store with a simple model, repeats the bugs of other implementations, and checks its
+//! Compares the store with a simple model, tests for bugs that other implementations had, and checks its
 //! encoding.
 
 use std::collections::BTreeMap;
@@ -24,8 +24,7 @@ use crate::wire::{bytes_of, hexadecimal};
 
 // ── Random commands and queries ────────────────────────────────────────────────────────────────────────────
 
-/// Returns few different keys, so that commands use the same ones. Some keys have the names of places in
-/// queues.
+/// Generates keys from a small set, so that commands collide. Some are keys of entries in lock queues.
 fn key() -> impl Strategy<Value = Bytes> {
     prop_oneof![
         8 => (0u8..6).prop_map(|n| bytes(&format!("k{n}"))),
@@ -149,7 +148,7 @@ pub(crate) fn command() -> impl Strategy<Value = StoreCommand> {
         6 => (name(), lease(), value(), any::<bool>())
             .prop_map(|(name, lease, value, wait)| StoreCommand::Acquire { name, lease, value, wait }),
         9 => (purpose(), name(), lease(), value(), any::<bool>()).prop_map(|(purpose, name, lease, value, wait)| {
-            // Few values are numbers of permits.
+            // The value of a semaphore entry must be its number of permits, which few random values are.
             let permits = if value.len() > 3 { "1" } else { "2" };
             let value = if purpose == QueuePurpose::Permit { permits.into() } else { value };
             StoreCommand::AcquireFor { purpose, name, lease, value, wait }
@@ -180,11 +179,11 @@ pub(crate) fn query() -> impl Strategy<Value = StoreQuery> {
     ]
 }
 
-/// What happens to a store.
+/// An operation on a store.
 #[derive(Clone, Debug)]
 enum Step {
     Command(StoreCommand),
-    /// The time of a lease is over, for its present attachment or for an old one.
+    /// A lease expires. If the flag is set, the expiry refers to an earlier attachment of the lease.
     Expire(u64, bool),
     Query(StoreQuery),
     Watch(WatchQuery),
@@ -219,16 +218,16 @@ fn limits() -> impl Strategy<Value = StoreLimits> {
 // ── Comparison with the model ──────────────────────────────────────────────────────────────────────────────
 
 /// A store and its model. Both get the same steps.
-struct Twins {
+struct StoreAndModel {
     store: Store,
     plain: Plain,
     index: u64,
-    /// The watches that wait, by token.
+    /// The waiting watches, each with its token.
     watches: Vec<(u64, WatchQuery)>,
     token: u64,
 }
 
-impl Twins {
+impl StoreAndModel {
     fn new(limits: StoreLimits) -> Self {
         Self { store: Store::new(limits), plain: Plain::new(limits), index: 0, watches: Vec::new(), token: 0 }
     }
@@ -262,7 +261,7 @@ impl Twins {
 
     fn command(&mut self, command: &StoreCommand) {
         if self.plain.semantics() == 1 && format!("{command:?}").contains("queue/") {
-            return; // no client names such a key before places exist
+            return; // clients do not use queue keys before semantics 2
         }
         self.index += 1;
         let answer = match self.store.execute(self.index, &command.to_bytes()) {
@@ -290,7 +289,7 @@ impl Twins {
             watch.from = self.plain.revision() + 1;
         }
         match self.store.watch(self.token, watch.clone()) {
-            MaybeAnswer::Now(answer) => self.watched(&watch, &answer),
+            MaybeAnswer::Now(answer) => self.check_watch_answer(&watch, &answer),
             MaybeAnswer::Later => {
                 assert!(watch.wait);
                 self.watches.push((self.token, watch));
@@ -298,8 +297,9 @@ impl Twins {
         }
     }
 
-    /// Checks the answer to a watch, which has all events from the beginning up to some revision.
-    fn watched(&self, watch: &WatchQuery, answer: &StoreAnswer) {
+    /// Checks the answer to a watch: it must have all events from the watch's start up to the revision
+    /// `next`.
+    fn check_watch_answer(&self, watch: &WatchQuery, answer: &StoreAnswer) {
         let CommandAnswer::Events { events, next } = &answer.reply else {
             assert_eq!(answer, &self.plain.query(&StoreQuery::Watch(watch.clone())), "{watch:?}");
             return;
@@ -309,13 +309,13 @@ impl Twins {
         assert_eq!(events, &expected, "{watch:?}");
         assert!(*next > watch.from || events.is_empty());
         assert!(*next <= self.plain.revision().max(watch.from) + 1);
-        // The answer ends there because there are no more events, or because it is full.
+        // The answer ends at `next` because there are no more events, or because it is full.
         let all = *next > self.plain.revision();
         assert!(all || !events.is_empty(), "{watch:?} was told nothing, and has not come to the end");
     }
 
-    /// Checks that the store and the model are in the same state, and that waiting watches are answered only
-    /// for a reason.
+    /// Checks that the store and the model are in the same state, and that a waiting watch is answered only
+    /// if it has events or is behind.
     fn compare(&mut self) {
         assert_eq!(self.store.contents(), self.plain.contents());
         assert_eq!(self.store.bytes(), self.plain.bytes());
@@ -323,7 +323,7 @@ impl Twins {
         woken.sort_by_key(|(ticket, _)| *ticket);
         assert_eq!(woken, self.plain.take_woken());
         let mut answers = self.store.take_watched();
-        // Only a store that paces its watches has woken ones, and then any quiet one may be told to advance.
+        // Only a store that paces its watches reports woken watches. It may also advance any idle watch.
         for token in self.store.take_woken_watches() {
             answers.extend(self.store.answer_watch(token).map(|answer| (token, answer)));
             let lagging = self.store.lagging_watches().first().copied();
@@ -337,7 +337,7 @@ impl Twins {
                 !is_quiet || watch.from <= self.plain.revision(),
                 "it is told nothing, and was not behind"
             );
-            self.watched(&watch, &answer);
+            self.check_watch_answer(&watch, &answer);
         }
         for (_, watch) in &self.watches {
             assert_eq!(
@@ -356,21 +356,20 @@ proptest! {
 
     #[test]
     #[ignore = "slow"]
-    fn it_is_as_the_plain_one(limits in limits(), steps in vec(step(), 1..90), is_paced in any::<bool>()) {
-        let mut twins = Twins::new(limits);
+    fn the_store_matches_the_model(limits in limits(), steps in vec(step(), 1..90), is_paced in any::<bool>()) {
+        let mut pair = StoreAndModel::new(limits);
         if is_paced {
-            twins.store.pace_watches();
+            pair.store.pace_watches();
         }
         for step in steps {
-            twins.take(step);
+            pair.take(step);
         }
     }
 
-    /// A pinned state can be written out in pieces, and does not change whatever happens to the store
-    /// meanwhile.
+    /// A pinned state can be written out in pieces, and is not affected by later commands.
     #[test]
     #[ignore = "slow"]
-    fn a_pinned_state_stays_as_it_was(
+    fn a_pinned_state_is_unaffected_by_later_commands(
         limits in limits(),
         before in vec(command(), 1..60),
         meanwhile in vec((command(), 1usize..300), 1..60),
@@ -398,18 +397,18 @@ proptest! {
 
     #[test]
     #[ignore = "slow"]
-    fn what_is_asked_and_answered_comes_back_as_it_went(command in command(), query in query()) {
-        comes_back(&command);
-        comes_back(&query);
+    fn commands_queries_and_answers_round_trip(command in command(), query in query()) {
+        assert_round_trip(&command);
+        assert_round_trip(&query);
         let mut store = Store::default();
         if let MaybeAnswer::Now(answer) = store.operate(1, command) {
-            comes_back(&answer);
+            assert_round_trip(&answer);
         }
-        comes_back(&store.query(&query));
+        assert_round_trip(&store.query(&query));
     }
 
     #[test]
-    fn noise_is_refused_everywhere_and_changes_nothing(noise in vec(any::<u8>(), 0..80), tag in 0u8..14) {
+    fn random_bytes_cause_no_panic_and_malformed_commands_change_nothing(noise in vec(any::<u8>(), 0..80), tag in 0u8..14) {
         let noise: Vec<u8> = std::iter::once(tag).chain(noise).collect();
         let mut store = Store::default();
         let before = store.contents();
@@ -442,15 +441,15 @@ proptest! {
         let mut damaged = snapshot;
         let at = at % damaged.len();
         damaged[at] ^= damage;
-        // The store may accept a lease or a bound that was altered. The machine's checksum over the whole
-        // snapshot detects that.
+        // The store may accept an altered lease or limit. `Machine`'s checksum over the whole snapshot
+        // detects that.
         if restored.restore(damaged.into()).is_err() {
             prop_assert_eq!(restored.contents(), before);
         }
     }
 }
 
-fn comes_back<T: Encode + Decode + PartialEq + Debug>(value: &T) {
+fn assert_round_trip<T: Encode + Decode + PartialEq + Debug>(value: &T) {
     let bytes = value.to_bytes();
     assert_eq!(T::from_bytes(bytes.clone(), VERSION).as_ref(), Ok(value));
     for cut in 0..bytes.len().min(40) {
@@ -460,7 +459,7 @@ fn comes_back<T: Encode + Decode + PartialEq + Debug>(value: &T) {
 
 // ── Bugs of other implementations ──────────────────────────────────────────────────────────────────────────
 
-/// A store that gets one command after another.
+/// A store that applies commands at consecutive log indexes.
 #[derive(Default)]
 struct Log {
     store: Store,
@@ -475,13 +474,13 @@ impl Log {
     /// Executes a command that does not wait, and returns its reply.
     #[track_caller]
     fn run(&mut self, command: StoreCommand) -> CommandAnswer {
-        match self.give(command) {
+        match self.submit(command) {
             MaybeAnswer::Now(answer) => answer.reply,
             MaybeAnswer::Later => panic!("it waits"),
         }
     }
 
-    fn give(&mut self, command: StoreCommand) -> MaybeAnswer<StoreAnswer> {
+    fn submit(&mut self, command: StoreCommand) -> MaybeAnswer<StoreAnswer> {
         self.index += 1;
         self.store.operate(self.index, command)
     }
@@ -505,13 +504,14 @@ impl Log {
 
     fn acquire(&mut self, name: &str, lease: u64) -> Option<CommandAnswer> {
         let (name, value) = (bytes(name), Bytes::new());
-        match self.give(StoreCommand::Acquire { name, lease, value, wait: true }) {
+        match self.submit(StoreCommand::Acquire { name, lease, value, wait: true }) {
             MaybeAnswer::Now(answer) => Some(answer.reply),
             MaybeAnswer::Later => None,
         }
     }
 
-    /// Returns what a watch of this key is told from a revision on: values, and `None` for a deletion.
+    /// Returns the events of a watch on `key` from revision `from`: each revision with its value, or `None`
+    /// for a deletion.
     fn events_of(&self, key: &str, from: u64) -> Vec<(u64, Option<String>)> {
         let watch =
             WatchQuery { keys: KeyRange::One(bytes(key)), from, previous: false, wait: false, places: true };
@@ -543,7 +543,7 @@ impl Log {
 }
 
 #[test]
-fn etcd_18089_and_19179_a_watch_from_the_very_revision_of_a_compacted_deletion_is_told_of_it() {
+fn etcd_18089_and_19179_a_watch_from_the_compaction_revision_sees_a_deletion_at_it() {
     for restarts in [false, true] {
         let mut log = Log::default();
         for value in ["v2", "v3", "v4"] {
@@ -574,7 +574,7 @@ fn etcd_18089_and_19179_a_watch_from_the_very_revision_of_a_compacted_deletion_i
 }
 
 #[test]
-fn etcd_17780_and_16693_the_revision_never_decreases_though_the_latest_one_was_a_compacted_deletion() {
+fn etcd_17780_and_16693_the_revision_never_decreases_after_compacting_a_deletion() {
     let mut log = Log::default();
     log.put("a", "1");
     log.put("b", "2");
@@ -591,11 +591,11 @@ fn etcd_17780_and_16693_the_revision_never_decreases_though_the_latest_one_was_a
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// In etcd, members applied the same log in another order, and a crash between the two writes of a
-    /// compaction left one member with another history.
+    /// In etcd, members applied the same log in different orders, and a crash between the two writes of a
+    /// compaction left one member with a different history.
     #[test]
     #[ignore = "slow"]
-    fn etcd_14571_members_that_replay_the_log_from_other_places_have_equal_digests(
+    fn etcd_14571_members_that_restart_at_different_points_have_equal_digests(
         commands in vec(command(), 1..80), restarts in vec(any::<prop::sample::Index>(), 0..4)
     ) {
         let (mut straight, mut restarting) = (Log::default(), Log::default());
@@ -604,7 +604,7 @@ proptest! {
             if restarts.contains(&position) {
                 restarting.restart();
             }
-            prop_assert_eq!(straight.give(command.clone()), restarting.give(command));
+            prop_assert_eq!(straight.submit(command.clone()), restarting.submit(command));
             prop_assert_eq!(straight.store.digest(), restarting.store.digest());
         }
         prop_assert_eq!(straight.store.contents(), restarting.store.contents());
@@ -612,7 +612,7 @@ proptest! {
 }
 
 #[test]
-fn etcd_11456_and_10811_a_lock_is_not_granted_by_a_lease_that_ended_while_it_waited() {
+fn etcd_11456_and_10811_a_lock_is_not_granted_to_a_waiter_whose_lease_ended() {
     let mut log = Log::default();
     log.grant(1);
     log.grant(2);
@@ -650,7 +650,7 @@ fn etcd_11456_and_10811_a_lock_is_not_granted_by_a_lease_that_ended_while_it_wai
 }
 
 #[test]
-fn pysyncobj_108_a_lock_has_one_holder_and_is_handed_on_in_the_order_of_the_queue() {
+fn pysyncobj_108_a_lock_has_one_holder_and_is_granted_in_queue_order() {
     let mut log = Log::default();
     let mut tokens = Vec::new();
     for lease in 1..=8 {
@@ -674,12 +674,12 @@ fn pysyncobj_108_a_lock_has_one_holder_and_is_handed_on_in_the_order_of_the_queu
 }
 
 #[test]
-fn whoever_locks_as_etcds_clients_do_and_whoever_locks_as_we_do_exclude_each_other() {
+fn etcd_style_locks_and_native_locks_exclude_each_other() {
     let mut log = Log::default();
     log.grant(0x694d);
     log.grant(7);
-    // `etcdctl lock` creates the key if it does not exist, and then waits until there is no older key under
-    // the name.
+    // `etcdctl lock` creates its key if it does not exist, and then waits until the lock's prefix has no
+    // older key.
     let key = bytes("mylock/694d");
     let put = Put { lease: PutLease::With(0x694d), ..Put::new(key.clone(), Bytes::new()) };
     let absent =
@@ -698,7 +698,7 @@ fn whoever_locks_as_etcds_clients_do_and_whoever_locks_as_we_do_exclude_each_oth
     let woken = log.store.take_woken();
     let ours = CommandAnswer::Locked { key: bytes("mylock/7"), token: theirs + 1 };
     assert_eq!(woken.first().map(|(_, answer)| &answer.reply), Some(&ours));
-    // This is how etcd's clients ask for their predecessor: the youngest key that is older than their own.
+    // etcd's clients look for their predecessor this way: the newest key that is older than their own.
     let before = RangeQuery {
         created: Some((0, theirs)),
         limit: 1,
@@ -714,7 +714,7 @@ fn whoever_locks_as_etcds_clients_do_and_whoever_locks_as_we_do_exclude_each_oth
 }
 
 #[test]
-fn a_transaction_is_one_revision_or_nothing() {
+fn a_transaction_creates_one_revision_or_has_no_effect() {
     let mut log = Log::default();
     log.grant(1);
     let put = |key: &str, lease| {
@@ -749,10 +749,10 @@ fn a_transaction_is_one_revision_or_nothing() {
     assert_eq!(log.store.revision(), revision + 2);
 }
 
-/// Compaction does not overtake a watch on a key that never changes: the watch is told from which revision to
-/// continue.
+/// Compaction does not overtake a watch on a key that never changes: the watch is given a later revision to
+/// continue from.
 #[test]
-fn a_quiet_watch_moves_on_with_history() {
+fn an_idle_watch_advances_past_a_compaction() {
     let mut log = Log::with(StoreLimits::default());
     let quiet = WatchQuery {
         keys: KeyRange::One(bytes("quiet")),
@@ -770,9 +770,9 @@ fn a_quiet_watch_moves_on_with_history() {
     assert_eq!(log.store.take_watched(), [(7, StoreAnswer { revision: 21, reply })]);
 }
 
-/// Clients of 0.4.0 send `Claim`, and logs contain it.
+/// Clients of 0.4.0 send `Claim`, and existing logs contain it.
 #[test]
-fn a_claim_takes_the_same_items_as_its_successor_which_needs_semantics_6() {
+fn claim_takes_the_same_items_as_take_item_which_needs_semantics_6() {
     let (queue, consumer) = (Bytes::from_static(b"q/"), Bytes::from_static(b"a"));
     let request = ItemRequest { consumer: consumer.clone(), now: 0, until: 0, tries: 2, isolates: true };
     let take = StoreCommand::TakeItem { queue, request };
@@ -803,9 +803,10 @@ fn a_claim_takes_the_same_items_as_its_successor_which_needs_semantics_6() {
     }
 }
 
-/// If the history is too large, its older half is to be compacted. The latest revisions wait for watches.
+/// If the history is too large, the store proposes to compact its older half. If that includes recent
+/// revisions, the compaction waits for watches to deliver them.
 #[test]
-fn history_that_weighs_too_much_is_to_go() {
+fn oversized_history_is_proposed_for_compaction() {
     let mut log = Log::with(StoreLimits { quota: 80_000, ..StoreLimits::default() });
     assert!(log.store.upgrade(SEMANTICS));
     for _ in 0..100 {
@@ -830,7 +831,7 @@ fn history_that_weighs_too_much_is_to_go() {
 }
 
 #[test]
-fn history_that_is_about_to_fill_the_store_goes_at_once() {
+fn history_that_nearly_fills_the_store_is_compacted_without_waiting() {
     // Under semantics 4, the latest revision is left for a client to compact.
     for (semantics, revision) in [(4, 2), (5, 3)] {
         let mut log = Log::with(StoreLimits { quota: 80_000, ..StoreLimits::default() });
@@ -845,7 +846,7 @@ fn history_that_is_about_to_fill_the_store_goes_at_once() {
 }
 
 #[test]
-fn jepsen_a_watch_from_revision_0_begins_with_what_comes_next() {
+fn jepsen_a_watch_from_revision_0_starts_at_the_next_revision() {
     let mut log = Log::default();
     log.put("k", "before");
     let watch =
@@ -854,9 +855,9 @@ fn jepsen_a_watch_from_revision_0_begins_with_what_comes_next() {
     log.put("other", "");
     assert_eq!(log.store.take_watched(), []);
     log.put("k", "after");
-    let watched = log.store.take_watched();
-    let [(1, StoreAnswer { reply: CommandAnswer::Events { events, next: 5 }, .. })] = &watched[..] else {
-        panic!("{watched:?}")
+    let answers = log.store.take_watched();
+    let [(1, StoreAnswer { reply: CommandAnswer::Events { events, next: 5 }, .. })] = &answers[..] else {
+        panic!("{answers:?}")
     };
     assert_eq!(events.len(), 1);
     assert_eq!(events[0].entry.value, "after");
@@ -867,7 +868,7 @@ fn jepsen_a_watch_from_revision_0_begins_with_what_comes_next() {
 }
 
 #[test]
-fn one_revision_is_told_whole_however_little_an_answer_may_carry() {
+fn the_events_of_one_revision_are_never_split_by_the_answer_limit() {
     let mut log = Log::with(StoreLimits { answer_bytes_max: 100, ..StoreLimits::default() });
     let steps =
         (0..20).map(|n| StoreOperation::Put(Put::new(bytes(&format!("k{n:02}")), bytes("value")))).collect();
@@ -882,7 +883,7 @@ fn one_revision_is_told_whole_however_little_an_answer_may_carry() {
 }
 
 #[test]
-fn a_full_store_refuses_what_adds_until_there_is_room_and_somebody_says_so() {
+fn a_full_store_refuses_writes_until_it_has_room_and_is_disarmed() {
     let mut log = Log::with(StoreLimits { quota: 2_000, ..StoreLimits::default() });
     let full = CommandAnswer::Refused(StoreRefusal::Quota { limit: 2_000 });
     let value = "x".repeat(500);
@@ -908,7 +909,7 @@ impl Log {
 }
 
 #[test]
-fn what_is_too_large_is_refused_and_history_is_bounded() {
+fn an_oversized_command_is_refused_and_history_is_bounded() {
     let mut log =
         Log::with(StoreLimits { request_bytes_max: 100, revisions_max: 10, ..StoreLimits::default() });
     let large = StoreCommand::Put(Put::new(bytes("k"), bytes(&"x".repeat(100))));
@@ -926,7 +927,7 @@ fn what_is_too_large_is_refused_and_history_is_bounded() {
 }
 
 #[test]
-fn an_expiry_that_a_new_connection_has_overtaken_is_void() {
+fn an_expiry_is_ignored_once_the_lease_has_been_reattached() {
     let mut log = Log::default();
     log.grant(1);
     let attached = log.run(StoreCommand::Attach { lease: 1, home: 2 });
@@ -935,14 +936,14 @@ fn an_expiry_that_a_new_connection_has_overtaken_is_void() {
     assert!(log.store.lease(1).is_some());
     log.store.expire(1, 2);
     assert_eq!(log.store.lease(1), None);
-    // A later lease with the same id is another lease.
+    // A later lease with the same id is not affected by the old expiry.
     log.grant(1);
     log.store.expire(1, 2);
     assert!(log.store.lease(1).is_some());
 }
 
 #[test]
-fn a_prefix_of_the_greatest_bytes_has_no_end() {
+fn a_prefix_of_maximal_bytes_has_no_upper_bound() {
     assert_eq!(KeyRange::prefix(bytes("ab")), KeyRange::Between(bytes("ab"), bytes("ac")));
     let greatest = Bytes::from_static(&[b'a', 255, 255]);
     assert_eq!(KeyRange::prefix(greatest.clone()), KeyRange::Between(greatest, bytes("b")));
@@ -953,14 +954,14 @@ fn a_prefix_of_the_greatest_bytes_has_no_end() {
 // ── Encodings that must stay readable ──────────────────────────────────────────────────────────────────────
 
 #[test]
-fn version_1_of_the_store_is_written_as_it_always_was() {
+fn the_version_1_encoding_of_the_store_is_unchanged() {
     let pinned: BTreeMap<String, String> =
         serde_json::from_str(include_str!("../data/store-v1.json")).expect("names and hexadecimal bytes");
     let mut written = BTreeMap::new();
     let mut log = Log::default();
     for (name, command) in examples_of_commands() {
         written.insert(format!("command {name}"), hexadecimal(&command.to_bytes()));
-        match log.give(command) {
+        match log.submit(command) {
             MaybeAnswer::Now(answer) => {
                 written.insert(format!("answer {name}"), hexadecimal(&answer.to_bytes()));
             }

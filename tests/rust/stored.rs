@@ -1,5 +1,5 @@
-//! Standard worlds of a store hold, and their checker finds planted bugs. Further tests check single guarantees
-//! for clients.
+//! The standard simulations of a store keep their invariants, and their checker finds planted bugs. Further
+//! tests check individual guarantees for clients.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,11 +28,11 @@ use coterie_core::verification::sim::{
 use crate::helpers::{bytes, ms};
 use crate::stores::{self as stored, Scenario, StoreHost};
 
-// ── Worlds ─────────────────────────────────────────────────────────────────────────────────────────────────
+// ── Simulations ────────────────────────────────────────────────────────────────────────────────────────────
 
 #[test]
 #[ignore = "slow"]
-fn worlds_of_a_store_hold() {
+fn store_simulations_keep_their_invariants() {
     let mut seen = [0; 11];
     for seed in 0..25 {
         let world = stored::run(seed).unwrap_or_else(|failure| panic!("{failure}"));
@@ -60,15 +60,15 @@ fn worlds_of_a_store_hold() {
     assert!(seen.iter().all(|&count| count > 10), "the worlds are too tame: {seen:?}");
 }
 
-/// The members commit all the time, but later than the clients wait.
+/// The members keep committing, but only after the clients have timed out.
 #[test]
 #[ignore = "slow"]
-fn a_slow_leader_outside_the_healed_quorum_is_no_lack_of_progress() {
+fn a_slow_leader_outside_the_healed_quorum_is_not_a_liveness_violation() {
     let seconds = Duration::from_secs;
     let mut scenario = Scenario::new(31_679);
     (scenario.world.faults.faults, scenario.orders) = (Vec::new(), None);
     scenario.clients.timeout = Duration::from_millis(200);
-    // The followers must not take the leader for dead when its links become slow.
+    // The followers must not consider the leader dead when its links become slow.
     scenario.replica.raft.election_timeout = Duration::from_millis(400);
     let mut calm = scenario.clone().build();
     calm.run(seconds(3)).expect("no faults");
@@ -88,11 +88,11 @@ fn a_slow_leader_outside_the_healed_quorum_is_no_lack_of_progress() {
     assert!(slow.0 == before.0 && slow.1 > before.1 && after.0 > slow.0, "{before:?} {slow:?} {after:?}");
 }
 
-/// Each chunk of a snapshot waits for the previous one. The estimate uses the latencies of the world's links
-/// and disks.
+/// Each chunk of a snapshot waits for the previous one. The estimate uses the latencies of the simulated
+/// links and disks.
 #[test]
 #[ignore = "slow"]
-fn a_snapshot_gets_across_within_the_bound_of_progress() {
+fn a_snapshot_transfer_fits_within_the_progress_bound() {
     const SNAPSHOT_BYTES: usize = 16 << 10;
     for seed in 0..2_000 {
         let Scenario { world, replica, .. } = Scenario::new(seed);
@@ -105,25 +105,25 @@ fn a_snapshot_gets_across_within_the_bound_of_progress() {
 
 #[test]
 #[ignore = "slow"]
-fn a_world_of_a_store_is_the_same_twice() {
+fn a_store_simulation_is_deterministic() {
     for seed in [3, 4] {
         replay(|| Scenario::new(seed).build(), Duration::from_secs(20))
             .unwrap_or_else(|differs| panic!("{differs}"));
     }
 }
 
-/// In this world, a paused leader had accepted renewals before it learned that it was deposed. The answer to
-/// an earlier question, which Raft confirmed late, must not include those renewals.
+/// With this seed, a paused leader accepts renewals before it learns that it was deposed. The answer to an
+/// earlier lease request, which Raft confirms late, must not include those renewals.
 #[test]
 #[ignore = "slow"]
-fn a_renewal_is_worth_what_it_was_when_it_was_asked() {
+fn a_late_confirmation_of_a_lease_does_not_count_later_renewals() {
     let mut scenario = Scenario::through_bytes(21_801);
-    scenario.clients.deeds.retain(|deed| *deed != stored::Deed::Share);
+    scenario.clients.actions.retain(|action| *action != stored::Action::Share);
     let mut world = scenario.build_over::<coterie_core::verification::sim::ByteMedium>();
     stored::finish_within(&mut world, Duration::from_secs(20)).unwrap_or_else(|failure| panic!("{failure}"));
 }
 
-/// Each planted bug is found within its first worlds. `examples/worlds.rs` measures more ranges.
+/// Each planted bug is found within the first seeds. `examples/worlds.rs` measures more ranges of seeds.
 #[cfg(feature = "mutants")]
 #[test]
 #[ignore = "slow"]
@@ -150,7 +150,7 @@ fn mutants_of_the_store_are_found() {
 
 // ── Single guarantees ──────────────────────────────────────────────────────────────────────────────────────
 
-type Small = World<Replica, StoreHost, (), ()>;
+type ClusterWorld = World<Replica, StoreHost, (), ()>;
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
@@ -158,7 +158,7 @@ const C: NodeId = NodeId(3);
 
 /// Three members, one of which leads.
 struct Cluster {
-    world: Small,
+    world: ClusterWorld,
     leader: NodeId,
     session: SessionId,
     sequence: u64,
@@ -166,7 +166,7 @@ struct Cluster {
 
 impl Cluster {
     fn new(grace: Option<Duration>) -> Self {
-        // The clocks show the world's time, so that tests can name deadlines.
+        // The clocks have no skew or drift, so that tests can set exact deadlines.
         let clock = ClockSettings { skew_max: Duration::ZERO, drift_ppm_max: 0 };
         let settings = WorldSettings { clock, ..WorldSettings::new(5, 3) };
         let replica = replica::ReplicaSettings { grace, ..replica::ReplicaSettings::default() };
@@ -273,13 +273,13 @@ impl Cluster {
         self.world.host(node).expect("it is up").as_ref().state()
     }
 
-    fn is_there(&self, key: &[u8]) -> bool {
+    fn has_key(&self, key: &[u8]) -> bool {
         self.store(self.find_leader()).get(key).is_some()
     }
 }
 
 #[test]
-fn a_lease_that_nobody_renews_ends_and_its_keys_with_it() {
+fn an_unrenewed_lease_expires_and_its_keys_are_deleted() {
     let mut cluster = Cluster::new(None);
     let node = cluster.follower();
     cluster.grant(node, 7, ms(500));
@@ -294,18 +294,18 @@ fn a_lease_that_nobody_renews_ends_and_its_keys_with_it() {
         };
         assert_eq!(left, ms(500), "counted from when it was asked");
     }
-    assert!(cluster.is_there(b"k"));
+    assert!(cluster.has_key(b"k"));
     cluster.run(ms(290));
-    assert!(cluster.is_there(b"k"), "490 ms after it was renewed");
+    assert!(cluster.has_key(b"k"), "490 ms after it was renewed");
     cluster.run(ms(60));
-    assert!(!cluster.is_there(b"k"));
+    assert!(!cluster.has_key(b"k"));
     let asked = cluster.renew(node, 7);
     cluster.run(ms(100));
     assert_eq!(cluster.answer(asked), Some(Err(ReplicaError::LeaseNotFound)));
 }
 
 #[test]
-fn renewals_leave_no_trace_in_the_log() {
+fn renewals_are_not_written_to_the_log() {
     let mut cluster = Cluster::new(None);
     let node = cluster.follower();
     cluster.grant(node, 7, ms(500));
@@ -318,7 +318,7 @@ fn renewals_leave_no_trace_in_the_log() {
 }
 
 #[test]
-fn who_waits_for_a_lock_at_a_follower_is_answered_though_the_leader_died_meanwhile() {
+fn a_lock_waiter_at_a_follower_is_answered_after_the_leader_crashes() {
     let mut cluster = Cluster::new(None);
     let node = cluster.follower();
     cluster.grant(node, 1, ms(10_000));
@@ -336,7 +336,7 @@ fn who_waits_for_a_lock_at_a_follower_is_answered_though_the_leader_died_meanwhi
 }
 
 #[test]
-fn a_lock_whose_holder_went_without_goodbye_is_free_after_the_grace() {
+fn the_lock_of_a_disconnected_holder_is_freed_after_the_grace_period() {
     let mut cluster = Cluster::new(Some(ms(30)));
     let node = cluster.follower();
     let attachment = cluster.grant(node, 1, ms(10_000));
@@ -356,7 +356,7 @@ fn a_lock_whose_holder_went_without_goodbye_is_free_after_the_grace() {
 }
 
 #[test]
-fn who_comes_back_within_the_grace_keeps_his_lock() {
+fn a_holder_that_reconnects_within_the_grace_period_keeps_its_lock() {
     let mut cluster = Cluster::new(Some(ms(30)));
     let node = cluster.follower();
     let attachment = cluster.grant(node, 1, ms(10_000));
@@ -367,11 +367,11 @@ fn who_comes_back_within_the_grace_keeps_his_lock() {
     let back = cluster.done(cluster.leader, &StoreCommand::Attach { lease: 1, home: cluster.leader.0 });
     assert!(matches!(back, CommandAnswer::Attached { .. }));
     cluster.run(ms(200));
-    assert!(cluster.is_there(&lock_key(b"lock", 1)));
-    // The same report from a slow member changes nothing.
+    assert!(cluster.has_key(&lock_key(b"lock", 1)));
+    // A late duplicate of the disconnection report changes nothing.
     cluster.ask(node, ReplicaRequest::Detached { lease: 1, attachment });
     cluster.run(ms(200));
-    assert!(cluster.is_there(&lock_key(b"lock", 1)));
+    assert!(cluster.has_key(&lock_key(b"lock", 1)));
 }
 
 #[test]
@@ -386,18 +386,18 @@ fn a_lock_is_free_only_after_both_connections_of_its_holder_have_closed() {
     cluster.world.crash(node);
     cluster.run(ms(2_000));
     assert!(
-        cluster.is_there(&lock_key(b"lock", 1)),
+        cluster.has_key(&lock_key(b"lock", 1)),
         "neither one connection nor a member's death is evidence"
     );
     cluster.ask(witness, ReplicaRequest::HalfClosed { other: node, leases: vec![(1, attachment)] });
     cluster.run(ms(25));
-    assert!(cluster.is_there(&lock_key(b"lock", 1)), "the holder relies on it for most of the grace");
+    assert!(cluster.has_key(&lock_key(b"lock", 1)), "the holder relies on it for most of the grace");
     cluster.run(ms(75));
-    assert!(!cluster.is_there(&lock_key(b"lock", 1)));
+    assert!(!cluster.has_key(&lock_key(b"lock", 1)));
 }
 
 #[test]
-fn a_lock_held_in_the_process_of_a_leader_that_died_is_free_long_before_its_lease_would_end() {
+fn a_lock_held_in_a_crashed_leader_is_freed_before_its_lease_expires() {
     let mut cluster = Cluster::new(Some(ms(30)));
     let (leader, node) = (cluster.leader, cluster.follower());
     cluster.grant(leader, 1, ms(60_000));
@@ -413,7 +413,7 @@ fn a_lock_held_in_the_process_of_a_leader_that_died_is_free_long_before_its_leas
 }
 
 #[test]
-fn a_watch_goes_on_at_another_member_where_it_was_left() {
+fn a_watch_resumes_at_another_member() {
     let mut cluster = Cluster::new(None);
     let (leader, node) = (cluster.leader, cluster.follower());
     let watch = |from| {
@@ -444,7 +444,7 @@ fn a_watch_goes_on_at_another_member_where_it_was_left() {
 }
 
 #[test]
-fn a_query_that_waits_ends_at_its_deadline_and_is_forgotten() {
+fn a_waiting_query_times_out_and_is_removed() {
     let mut cluster = Cluster::new(None);
     let query = StoreQuery::Watch(WatchQuery {
         keys: KeyRange::all(),
@@ -479,7 +479,7 @@ fn malformed_commands_are_answered_and_change_nothing() {
 }
 
 #[test]
-fn a_snapshot_written_in_pieces_is_of_the_moment_when_it_began() {
+fn a_snapshot_written_in_pieces_has_the_state_at_its_start() {
     let put = |index: u64| {
         let command =
             StoreCommand::Put(Put::new(bytes(&format!("k{}", index % 50)), bytes("value"))).to_bytes();
@@ -493,7 +493,7 @@ fn a_snapshot_written_in_pieces_is_of_the_moment_when_it_began() {
     for index in 1..=700 {
         machine.hear(put(index));
     }
-    let then = machine.clone();
+    let at_start = machine.clone();
     let mut writing = machine.begin_snapshot(VERSION);
     let mut written = Vec::new();
     let mut index = 700;
@@ -511,7 +511,10 @@ fn a_snapshot_written_in_pieces_is_of_the_moment_when_it_began() {
     let snapshot = Snapshot { id, membership: (0, Arc::new(Membership::default())), length };
     restored.hear(ReplicaEvent::Raft(raft::RaftEvent::Restore(Arc::new(snapshot))));
     assert_eq!(restored.damage(), None);
-    assert_eq!(restored.state().contents(), then.state().contents());
-    assert_eq!((restored.applied(), restored.state().digest()), (then.applied(), then.state().digest()));
-    assert_eq!(restored.sessions(), then.sessions());
+    assert_eq!(restored.state().contents(), at_start.state().contents());
+    assert_eq!(
+        (restored.applied(), restored.state().digest()),
+        (at_start.applied(), at_start.state().digest())
+    );
+    assert_eq!(restored.sessions(), at_start.sessions());
 }

@@ -1,8 +1,8 @@
 //! Checks the claims of Ongaro's thesis one by one. Each test names the section of its claim.
 //!
 //! Each test drives a single member and compares its effects as text, in the notation of
-//! `src/core/raft/display.rs`: `→2 …` is sent at once, and `⇒2 …` once the disk has what was persisted before.
-//! Tests that need several members are in `tests/raft-scenarios`.
+//! `src/core/raft/display.rs`: `→2 …` is sent at once, and `⇒2 …` once all earlier records are durable. Tests
+//! that need several members are in `tests/raft-scenarios`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,11 +25,11 @@ struct Member {
     raft: Raft,
     now: Instant,
     alarms: BTreeMap<RaftTimer, Instant>,
-    asked: u64,
+    requests: u64,
 }
 
 impl Member {
-    /// Returns a member of a cluster of `voters` members, in this term. `log` has the term of each entry.
+    /// Returns a member in `term`, in a cluster of `voters` members. `log` has the term of each entry.
     fn of(voters: u64, term: Term, log: &[Term]) -> Self {
         Self::with(settings(), voters, term, log, 1)
     }
@@ -45,50 +45,52 @@ impl Member {
             entries: entries(1, log),
         };
         let raft = Raft::new(NodeId(1), settings).expect("these settings can work");
-        let mut member = Self { raft, now: Instant::ZERO, alarms: BTreeMap::new(), asked: 0 };
+        let mut member = Self { raft, now: Instant::ZERO, alarms: BTreeMap::new(), requests: 0 };
         let records = vec![RaftRecord::Checkpoint(Box::new(checkpoint))];
-        member.verb(|raft, now, out| raft.start(now, Random::new(seed), records, out));
+        member.call(|raft, now, out| raft.start(now, Random::new(seed), records, out));
         member
     }
 
-    /// Returns a member like [`Member::of`] that has won the election of this term.
+    /// Returns a member like [`Member::of`] that has won the election of `term`.
     fn leading(voters: u64, term: Term, log: &[Term]) -> Self {
         let mut member = Self::of(voters, term - 1, log);
         member.campaign();
         for voter in 2..=voters / 2 + 1 {
-            member.hears(voter, RaftMessage::Vote { term, granted: true });
+            member.receive(voter, RaftMessage::Vote { term, granted: true });
         }
         assert_eq!((member.raft.role(), member.raft.term()), (RaftRole::Leader, term));
         member
     }
 
-    fn hears(&mut self, from: u64, message: RaftMessage) -> Vec<String> {
-        self.verb(|raft, now, out| raft.receive(now, NodeId(from), message, out))
+    fn receive(&mut self, from: u64, message: RaftMessage) -> Vec<String> {
+        self.call(|raft, now, out| raft.receive(now, NodeId(from), message, out))
     }
 
-    fn asked(&mut self, request: RaftRequest) -> Vec<String> {
-        self.asked += 1;
-        let id = RequestId(self.asked);
-        self.verb(|raft, now, out| raft.request(now, id, request, out))
+    fn request(&mut self, request: RaftRequest) -> Vec<String> {
+        self.requests += 1;
+        let id = RequestId(self.requests);
+        self.call(|raft, now, out| raft.request(now, id, request, out))
     }
 
-    fn proposed(&mut self, command: &str) -> Vec<String> {
-        self.asked(RaftRequest::Propose { commands: CommandBatch::new([command]), deadline: Instant::NEVER })
+    fn propose(&mut self, command: &str) -> Vec<String> {
+        self.request(RaftRequest::Propose {
+            commands: CommandBatch::new([command]),
+            deadline: Instant::NEVER,
+        })
     }
 
-    fn changed(&mut self, changes: Vec<MembershipChange>) -> Vec<String> {
-        self.asked(RaftRequest::Change { changes, deadline: Instant::NEVER })
+    fn change(&mut self, changes: Vec<MembershipChange>) -> Vec<String> {
+        self.request(RaftRequest::Change { changes, deadline: Instant::NEVER })
     }
 
-    /// Lets the timer expire when it is due. A member may postpone an alarm that rings early; then it rings
-    /// again.
-    fn waits_for(&mut self, timer: RaftTimer) -> Vec<String> {
+    /// Fires the timer when it is due. If the member only postpones the timer, it fires again.
+    fn fire(&mut self, timer: RaftTimer) -> Vec<String> {
         for _ in 0..3 {
             let at = self.alarms.remove(&timer).expect("the alarm was set");
             self.now = self.now.max(at);
-            let done = self.verb(|raft, now, out| raft.expire(now, timer, out));
-            if !done.is_empty() {
-                return done;
+            let effects = self.call(|raft, now, out| raft.expire(now, timer, out));
+            if !effects.is_empty() {
+                return effects;
             }
         }
         Vec::new()
@@ -96,13 +98,13 @@ impl Member {
 
     /// Starts a campaign and delivers the member's vote for itself.
     fn campaign(&mut self) -> Vec<String> {
-        let done = self.waits_for(RaftTimer::Election);
+        let effects = self.fire(RaftTimer::Election);
         let term = self.raft.term();
-        self.hears(1, RaftMessage::Vote { term, granted: true });
-        done
+        self.receive(1, RaftMessage::Vote { term, granted: true });
+        effects
     }
 
-    fn verb(&mut self, give: impl FnOnce(&mut Raft, Instant, &mut Outbox<Raft>)) -> Vec<String> {
+    fn call(&mut self, give: impl FnOnce(&mut Raft, Instant, &mut Outbox<Raft>)) -> Vec<String> {
         let mut out = Outbox::new();
         give(&mut self.raft, self.now, &mut out);
         self.raft.flush(self.now, &mut out);
@@ -130,7 +132,7 @@ impl Member {
     }
 }
 
-/// Returns settings without pre-vote, which only §9.6 introduces.
+/// Returns settings without pre-vote, which the thesis introduces only in §9.6.
 fn settings() -> RaftSettings {
     RaftSettings { pre_vote: false, election_timeout: ELECTION, ..RaftSettings::default() }
 }
@@ -178,36 +180,37 @@ fn nothing() -> Vec<String> {
     Vec::new()
 }
 
-/// Not in the thesis, whose disks lose nothing (Alagappan and others, "Protocol-Aware Recovery", FAST 2018).
+/// Recovery from lost log entries. The thesis assumes that disks lose nothing; see Alagappan and others,
+/// "Protocol-Aware Recovery", FAST 2018.
 mod lost_entries {
     use super::*;
 
-    /// Returns a member with two entries, whose leader says that it has acknowledged five.
-    fn reminded(settings: RaftSettings) -> Member {
+    /// Returns a member that has two entries, and has learned from its leader that it once acknowledged five.
+    fn with_lost_entries(settings: RaftSettings) -> Member {
         let mut member = Member::with(settings, 3, 1, &[1, 1], 1);
-        member.hears(2, beat(1, at(1, 5), 5));
+        member.receive(2, beat(1, at(1, 5), 5));
         member.now = member.now + ELECTION;
         member
     }
 
     fn votes_for(mut member: Member, last: Position) -> bool {
-        member.hears(3, request_vote(3, last));
+        member.receive(3, request_vote(3, last));
         member.raft.hard_state().vote.is_some()
     }
 
     #[test]
-    fn only_a_log_that_has_them_gets_the_vote() {
+    fn the_member_votes_only_for_a_log_that_has_them() {
         for (last, granted) in [(at(1, 2), false), (at(1, 4), false), (at(1, 5), true), (at(2, 3), true)] {
-            assert_eq!(votes_for(reminded(settings()), last), granted, "{last}");
+            assert_eq!(votes_for(with_lost_entries(settings()), last), granted, "{last}");
         }
     }
 
     #[test]
     fn the_member_campaigns_only_when_it_has_caught_up() {
         for repair in [append(1, at(1, 2), 5, &[1, 1, 1]), append(2, at(1, 2), 2, &[2])] {
-            let mut member = reminded(settings());
-            assert_eq!(member.waits_for(RaftTimer::Election), nothing());
-            member.hears(2, repair);
+            let mut member = with_lost_entries(settings());
+            assert_eq!(member.fire(RaftTimer::Election), nothing());
+            member.receive(2, repair);
             member.campaign();
             assert_eq!(member.raft.role(), RaftRole::Candidate);
         }
@@ -217,7 +220,7 @@ mod lost_entries {
     #[test]
     fn a_member_that_forgets_them_elects_a_log_without_them() {
         let mutant = Some(coterie_core::raft::RaftMutant::LostEntriesAreForgotten);
-        assert!(votes_for(reminded(RaftSettings { mutant, ..settings() }), at(1, 2)));
+        assert!(votes_for(with_lost_entries(RaftSettings { mutant, ..settings() }), at(1, 2)));
     }
 }
 
@@ -226,10 +229,10 @@ mod terms {
 
     /// §3.3: "if one server's current term is smaller than the other's, then it updates its current term".
     #[test]
-    fn a_later_one_is_adopted_and_written_down() {
+    fn a_later_term_is_adopted_and_persisted() {
         let mut member = Member::of(3, 1, &[1]);
         assert_eq!(
-            member.hears(2, beat(4, at(1, 1), 0)),
+            member.receive(2, beat(4, at(1, 1), 0)),
             [
                 "→2 HeartbeatResponse term=4 beat=1@0ms",
                 "Persist HardState term=4",
@@ -241,28 +244,31 @@ mod terms {
     /// §3.3: "If a candidate or leader discovers that its term is out of date, it immediately reverts to
     /// follower".
     #[test]
-    fn a_later_one_deposes_a_candidate_and_a_leader() {
+    fn a_later_term_deposes_a_candidate_and_a_leader() {
         let refused = RaftMessage::Vote { term: 9, granted: false };
         let mut candidate = Member::of(3, 1, &[1]);
         candidate.campaign();
-        assert_eq!(candidate.hears(2, refused), ["Persist HardState term=9", "Role Follower term=9"]);
+        assert_eq!(candidate.receive(2, refused), ["Persist HardState term=9", "Role Follower term=9"]);
 
         let mut leader = Member::leading(3, 2, &[1]);
-        let heard = RaftMessage::HeartbeatResponse {
+        let response = RaftMessage::HeartbeatResponse {
             term: 9,
             beat: Heartbeat { round: 1, sent: Instant::ZERO },
             lease: false,
         };
-        assert_eq!(leader.hears(2, heard), ["Persist HardState term=9", "Role Follower term=9"]);
+        assert_eq!(leader.receive(2, response), ["Persist HardState term=9", "Role Follower term=9"]);
     }
 
     /// §3.3: "If a server receives a request with a stale term number, it rejects the request".
     #[test]
-    fn a_stale_one_is_rejected_by_telling_the_current_one() {
+    fn a_stale_term_is_rejected_with_the_current_term() {
         let mut member = Member::of(3, 5, &[1]);
-        assert_eq!(member.hears(2, beat(4, at(1, 1), 1)), ["→2 HeartbeatResponse term=5 beat=1@0ms"]);
-        assert_eq!(member.hears(2, request_vote(4, at(3, 9))), ["→2 Vote term=5 refused"]);
-        assert_eq!(member.hears(2, append(4, at(1, 1), 0, &[4])), ["→2 HeartbeatResponse term=5 beat=0@0ms"]);
+        assert_eq!(member.receive(2, beat(4, at(1, 1), 1)), ["→2 HeartbeatResponse term=5 beat=1@0ms"]);
+        assert_eq!(member.receive(2, request_vote(4, at(3, 9))), ["→2 Vote term=5 refused"]);
+        assert_eq!(
+            member.receive(2, append(4, at(1, 1), 0, &[4])),
+            ["→2 HeartbeatResponse term=5 beat=0@0ms"]
+        );
         assert_eq!(member.raft.last(), at(1, 1));
     }
 }
@@ -273,10 +279,10 @@ mod elections {
     /// §3.4: "it increments its current term and transitions to candidate state. It then votes for itself and
     /// issues `RequestVote` RPCs". The requests wait until the member's own vote is durable.
     #[test]
-    fn begin_with_a_vote_for_oneself_in_a_new_term() {
+    fn begin_with_a_self_vote_in_a_new_term() {
         let mut member = Member::of(3, 1, &[1]);
         assert_eq!(
-            member.waits_for(RaftTimer::Election),
+            member.fire(RaftTimer::Election),
             [
                 "Persist HardState term=2 vote=1",
                 "⇒2 RequestVote term=2 last=1/1",
@@ -289,7 +295,7 @@ mod elections {
 
     /// §3.4: "election timeouts are chosen randomly from a fixed interval".
     #[test]
-    fn begin_after_a_time_drawn_from_one_to_two_time_outs() {
+    fn begin_after_a_random_wait_of_one_to_two_timeouts() {
         let waits: BTreeSet<Instant> = (0..100)
             .map(|seed| Member::with(settings(), 3, 1, &[1], seed).alarms[&RaftTimer::Election])
             .collect();
@@ -304,51 +310,51 @@ mod elections {
     /// §3.4: "Each server will vote for at most one candidate in a given term, on a first-come-first-served
     /// basis".
     #[test]
-    fn give_one_vote_to_a_term() {
+    fn grant_one_vote_per_term() {
         let mut member = Member::of(3, 1, &[1]);
         assert_eq!(
-            member.hears(2, request_vote(2, at(1, 1))),
+            member.receive(2, request_vote(2, at(1, 1))),
             ["Persist HardState term=2 vote=2", "⇒2 Vote term=2 granted", "Role Follower term=2"]
         );
-        assert_eq!(member.hears(3, request_vote(2, at(1, 1))), ["→3 Vote term=2 refused"]);
+        assert_eq!(member.receive(3, request_vote(2, at(1, 1))), ["→3 Vote term=2 refused"]);
         // The same candidate may ask again, since the answer may have been lost.
-        assert_eq!(member.hears(2, request_vote(2, at(1, 1))), ["⇒2 Vote term=2 granted"]);
+        assert_eq!(member.receive(2, request_vote(2, at(1, 1))), ["⇒2 Vote term=2 granted"]);
     }
 
     /// §3.4: "A candidate wins an election if it receives votes from a majority of the servers in the full
     /// cluster for the same term."
     #[test]
-    fn are_won_by_a_majority_and_by_no_less() {
+    fn are_won_only_by_a_majority() {
         let mut member = Member::of(5, 1, &[1]);
         member.campaign();
         let vote = |term| RaftMessage::Vote { term, granted: true };
-        assert_eq!(member.hears(2, vote(2)), nothing());
-        assert_eq!(member.hears(2, vote(2)), nothing(), "the same vote twice");
-        assert_eq!(member.hears(3, vote(1)), nothing(), "a vote of an earlier term");
-        assert_eq!(member.hears(9, vote(2)), nothing(), "the vote of a stranger");
+        assert_eq!(member.receive(2, vote(2)), nothing());
+        assert_eq!(member.receive(2, vote(2)), nothing(), "the same vote twice");
+        assert_eq!(member.receive(3, vote(1)), nothing(), "a vote of an earlier term");
+        assert_eq!(member.receive(9, vote(2)), nothing(), "the vote of a stranger");
         assert_eq!(member.raft.role(), RaftRole::Candidate);
-        member.hears(4, vote(2));
+        member.receive(4, vote(2));
         assert_eq!(member.raft.role(), RaftRole::Leader);
     }
 
     /// §3.4: a candidate counts its own vote only once that vote is durable.
     #[test]
-    fn wait_for_the_own_disk_too() {
+    fn wait_until_the_self_vote_is_durable() {
         let mut member = Member::of(3, 1, &[1]);
-        member.waits_for(RaftTimer::Election);
-        assert_eq!(member.hears(2, RaftMessage::Vote { term: 2, granted: true }), nothing());
-        member.hears(1, RaftMessage::Vote { term: 2, granted: true });
+        member.fire(RaftTimer::Election);
+        assert_eq!(member.receive(2, RaftMessage::Vote { term: 2, granted: true }), nothing());
+        member.receive(1, RaftMessage::Vote { term: 2, granted: true });
         assert_eq!(member.raft.role(), RaftRole::Leader);
     }
 
     /// §3.4: "Once a candidate wins an election, it becomes leader. It then sends heartbeat messages to all
     /// of the other servers". §6.4: it also appends a blank entry.
     #[test]
-    fn make_a_leader_that_tells_all_with_a_blank_entry() {
+    fn make_the_winner_send_a_blank_entry_to_all() {
         let mut member = Member::of(3, 1, &[1]);
         member.campaign();
         assert_eq!(
-            member.hears(2, RaftMessage::Vote { term: 2, granted: true }),
+            member.receive(2, RaftMessage::Vote { term: 2, granted: true }),
             [
                 "Persist Append [2/2 blank]",
                 "→2 Append term=2 previous=1/1 commit=0 beat=1@MS [2/2 blank]",
@@ -364,18 +370,18 @@ mod elections {
     /// recognizes the leader as legitimate and returns to follower state. If the term is smaller [it]
     /// continues in candidate state."
     #[test]
-    fn end_for_a_candidate_that_hears_the_winner() {
+    fn end_for_a_candidate_that_hears_from_the_winner() {
         let mut member = Member::of(3, 1, &[1]);
         member.campaign();
-        member.hears(2, beat(1, at(1, 1), 0));
+        member.receive(2, beat(1, at(1, 1), 0));
         assert_eq!(member.raft.role(), RaftRole::Candidate);
-        member.hears(2, beat(2, at(1, 1), 0));
+        member.receive(2, beat(2, at(1, 1), 0));
         assert_eq!((member.raft.role(), member.raft.leader()), (RaftRole::Follower, Some(NodeId(2))));
     }
 
     /// §3.4: "each candidate will time out and start a new election by incrementing its term".
     #[test]
-    fn that_nobody_wins_are_followed_by_another_in_a_later_term() {
+    fn without_a_winner_are_repeated_in_a_later_term() {
         let mut member = Member::of(3, 1, &[1]);
         member.campaign();
         let again = member.campaign();
@@ -390,13 +396,13 @@ mod replication {
     /// §3.5: "The leader appends the command to its log as a new entry, then issues `AppendEntries` RPCs in
     /// parallel".
     #[test]
-    fn sends_before_the_own_disk_has_answered() {
+    fn sends_entries_before_the_leader_has_synced_them() {
         let mut leader = Member::leading(3, 2, &[1]);
         for peer in [2, 3] {
-            leader.hears(peer, RaftMessage::Appended { term: 2, matched: 2, joined: 0 });
+            leader.receive(peer, RaftMessage::Appended { term: 2, matched: 2, joined: 0 });
         }
         assert_eq!(
-            leader.proposed("x"),
+            leader.propose("x"),
             [
                 "Persist Append [2/3 \"x\"]",
                 "⇒1 Stored term=2 last=3",
@@ -409,42 +415,45 @@ mod replication {
     /// §3.5: "A log entry is committed once the leader that created the entry has replicated it on a
     /// majority".
     #[test]
-    fn commits_what_a_majority_has_and_answers() {
+    fn commits_and_answers_once_a_majority_has_the_entry() {
         let mut leader = Member::leading(5, 2, &[1]);
-        leader.proposed("x");
+        leader.propose("x");
         for peer in [2, 3, 4, 5] {
-            leader.hears(peer, RaftMessage::Appended { term: 2, matched: 2, joined: 0 });
+            leader.receive(peer, RaftMessage::Appended { term: 2, matched: 2, joined: 0 });
         }
-        leader.hears(2, RaftMessage::Appended { term: 2, matched: 3, joined: 0 });
+        leader.receive(2, RaftMessage::Appended { term: 2, matched: 3, joined: 0 });
         assert_eq!(leader.raft.commit(), 2);
-        leader.hears(3, RaftMessage::Appended { term: 2, matched: 3, joined: 0 });
+        leader.receive(3, RaftMessage::Appended { term: 2, matched: 3, joined: 0 });
         assert_eq!(leader.raft.commit(), 2, "its own disk has not answered");
-        let done = leader.hears(1, RaftMessage::Stored { term: 2, last: 3 });
+        let effects = leader.receive(1, RaftMessage::Stored { term: 2, last: 3 });
         assert_eq!(leader.raft.commit(), 3);
-        assert!(done.contains(&"Committed [2/3 \"x\"]".to_owned()), "{done:?}");
-        assert!(done.contains(&"Answer r1 Committed 2/3".to_owned()), "{done:?}");
+        assert!(effects.contains(&"Committed [2/3 \"x\"]".to_owned()), "{effects:?}");
+        assert!(effects.contains(&"Answer r1 Committed 2/3".to_owned()), "{effects:?}");
     }
 
     /// §3.5: "If the follower does not find an entry in its log with the same index and term, then it
     /// refuses".
     #[test]
-    fn is_refused_without_the_entry_before() {
+    fn is_refused_without_the_preceding_entry() {
         let mut member = Member::of(3, 3, &[1, 1, 2]);
         assert_eq!(
-            member.hears(2, append(3, at(3, 5), 0, &[3])),
+            member.receive(2, append(3, at(3, 5), 0, &[3])),
             ["→2 Rejected term=3 previous=5 hint=2/3", "Role Follower term=3 leader=2"]
         );
-        // The member has another term at index 3. The hint skips all entries of that term, because the
-        // leader's entries up to there are of term 1 at most.
-        assert_eq!(member.hears(2, append(3, at(1, 3), 0, &[3])), ["→2 Rejected term=3 previous=3 hint=1/2"]);
+        // The member's entry at index 3 has term 2. The hint skips all entries of that term, because the
+        // leader's entries up to there have at most term 1.
+        assert_eq!(
+            member.receive(2, append(3, at(1, 3), 0, &[3])),
+            ["→2 Rejected term=3 previous=3 hint=1/2"]
+        );
     }
 
     /// §3.5: "conflicting entries in follower logs will be overwritten with entries from the leader's log".
     #[test]
-    fn overwrites_what_conflicts_in_one_record() {
+    fn overwrites_conflicting_entries_in_one_record() {
         let mut member = Member::of(3, 3, &[1, 1, 2, 2, 2]);
         assert_eq!(
-            member.hears(2, append(3, at(1, 2), 0, &[3])),
+            member.receive(2, append(3, at(1, 2), 0, &[3])),
             ["Persist Append [3/3 \"3/3\"]", "Role Follower term=3 leader=2", "⇒2 Appended term=3 matched=3"]
         );
         assert_eq!(member.raft.last(), at(3, 3));
@@ -453,10 +462,10 @@ mod replication {
     /// Figure 3.1: "If an existing entry conflicts with a new one (same index but different terms), delete"
     /// it. Without a conflict, an append that ends before the log does deletes nothing.
     #[test]
-    fn truncates_nothing_that_agrees() {
+    fn never_truncates_matching_entries() {
         let mut member = Member::of(3, 3, &[1, 1, 3, 3]);
         assert_eq!(
-            member.hears(2, append(3, at(1, 1), 0, &[1])),
+            member.receive(2, append(3, at(1, 1), 0, &[1])),
             ["Role Follower term=3 leader=2", "⇒2 Appended term=3 matched=2"]
         );
         assert_eq!(member.raft.last(), at(3, 4));
@@ -464,11 +473,11 @@ mod replication {
 
     /// Figure 3.1: "set commitIndex = min(leaderCommit, index of last new entry)".
     #[test]
-    fn commits_no_more_than_what_has_arrived() {
+    fn commits_only_up_to_the_last_entry_received() {
         let mut member = Member::of(3, 2, &[1, 1, 1]);
-        let done = member.hears(2, append(2, at(1, 1), 9, &[1]));
+        let effects = member.receive(2, append(2, at(1, 1), 9, &[1]));
         assert_eq!(member.raft.commit(), 2, "entry 3 may be another than the leader's");
-        assert!(done.contains(&"Committed [1/1 \"1/1\", 1/2 \"1/2\"]".to_owned()), "{done:?}");
+        assert!(effects.contains(&"Committed [1/1 \"1/1\", 1/2 \"1/2\"]".to_owned()), "{effects:?}");
     }
 
     /// §3.5: "the leader decrements nextIndex and retries". The follower's hint says up to where the logs may
@@ -478,7 +487,7 @@ mod replication {
         let mut leader = Member::leading(3, 4, &[1, 1, 3, 3]);
         let rejected = RaftMessage::Rejected { term: 4, previous: 4, hint: at(2, 4), joined: 0, beat: None };
         assert_eq!(
-            leader.hears(2, rejected),
+            leader.receive(2, rejected),
             ["→2 Append term=4 previous=1/2 commit=0 [3/3 \"3/3\", 3/4 \"3/4\", 4/5 blank]"]
         );
     }
@@ -486,17 +495,17 @@ mod replication {
     /// §3.7: "Raft RPCs have the same effect if repeated": nothing is written twice, and the append is
     /// acknowledged again.
     #[test]
-    fn may_be_repeated() {
+    fn is_idempotent() {
         let mut member = Member::of(3, 2, &[1]);
-        member.hears(2, append(2, at(1, 1), 0, &[2]));
-        assert_eq!(member.hears(2, append(2, at(1, 1), 0, &[2])), ["⇒2 Appended term=2 matched=2"]);
+        member.receive(2, append(2, at(1, 1), 0, &[2]));
+        assert_eq!(member.receive(2, append(2, at(1, 1), 0, &[2])), ["⇒2 Appended term=2 matched=2"]);
     }
 
     /// §3.5: "a leader never overwrites or deletes entries in its log".
     #[test]
-    fn does_not_go_back_at_a_leader() {
+    fn never_overwrites_the_log_of_a_leader() {
         let mut leader = Member::leading(3, 2, &[1]);
-        assert_eq!(leader.hears(2, append(2, at(1, 1), 0, &[2])), nothing());
+        assert_eq!(leader.receive(2, append(2, at(1, 1), 0, &[2])), nothing());
         assert_eq!(leader.raft.last(), at(2, 2));
     }
 }
@@ -517,8 +526,12 @@ mod safety {
         ];
         for (last, granted) in cases {
             let mut member = Member::of(3, 4, &[1, 2, 3]);
-            let done = member.hears(2, request_vote(5, last));
-            assert_eq!(done.contains(&"⇒2 Vote term=5 granted".to_owned()), granted, "{last}: {done:?}");
+            let effects = member.receive(2, request_vote(5, last));
+            assert_eq!(
+                effects.contains(&"⇒2 Vote term=5 granted".to_owned()),
+                granted,
+                "{last}: {effects:?}"
+            );
             assert_eq!(member.raft.term(), 5, "the term is adopted either way");
         }
     }
@@ -526,21 +539,21 @@ mod safety {
     /// §3.6.2: "Raft never commits log entries from previous terms by counting replicas". Once an entry of
     /// the leader's own term is committed, "all prior entries are committed indirectly".
     #[test]
-    fn entries_of_earlier_terms_are_committed_only_by_one_of_the_own() {
+    fn entries_of_earlier_terms_commit_only_with_one_of_the_current_term() {
         let mut leader = Member::leading(3, 4, &[1, 2]);
-        leader.hears(1, RaftMessage::Stored { term: 4, last: 3 });
-        leader.hears(2, RaftMessage::Appended { term: 4, matched: 2, joined: 0 });
+        leader.receive(1, RaftMessage::Stored { term: 4, last: 3 });
+        leader.receive(2, RaftMessage::Appended { term: 4, matched: 2, joined: 0 });
         assert_eq!(leader.raft.commit(), 0);
-        leader.hears(2, RaftMessage::Appended { term: 4, matched: 3, joined: 0 });
+        leader.receive(2, RaftMessage::Appended { term: 4, matched: 3, joined: 0 });
         assert_eq!(leader.raft.commit(), 3);
     }
 
     /// §3.8: term, vote and log "must be persisted before responding". A restarted member does not vote again
     /// in the term.
     #[test]
-    fn what_was_promised_is_known_after_a_restart() {
+    fn a_vote_survives_a_restart() {
         let mut member = Member::of(3, 1, &[1]);
-        member.hears(2, request_vote(2, at(1, 1)));
+        member.receive(2, request_vote(2, at(1, 1)));
         let hard = member.raft.hard_state();
         assert_eq!(hard, HardState { term: 2, vote: Some(NodeId(2)) });
         let mut again = Raft::new(NodeId(1), settings()).expect("valid");
@@ -558,22 +571,22 @@ mod safety {
 
     /// §3.9: "broadcastTime ≪ electionTimeout": settings that violate this are refused.
     #[test]
-    fn time_outs_shorter_than_two_heartbeats_are_refused() {
+    fn timeouts_shorter_than_two_heartbeats_are_refused() {
         let short = RaftSettings { election_timeout: Duration::from_millis(90), ..RaftSettings::default() };
         assert!(Raft::new(NodeId(1), short).is_err_and(|invalid| invalid.setting == "election_timeout"));
     }
 
     /// §3.9: a follower that receives heartbeats of its leader does not campaign.
     #[test]
-    fn heartbeats_put_elections_off() {
+    fn heartbeats_postpone_elections() {
         let mut member = Member::of(3, 1, &[1]);
         for _ in 0..100 {
             member.now = member.now + Duration::from_millis(50);
-            member.hears(2, beat(1, at(1, 1), 0));
+            member.receive(2, beat(1, at(1, 1), 0));
             if member.alarms.get(&RaftTimer::Election).is_some_and(|at| *at <= member.now) {
                 member.alarms.remove(&RaftTimer::Election);
                 assert_eq!(
-                    member.verb(|raft, now, out| raft.expire(now, RaftTimer::Election, out)),
+                    member.call(|raft, now, out| raft.expire(now, RaftTimer::Election, out)),
                     nothing()
                 );
             }
@@ -587,8 +600,8 @@ mod transfers {
 
     fn ready() -> Member {
         let mut leader = Member::leading(3, 2, &[1]);
-        leader.hears(1, RaftMessage::Stored { term: 2, last: 2 });
-        leader.hears(2, RaftMessage::Appended { term: 2, matched: 2, joined: 0 });
+        leader.receive(1, RaftMessage::Stored { term: 2, last: 2 });
+        leader.receive(2, RaftMessage::Appended { term: 2, matched: 2, joined: 0 });
         leader
     }
 
@@ -597,19 +610,19 @@ mod transfers {
     #[test]
     fn stop_proposals_and_tell_the_target_to_campaign() {
         let mut leader = ready();
-        let done = leader.asked(RaftRequest::Transfer { to: NodeId(2) });
-        assert!(done.contains(&"→2 TimeoutNow term=2 round=1".to_owned()), "{done:?}");
-        assert_eq!(leader.proposed("x"), ["Answer r2 error: the leadership is being transferred to 2"]);
+        let effects = leader.request(RaftRequest::Transfer { to: NodeId(2) });
+        assert!(effects.contains(&"→2 TimeoutNow term=2 round=1".to_owned()), "{effects:?}");
+        assert_eq!(leader.propose("x"), ["Answer r2 error: the leadership is being transferred to 2"]);
     }
 
     /// §3.10: "The prior leader fully updates the target server's log to match its own log" first.
     #[test]
     fn wait_until_the_target_has_the_whole_log() {
         let mut leader = ready();
-        let done = leader.asked(RaftRequest::Transfer { to: NodeId(3) });
-        assert!(!done.iter().any(|line| line.contains("TimeoutNow")), "{done:?}");
-        let done = leader.hears(3, RaftMessage::Appended { term: 2, matched: 2, joined: 0 });
-        assert!(done.contains(&"→3 TimeoutNow term=2 round=1".to_owned()), "{done:?}");
+        let effects = leader.request(RaftRequest::Transfer { to: NodeId(3) });
+        assert!(!effects.iter().any(|line| line.contains("TimeoutNow")), "{effects:?}");
+        let effects = leader.receive(3, RaftMessage::Appended { term: 2, matched: 2, joined: 0 });
+        assert!(effects.contains(&"→3 TimeoutNow term=2 round=1".to_owned()), "{effects:?}");
     }
 
     /// §3.10: "This request has the same effect as the target server's election timer firing". The target
@@ -617,33 +630,33 @@ mod transfers {
     #[test]
     fn let_the_target_campaign_at_once() {
         let mut member = Member::with(RaftSettings { pre_vote: true, ..settings() }, 3, 2, &[1], 1);
-        member.hears(2, beat(2, at(1, 1), 0));
+        member.receive(2, beat(2, at(1, 1), 0));
         assert_eq!(
-            member.hears(2, RaftMessage::TimeoutNow { term: 2, round: 1 })[..2],
+            member.receive(2, RaftMessage::TimeoutNow { term: 2, round: 1 })[..2],
             ["Persist HardState term=3 vote=1", "⇒2 RequestVote term=3 last=1/1 transfer=2:1"]
         );
         // Only the leader can make a member campaign.
         let mut member = Member::of(3, 2, &[1]);
-        member.hears(2, beat(2, at(1, 1), 0));
-        assert_eq!(member.hears(3, RaftMessage::TimeoutNow { term: 2, round: 1 }), nothing());
+        member.receive(2, beat(2, at(1, 1), 0));
+        assert_eq!(member.receive(3, RaftMessage::TimeoutNow { term: 2, round: 1 }), nothing());
     }
 
     /// With slow disks, the target begins its term long before it is elected. The old leader must wait for an
     /// election timeout before it campaigns again, or it would take the leadership back.
     #[test]
-    fn leave_the_target_its_time() {
+    fn give_the_target_an_election_timeout_to_win() {
         let settings = RaftSettings { pre_vote: true, ..settings() };
         let mut leader = Member::with(settings, 3, 1, &[1], 1);
-        leader.waits_for(RaftTimer::Election);
-        leader.hears(2, RaftMessage::PreVote { term: 2, granted: true });
+        leader.fire(RaftTimer::Election);
+        leader.receive(2, RaftMessage::PreVote { term: 2, granted: true });
         for voter in [1, 2] {
-            leader.hears(voter, RaftMessage::Vote { term: 2, granted: true });
+            leader.receive(voter, RaftMessage::Vote { term: 2, granted: true });
         }
         assert_eq!(leader.raft.role(), RaftRole::Leader);
-        leader.hears(1, RaftMessage::Stored { term: 2, last: 2 });
-        leader.hears(2, RaftMessage::Appended { term: 2, matched: 2, joined: 0 });
-        leader.asked(RaftRequest::Transfer { to: NodeId(2) });
-        leader.hears(
+        leader.receive(1, RaftMessage::Stored { term: 2, last: 2 });
+        leader.receive(2, RaftMessage::Appended { term: 2, matched: 2, joined: 0 });
+        leader.request(RaftRequest::Transfer { to: NodeId(2) });
+        leader.receive(
             2,
             RaftMessage::HeartbeatResponse {
                 term: 3,
@@ -653,20 +666,20 @@ mod transfers {
         );
         assert_eq!((leader.raft.role(), leader.raft.term()), (RaftRole::Follower, 3));
         let deposed = leader.now;
-        leader.waits_for(RaftTimer::Election);
+        leader.fire(RaftTimer::Election);
         assert!(leader.now - deposed >= ELECTION);
     }
 
     /// §3.10: "If leadership transfer does not complete after about an election timeout, the prior leader
     /// aborts the transfer and resumes accepting client requests."
     #[test]
-    fn end_after_an_election_time_out() {
+    fn abort_after_an_election_timeout() {
         let mut leader = ready();
-        leader.asked(RaftRequest::Transfer { to: NodeId(3) });
+        leader.request(RaftRequest::Transfer { to: NodeId(3) });
         let begun = leader.now;
-        assert_eq!(leader.waits_for(RaftTimer::Transfer), ["Answer r1 error: the request timed out"]);
+        assert_eq!(leader.fire(RaftTimer::Transfer), ["Answer r1 error: the request timed out"]);
         assert_eq!(leader.now - begun, ELECTION);
-        assert_eq!(leader.proposed("x")[0], "Persist Append [2/3 \"x\"]");
+        assert_eq!(leader.propose("x")[0], "Persist Append [2/3 \"x\"]");
     }
 }
 
@@ -675,9 +688,9 @@ mod memberships {
 
     fn ready(voters: u64) -> Member {
         let mut leader = Member::leading(voters, 2, &[1]);
-        leader.hears(1, RaftMessage::Stored { term: 2, last: 2 });
+        leader.receive(1, RaftMessage::Stored { term: 2, last: 2 });
         for peer in 2..=voters {
-            leader.hears(peer, RaftMessage::Appended { term: 2, matched: 2, joined: 0 });
+            leader.receive(peer, RaftMessage::Appended { term: 2, matched: 2, joined: 0 });
         }
         leader
     }
@@ -686,9 +699,12 @@ mod memberships {
     #[test]
     fn are_effective_as_soon_as_they_are_in_the_log() {
         let mut leader = ready(3);
-        let done = leader.changed(vec![MembershipChange::AddVoter(NodeId(4), 1)]);
-        assert_eq!(done[..2], ["Persist Append [2/3 {1 2 3 4}-{1 2 3}]", "Membership 3 {1 2 3 4}-{1 2 3}"]);
-        assert!(done.iter().any(|line| line.starts_with("→4 Append")), "{done:?}");
+        let effects = leader.change(vec![MembershipChange::AddVoter(NodeId(4), 1)]);
+        assert_eq!(
+            effects[..2],
+            ["Persist Append [2/3 {1 2 3 4}-{1 2 3}]", "Membership 3 {1 2 3 4}-{1 2 3}"]
+        );
+        assert!(effects.iter().any(|line| line.starts_with("→4 Append")), "{effects:?}");
     }
 
     /// §4.1: "a server must be prepared to fall back to the previous configuration in its log" when the log
@@ -696,9 +712,9 @@ mod memberships {
     #[test]
     fn fall_back_when_their_entry_is_overwritten() {
         let mut leader = ready(3);
-        leader.changed(vec![MembershipChange::Remove(NodeId(3))]);
-        let done = leader.hears(2, append(3, at(2, 2), 2, &[3]));
-        assert!(done.contains(&"Membership 0 {1 2 3}".to_owned()), "{done:?}");
+        leader.change(vec![MembershipChange::Remove(NodeId(3))]);
+        let effects = leader.receive(2, append(3, at(2, 2), 2, &[3]));
+        assert!(effects.contains(&"Membership 0 {1 2 3}".to_owned()), "{effects:?}");
     }
 
     /// §4.1: "no further changes may begin until the previous change has completed". Nor may a change begin
@@ -707,16 +723,13 @@ mod memberships {
     fn change_one_at_a_time() {
         let refusal = "error: another change of the membership is under way";
         let mut leader = ready(3);
-        leader.changed(vec![MembershipChange::AddVoter(NodeId(4), 1)]);
+        leader.change(vec![MembershipChange::AddVoter(NodeId(4), 1)]);
         assert_eq!(
-            leader.changed(vec![MembershipChange::Remove(NodeId(2))]),
+            leader.change(vec![MembershipChange::Remove(NodeId(2))]),
             [format!("Answer r2 {refusal}")]
         );
         let mut fresh = Member::leading(3, 2, &[1]);
-        assert_eq!(
-            fresh.changed(vec![MembershipChange::Remove(NodeId(2))]),
-            [format!("Answer r1 {refusal}")]
-        );
+        assert_eq!(fresh.change(vec![MembershipChange::Remove(NodeId(2))]), [format!("Answer r1 {refusal}")]);
     }
 
     /// §4.3: "Agreement (for elections and entry commitment) requires majorities from both the old and new
@@ -724,17 +737,15 @@ mod memberships {
     #[test]
     fn decide_with_both_majorities_while_joint() {
         let mut leader = ready(3);
-        leader.changed(vec![
-            MembershipChange::AddVoter(NodeId(4), 1),
-            MembershipChange::AddVoter(NodeId(5), 1),
-        ]);
-        leader.hears(1, RaftMessage::Stored { term: 2, last: 3 });
+        leader
+            .change(vec![MembershipChange::AddVoter(NodeId(4), 1), MembershipChange::AddVoter(NodeId(5), 1)]);
+        leader.receive(1, RaftMessage::Stored { term: 2, last: 3 });
         for peer in [4, 5] {
-            leader.hears(peer, RaftMessage::Appended { term: 2, matched: 3, joined: 3 });
+            leader.receive(peer, RaftMessage::Appended { term: 2, matched: 3, joined: 3 });
         }
         assert_eq!(leader.raft.commit(), 2, "three of five new ones, one of three old ones");
-        let done = leader.hears(2, RaftMessage::Appended { term: 2, matched: 3, joined: 0 });
-        assert_eq!(done[0], "Persist Append [2/4 {1 2 3 4 5}]");
+        let effects = leader.receive(2, RaftMessage::Appended { term: 2, matched: 3, joined: 0 });
+        assert_eq!(effects[0], "Persist Append [2/4 {1 2 3 4 5}]");
         assert_eq!(leader.raft.commit(), 3);
     }
 
@@ -742,59 +753,59 @@ mod memberships {
     #[test]
     fn promote_learners_that_have_caught_up() {
         let mut leader = ready(3);
-        leader.changed(vec![MembershipChange::AddLearner(NodeId(4))]);
+        leader.change(vec![MembershipChange::AddLearner(NodeId(4))]);
         for (peer, joined) in [(1, 0), (2, 0), (3, 0)] {
             let message = |last| match peer {
                 1 => RaftMessage::Stored { term: 2, last },
                 _ => RaftMessage::Appended { term: 2, matched: last, joined },
             };
-            leader.hears(peer, message(3));
-            leader.hears(peer, message(4));
+            leader.receive(peer, message(3));
+            leader.receive(peer, message(4));
         }
-        leader.hears(1, RaftMessage::Stored { term: 2, last: 4 });
-        leader.hears(2, RaftMessage::Appended { term: 2, matched: 4, joined: 0 });
+        leader.receive(1, RaftMessage::Stored { term: 2, last: 4 });
+        leader.receive(2, RaftMessage::Appended { term: 2, matched: 4, joined: 0 });
         assert_eq!(leader.raft.commit(), 4);
-        let refused = leader.changed(vec![MembershipChange::AddVoter(NodeId(4), 1)]);
+        let refused = leader.change(vec![MembershipChange::AddVoter(NodeId(4), 1)]);
         assert_eq!(refused, ["Answer r2 error: 4 lacks 4 entries; wait until it has caught up"]);
-        leader.hears(4, RaftMessage::Appended { term: 2, matched: 4, joined: 3 });
-        let done = leader.changed(vec![MembershipChange::AddVoter(NodeId(4), 1)]);
-        assert_eq!(done[0], "Persist Append [2/5 {1 2 3 4}-{1 2 3}]");
+        leader.receive(4, RaftMessage::Appended { term: 2, matched: 4, joined: 3 });
+        let effects = leader.change(vec![MembershipChange::AddVoter(NodeId(4), 1)]);
+        assert_eq!(effects[0], "Persist Append [2/5 {1 2 3 4}-{1 2 3}]");
     }
 
     /// §4.2.2: a leader that is removed "manages a cluster that does not include itself; it replicates log
     /// entries but does not count itself in majorities".
     #[test]
-    fn without_the_leader_count_without_it() {
+    fn that_remove_the_leader_do_not_count_it() {
         let mut leader = ready(3);
-        leader.changed(vec![MembershipChange::Remove(NodeId(1))]);
-        leader.hears(1, RaftMessage::Stored { term: 2, last: 3 });
-        leader.hears(2, RaftMessage::Appended { term: 2, matched: 3, joined: 0 });
+        leader.change(vec![MembershipChange::Remove(NodeId(1))]);
+        leader.receive(1, RaftMessage::Stored { term: 2, last: 3 });
+        leader.receive(2, RaftMessage::Appended { term: 2, matched: 3, joined: 0 });
         assert_eq!(leader.raft.commit(), 2, "one of the two new ones");
-        leader.hears(3, RaftMessage::Appended { term: 2, matched: 3, joined: 0 });
+        leader.receive(3, RaftMessage::Appended { term: 2, matched: 3, joined: 0 });
         assert_eq!(leader.raft.commit(), 3);
-        leader.hears(2, RaftMessage::Appended { term: 2, matched: 4, joined: 0 });
-        let done = leader.hears(3, RaftMessage::Appended { term: 2, matched: 4, joined: 0 });
-        assert!(done.contains(&"Answer r1 Changed 4".to_owned()), "{done:?}");
+        leader.receive(2, RaftMessage::Appended { term: 2, matched: 4, joined: 0 });
+        let effects = leader.receive(3, RaftMessage::Appended { term: 2, matched: 4, joined: 0 });
+        assert!(effects.contains(&"Answer r1 Changed 4".to_owned()), "{effects:?}");
         assert_eq!(leader.raft.role(), RaftRole::Follower, "§4.2.2: it steps down once that is committed");
     }
 
     /// §4.2.3: "if a server receives a `RequestVote` request within the minimum election timeout of hearing
     /// from a current leader, it does not update its term or grant its vote".
     #[test]
-    fn are_not_disturbed_by_those_that_were_removed() {
+    fn are_not_disrupted_by_removed_members() {
         let mut member = Member::of(3, 1, &[1]);
-        member.hears(2, beat(1, at(1, 1), 0));
+        member.receive(2, beat(1, at(1, 1), 0));
         member.now = member.now + ELECTION * 9 / 10;
-        assert_eq!(member.hears(3, request_vote(7, at(1, 1))), nothing());
+        assert_eq!(member.receive(3, request_vote(7, at(1, 1))), nothing());
         member.now = member.now + ELECTION / 5;
-        assert!(member.hears(3, request_vote(7, at(1, 1))).contains(&"⇒3 Vote term=7 granted".to_owned()));
+        assert!(member.receive(3, request_vote(7, at(1, 1))).contains(&"⇒3 Vote term=7 granted".to_owned()));
     }
 
     /// §4.2.3: a leader that a quorum answers ignores the requests for votes too.
     #[test]
-    fn keep_their_leader() {
+    fn keep_their_leader_despite_vote_requests() {
         let mut leader = ready(3);
-        assert_eq!(leader.hears(3, request_vote(7, at(9, 9))), nothing());
+        assert_eq!(leader.receive(3, request_vote(7, at(9, 9))), nothing());
         assert_eq!((leader.raft.role(), leader.raft.term()), (RaftRole::Leader, 2));
     }
 }
@@ -812,15 +823,15 @@ mod compaction {
     /// §5.1: "the follower [with a conflicting log] discards its entire log; it is all superseded by the
     /// snapshot".
     #[test]
-    fn takes_the_place_of_a_log_that_conflicts() {
+    fn replaces_a_conflicting_log_with_the_snapshot() {
         let mut member = Member::of(3, 3, &[1, 1, 2, 2, 2]);
         assert_eq!(
-            member.hears(2, install(3, at(3, 4), b"state")),
+            member.receive(2, install(3, at(3, 4), b"state")),
             ["Write 3/4@2(5) offset=0 data=\"state\"", "Role Follower term=3 leader=2"]
         );
         let id = SnapshotId { last: at(3, 4), by: NodeId(2) };
         assert_eq!(
-            member.asked(RaftRequest::Written { snapshot: id, offset: 5 }),
+            member.request(RaftRequest::Written { snapshot: id, offset: 5 }),
             [
                 "Answer r1 Done",
                 "Checkpoint cluster=0 id=1 term=3 snapshot=3/4@2(5) base=3/4 membership=0:{1 2 3}",
@@ -835,29 +846,29 @@ mod compaction {
     /// §5.1: "If ... the follower receives a snapshot that describes a prefix of its log", the entries after
     /// it are "still valid and must be retained".
     #[test]
-    fn leaves_a_log_alone_that_has_more() {
+    fn keeps_a_log_that_extends_past_the_snapshot() {
         let mut member = Member::of(3, 3, &[1, 1, 3, 3]);
-        let done = member.hears(2, install(3, at(3, 3), b"state"));
-        assert!(done.contains(&"⇒2 Appended term=3 matched=3".to_owned()), "{done:?}");
-        assert!(!done.iter().any(|line| line.starts_with("Write")), "{done:?}");
+        let effects = member.receive(2, install(3, at(3, 3), b"state"));
+        assert!(effects.contains(&"⇒2 Appended term=3 matched=3".to_owned()), "{effects:?}");
+        assert!(!effects.iter().any(|line| line.starts_with("Write")), "{effects:?}");
         assert_eq!((member.raft.last(), member.raft.commit()), (at(3, 4), 3));
     }
 
-    /// §5.1, if the log comes to have more while the snapshot is being stored. The next leader does not know yet what
-    /// is committed, and counts on the entries that this member has acknowledged.
+    /// §5.1, when the log grows past the snapshot while that is being stored. The next leader does not know
+    /// yet which entries are committed, and relies on those that this member has acknowledged.
     #[test]
-    fn leaves_a_log_alone_that_overtakes_the_snapshot() {
+    fn keeps_a_log_that_overtakes_the_snapshot() {
         let mut member = Member::of(3, 3, &[1, 1]);
-        member.hears(2, install(3, at(3, 4), b"state"));
-        let done = member.hears(3, append(4, at(1, 2), 2, &[3, 3, 4]));
-        assert!(done.contains(&"⇒3 Appended term=4 matched=5".to_owned()), "{done:?}");
+        member.receive(2, install(3, at(3, 4), b"state"));
+        let effects = member.receive(3, append(4, at(1, 2), 2, &[3, 3, 4]));
+        assert!(effects.contains(&"⇒3 Appended term=4 matched=5".to_owned()), "{effects:?}");
         let id = SnapshotId { last: at(3, 4), by: NodeId(2) };
-        let done = member.asked(RaftRequest::Written { snapshot: id, offset: 5 });
+        let effects = member.request(RaftRequest::Written { snapshot: id, offset: 5 });
         assert_eq!((member.raft.last(), member.raft.commit()), (at(4, 5), 4));
-        assert!(done.contains(&"Discard 3/4@2".to_owned()), "{done:?}");
+        assert!(effects.contains(&"Discard 3/4@2".to_owned()), "{effects:?}");
     }
 
-    /// Snapshots that come too often waste disk bandwidth, so the log may grow with the last snapshot.
+    /// Frequent snapshots waste disk bandwidth, so the log may grow as large as the last snapshot.
     #[test]
     fn waits_until_the_log_is_as_long_as_the_last_snapshot() {
         let settings = RaftSettings { snapshot_log_bytes: 1000, ..settings() };
@@ -866,39 +877,40 @@ mod compaction {
         let mut counts = Vec::new();
         for length in [10_000, 100_000] {
             let count = (1..1000).find(|_| {
-                member.proposed(&"x".repeat(100));
+                member.propose(&"x".repeat(100));
                 let stored = RaftMessage::Stored { term: member.raft.term(), last: member.raft.last().index };
-                member.hears(1, stored).contains(&"MakeSnapshot".to_owned())
+                member.receive(1, stored).contains(&"MakeSnapshot".to_owned())
             });
             counts.push(count.expect("a snapshot is due"));
             let last = member.raft.commit();
-            member.asked(RaftRequest::Snapshotted { last, length });
+            member.request(RaftRequest::Snapshotted { last, length });
         }
         assert!(counts[0] <= 10 && (50..=100).contains(&counts[1]), "{counts:?}");
     }
 
-    /// §5.1 compacts the log when there is a snapshot. Until then, this log is compacted only in memory.
+    /// §5.1 compacts the log once there is a snapshot. Before that, this implementation compacts only the
+    /// copy in memory.
     #[test]
     fn frees_memory_and_a_follower_that_lost_its_log_gets_a_new_snapshot() {
         let settings = RaftSettings { snapshot_log_bytes: 1000, ..settings() };
         let mut leader = Member::with(settings, 3, 1, &[1], 1);
         leader.campaign();
-        leader.hears(2, RaftMessage::Vote { term: 2, granted: true });
-        let makes_snapshot = |done: &[String]| done.contains(&"MakeSnapshot".to_owned());
+        leader.receive(2, RaftMessage::Vote { term: 2, granted: true });
+        let makes_snapshot = |effects: &[String]| effects.contains(&"MakeSnapshot".to_owned());
         for _ in 0..8 {
-            leader.proposed(&"x".repeat(100));
+            leader.propose(&"x".repeat(100));
             let last = leader.raft.last().index;
             for peer in [2, 3] {
-                leader.hears(peer, RaftMessage::Appended { term: 2, matched: last, joined: 0 });
+                leader.receive(peer, RaftMessage::Appended { term: 2, matched: last, joined: 0 });
             }
-            assert!(!makes_snapshot(&leader.hears(1, RaftMessage::Stored { term: 2, last })));
+            assert!(!makes_snapshot(&leader.receive(1, RaftMessage::Stored { term: 2, last })));
         }
         assert_eq!((leader.raft.base().index, leader.raft.last().index), (8, 10));
         let (previous, hint) = (leader.raft.last().index, at(0, 0));
         let lost = RaftMessage::Rejected { term: 2, previous, hint, joined: 0, beat: None };
-        assert!(makes_snapshot(&leader.hears(3, lost)));
-        let done = leader.asked(RaftRequest::Snapshotted { last: previous, length: 10 });
-        assert!(done.iter().any(|line| line.starts_with("Read ")), "{done:?}");
+        assert!(makes_snapshot(&leader.receive(3, lost)));
+        let effects = leader.request(RaftRequest::Snapshotted { last: previous, length: 10 });
+        assert!(effects.iter().any(|line| line.starts_with("Read ")), "{effects:?}");
     }
 }
 
@@ -920,20 +932,21 @@ mod clients {
     /// §6.2: "a leader steps down if an election timeout elapses without a successful round of heartbeats to
     /// a majority".
     #[test]
-    fn are_not_kept_by_a_leader_that_nobody_answers() {
+    fn are_not_held_by_a_leader_that_has_lost_its_quorum() {
         let mut leader = Member::leading(3, 2, &[1]);
         let begun = leader.now;
-        let done = leader.waits_for(RaftTimer::Quorum);
-        assert!(done.contains(&"Role Follower term=2".to_owned()), "{done:?}");
+        let effects = leader.fire(RaftTimer::Quorum);
+        assert!(effects.contains(&"Role Follower term=2".to_owned()), "{effects:?}");
         assert!(leader.now - begun <= ELECTION * 2);
     }
 
-    /// A large message can take longer than any timeout. Meanwhile the network reports signs of life.
+    /// A large message can take longer than any timeout. Meanwhile the network reports that bytes are
+    /// arriving.
     #[test]
-    fn outlive_a_message_that_takes_long() {
+    fn keep_their_leader_while_a_large_message_is_in_transit() {
         let mut leader = Member::leading(3, 2, &[1]);
         let mut follower = Member::of(3, 1, &[1]);
-        follower.hears(2, beat(1, at(1, 1), 0));
+        follower.receive(2, beat(1, at(1, 1), 0));
         for member in [&mut leader, &mut follower] {
             let (role, until) = (member.raft.role(), member.now + ELECTION * 20);
             while member.now < until {
@@ -942,27 +955,27 @@ mod clients {
                 let due = member.alarms.iter().find(|(_, at)| **at <= now).map(|(timer, _)| *timer);
                 if let Some(timer) = due {
                     member.alarms.remove(&timer);
-                    member.verb(|raft, now, out| raft.expire(now, timer, out));
+                    member.call(|raft, now, out| raft.expire(now, timer, out));
                 }
-                member.verb(|raft, now, out| raft.heard(now, NodeId(2), out));
+                member.call(|raft, now, out| raft.heard(now, NodeId(2), out));
             }
             assert_eq!(member.raft.role(), role);
         }
-        follower.waits_for(RaftTimer::Election);
+        follower.fire(RaftTimer::Election);
         assert_ne!(follower.raft.role(), RaftRole::Follower, "nothing is heard any more");
     }
 
     /// §6.4: "the leader needs to make sure it has not been superseded by a newer leader of which it is
     /// unaware". It waits for a round of heartbeats that began after the read arrived.
     #[test]
-    fn read_when_a_quorum_has_confirmed_the_leader_since() {
+    fn read_only_after_a_quorum_has_confirmed_the_leader() {
         let mut leader = Member::leading(3, 2, &[1]);
-        leader.hears(1, RaftMessage::Stored { term: 2, last: 2 });
-        leader.hears(2, RaftMessage::Appended { term: 2, matched: 2, joined: 0 });
-        let done = leader.asked(read(false));
-        assert!(done.iter().any(|line| line.contains("beat=2@")), "{done:?}");
-        assert_eq!(leader.hears(2, heard(1)), nothing(), "the answer to a question from before the read");
-        assert_eq!(leader.hears(2, heard(2)), ["Answer r1 Read 2"]);
+        leader.receive(1, RaftMessage::Stored { term: 2, last: 2 });
+        leader.receive(2, RaftMessage::Appended { term: 2, matched: 2, joined: 0 });
+        let effects = leader.request(read(false));
+        assert!(effects.iter().any(|line| line.contains("beat=2@")), "{effects:?}");
+        assert_eq!(leader.receive(2, heard(1)), nothing(), "the answer to a question from before the read");
+        assert_eq!(leader.receive(2, heard(2)), ["Answer r1 Read 2"]);
     }
 
     /// §6.4: a new leader "may not know which entries are committed", so it serves reads at the index of its
@@ -970,92 +983,92 @@ mod clients {
     #[test]
     fn of_a_new_leader_read_at_its_first_entry() {
         let mut leader = Member::leading(3, 2, &[1]);
-        leader.asked(read(false));
+        leader.request(read(false));
         assert_eq!(leader.raft.commit(), 0);
-        assert!(leader.hears(2, heard(2)).contains(&"Answer r1 Read 2".to_owned()));
+        assert!(leader.receive(2, heard(2)).contains(&"Answer r1 Read 2".to_owned()));
     }
 
     /// §6.4.1: without the lease setting, a lease read takes a round of heartbeats like any other read.
     #[test]
-    fn read_by_lease_only_when_that_is_set() {
+    fn read_by_lease_only_if_leases_are_enabled() {
         let mut leader = Member::leading(3, 2, &[1]);
-        leader.hears(1, RaftMessage::Stored { term: 2, last: 2 });
-        leader.hears(2, RaftMessage::Appended { term: 2, matched: 2, joined: 0 });
-        leader.hears(2, heard(1));
-        assert!(!leader.asked(read(true)).iter().any(|line| line.starts_with("Answer")));
+        leader.receive(1, RaftMessage::Stored { term: 2, last: 2 });
+        leader.receive(2, RaftMessage::Appended { term: 2, matched: 2, joined: 0 });
+        leader.receive(2, heard(1));
+        assert!(!leader.request(read(true)).iter().any(|line| line.starts_with("Answer")));
     }
 }
 
 mod pre_vote {
     use super::*;
 
-    fn careful() -> RaftSettings {
+    fn with_pre_vote() -> RaftSettings {
         RaftSettings { pre_vote: true, ..settings() }
     }
 
     /// §9.6: "a candidate only increments its term if it first learns from a majority of the cluster that
     /// they would be willing to grant the candidate their votes".
     #[test]
-    fn comes_before_a_term() {
-        let mut member = Member::with(careful(), 5, 1, &[1], 1);
-        let done = member.waits_for(RaftTimer::Election);
-        assert_eq!(done[0], "→2 RequestPreVote term=2 last=1/1");
-        assert_eq!(done.last().map(String::as_str), Some("Role PreCandidate term=1"));
+    fn precedes_a_new_term() {
+        let mut member = Member::with(with_pre_vote(), 5, 1, &[1], 1);
+        let effects = member.fire(RaftTimer::Election);
+        assert_eq!(effects[0], "→2 RequestPreVote term=2 last=1/1");
+        assert_eq!(effects.last().map(String::as_str), Some("Role PreCandidate term=1"));
         let yes = RaftMessage::PreVote { term: 2, granted: true };
-        assert_eq!(member.hears(2, yes.clone()), nothing());
-        assert_eq!(member.hears(3, yes)[0], "Persist HardState term=2 vote=1");
+        assert_eq!(member.receive(2, yes.clone()), nothing());
+        assert_eq!(member.receive(3, yes)[0], "Persist HardState term=2 vote=1");
     }
 
-    /// §9.6: the answer to a pre-vote binds the voter to nothing: its term, vote and write-ahead log stay as they
-    /// are.
+    /// §9.6: answering a pre-vote commits the voter to nothing: its term, vote and write-ahead log are
+    /// unchanged.
     #[test]
     fn changes_nothing_at_the_voter() {
-        let mut member = Member::with(careful(), 3, 1, &[1], 1);
+        let mut member = Member::with(with_pre_vote(), 3, 1, &[1], 1);
         let ask = RaftMessage::RequestPreVote { term: 9, last: at(1, 1) };
-        assert_eq!(member.hears(2, ask.clone()), ["→2 PreVote term=9 granted"]);
-        assert_eq!(member.hears(3, ask), ["→3 PreVote term=9 granted"]);
+        assert_eq!(member.receive(2, ask.clone()), ["→2 PreVote term=9 granted"]);
+        assert_eq!(member.receive(3, ask), ["→3 PreVote term=9 granted"]);
         assert_eq!(member.raft.hard_state(), HardState { term: 1, vote: None });
     }
 
     /// §9.6: granted "if the candidate's log is sufficiently up-to-date, and the voters have not received
     /// heartbeats from a valid leader for at least a baseline election timeout".
     #[test]
-    fn is_refused_to_a_short_log_and_by_those_who_hear_a_leader() {
-        let mut member = Member::with(careful(), 3, 2, &[1, 2], 1);
+    fn is_refused_for_an_outdated_log_or_while_a_leader_is_active() {
+        let mut member = Member::with(with_pre_vote(), 3, 2, &[1, 2], 1);
         let ask = |last| RaftMessage::RequestPreVote { term: 3, last };
-        assert_eq!(member.hears(3, ask(at(1, 9))), ["→3 PreVote term=2 refused"]);
-        member.hears(2, beat(2, at(2, 2), 0));
-        assert_eq!(member.hears(3, ask(at(2, 2))), ["→3 PreVote term=2 refused"]);
+        assert_eq!(member.receive(3, ask(at(1, 9))), ["→3 PreVote term=2 refused"]);
+        member.receive(2, beat(2, at(2, 2), 0));
+        assert_eq!(member.receive(3, ask(at(2, 2))), ["→3 PreVote term=2 refused"]);
         member.now = member.now + ELECTION;
-        assert_eq!(member.hears(3, ask(at(2, 2))), ["→3 PreVote term=3 granted"]);
+        assert_eq!(member.receive(3, ask(at(2, 2))), ["→3 PreVote term=3 granted"]);
     }
-    /// Returns whether a member campaigns, though another candidate asks for a pre-vote every 150 ms and never hears
-    /// an answer. The member's disk was stalled when it stored its last vote.
-    fn campaigns_beside_a_deaf_candidate(settings: RaftSettings) -> bool {
+    /// Returns whether a member campaigns although another candidate, which receives no answers, requests a
+    /// pre-vote every 150 ms. The member's disk was stalled when it stored its last vote.
+    fn campaigns_despite_one_way_candidate(settings: RaftSettings) -> bool {
         let mut member = Member::with(settings, 3, 1, &[1], 1);
-        member.waits_for(RaftTimer::Election);
-        member.hears(2, RaftMessage::PreVote { term: 2, granted: true });
+        member.fire(RaftTimer::Election);
+        member.receive(2, RaftMessage::PreVote { term: 2, granted: true });
         member.now = member.now + ELECTION * 10;
-        member.hears(1, RaftMessage::Vote { term: 2, granted: true });
+        member.receive(1, RaftMessage::Vote { term: 2, granted: true });
         let until = member.now + ELECTION * 30;
         while member.now < until {
             member.now = member.now + ELECTION / 2;
             if member.alarms.get(&RaftTimer::Election).is_some_and(|at| *at <= member.now) {
                 member.alarms.remove(&RaftTimer::Election);
-                member.verb(|raft, now, out| raft.expire(now, RaftTimer::Election, out));
+                member.call(|raft, now, out| raft.expire(now, RaftTimer::Election, out));
             }
-            member.hears(3, RaftMessage::RequestPreVote { term: 3, last: at(1, 1) });
+            member.receive(3, RaftMessage::RequestPreVote { term: 3, last: at(1, 1) });
         }
         member.raft.role() == RaftRole::PreCandidate
     }
 
     #[test]
-    fn of_a_candidate_that_hears_no_answers_holds_nobody_up() {
-        assert!(campaigns_beside_a_deaf_candidate(careful()));
+    fn of_a_candidate_that_receives_nothing_does_not_block_others() {
+        assert!(campaigns_despite_one_way_candidate(with_pre_vote()));
         #[cfg(feature = "mutants")]
         {
             let mutant = Some(coterie_core::raft::RaftMutant::EveryPreVoteCountsAsAnElection);
-            assert!(!campaigns_beside_a_deaf_candidate(RaftSettings { mutant, ..careful() }));
+            assert!(!campaigns_despite_one_way_candidate(RaftSettings { mutant, ..with_pre_vote() }));
         }
     }
 }

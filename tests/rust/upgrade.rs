@@ -1,8 +1,9 @@
 //! Upgrades from one release to the next. Data of version 1 can be read by this build, and by a build with a
-//! raised version (`make test-upgrade`). Data of a later version are refused, with an error that says so.
+//! raised version (`make test-upgrade`). Data of a later version is refused with an error that names the
+//! cause.
 //!
-//! `tests/data/member-v1.json` has what a member of version 1 leaves on its disk: the files of its write-ahead log,
-//! and a snapshot. `member-v2.json` has the same for version 2.
+//! `tests/data/member-v1.json` has the files that a member of version 1 leaves on its disk: its write-ahead
+//! log and a snapshot. `member-v2.json` has the same for version 2.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,23 +30,23 @@ const FIRST: u16 = 1;
 type Pinned = BTreeMap<String, String>;
 
 #[test]
-fn the_version_before_is_always_read() {
+fn all_versions_since_the_first_are_readable() {
     assert_eq!(VERSION_MIN, FIRST, "when version 1 is given up, its pins go, too");
     assert!((FIRST + 4..=FIRST + 5).contains(&VERSION));
 }
 
 #[test]
-fn version_2_of_a_member_is_written_as_it_always_was() {
+fn the_version_2_files_of_a_member_are_unchanged() {
     let mut written: Pinned =
-        journal(2).into_iter().map(|(name, bytes)| (name, hexadecimal(&bytes))).collect();
+        wal_files(2).into_iter().map(|(name, bytes)| (name, hexadecimal(&bytes))).collect();
     written.insert("snapshot".to_owned(), hexadecimal(&snapshot_of(&machine(), 2)));
     let pins = pinned("member of version 2");
     assert_eq!(written, pins, "\n{}\n", serde_json::to_string_pretty(&written).expect("strings"));
 }
 
 #[test]
-fn a_journal_of_version_1_is_read_and_goes_on() {
-    let mut files = directory(&journal_of_version_1());
+fn a_log_of_version_1_can_be_read_and_continued() {
+    let mut files = directory(&wal_files_of_version_1());
     let (mut wal, recovery) = Wal::open(&mut files, SETTINGS).expect("a journal of version 1");
     assert_eq!(recovery.decode::<RaftRecord>(), Ok(records()));
     assert!(recovery.records.iter().all(|stored| stored.version == FIRST));
@@ -61,15 +62,15 @@ fn a_journal_of_version_1_is_read_and_goes_on() {
 }
 
 #[test]
-fn a_snapshot_of_an_earlier_version_is_read_and_says_the_same() {
+fn a_snapshot_of_an_earlier_version_restores_the_same_state() {
     for pins in ["member", "member of version 2"] {
         let machine = restored(&bytes_of(&pinned(pins)["snapshot"]));
         assert_eq!(machine.damage(), None);
-        let twin = self::machine();
-        assert_eq!(machine.state().digest(), twin.state().digest());
-        assert_eq!(machine.state().contents(), twin.state().contents());
-        assert_eq!(machine.sessions(), twin.sessions());
-        assert_eq!(machine.applied(), twin.applied());
+        let expected = self::machine();
+        assert_eq!(machine.state().digest(), expected.state().digest());
+        assert_eq!(machine.state().contents(), expected.state().contents());
+        assert_eq!(machine.sessions(), expected.sessions());
+        assert_eq!(machine.applied(), expected.applied());
     }
 }
 
@@ -91,27 +92,29 @@ fn messages_of_version_1_are_read_from_their_frames() {
     assert!(matches!(frame::take_shared(&mut pinned, 100), Ok(Some(frame)) if frame.version == FIRST));
 }
 
-/// Except for the version, this build writes what version 1 wrote, with three additions: a mark at the end of
-/// each file of the write-ahead log, the owners of sessions, and the semantics by which the store works. Therefore the tests
-/// below, in which this build refuses a later version, also show how a build of version 1 refuses data of this build.
+/// Apart from the version number, this build writes the same bytes as version 1, with three additions: an end
+/// mark in each file of the write-ahead log, the owners of sessions, and the store's semantics version. So
+/// the test below, in which this build refuses a later version, also shows how a build of version 1 refuses
+/// data of this build.
 #[test]
-fn what_this_build_writes_is_what_version_1_wrote_but_for_the_version() {
-    let mut files = journal(VERSION);
+fn this_build_writes_the_version_1_format_with_known_additions() {
+    let mut files = wal_files(VERSION);
     for (name, bytes) in &mut files {
         assert_eq!(bytes[12..14], VERSION.to_le_bytes(), "{name}");
-        say_another_version(bytes, FIRST);
+        set_segment_version(bytes, FIRST);
         bytes.truncate(bytes.len() - 24);
     }
-    assert_eq!(files, journal_of_version_1());
+    assert_eq!(files, wal_files_of_version_1());
     let mut snapshot = snapshot_of(&machine(), VERSION);
     assert_eq!(snapshot[..2], VERSION.to_le_bytes());
     let semantics = start_of_the_store() + 2;
     assert_eq!(snapshot.drain(semantics..semantics + 2).collect::<Vec<_>>(), [1, 0]);
-    snapshot_says(&mut snapshot, FIRST);
-    // Behind the version, the three limits, the count, and three words of the only session.
+    set_snapshot_version(&mut snapshot, FIRST);
+    // The session's owner follows the version, the three limits, the count, and three words of the only
+    // session.
     let owner = 2 + 24 + 4 + 24;
     assert_eq!(snapshot.drain(owner..owner + 8).collect::<Vec<_>>(), [0; 8]);
-    sum_again(&mut snapshot);
+    update_checksum(&mut snapshot);
     assert_eq!(snapshot, bytes_of(&pinned("member")["snapshot"]));
     let (mut ours, mut first) = (Vec::new(), Vec::new());
     frame::write(1, 0, &mut ours, |out| out.push(7));
@@ -120,11 +123,11 @@ fn what_this_build_writes_is_what_version_1_wrote_but_for_the_version() {
 }
 
 #[test]
-fn a_later_version_is_refused_with_an_error_that_says_so() {
+fn a_later_version_is_refused_with_a_clear_error() {
     let later = VERSION + 1;
-    let mut files = journal_of_version_1();
+    let mut files = wal_files_of_version_1();
     let (name, newest) = files.iter_mut().next_back().expect("a segment");
-    say_another_version(newest, later);
+    set_segment_version(newest, later);
     let segment = name.clone();
     let mut files = directory(&files);
     let before = files.clone().used();
@@ -137,7 +140,7 @@ fn a_later_version_is_refused_with_an_error_that_says_so() {
     assert_eq!(files.used(), before, "nothing was repaired");
 
     let mut snapshot = snapshot_of(&machine(), VERSION);
-    snapshot_says(&mut snapshot, later);
+    set_snapshot_version(&mut snapshot, later);
     let why = restored(&snapshot).damage().expect("a later version");
     assert!(why.contains("a version that this build does not read"), "{why}");
 
@@ -151,9 +154,9 @@ fn a_later_version_is_refused_with_an_error_that_says_so() {
     );
 }
 
-// ── What a member leaves on its disk ───────────────────────────────────────────────────────────────────────
+// ── A member's files ───────────────────────────────────────────────────────────────────────────────────────
 
-/// Returns the records that the write-ahead log has in the end: a checkpoint, and the records after it.
+/// Returns the records that the write-ahead log ends up with: a checkpoint, and the records after it.
 fn records() -> Vec<RaftRecord> {
     let pins = pinned("wire");
     ["record Checkpoint", "record HardState", "record Append"]
@@ -162,8 +165,8 @@ fn records() -> Vec<RaftRecord> {
         .collect()
 }
 
-/// Returns the files of a write-ahead log as this build writes them in a version.
-fn journal(version: u16) -> BTreeMap<String, Vec<u8>> {
+/// Returns the files of a write-ahead log as this build writes them in format `version`.
+fn wal_files(version: u16) -> BTreeMap<String, Vec<u8>> {
     let pins = pinned("wire");
     let identity = RaftRecord::from_bytes(bytes_of(&pins["record Identity"]), FIRST).expect("a record");
     let mut files = MemoryFiles::new();
@@ -184,7 +187,7 @@ fn journal(version: u16) -> BTreeMap<String, Vec<u8>> {
     names.into_iter().map(|name| (name.clone(), files.read(&name).expect("it is listed").to_vec())).collect()
 }
 
-fn journal_of_version_1() -> BTreeMap<String, Vec<u8>> {
+fn wal_files_of_version_1() -> BTreeMap<String, Vec<u8>> {
     let files = pinned("member").into_iter().filter(|(name, _)| name != "snapshot");
     let files: BTreeMap<_, _> = files.map(|(name, digits)| (name, bytes_of(&digits).to_vec())).collect();
     assert!(files.len() > 1, "more than one segment: {:?}", files.keys());
@@ -202,8 +205,8 @@ fn directory(files: &BTreeMap<String, Vec<u8>>) -> MemoryFiles {
     directory
 }
 
-/// Returns the machine of a member that has executed all pinned commands of the store, with a session and
-/// without.
+/// Returns the state machine of a member that has executed all pinned commands of the store, half of them in
+/// a session.
 fn machine() -> Machine<Store> {
     let mut machine = open(SnapshotStore::new());
     let mut commands = vec![encoded(LogCommand::Open)];
@@ -234,7 +237,7 @@ fn open(snapshots: SnapshotStore) -> Machine<Store> {
     Machine::open(NodeId(1), Store::default(), replica::SessionLimits::default(), snapshots)
 }
 
-/// Returns a snapshot as this build writes it in a version.
+/// Returns a snapshot as this build writes it in format `version`.
 fn snapshot_of(machine: &Machine<Store>, version: u16) -> Vec<u8> {
     let mut machine = machine.clone();
     let mut writing = machine.begin_snapshot(version);
@@ -257,8 +260,8 @@ fn restored(bytes: &[u8]) -> Machine<Store> {
     machine
 }
 
-/// Changes the version in the header of a segment, and its checksum.
-fn say_another_version(segment: &mut [u8], version: u16) {
+/// Changes the version in the header of a segment, and updates the checksum.
+fn set_segment_version(segment: &mut [u8], version: u16) {
     segment[12..14].copy_from_slice(&version.to_le_bytes());
     let checksum = crc32c::crc32c(&segment[12..32]);
     segment[8..12].copy_from_slice(&checksum.to_le_bytes());
@@ -269,15 +272,15 @@ fn start_of_the_store() -> usize {
     2 + machine().sessions().to_bytes().len()
 }
 
-/// Changes both versions in a snapshot, that of the machine and that of the store, and the checksum.
-fn snapshot_says(snapshot: &mut [u8], version: u16) {
+/// Changes both versions in a snapshot, the machine's and the store's, and updates the checksum.
+fn set_snapshot_version(snapshot: &mut [u8], version: u16) {
     for at in [0, start_of_the_store()] {
         snapshot[at..at + 2].copy_from_slice(&version.to_le_bytes());
     }
-    sum_again(snapshot);
+    update_checksum(snapshot);
 }
 
-fn sum_again(snapshot: &mut [u8]) {
+fn update_checksum(snapshot: &mut [u8]) {
     let whole = snapshot.len();
     let sum = xxhash_rust::xxh3::xxh3_64(&snapshot[2..whole - 8]);
     snapshot[whole - 8..].copy_from_slice(&sum.to_le_bytes());

@@ -1,4 +1,4 @@
-//! After any crash the write-ahead log has everything that was synced, and damage is reported.
+//! After any crash, the write-ahead log has all synced records. Damage is reported.
 
 use coterie_core::base::id::NodeId;
 use coterie_core::base::random::Random;
@@ -13,24 +13,24 @@ const SMALL: WalSettings = WalSettings { segment_bytes: 2048, version: VERSION }
 
 #[test]
 #[ignore = "slow"]
-fn a_crash_between_any_two_operations_loses_nothing_that_was_synced() {
-    let (mut lives, mut operations, mut torn) = (0, 0, 0);
+fn a_crash_between_any_two_operations_loses_no_synced_record() {
+    let (mut runs, mut operations, mut torn) = (0, 0, 0);
     for seed in 0..4000 {
         let mut random = Random::new(seed);
         let mut files = if seed % 2 == 0 { MemoryFiles::new() } else { MemoryFiles::preallocating() };
-        let mut journal = Journal::default();
+        let mut model = Model::default();
         for _ in 0..6 {
-            torn += u32::from(journal.live(&mut files, &mut random, seed));
-            lives += 1;
+            torn += u32::from(model.run_process(&mut files, &mut random, seed));
+            runs += 1;
         }
         operations += files.operations();
     }
-    println!("{lives} lives, {operations} operations on files, {torn} torn tails");
+    println!("{runs} lives, {operations} operations on files, {torn} torn tails");
     assert!(torn > 500, "only {torn} torn tails: the disk is too kind");
 }
 
 #[test]
-fn rot_is_an_error_or_harmless_and_never_a_shorter_journal() {
+fn bit_rot_is_an_error_or_harmless_and_never_shortens_the_log() {
     let (mut refused, mut harmless) = (0, 0);
     for seed in 0..2000 {
         let mut random = Random::new(seed);
@@ -62,7 +62,7 @@ fn rot_is_an_error_or_harmless_and_never_a_shorter_journal() {
 }
 
 #[test]
-fn an_empty_directory_is_an_empty_journal() {
+fn an_empty_directory_is_an_empty_log() {
     let mut files = MemoryFiles::new();
     let (mut wal, recovery) = open(&mut files);
     assert_eq!(recovery, Recovery::default());
@@ -71,7 +71,7 @@ fn an_empty_directory_is_an_empty_journal() {
 }
 
 #[test]
-fn a_sync_covers_what_was_queued_when_it_began_and_only_one_is_under_way() {
+fn a_sync_covers_the_records_queued_before_it_and_only_one_runs_at_a_time() {
     let mut files = MemoryFiles::new();
     let (mut wal, _) = open(&mut files);
     wal.append(b"one").expect("queued");
@@ -88,7 +88,7 @@ fn a_sync_covers_what_was_queued_when_it_began_and_only_one_is_under_way() {
 }
 
 #[test]
-fn a_sync_is_one_write_and_one_sync_while_the_segment_has_room() {
+fn a_sync_is_one_write_and_one_fsync_while_the_segment_has_room() {
     let mut files = MemoryFiles::new();
     let (mut wal, _) = open(&mut files);
     let first = queue(&mut wal, &[b"one"]);
@@ -107,7 +107,7 @@ fn a_sync_is_one_write_and_one_sync_while_the_segment_has_room() {
 }
 
 #[test]
-fn a_segment_that_is_full_is_followed_by_the_next() {
+fn a_full_segment_rolls_over_to_a_new_one() {
     let mut files = MemoryFiles::new();
     let (mut wal, _) = open(&mut files);
     for round in 0..10u8 {
@@ -128,7 +128,7 @@ fn a_segment_that_is_full_is_followed_by_the_next() {
 }
 
 #[test]
-fn what_a_killed_process_had_written_is_synced_before_it_is_handed_out() {
+fn recovery_syncs_the_writes_of_a_killed_process_before_returning_them() {
     let mut files = MemoryFiles::new();
     let (mut wal, _) = open(&mut files);
     let mut first = queue(&mut wal, &[b"one"]);
@@ -145,7 +145,7 @@ fn what_a_killed_process_had_written_is_synced_before_it_is_handed_out() {
 }
 
 #[test]
-fn a_failed_sync_is_never_tried_again() {
+fn a_failed_sync_is_never_retried() {
     let mut files = MemoryFiles::new();
     let (mut wal, _) = open(&mut files);
     let first = queue(&mut wal, &[b"one"]);
@@ -162,9 +162,9 @@ fn a_failed_sync_is_never_tried_again() {
 /// Rebello and others, "Can Applications Recover from fsync Failures?" (ATC 2020): a failed fsync marks pages
 /// as clean. After a restart, they are read from the page cache, but no later fsync writes them.
 #[test]
-fn rebello_2020_after_a_failed_sync_a_restart_writes_again_what_only_the_page_cache_has() {
-    // The failing batch is the one that opens the first segment, one that follows another batch, one that
-    // opens the next segment, or a checkpoint.
+fn rebello_2020_recovery_rewrites_data_that_a_failed_sync_left_in_the_page_cache() {
+    // The failing batch opens the first segment, follows another batch, opens the next segment, or is a
+    // checkpoint.
     for synced in [0, 1, 2, 3] {
         let mut files = MemoryFiles::preallocating();
         let (mut wal, _) = open(&mut files);
@@ -180,7 +180,7 @@ fn rebello_2020_after_a_failed_sync_a_restart_writes_again_what_only_the_page_ca
         }
         files.fail_next(FileAction::Sync);
         wal.end_sync(failing.run(&mut files)).expect_err("the sync failed");
-        // Sync the names in the directory, which are not part of this test.
+        // Sync the directory, so that the test is only about file contents.
         files.sync_directory().expect("synced");
         let mut without_power = files.clone();
         without_power.crash(|bound| bound - 1);
@@ -223,7 +223,7 @@ fn a_record_larger_than_the_queue_changes_nothing() {
 }
 
 #[test]
-fn rot_is_told_with_its_file_its_place_and_a_way_out() {
+fn bit_rot_is_reported_with_its_file_and_offset_and_a_remedy() {
     let mut files = MemoryFiles::new();
     let (mut wal, _) = open(&mut files);
     for record in [b"one", b"two"] {
@@ -259,10 +259,10 @@ fn a_missing_segment_is_an_error() {
     assert_eq!(error, WalError::Missing { segment: "0000000000000003.wal".to_owned() });
 }
 
-/// The numbers of segments are limited. If the files of a write-ahead log are renumbered to the last numbers, the
-/// write-ahead log can be read, but accepts no record that the next start would not find.
+/// Segment numbers are limited. A log whose files were renumbered to the last numbers can be read, but
+/// accepts no record that the next start would miss.
 #[test]
-fn whoever_renumbers_a_journal_to_the_end_of_numbers_gets_nothing_written_that_is_lost() {
+fn a_log_that_runs_out_of_segment_numbers_refuses_appends() {
     let last: u64 = 1 << 62;
     for (number, takes) in [(last - 1, true), (last, false)] {
         let mut files = MemoryFiles::new();
@@ -287,7 +287,7 @@ fn whoever_renumbers_a_journal_to_the_end_of_numbers_gets_nothing_written_that_i
     }
 }
 
-/// Gives the only segment, which has one batch, another number, and corrects its checksums.
+/// Renumbers the only segment, which has one batch, and updates its checksums.
 fn renumber(files: &mut MemoryFiles, number: u64) {
     const FILE: &str = "0000000000000001.wal";
     let mut bytes = files.read(FILE).expect("it is there").to_vec();
@@ -316,11 +316,11 @@ fn stale_bytes_of_another_segment_are_never_read() {
         }
         (files, wal)
     };
-    // The disk had an older write-ahead log before it was wiped. The third batch of that log's first segment now
-    // lies right behind the new write-ahead log's checkpoint, and has the number that is expected there.
+    // The disk held an older log before it was wiped. The third batch of that log's first segment now
+    // directly follows the new log's checkpoint, and has the batch number that is expected there.
     let (mut wiped, _) = journal(&[b"one", b"two", b"stale"]);
     let old = wiped.read("0000000000000001.wal").expect("three batches");
-    // In the old file, a mark follows the batch.
+    // In the old file, a 24-byte end mark follows the batch.
     let stale = &old[old.len() - 64..old.len() - 24];
     assert_eq!(stale[..8], 3u64.to_le_bytes());
     let (mut files, mut wal) = journal(&[b"one"]);
@@ -334,7 +334,7 @@ fn stale_bytes_of_another_segment_are_never_read() {
 }
 
 #[test]
-fn a_damaged_last_batch_is_told_from_a_torn_one_with_and_without_its_mark() {
+fn a_damaged_last_batch_is_distinguished_from_a_torn_one() {
     const FILE: &str = "0000000000000001.wal";
     let whole = || {
         let mut files = MemoryFiles::new();
@@ -358,13 +358,13 @@ fn a_damaged_last_batch_is_told_from_a_torn_one_with_and_without_its_mark() {
             assert!(matches!(error, WalError::Rotten { offset: 72, .. }), "{offset}: {error}");
         }
     }
-    // A damaged mark loses no records.
+    // A damaged end mark loses no records.
     for offset in end..written {
         let mut files = whole();
         files.flip(FILE, offset, 5);
         assert_eq!(open(&mut files).1.records.len(), 2, "{offset}");
     }
-    // A sector was never written.
+    // A torn write: one sector never reached the disk.
     for sector in [512, 1024] {
         let mut files = whole();
         files.write(FILE, end, &[0; 24]).expect("written");
@@ -378,7 +378,7 @@ fn a_damaged_last_batch_is_told_from_a_torn_one_with_and_without_its_mark() {
 }
 
 #[test]
-fn a_lost_end_is_an_error_until_the_loss_is_accepted() {
+fn a_lost_tail_is_an_error_until_the_loss_is_accepted() {
     let mut refused = 0;
     for seed in 0..500 {
         let (mut files, mut random) = (MemoryFiles::new(), Random::new(seed));
@@ -406,7 +406,7 @@ fn a_lost_end_is_an_error_until_the_loss_is_accepted() {
 }
 
 #[test]
-fn a_power_failure_does_not_hide_that_the_newest_file_is_lost() {
+fn a_missing_newest_segment_is_detected_after_a_power_failure() {
     for rounds in 3..9 {
         let mut files = MemoryFiles::new();
         let (mut wal, _) = open(&mut files);
@@ -422,7 +422,7 @@ fn a_power_failure_does_not_hide_that_the_newest_file_is_lost() {
 }
 
 #[test]
-fn a_journal_that_was_cut_short_is_refused_wherever_that_was() {
+fn a_truncated_log_is_refused_at_any_length() {
     const FILE: &str = "0000000000000001.wal";
     let mut whole = MemoryFiles::new();
     let (mut wal, _) = open(&mut whole);
@@ -438,7 +438,7 @@ fn a_journal_that_was_cut_short_is_refused_wherever_that_was() {
         let opened = Wal::open(&mut files, SMALL);
         assert!(matches!(opened, Err(WalError::Rotten { .. })), "{length}: {opened:?}");
     }
-    // Files of version 1 have no mark at their end.
+    // Files of version 1 have no end mark.
     let first = WalSettings { version: 1, ..SMALL };
     let mut files = MemoryFiles::new();
     let (mut wal, _) = Wal::open(&mut files, first).expect("an empty folder");
@@ -449,12 +449,11 @@ fn a_journal_that_was_cut_short_is_refused_wherever_that_was() {
     assert_eq!(bytes(&open(&mut files).1), [b"one"]);
 }
 
-/// The first release does not know marks. It reads a mark as a batch without records, and continues behind
-/// it.
+/// The first release does not know end marks. It reads one as an empty batch, and appends after it.
 #[test]
-fn a_batch_without_records_may_stand_between_others() {
+fn an_empty_batch_may_appear_between_others() {
     const FILE: &str = "0000000000000001.wal";
-    let (mut files, _) = with_an_old_journal();
+    let (mut files, _) = with_an_old_log();
     let written = files.read(FILE).expect("there");
     let (end, mark) = (written.len(), &written[written.len() - 24..]);
     let seed = crc32c::crc32c(&1u64.to_le_bytes());
@@ -476,7 +475,7 @@ fn a_batch_without_records_may_stand_between_others() {
 }
 
 #[test]
-fn who_accepts_the_loss_goes_on_with_what_is_before_it() {
+fn accepting_a_loss_keeps_the_records_before_the_damage() {
     let mut files = MemoryFiles::new();
     let (mut wal, _) = open(&mut files);
     assert_eq!(Wal::accept_loss(&mut files), Ok(None));
@@ -497,13 +496,13 @@ fn who_accepts_the_loss_goes_on_with_what_is_before_it() {
     sync(&mut wal, &mut files);
     files.crash(|bound| bound - 1);
     assert_eq!(open(&mut files).1.records.len(), 6);
-    // There is nothing in front of the first batch that could be kept.
+    // If the first batch is damaged, there is nothing to keep.
     files.flip("0000000000000001.wal", 100, 1);
     assert!(matches!(Wal::accept_loss(&mut files), Err(WalError::Rotten { .. })));
 }
 
 #[test]
-fn a_loss_that_was_accepted_in_part_can_be_accepted_again() {
+fn an_interrupted_acceptance_of_a_loss_can_be_repeated() {
     let mut damaged = MemoryFiles::new();
     let (mut wal, _) = open(&mut damaged);
     for round in 0..24u8 {
@@ -532,7 +531,7 @@ fn a_loss_that_was_accepted_in_part_can_be_accepted_again() {
 }
 
 #[test]
-fn files_of_others_are_left_alone() {
+fn unrelated_files_are_left_alone() {
     let mut files = MemoryFiles::new();
     for name in ["member.json", "1.wal", "000000000000000G.wal", "0000000000000001.wal.bak"] {
         files.create(name, 0).expect("created");
@@ -544,10 +543,10 @@ fn files_of_others_are_left_alone() {
     assert_eq!(files.list().expect("listed").len(), 5);
 }
 
-/// The fuzz target `a_directory_of_segments` has found this case.
+/// The fuzz target `a_directory_of_segments` found this case.
 #[test]
-fn numbers_that_no_journal_reaches_are_none_of_ours() {
-    let (files, _) = with_an_old_journal();
+fn out_of_range_segment_and_batch_numbers_are_not_accepted() {
+    let (files, _) = with_an_old_log();
     let journal = files.clone().read("0000000000000001.wal").expect("read");
     let forged = |offset: usize| {
         let mut header = journal[..32].to_vec();
@@ -588,7 +587,7 @@ fn a_segment_of_a_later_build_is_not_touched() {
 }
 
 #[test]
-fn records_are_read_back_as_what_they_were() {
+fn encoded_records_round_trip() {
     let mut files = MemoryFiles::new();
     let (mut wal, _) = open(&mut files);
     let identity = RaftRecord::Identity { cluster: 7, id: NodeId(3) };
@@ -604,7 +603,7 @@ fn records_are_read_back_as_what_they_were() {
 }
 
 #[test]
-fn braft_119_a_crash_in_mid_checkpoint_leaves_the_old_journal_or_the_new() {
+fn braft_119_a_crash_during_a_checkpoint_leaves_the_old_log_or_the_new() {
     for (files, _) in every_crash_during_a_checkpoint() {
         let (_, recovery) = open(&mut files.clone());
         old_or_new(&recovery);
@@ -613,7 +612,7 @@ fn braft_119_a_crash_in_mid_checkpoint_leaves_the_old_journal_or_the_new() {
 
 #[test]
 fn braft_461_462_disk_full_while_the_checkpoint_is_written_keeps_the_old_log() {
-    let (mut files, mut wal) = with_an_old_journal();
+    let (mut files, mut wal) = with_an_old_log();
     files.set_capacity(Some(files.used() + 100));
     wal.checkpoint(&[9; 500]).expect("queued");
     let sync = wal.begin_sync().expect("a checkpoint is queued");
@@ -626,8 +625,8 @@ fn braft_461_462_disk_full_while_the_checkpoint_is_written_keeps_the_old_log() {
         let (_, recovery) = open(&mut files);
         assert_eq!(bytes(&recovery), OLD);
     }
-    // Without a power loss the write-ahead log is the same. Recovery has deleted the file that was begun, so there is
-    // room again.
+    // Without a power loss, the result is the same. Recovery has deleted the partial file, so there is room
+    // again.
     let (mut wal, recovery) = open(&mut files);
     assert_eq!(bytes(&recovery), OLD);
     wal.append(b"a vote").expect("queued");
@@ -652,7 +651,7 @@ fn ra_589_crash_between_checkpoint_and_deletion_never_deletes_live_segments() {
 }
 
 #[test]
-fn redisraft_654_crash_in_the_middle_of_a_checkpoint_starts_again_without_a_gap() {
+fn redisraft_654_a_crash_during_a_checkpoint_leaves_no_gap() {
     let mut seen = [0, 0];
     for (mut files, synced) in every_crash_during_a_checkpoint() {
         let (_, recovery) = open(&mut files);
@@ -665,8 +664,8 @@ fn redisraft_654_crash_in_the_middle_of_a_checkpoint_starts_again_without_a_gap(
 }
 
 #[test]
-fn hashicorp_661_what_is_one_record_is_never_there_by_half() {
-    // Term and vote are one record. Of a batch, either all records are there or none.
+fn hashicorp_661_a_batch_never_survives_in_part() {
+    // Term and vote are one record. A batch survives either completely or not at all.
     for seed in 0..500 {
         let (mut files, mut random) = (MemoryFiles::new(), Random::new(seed));
         let (mut wal, _) = open(&mut files);
@@ -686,7 +685,7 @@ fn hashicorp_661_what_is_one_record_is_never_there_by_half() {
 const OLD: [&[u8]; 3] = [b"one", b"two", b"three"];
 const NEW: &[u8] = &[9; 1500];
 
-fn with_an_old_journal() -> (MemoryFiles, Wal) {
+fn with_an_old_log() -> (MemoryFiles, Wal) {
     let mut files = MemoryFiles::new();
     let (mut wal, _) = open(&mut files);
     for record in OLD {
@@ -696,12 +695,12 @@ fn with_an_old_journal() -> (MemoryFiles, Wal) {
     (files, wal)
 }
 
-/// Returns the files after a crash at each step of a checkpoint's sync, with many random outcomes, and
-/// whether the sync was acknowledged.
+/// Returns the files after a crash at each step of a checkpoint's sync, with many random outcomes for each
+/// step. The flag says whether the sync was acknowledged.
 fn every_crash_during_a_checkpoint() -> impl Iterator<Item = (MemoryFiles, bool)> {
     (0..9).flat_map(|steps| {
         (0..40).map(move |seed| {
-            let (mut files, mut wal) = with_an_old_journal();
+            let (mut files, mut wal) = with_an_old_log();
             wal.append(b"never written, because the checkpoint has it").expect("queued");
             wal.checkpoint(NEW).expect("queued");
             let mut sync = wal.begin_sync().expect("a checkpoint is queued");
@@ -739,7 +738,7 @@ fn sync(wal: &mut Wal, files: &mut MemoryFiles) -> u64 {
     wal.end_sync(sync.run(files)).expect("synced")
 }
 
-/// Executes the next operation of a sync. Sometimes a sync of a file fails.
+/// Executes the next operation of a sync. An fsync fails one time in 16.
 fn step(sync: &mut SyncPlan, files: &mut MemoryFiles, random: &mut Random) -> Result<bool, FileError> {
     if matches!(sync.operations().next(), Some(FileOperation::Sync { .. })) && random.below(16) == 0 {
         files.fail_next(FileAction::Sync);
@@ -751,24 +750,23 @@ fn bytes(recovery: &Recovery) -> Vec<Vec<u8>> {
     recovery.records.iter().map(|record| record.bytes.to_vec()).collect()
 }
 
-/// A simple model of the write-ahead log that keeps all records in memory. The test compares the real one with it.
+/// A simple model of the write-ahead log, which keeps all records in memory.
 #[derive(Default)]
-struct Journal {
+struct Model {
     /// All records that were written and not lost. `true` marks a checkpoint.
     records: Vec<(bool, Vec<u8>)>,
-    /// How many of the records must be there.
+    /// How many of the records must survive a crash.
     durable: usize,
     written: u32,
 }
 
-impl Journal {
-    /// Runs one process: opens the write-ahead log (sometimes with crashes meanwhile), writes to it, and ends with a
-    /// crash or a kill. Returns whether the write-ahead log had a torn end.
-    fn live(&mut self, files: &mut MemoryFiles, random: &mut Random, seed: u64) -> bool {
+impl Model {
+    /// Simulates one run of a process: opens the log (sometimes crashing while doing so), writes to it, and
+    /// ends with a power loss or a kill. Returns whether the log had a torn tail.
+    fn run_process(&mut self, files: &mut MemoryFiles, random: &mut Random, seed: u64) -> bool {
         while random.below(3) == 0 {
             files.halt_after(random.below(8));
-            // An error means that the process died while it opened the write-ahead log. Otherwise it dies without
-            // having written anything.
+            // An error means that the process died while opening the log. Otherwise it dies before writing.
             let died = Wal::open(files, SMALL);
             assert!(matches!(died, Ok(_) | Err(WalError::Disk(_))), "seed {seed}: {died:?}");
             self.die(files, random);
@@ -811,16 +809,16 @@ impl Journal {
     /// Appends records, writes checkpoints and syncs, in random order, until the disk halts.
     fn write(&mut self, wal: &mut Wal, files: &mut MemoryFiles, random: &mut Random) {
         let before = self.records.len();
-        let mut under_way: Option<SyncPlan> = None;
+        let mut pending: Option<SyncPlan> = None;
         for _ in 0..random.below(120) {
-            match (random.below(8), under_way.take()) {
+            match (random.below(8), pending.take()) {
                 (draw @ 0..=2, sync) => {
-                    under_way = sync;
+                    pending = sync;
                     self.push(wal, draw == 0 && random.below(4) == 0, random.below(900) as usize);
                 }
-                (_, None) => under_way = wal.begin_sync(),
+                (_, None) => pending = wal.begin_sync(),
                 (_, Some(mut sync)) => match step(&mut sync, files, random) {
-                    Ok(true) => under_way = Some(sync),
+                    Ok(true) => pending = Some(sync),
                     Ok(false) => {
                         let durable = wal.end_sync(Ok(())).expect("all operations are done");
                         assert_eq!(durable, sync.covers());

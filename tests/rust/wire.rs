@@ -1,4 +1,4 @@
-//! Values are read back as they were written, and nothing else is accepted.
+//! Values round-trip through their encoding, and malformed bytes are refused.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -22,22 +22,22 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_message_comes_back_as_it_went(message in message()) {
-        comes_back(&message);
+    fn every_message_round_trips(message in message()) {
+        assert_round_trip(&message);
     }
 
     #[test]
-    fn every_record_comes_back_as_it_went(record in record()) {
-        comes_back(&record);
+    fn every_record_round_trips(record in record()) {
+        assert_round_trip(&record);
     }
 
     #[test]
-    fn every_value_comes_back_as_it_went(value in value()) {
-        comes_back(&value);
+    fn every_value_round_trips(value in value()) {
+        assert_round_trip(&value);
     }
 
     #[test]
-    fn nothing_shorter_or_longer_is_a_message(message in message(), extra in 1usize..9, cut in any::<usize>()) {
+    fn a_truncated_or_padded_message_is_refused(message in message(), extra in 1usize..9, cut in any::<usize>()) {
         let bytes = message.to_bytes();
         let mut longer = bytes.to_vec();
         longer.resize(bytes.len() + extra, 0);
@@ -46,38 +46,38 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_message_is_refused_or_is_another_one(message in message(), at in any::<usize>(), damage in 1u8..) {
+    fn a_damaged_message_is_refused_or_decodes_to_another_message(message in message(), at in any::<usize>(), damage in 1u8..) {
         let mut bytes = message.to_bytes().to_vec();
         let at = at % bytes.len();
         bytes[at] ^= damage;
-        one_way_to_write_it::<RaftMessage>(bytes);
+        assert_canonical::<RaftMessage>(bytes);
     }
 
     #[test]
-    fn a_damaged_record_or_value_is_refused_or_is_another_one(
+    fn a_damaged_record_or_value_is_refused_or_decodes_to_another_one(
         record in record(), value in value(), at in any::<usize>(), damage in 1u8..
     ) {
         for mut bytes in [record.to_bytes().to_vec(), value.to_bytes().to_vec()] {
             let at = at % bytes.len();
             bytes[at] ^= damage;
-            one_way_to_write_it::<RaftRecord>(bytes.clone());
-            one_way_to_write_it::<WireValue>(bytes);
+            assert_canonical::<RaftRecord>(bytes.clone());
+            assert_canonical::<WireValue>(bytes);
         }
     }
 
     #[test]
-    fn random_bytes_are_refused_or_have_one_meaning(bytes in vec(any::<u8>(), 0..200), tag in 0u8..16) {
-        one_way_to_write_it::<RaftMessage>(bytes.clone());
-        one_way_to_write_it::<RaftRecord>(bytes.clone());
-        one_way_to_write_it::<WireValue>(bytes.clone());
+    fn random_bytes_are_refused_or_are_a_canonical_encoding(bytes in vec(any::<u8>(), 0..200), tag in 0u8..16) {
+        assert_canonical::<RaftMessage>(bytes.clone());
+        assert_canonical::<RaftRecord>(bytes.clone());
+        assert_canonical::<WireValue>(bytes.clone());
         let tagged: Vec<u8> = std::iter::once(tag).chain(bytes).collect();
-        one_way_to_write_it::<RaftMessage>(tagged.clone());
-        one_way_to_write_it::<RaftRecord>(tagged.clone());
-        one_way_to_write_it::<WireValue>(tagged);
+        assert_canonical::<RaftMessage>(tagged.clone());
+        assert_canonical::<RaftRecord>(tagged.clone());
+        assert_canonical::<WireValue>(tagged);
     }
 
     #[test]
-    fn frames_come_out_of_a_stream_whole_however_it_was_cut(
+    fn frames_are_reassembled_however_the_stream_is_split(
         payloads in vec(vec(any::<u8>(), 0..100), 1..8), piece in 1usize..40
     ) {
         let mut stream = Vec::new();
@@ -97,7 +97,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_frame_never_comes_out(
+    fn a_damaged_frame_is_never_returned(
         payload in vec(any::<u8>(), 0..60), at in any::<usize>(), damage in 1u8..
     ) {
         let mut stream = Vec::new();
@@ -110,7 +110,7 @@ proptest! {
     }
 
     #[test]
-    fn noise_on_the_stream_never_panics(noise in vec(any::<u8>(), 0..100)) {
+    fn random_bytes_on_the_stream_cause_no_panic(noise in vec(any::<u8>(), 0..100)) {
         let _ = frame::take_shared(&mut noise.into(), 1 << 20);
     }
 }
@@ -126,7 +126,7 @@ fn an_oversize_frame_is_refused_by_its_first_bytes() {
 }
 
 #[test]
-fn a_frame_of_a_later_version_says_so() {
+fn a_frame_of_a_later_version_is_refused_with_its_version() {
     let mut stream = Vec::new();
     frame::write(1, 0, &mut stream, |out| out.push(7));
     let summed = &mut stream[8..];
@@ -148,7 +148,7 @@ fn a_decoded_append_shares_its_commands_with_the_frame() {
 }
 
 #[test]
-fn refuses_entries_that_no_log_holds() {
+fn refuses_entries_that_cannot_form_a_log() {
     let blank = |term, first| Run { term, first, payload: RunPayload::Blank };
     for (entries, why) in [
         (vec![blank(1, 0)], "index 0"),
@@ -171,7 +171,7 @@ fn refuses_entries_that_no_log_holds() {
 }
 
 #[test]
-fn refuses_a_batch_whose_count_is_not_that_of_its_commands() {
+fn refuses_a_batch_with_a_wrong_count() {
     let sound = CommandBatch::new(["one", "two"]).to_bytes();
     assert!(CommandBatch::from_bytes(sound.slice(8..), 2).is_some());
     for count in [0u8, 1, 3, 255] {
@@ -182,7 +182,7 @@ fn refuses_a_batch_whose_count_is_not_that_of_its_commands() {
 }
 
 #[test]
-fn refuses_memberships_out_of_order_doubled_or_endless() {
+fn refuses_unsorted_duplicated_or_oversized_memberships() {
     let write = |voters: &[u64], outgoing: &[u64], learners: &[u64]| {
         let ids = |list: &[u64]| list.iter().copied().map(NodeId).collect::<Vec<_>>();
         let mut out = Vec::new();
@@ -212,27 +212,27 @@ fn refuses_memberships_out_of_order_doubled_or_endless() {
 }
 
 #[test]
-fn a_count_beyond_the_input_reserves_nothing() {
+fn a_count_larger_than_the_input_is_refused_before_allocating() {
     let bytes = Bytes::from_static(&[0xff, 0xff, 0xff, 0xff, 1, 2, 3, 4, 5, 6, 7, 8]);
     let refusal = Vec::<NodeId>::from_bytes(bytes, VERSION).expect_err("four billion ids in eight bytes");
     assert_eq!(refusal.what, "a count of what is here");
 }
 
 #[test]
-fn values_may_be_nested_so_deep_and_no_deeper() {
+fn the_nesting_depth_of_values_is_limited() {
     let nested = |levels: usize| (1..levels).fold(WireValue::None, |inner, _| WireValue::List(vec![inner]));
     assert_eq!(nested(DEPTH_MAX).depth(), DEPTH_MAX);
-    comes_back(&nested(DEPTH_MAX));
+    assert_round_trip(&nested(DEPTH_MAX));
     let refusal =
         WireValue::from_bytes(nested(DEPTH_MAX + 1).to_bytes(), VERSION).expect_err("one level too many");
     assert_eq!(refusal.what, "a value less deep");
-    // A megabyte of opening brackets is refused, too.
+    // A megabyte of nested list headers is refused, too.
     let brackets: Vec<u8> = [8, 1, 0, 0, 0].repeat(200_000);
     assert!(WireValue::from_bytes(brackets.into(), VERSION).is_err());
 }
 
 #[test]
-fn whole_numbers_have_one_form() {
+fn integers_have_one_encoding() {
     for number in [0, 1, -1, 255, 256, -256, i64::MAX, i64::MIN] {
         let integer = Integer::from(number);
         assert_eq!(integer.to_i64(), Some(number));
@@ -286,21 +286,21 @@ fn values_print_as_python_prints_them() {
 }
 
 #[test]
-fn version_1_is_written_as_it_always_was() {
+fn the_version_1_encoding_is_unchanged() {
     let pinned: BTreeMap<String, String> =
         serde_json::from_str(include_str!("../data/wire-v1.json")).expect("names and hexadecimal bytes");
     let mut written = BTreeMap::new();
     for (name, example) in examples() {
         written.insert(name.to_owned(), hexadecimal(&example.bytes()));
         if let Some(bytes) = pinned.get(name) {
-            example.is_read_from(bytes_of(bytes), name);
+            example.assert_decodes_from(bytes_of(bytes), name);
         }
     }
     println!("{} examples", written.len());
     assert_eq!(written, pinned, "\n{}\n", serde_json::to_string_pretty(&written).expect("strings"));
 }
 
-/// An example of everything that is sent or stored.
+/// An example of one kind of message or stored data.
 enum Example {
     Message(RaftMessage),
     Record(RaftRecord),
@@ -327,7 +327,7 @@ impl Example {
         }
     }
 
-    fn is_read_from(&self, bytes: Bytes, name: &str) {
+    fn assert_decodes_from(&self, bytes: Bytes, name: &str) {
         match self {
             Self::Message(message) => {
                 assert_eq!(RaftMessage::from_bytes(bytes, 1).as_ref(), Ok(message), "{name}");
@@ -374,7 +374,7 @@ fn segment(records: &[RaftRecord]) -> Bytes {
         }
         wal.end_sync(sync.run(&mut files)).expect("synced");
     }
-    // Remove the space for the mark behind the last batch.
+    // Remove the end mark after the last batch.
     written.truncate(written.len() - 24);
     written.into()
 }
@@ -482,8 +482,8 @@ pub(crate) fn bytes_of(hexadecimal: &str) -> Bytes {
     (0..hexadecimal.len()).step_by(2).map(pair).collect()
 }
 
-/// Checks that a value is the same after it was written and read, both by itself and in a frame.
-fn comes_back<T: Encode + Decode + PartialEq + Debug>(value: &T) {
+/// Checks that a value round-trips through its encoding, both alone and in a frame.
+fn assert_round_trip<T: Encode + Decode + PartialEq + Debug>(value: &T) {
     let bytes = value.to_bytes();
     assert_eq!(&T::from_bytes(bytes.clone(), VERSION).expect("what was written is read"), value);
     let mut stream = Vec::new();
@@ -493,8 +493,8 @@ fn comes_back<T: Encode + Decode + PartialEq + Debug>(value: &T) {
     assert_eq!(&framed.decode::<T>().expect("what was framed is read"), value);
 }
 
-/// Checks that the bytes are either no value, or exactly what this value is written as.
-fn one_way_to_write_it<T: Encode + Decode>(bytes: Vec<u8>) {
+/// Checks that the bytes are either refused or the canonical encoding of the decoded value.
+fn assert_canonical<T: Encode + Decode>(bytes: Vec<u8>) {
     let bytes = Bytes::from(bytes);
     if let Ok(value) = T::from_bytes(bytes.clone(), VERSION) {
         assert_eq!(value.to_bytes(), bytes);

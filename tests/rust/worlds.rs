@@ -1,4 +1,4 @@
-//! Standard worlds: swarms of faults, all invariants, and progress in the end.
+//! The standard simulations of Raft: random faults, all invariants, and progress once the faults heal.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::scenarios::{self, Standard, StandardScenario};
 
 #[test]
 #[ignore = "slow"]
-fn standard_worlds_hold() {
+fn standard_simulations_keep_their_invariants() {
     let mut faults = [0; FaultKind::NAMES.len()];
     let (mut steps, mut reads, mut writes) = (0, 0, 0);
     for seed in 0..30 {
@@ -32,8 +32,7 @@ fn standard_worlds_hold() {
     assert!(reads > 20_000 && writes > 20_000, "{reads} reads, {writes} writes");
 }
 
-/// The appends on their way to a follower are lost, as many as may be; meanwhile the log behind them is
-/// compacted.
+/// A follower's whole window of in-flight appends is lost. Meanwhile the leader compacts those entries.
 #[test]
 #[ignore = "slow"]
 fn a_follower_whose_next_entry_is_compacted_gets_the_snapshot() {
@@ -57,10 +56,11 @@ fn a_follower_whose_next_entry_is_compacted_gets_the_snapshot() {
     }
 }
 
-/// Followers that were away need new snapshots, and members restart from write-ahead logs that have more than their memory had.
+/// With in-memory compaction, lagging followers need new snapshots, and members restart from write-ahead logs
+/// that hold more entries than they had in memory.
 #[test]
 #[ignore = "slow"]
-fn standard_worlds_hold_though_members_keep_little_of_the_log_in_memory() {
+fn standard_simulations_keep_their_invariants_with_little_log_in_memory() {
     let mut shorter = 0;
     for seed in 0..20 {
         let mut scenario = StandardScenario::new(seed);
@@ -74,10 +74,10 @@ fn standard_worlds_hold_though_members_keep_little_of_the_log_in_memory() {
     assert!(shorter > 0);
 }
 
-/// A command takes one and a half seconds on each link, and there is always one on its way.
+/// A command takes 1.5 seconds on each link, and there is always one in flight.
 #[test]
 #[ignore = "slow"]
-fn large_commands_on_slow_links_start_no_election_and_hold_up_no_read() {
+fn large_commands_on_slow_links_cause_no_election_and_delay_no_read() {
     let ms = Duration::from_millis;
     for seed in 0..3 {
         let mut scenario = StandardScenario::new(seed);
@@ -119,14 +119,14 @@ fn large_commands_on_slow_links_start_no_election_and_hold_up_no_read() {
 
 #[test]
 #[ignore = "slow"]
-fn a_standard_world_is_the_same_twice() {
+fn a_standard_simulation_is_deterministic() {
     for seed in [3, 4] {
         replay(|| StandardScenario::new(seed).build(), Duration::from_secs(20))
             .unwrap_or_else(|differs| panic!("{differs}"));
     }
 }
 
-/// Each planted bug is found within its first worlds. `examples/worlds.rs` measures more ranges.
+/// Each planted bug is found within the first seeds. `examples/worlds.rs` measures more ranges of seeds.
 #[cfg(feature = "mutants")]
 #[test]
 #[ignore = "slow"]
@@ -146,10 +146,10 @@ fn mutants_are_found() {
     }
 }
 
-/// Runs one world again and prints how it ends; `SEED=7 cargo test --test rust one_world -- --ignored
-/// --nocapture`.
+/// Reruns one simulation and prints how it ends:
+/// `SEED=7 cargo test --test rust worlds::one_world -- --ignored --nocapture`.
 #[test]
-#[ignore = "for one who looks into a failure"]
+#[ignore = "for debugging a failure"]
 fn one_world() {
     let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(0);
     let scenario = StandardScenario::new(seed);

@@ -1,4 +1,4 @@
-//! The clients of the bare Raft.
+//! The clients in simulations of Raft alone, without a replica around it.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use coterie_core::verification::sim::standard::{LoadGenerator, PendingRequest, S
 
 use super::{StandardScenario, Workload};
 
-/// The clients of the standard world, and its operator.
+/// The clients of the standard simulation, and its operator.
 pub type RaftClients = LoadGenerator<RaftClient>;
 
 /// A client that puts and reads keys.
@@ -26,7 +26,7 @@ pub struct RaftClient {
     leader: Option<NodeId>,
 }
 
-/// What all clients of a world share.
+/// The state that all clients of a simulation share.
 #[derive(Clone, Debug)]
 pub struct RaftClientScript {
     workload: Workload,
@@ -35,9 +35,9 @@ pub struct RaftClientScript {
     operations: u64,
 }
 
-/// The shortest timeout of a calm client.
+/// The minimum timeout once clients are calm; see `RaftClientScript::is_calm`.
 const CALM_TIMEOUT_MIN: Duration = Duration::from_millis(500);
-/// A command without a meaning.
+/// A filler command with no effect.
 const BALLAST: [u8; 15] = [0; 15];
 
 /// Returns the clients of this scenario.
@@ -58,8 +58,8 @@ pub(super) fn clients_of(scenario: &StandardScenario) -> RaftClients {
 }
 
 impl RaftClientScript {
-    /// Returns whether clients have become calm. Short deadlines, stubbornness and a lack of writes count as
-    /// faults, so they end too: only writes count as progress.
+    /// Returns whether clients have become calm: they use longer timeouts, leave unresponsive leaders, and
+    /// write regularly. Otherwise they could prevent progress, which only writes count toward.
     fn is_calm(&self, now: Instant) -> bool {
         now.since(Instant::ZERO) >= self.workload.until
     }
@@ -121,7 +121,7 @@ impl SimulatedClient for RaftClient {
         script: &mut RaftClientScript,
         asks: &mut LoadRequests<'_, P>,
     ) {
-        // A stubborn client keeps a leader that is cut off busy, whose log then grows with entries that are
+        // A stubborn client keeps sending to a partitioned leader, whose log then grows with entries that are
         // never committed.
         let stays = !script.is_calm(asks.now()) && self.is_stubborn && self.random.below(8) > 0;
         self.leader = self.leader.filter(|_| stays);

@@ -1,4 +1,4 @@
-//! The checker of the standard world. It passes events to the checkers of `check`, as plain values.
+//! The checker of the standard simulation of Raft.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use coterie_core::verification::sim::standard::RaftJudge;
 use coterie_core::verification::sim::standard::{KeyWrites, PROGRESS_BOUND};
 use coterie_core::verification::sim::{ProcessView, WorldWatch};
 
-/// Passes events to other judges, as plain values.
+/// Passes events to the checkers of `verification::check`, as plain values.
 #[derive(Clone, Debug)]
 pub struct StandardJudge {
     /// Checks the properties that Raft guarantees.
@@ -23,26 +23,26 @@ pub struct StandardJudge {
     pub requests: RequestJudge,
     /// Checks that there is progress after the faults have healed.
     pub progress: ProgressJudge,
-    /// The requests without an answer yet.
+    /// The requests that have not been answered yet.
     asked: BTreeMap<RequestId, Operation>,
-    /// The last index of the log that was judged.
+    /// The highest log index checked so far.
     applied_max: Index,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Operation {
-    /// The put of this number.
+    /// A put, with its operation number.
     Put(u64),
     /// A read, which must see at least the entries up to this index.
     Read(Index),
 }
 
 impl StandardJudge {
-    /// Returns the checker of a new world. From `whole` on, a quorum is healthy and progress is expected.
-    pub fn new(whole: Option<Instant>) -> Self {
+    /// Returns a new checker. From `healed` on, a quorum is healthy and progress is expected.
+    pub fn new(healed: Option<Instant>) -> Self {
         let mut progress = ProgressJudge::new(PROGRESS_BOUND);
-        if let Some(whole) = whole {
-            progress.expect_from(whole);
+        if let Some(healed) = healed {
+            progress.expect_from(healed);
         }
         Self {
             raft: RaftJudge::default(),
@@ -53,7 +53,7 @@ impl StandardJudge {
         }
     }
 
-    /// Judges the puts that a member has applied, except those that another member has applied before.
+    /// Checks the puts that a member has applied, except those that another member has applied before.
     fn applied(&mut self, entries: &Entries) -> Result<(), Violation> {
         for run in entries.runs().iter().filter(|run| run.last() > self.applied_max) {
             if let RunPayload::Commands(batch) = &run.payload {
@@ -81,13 +81,13 @@ impl StandardJudge {
                 self.requests.saw(position.index);
                 self.requests.acknowledged(put, position.index)
             }
-            // Every error but `Unknown` promises that the put is never applied.
+            // Every error but `Unknown` guarantees that the put is never applied.
             (Some(Operation::Put(put)), Err(error)) if *error != RaftError::Unknown => {
                 self.requests.refused(put)
             }
             (Some(Operation::Read(since)), Ok(RaftAnswer::Read(index))) => {
-                // The client sees nothing before this index is committed. A new leader names its first entry, which may
-                // be lost with it.
+                // The client observes only committed entries. A new leader returns the index of its first
+                // entry, which may be lost if that leader fails.
                 self.requests.saw(self.applied_max.min(*index));
                 self.requests.read(since, *index)
             }
@@ -117,7 +117,7 @@ impl WorldWatch<Raft, KeyWrites> for StandardJudge {
                 }
             }
             RaftRequest::Read { .. } => {
-                // A read must see what any client had seen when it began, not when it is answered.
+                // A read must see everything that any client had seen when the read began.
                 self.asked.insert(id, Operation::Read(self.requests.seen()));
             }
             _ => {}

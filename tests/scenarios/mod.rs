@@ -1,4 +1,4 @@
-//! Scenarios that are drawn from a seed, for the bare Raft and for a replicated key-value machine.
+//! Simulation scenarios drawn from a seed, for Raft alone and for a replicated key-value store.
 
 mod clients;
 mod judge;
@@ -18,13 +18,13 @@ use coterie_core::verification::sim::{
 };
 pub use judge::StandardJudge;
 
-/// The standard world of the bare Raft.
+/// The standard simulation of Raft alone.
 pub type Standard<M = ValueMedium> = World<Raft, KeyWrites, StandardJudge, RaftClients, M>;
 
-/// The settings that are drawn from a seed. A test may change them before it builds the world.
+/// The settings drawn from a seed. A test may change them before it builds the simulation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct StandardScenario {
-    /// The world: its seed, network, disks, clocks and faults.
+    /// The simulation's seed, network, disks, clocks and faults.
     pub world: WorldSettings,
     /// The settings of the members.
     pub raft: RaftSettings,
@@ -32,25 +32,25 @@ pub struct StandardScenario {
     pub clients: Workload,
 }
 
-/// What the clients and the operator do.
+/// The behaviour of the clients and the operator.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Workload {
-    /// The number of clients. Each has one operation under way.
+    /// The number of clients. Each has one operation in flight.
     pub count: u64,
     /// The mean wait between a client's operations.
     pub interval: Duration,
     /// The number of keys.
     pub keys: u64,
-    /// The deadline of each request. A client waits for twice this time; then it begins another operation,
-    /// usually at another member.
+    /// The timeout of each request. A client waits twice this long; then it starts another operation, usually
+    /// at another member.
     pub timeout: Duration,
     /// The share of reads, in thousandths.
     pub reads: u64,
-    /// The size of each put, in bytes; 0 for as few as possible.
+    /// The size of each put in bytes, or 0 for the minimum.
     pub put_bytes: usize,
     /// How many of the clients stay with the leader they know even if it does not answer.
     pub stubborn: u64,
-    /// The greatest number of meaningless commands that are proposed together with a put.
+    /// The maximum number of filler commands that are proposed together with a put.
     pub ballast: u64,
     /// Whether the operator transfers leadership.
     pub transfers: bool,
@@ -58,14 +58,15 @@ pub struct Workload {
     pub changes: bool,
     /// Whether the operator tells members to campaign.
     pub campaigns: bool,
-    /// The mean time between two orders of the operator.
+    /// The mean time between two actions of the operator.
     pub operations: Duration,
-    /// When the clients become calm: short deadlines, stubbornness, ballast and a lack of writes end.
+    /// When the clients become calm: from then on they use no short timeouts or filler commands, leave
+    /// unresponsive leaders, and write regularly.
     pub until: Duration,
 }
 
 impl Workload {
-    /// Returns what the operator may order.
+    /// Returns the actions that the operator may take.
     pub const fn orders(&self) -> Orders {
         let Self { transfers, changes, campaigns, operations, .. } = *self;
         Orders { transfers, changes, campaigns, interval: operations }
@@ -73,24 +74,24 @@ impl Workload {
 }
 
 impl StandardScenario {
-    /// The scenario of `seed`.
+    /// Draws the scenario of `seed`.
     pub fn new(seed: u64) -> Self {
-        // Each draw shifts all later ones, so a new setting is drawn last, or every seed becomes another
-        // world.
+        // Each draw shifts all later ones, so draw any new setting last, or the scenario of every seed
+        // changes.
         let mut random = Random::new(mix(seed ^ 0x7374_616e_6461_7264));
         let members = 5;
         let mut world = WorldSettings::new(seed, members);
-        let mut raft = members_of(&mut random);
+        let mut raft = draw_raft_settings(&mut random);
         world.network.fifo = random.below(2) == 0;
-        // Worlds also differ in speed: a situation that never occurs at one speed is common at another.
+        // Scenarios also differ in speed: a situation that never occurs at one speed is common at another.
         let ms = Duration::from_millis;
         let sync = Duration::from_micros(pick(&mut random, [100, 1_000, 10_000, 40_000]));
         world.disk.sync = Latency::new(sync / 4, sync);
         let latency = Duration::from_micros(pick(&mut random, [50, 200, 2_000, 10_000]));
         world.network.latency = Latency::new(latency, latency);
         if sync + latency >= ms(10) {
-            // One entry per message would be twenty per second: too few for a member that is behind to make
-            // progress within the bound.
+            // With one entry per message, only twenty would be sent per second: too few for a lagging member
+            // to catch up within the progress bound.
             raft.message_bytes_max = raft.message_bytes_max.max(64);
             raft.in_flight_messages_max = raft.in_flight_messages_max.max(4);
         }
@@ -116,11 +117,10 @@ impl StandardScenario {
             operations: ms(pick(&mut random, [200, 500, 2_000, 2_000])),
             until: HORIZON,
         };
-        // Real members apply entries and store snapshots on other threads, while Raft goes on.
+        // Real members apply entries and store snapshots on other threads, while Raft keeps running.
         world.apply = Latency::new(Duration::ZERO, ms(pick(&mut random, [0, 0, 5, 50])));
         if clients.changes {
-            // Members come and go, so the quorum at the end is not known beforehand. Therefore all members
-            // heal.
+            // With membership changes, the final quorum is not known in advance, so all members heal.
             for fault in &mut world.faults.faults {
                 if let FaultKind::Heal { core } = &mut fault.kind {
                     core.clear();
@@ -130,8 +130,8 @@ impl StandardScenario {
         Self { world, raft, clients }
     }
 
-    /// Draws the scenario of `seed` for a world through bytes: that of [`StandardScenario::new`], with bit
-    /// rot unless the membership changes.
+    /// Draws the scenario of `seed` for a simulation with encoded frames and logs: that of
+    /// [`StandardScenario::new`], plus bit rot unless the membership changes.
     pub fn through_bytes(seed: u64) -> Self {
         let mut scenario = Self::new(seed);
         let members = scenario.world.members;
@@ -139,46 +139,46 @@ impl StandardScenario {
         scenario
     }
 
-    /// Returns whether progress is promised in the end. With pre-vote and check-quorum, members that stay
-    /// broken cannot disturb the others.
+    /// Returns whether progress is guaranteed once the faults heal. With pre-vote and check-quorum, members
+    /// that stay faulty cannot disrupt the others.
     const fn is_live(&self) -> bool {
         self.raft.pre_vote && self.raft.check_quorum
     }
 
-    /// Builds the world, which passes messages and records by value.
+    /// Builds the simulation, which passes messages and records by value.
     ///
     /// # Panics
     ///
-    /// When the Raft settings cannot work.
+    /// If the Raft settings are invalid.
     pub fn build(self) -> Standard {
         self.build_over()
     }
 
-    /// Builds the world over a medium.
+    /// Builds the simulation over the medium `M`, which carries its messages and records.
     ///
     /// # Panics
     ///
-    /// When the Raft settings cannot work.
+    /// If the Raft settings are invalid.
     pub fn build_over<M: Medium<Raft>>(self) -> Standard<M> {
         let raft = self.raft.clone();
         let factory = move |id| Raft::new(id, raft.clone()).expect("settings that work");
         let clients = clients::clients_of(&self);
-        // Without pre-vote and check-quorum, members that stay broken could disturb the others, so progress
-        // is not promised.
-        let whole = self.is_live().then_some(Instant::ZERO + HORIZON);
-        World::with(self.world, factory, StandardJudge::new(whole), clients)
+        // Without pre-vote and check-quorum, members that stay faulty could disrupt the others, so progress
+        // is not guaranteed.
+        let healed = self.is_live().then_some(Instant::ZERO + HORIZON);
+        World::with(self.world, factory, StandardJudge::new(healed), clients)
     }
 }
 
-/// Draws after how many entries a snapshot is made. Each order of magnitude is equally likely, so that
-/// snapshots coincide with everything else that happens.
+/// Draws the number of entries between snapshots. Each power of two is equally likely, so that snapshots
+/// coincide with all other kinds of events.
 const fn log_entries(random: &mut Random) -> u64 {
     let least = 5 << random.below(7);
     least + random.below(least)
 }
 
 /// Draws the settings of the members.
-fn members_of(random: &mut Random) -> RaftSettings {
+fn draw_raft_settings(random: &mut Random) -> RaftSettings {
     let ms = Duration::from_millis;
     let length = pick(random, [30, 100, 250, 250]);
     let lease = (random.below(2) == 0).then(|| LeaderLease { length: ms(length), drift: ms(length / 10) });
@@ -209,35 +209,35 @@ fn pick(random: &mut Random, of: [u64; 4]) -> u64 {
     of[random.below(4) as usize]
 }
 
-/// Runs the standard world of `seed` to its end.
+/// Runs the standard simulation of `seed` to its end.
 pub fn run(seed: u64) -> Result<Standard, WorldFailure> {
     run_scenario(StandardScenario::new(seed))
 }
 
-/// Runs the world of a scenario to its end.
+/// Runs the simulation of a scenario to its end.
 pub fn run_scenario(scenario: StandardScenario) -> Result<Standard, WorldFailure> {
     let mut world = scenario.build();
     finish(&mut world)?;
     Ok(world)
 }
 
-/// Runs a standard world from beginning to end, and checks that it makes progress.
+/// Runs a standard simulation to its end, and checks that it makes progress.
 pub fn finish<M: Medium<Raft>>(world: &mut Standard<M>) -> Result<(), WorldFailure> {
     finish_within(world, HORIZON + EPILOGUE)
 }
 
-/// Runs a standard world like [`finish`], but for `length`.
+/// Runs a standard simulation like [`finish`], but for `length`.
 pub fn finish_within<M: Medium<Raft>>(world: &mut Standard<M>, length: Duration) -> Result<(), WorldFailure> {
     world.run(length)?;
     world.finish(|judge, now| judge.progress.check(now))
 }
 
-/// Draws the scenario of `seed` for a replicated machine. Faults, members and operator are those of
+/// Draws the scenario of `seed` for a replicated store. Faults, members and operator are those of
 /// [`StandardScenario::new`].
 pub fn replicated_scenario(seed: u64) -> ReplicatedScenario {
     let bare = StandardScenario::new(seed);
     let mut random = Random::new(mix(seed ^ 0x7265_706c_6963_6173));
-    // Puts are always on, because only commands count as progress.
+    // Puts are always enabled, because only commands count as progress.
     let mut operations = vec![ClientOperation::Put];
     for kind in ClientOperation::ALL.into_iter().skip(1) {
         // Most guarantees can only be checked with sessions.
@@ -247,8 +247,8 @@ pub fn replicated_scenario(seed: u64) -> ReplicatedScenario {
         }
     }
     let mut raft = bare.raft;
-    // The snapshots of a store have its history, and each chunk waits for the previous one. If a snapshot took longer
-    // than the progress bound, a quorum that needs it would miss the bound.
+    // A store's snapshots include its history, and each chunk waits for the previous one. If a transfer took
+    // longer than the progress bound, a quorum that needs the snapshot would miss the bound.
     raft.chunk_bytes *= 64;
     let replica = ReplicaSettings { raft, ..ReplicaSettings::default() };
     let insistence = [0, 24][random.below(2) as usize];
@@ -256,22 +256,22 @@ pub fn replicated_scenario(seed: u64) -> ReplicatedScenario {
     ReplicatedScenario { world: bare.world, replica, clients, orders: Some(bare.clients.orders()) }
 }
 
-/// Runs the standard world of a replicated machine to its end.
+/// Runs the standard simulation of a replicated store to its end.
 pub fn run_replicated(seed: u64) -> Result<Replicated, WorldFailure> {
     let mut world = replicated_scenario(seed).build();
     replicated::finish(&mut world)?;
     Ok(world)
 }
 
-/// Adds bit rot to a scenario, unless its membership changes: then a single voter may remain, which must not
-/// be lost.
+/// Adds bit rot to a plan, unless the membership changes: then a single voter may remain, which must not lose
+/// its log.
 pub fn rot(faults: &mut FaultPlan, members: u64, seed: u64, changes: bool) {
     if !changes {
         faults.add_rot(members, HORIZON, mix(seed ^ 0x726f_7400));
     }
 }
 
-/// Runs the standard world of `seed` through bytes to its end.
+/// Runs the standard simulation of `seed`, with encoded frames and logs, to its end.
 pub fn run_through_bytes(seed: u64) -> Result<Standard<ByteMedium>, WorldFailure> {
     let mut world = StandardScenario::through_bytes(seed).build_over();
     finish(&mut world)?;

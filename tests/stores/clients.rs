@@ -1,7 +1,7 @@
-//! The clients in the standard world of a store.
+//! The clients in the standard simulation of a store.
 //!
-//! The clients retry, abandon requests and close sessions. Without that, the tests found planted bugs late or
-//! never.
+//! The clients retry, abandon requests and close sessions. Without that, the tests find some planted bugs
+//! late or never.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,12 +24,12 @@ use coterie_core::verification::sim::standard::{
 
 use super::Clients;
 
-/// A kind of operation of a client.
+/// A kind of client operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Deed {
+pub enum Action {
     /// Sets a key, with or without a lease.
     Put,
-    /// Reads keys, at present or in the past, or asks about locks, leases and the store.
+    /// Reads keys at the current or a past revision, or queries locks, leases and the store's status.
     Read,
     /// Deletes keys.
     Delete,
@@ -57,8 +57,9 @@ pub enum Deed {
     Share,
 }
 
-impl Deed {
-    /// All kinds but [`Deed::Share`], which is drawn last: so the worlds without it are those of earlier tests.
+impl Action {
+    /// All kinds but [`Action::Share`], which is added after the other draws so that it does not change the
+    /// scenarios of existing seeds.
     pub const FIRST: [Self; 13] = [
         Self::Put,
         Self::Read,
@@ -77,11 +78,11 @@ impl Deed {
 }
 
 /// The clients, and an operator that transfers leadership and changes the membership.
-pub type Patrons = LoadGenerator<StoreClient>;
+pub type StoreClients = LoadGenerator<StoreClient>;
 
-/// The members that are known to run the present release: they answer a query that the first release refuses.
+/// Tracks which members run the current release: they answer a probe query that the first release refuses.
 #[derive(Clone, Debug, Default)]
-struct Greetings {
+struct ReleaseProbes {
     asked: BTreeMap<RequestId, NodeId>,
     met: BTreeSet<NodeId>,
 }
@@ -95,13 +96,13 @@ pub struct StoreClient {
     random: Random,
     session: Option<SessionId>,
     sequence: u64,
-    /// A stamped command whose outcome the client still wants to know.
+    /// A stamped command to retry, because its outcome is unknown.
     again: Option<(SessionStamp, StoreCommand)>,
     /// The last stamped command that the client sent.
     last: Option<(SessionStamp, StoreCommand)>,
     lease: Option<Holding>,
-    /// Until then, the client does not renew its lease.
-    lingers: Instant,
+    /// The client does not renew its lease before this time.
+    idle_until: Instant,
     renewing: Option<RequestId>,
     /// The latest revision that the client has seen.
     revision: Revision,
@@ -109,16 +110,16 @@ pub struct StoreClient {
     tags: u64,
 }
 
-/// What all clients of a world share.
+/// The state that all clients of a simulation share.
 #[derive(Clone, Debug)]
 pub struct Script {
     clients: Clients,
     members: u64,
-    /// Which members run the present release.
-    greetings: Greetings,
+    /// The members known to run the current release.
+    probes: ReleaseProbes,
 }
 
-/// A lease that a client believes to have.
+/// A lease that a client believes it holds.
 #[derive(Clone, Debug)]
 struct Holding {
     lease: LeaseId,
@@ -132,16 +133,16 @@ struct Holding {
 struct Watching {
     id: Option<RequestId>,
     keys: KeyRange,
-    /// The revision from which the watch continues. 0: from the next event.
+    /// The revision from which the watch continues, or 0 for the next event.
     from: Revision,
-    /// The last query was not answered in time. The next one does not wait for an event, but returns the
+    /// Whether the last query timed out. If so, the next one does not wait for an event, but returns the
     /// revision from which to continue.
     checks: bool,
-    /// Whether the client also watches places in queues, as clients of the first release do.
+    /// Whether the client also watches the entries of lock queues, as clients of the first release do.
     places: bool,
 }
 
-/// What a client waits for.
+/// The kind of request that a client is waiting on.
 #[derive(Clone, Debug)]
 pub enum Intent {
     /// The opening of a session.
@@ -154,21 +155,21 @@ pub enum Intent {
     Query,
 }
 
-// The purposes of a client's own alarms.
+// The ids of a client's own timers.
 const RENEW: u64 = 0;
 const WATCH: u64 = 1;
-const GREET: u64 = 2;
+const PROBE: u64 = 2;
 
-/// How often the members are asked for their release.
-const GREET_EVERY: Duration = Duration::from_millis(700);
+/// How often the members are probed for their release.
+const PROBE_INTERVAL: Duration = Duration::from_millis(700);
 
 /// The prefixes of the keys that clients watch.
 const PREFIXES: [&str; 3] = ["k", "l0/", ""];
 
-/// Lease ids from here on are chosen by clients. The store derives the others from the index of the entry.
+/// Clients choose lease ids from this one upward. The store derives the others from the entry's index.
 pub(super) const NAMED: LeaseId = 1_000_000;
 
-/// Returns the name of a lock. The name of lock 2 lies below that of lock 0.
+/// Returns the name of a lock. Lock 2 is nested under the prefix of lock 0.
 pub(super) fn lock_name(number: u64) -> Bytes {
     (if number == 2 { "l0/2".to_owned() } else { format!("l{number}") }).into()
 }
@@ -177,22 +178,27 @@ fn key_name(number: u64) -> Bytes {
     format!("k{number}").into()
 }
 
-/// Returns the clients of the world of `seed`, and an operator.
-pub(super) fn patrons(seed: u64, members: u64, clients: Clients, operator: Option<Operator>) -> Patrons {
+/// Returns the clients for `seed`, and an operator.
+pub(super) fn store_clients(
+    seed: u64,
+    members: u64,
+    clients: Clients,
+    operator: Option<Operator>,
+) -> StoreClients {
     let mut random = Random::new(mix(seed ^ 0x7061_7472_6f6e_7321));
     let have_witnesses = clients.have_witnesses;
     let each = (0..clients.count)
         .map(|number| StoreClient::new(number, have_witnesses && number > 0, random.split()));
     // Floating-point division gives the same result everywhere. An invalid rate counts as 0.
     let interval = Duration::from_nanos((clients.count as f64 * 1e9 / clients.rate.max(0.0)) as u64);
-    let script = Script { clients, members, greetings: Greetings::default() };
+    let script = Script { clients, members, probes: ReleaseProbes::default() };
     LoadGenerator::new(each, script, interval, members, operator)
 }
 
 impl Script {
-    /// Asks each member for its release and, once all run the present one, tells the members of each other's
-    /// release, as their connections do in reality.
-    fn greet<P: Serves<StoreClient>>(&mut self, asks: &mut LoadRequests<'_, P>) {
+    /// Probes each member for its release. Once all run the current one, tells them about each other's
+    /// release, as real members learn it from their connections.
+    fn probe<P: Serves<StoreClient>>(&mut self, asks: &mut LoadRequests<'_, P>) {
         let watch = WatchQuery {
             keys: KeyRange::One("k0".into()),
             from: 0,
@@ -200,20 +206,20 @@ impl Script {
             wait: false,
             places: false,
         };
-        // Members that are down never answer, so the questions of the last round are forgotten.
-        self.greetings.asked.clear();
-        // This includes machines that are not members yet: after the switch to later semantics, the members
-        // would refuse an older release.
-        let all = self.greetings.met.len() as u64 == self.members;
+        // Members that are down never answer, so the probes of the last round are dropped.
+        self.probes.asked.clear();
+        // This includes nodes that are not members yet: after the switch to newer semantics, the members
+        // would refuse a node of an older release.
+        let all = self.probes.met.len() as u64 == self.members;
         for node in (1..=self.members).map(NodeId) {
-            for member in self.greetings.met.iter().copied().filter(|_| all) {
+            for member in self.probes.met.iter().copied().filter(|_| all) {
                 asks.request(node, ReplicaRequest::Met { member, semantics: SEMANTICS });
             }
             let (query, deadline) =
-                (StoreQuery::Watch(watch.clone()).to_bytes(), asks.clock(node) + GREET_EVERY);
+                (StoreQuery::Watch(watch.clone()).to_bytes(), asks.clock(node) + PROBE_INTERVAL);
             let id = asks
                 .request(node, ReplicaRequest::Query { query, consistency: Consistency::Stale, deadline });
-            self.greetings.asked.insert(id, node);
+            self.probes.asked.insert(id, node);
         }
     }
 }
@@ -231,13 +237,13 @@ impl SimulatedClient for StoreClient {
 
     fn begin<P: Serves<Self>>(&mut self, script: &mut Script, asks: &mut LoadRequests<'_, P>) {
         self.wake_for(RENEW, script.clients.ttl / 3, asks);
-        if script.clients.deeds.contains(&Deed::Watch) {
+        if script.clients.actions.contains(&Action::Watch) {
             self.begin_watch(0);
             self.watch(script, asks);
         }
-        // The first client asks on behalf of all.
+        // The first client probes on behalf of all.
         if self.number == 0 {
-            self.wake_for(GREET, GREET_EVERY, asks);
+            self.wake_for(PROBE, PROBE_INTERVAL, asks);
         }
     }
 
@@ -250,8 +256,8 @@ impl SimulatedClient for StoreClient {
         let node = self.draw_member(script.members);
         let deadline = asks.clock(node) + clients.timeout;
         let Some((request, intent)) = self.draw(clients, node, deadline, asks.now()) else {
-            let went = self.lease.take().filter(|_| clients.deeds.contains(&Deed::Detach));
-            if let Some(holding) = went {
+            let detached = self.lease.take().filter(|_| clients.actions.contains(&Action::Detach));
+            if let Some(holding) = detached {
                 self.disconnect(&holding, true, script.members, asks);
             }
             return None;
@@ -260,10 +266,10 @@ impl SimulatedClient for StoreClient {
         if let Intent::Command(_, StoreCommand::Attach { .. }, _) = &intent
             && let Some(holding) = self.lease.clone()
         {
-            let is_whole = self.has_witness && self.chance(3);
-            self.disconnect(&holding, is_whole, script.members, asks);
+            let closes_both = self.has_witness && self.chance(3);
+            self.disconnect(&holding, closes_both, script.members, asks);
         }
-        // A client that closes its session revokes its lease before, without waiting for the answer.
+        // A client revokes its lease before it closes its session, without waiting for the answer.
         if let Intent::Closing = &intent
             && let Some(Holding { lease, .. }) = self.lease.take()
         {
@@ -284,7 +290,7 @@ impl SimulatedClient for StoreClient {
         request: PendingRequest<Intent>,
         answer: Result<replica::MemberAnswer, ReplicaError>,
     ) {
-        self.learn(request.intent, answer);
+        self.handle_answer(request.intent, answer);
     }
 
     fn timed_out<P: Serves<Self>>(
@@ -293,11 +299,11 @@ impl SimulatedClient for StoreClient {
         _script: &mut Script,
         asks: &mut LoadRequests<'_, P>,
     ) {
-        // The client cancels the request, or only stops waiting.
+        // The client either cancels the request or just stops waiting.
         if self.chance(2) {
             asks.request(request.node, ReplicaRequest::Abandon(vec![request.id]));
         }
-        self.learn(request.intent, Err(ReplicaError::Unknown));
+        self.handle_answer(request.intent, Err(ReplicaError::Unknown));
     }
 
     fn answered_beside<P: Serves<Self>>(
@@ -307,9 +313,9 @@ impl SimulatedClient for StoreClient {
         script: &mut Script,
         asks: &mut LoadRequests<'_, P>,
     ) -> bool {
-        if let Some(node) = script.greetings.asked.remove(&id) {
+        if let Some(node) = script.probes.asked.remove(&id) {
             if matches!(store_answer(answer), Some(StoreAnswer { reply: CommandAnswer::Events { .. }, .. })) {
-                script.greetings.met.insert(node);
+                script.probes.met.insert(node);
             }
         } else if self.renewing == Some(id) {
             self.renewing = None;
@@ -317,7 +323,7 @@ impl SimulatedClient for StoreClient {
                 self.lease = None;
             }
         } else if self.watch.as_ref().is_some_and(|watching| watching.id == Some(id)) {
-            let soon = self.watched(answer);
+            let soon = self.handle_watch_answer(answer);
             let wait = if soon { 1 } else { 20 + self.random.below(80) };
             self.wake_for(WATCH, Duration::from_millis(wait), asks);
         } else {
@@ -335,9 +341,9 @@ impl SimulatedClient for StoreClient {
     ) {
         match alarm {
             RENEW => self.renew(script, asks),
-            GREET => {
-                script.greet(asks);
-                self.wake_for(GREET, GREET_EVERY, asks);
+            PROBE => {
+                script.probe(asks);
+                self.wake_for(PROBE, PROBE_INTERVAL, asks);
             }
             // Either the watch was not answered in time, or the pause before the next one is over (then
             // `watching.id` is `None`).
@@ -360,7 +366,7 @@ impl StoreClient {
             again: None,
             last: None,
             lease: None,
-            lingers: Instant::ZERO,
+            idle_until: Instant::ZERO,
             renewing: None,
             revision: 0,
             watch: None,
@@ -368,11 +374,12 @@ impl StoreClient {
         }
     }
 
-    /// Closes the connection to the client's member and, with `is_whole`, that to its witness, which is the next member.
+    /// Closes the connection to the client's member and, if `closes_both`, also the one to its witness, which
+    /// is the next member.
     fn disconnect<P: Serves<Self>>(
         &self,
         &Holding { lease, attachment, home, .. }: &Holding,
-        is_whole: bool,
+        closes_both: bool,
         members: u64,
         asks: &mut LoadRequests<'_, P>,
     ) {
@@ -382,12 +389,12 @@ impl StoreClient {
         }
         let (witness, leases) = (NodeId(home.0 % members + 1), vec![(lease, attachment)]);
         asks.request(home, ReplicaRequest::HalfClosed { other: witness, leases: leases.clone() });
-        if is_whole {
+        if closes_both {
             asks.request(witness, ReplicaRequest::HalfClosed { other: home, leases });
         }
     }
 
-    /// Returns the member with which the client's lease ends, if the client is connected to `node`.
+    /// Returns the `home` of a lease granted at `node`: the member whose crash ends the lease, or 0 for none.
     const fn home(&self, node: NodeId) -> u64 {
         if self.has_witness { 0 } else { node.0 }
     }
@@ -400,20 +407,20 @@ impl StoreClient {
         asks.wake_at(asks.now() + after, own_alarm(self.number, alarm, RequestId(0)));
     }
 
-    /// Renews the client's lease, unless the client has none or neglects it.
+    /// Renews the client's lease, unless the client has none or is letting it expire.
     fn renew<P: Serves<Self>>(&mut self, script: &Script, asks: &mut LoadRequests<'_, P>) {
         let (drawn, ttl) = (self.draw_member(script.members), script.clients.ttl);
         if let Some(holding) = &self.lease
-            && self.lingers <= asks.now()
+            && self.idle_until <= asks.now()
         {
-            // Mostly the member to which the lease is attached.
+            // Usually ask the member to which the lease is attached.
             let node = if self.random.below(4) > 0 { holding.home } else { drawn };
             let renew = self.random.below(8) > 0;
             let deadline = asks.clock(node) + ttl / 2;
             self.renewing =
                 Some(asks.request(node, ReplicaRequest::Lease { lease: holding.lease, renew, deadline }));
         }
-        // A third of the time to live, so that the lease survives a renewal that is lost.
+        // Renew after a third of the time to live, so that the lease survives one lost renewal.
         self.wake_for(RENEW, ttl / 3, asks);
     }
 
@@ -432,8 +439,7 @@ impl StoreClient {
         let id =
             asks.request(node, ReplicaRequest::Query { query, consistency: Consistency::Stale, deadline });
         watching.id = Some(id);
-        // A member that crashes never answers, so the client has an alarm of its own, well after the
-        // deadline.
+        // A member that crashes never answers, so the client sets its own timer, well after the deadline.
         asks.wake_at(asks.now() + timeout * 4, own_alarm(self.number, WATCH, id));
     }
 
@@ -441,7 +447,7 @@ impl StoreClient {
         self.random.below(one_in) == 0
     }
 
-    /// Returns the next request. `None`: the client disconnects without releasing its lease.
+    /// Returns the next request, or `None` if the client disconnects without releasing its lease.
     fn draw(
         &mut self,
         clients: &Clients,
@@ -452,18 +458,18 @@ impl StoreClient {
         if let Some((stamp, command)) = self.again.take() {
             return Some(request(Some(stamp), command, node, deadline, clients));
         }
-        if clients.deeds.contains(&Deed::Session) && self.session.is_none() && !self.chance(4) {
+        if clients.actions.contains(&Action::Session) && self.session.is_none() && !self.chance(4) {
             return Some((ReplicaRequest::OpenSession { deadline }, Intent::Session));
         }
-        let choice = self.random.below(clients.deeds.len() as u64) as usize;
-        let command = match clients.deeds[choice] {
-            Deed::Read => {
+        let choice = self.random.below(clients.actions.len() as u64) as usize;
+        let command = match clients.actions[choice] {
+            Action::Read => {
                 let query = self.query(clients).to_bytes();
                 let kinds = [Consistency::Linearizable, Consistency::Lease, Consistency::Stale];
                 let consistency = kinds[self.random.below(3) as usize];
                 return Some((ReplicaRequest::Query { query, consistency, deadline }, Intent::Query));
             }
-            Deed::Detach if self.lease.is_some() && self.chance(6) => {
+            Action::Detach if self.lease.is_some() && self.chance(6) => {
                 if self.chance(2) {
                     (self.session, self.again) = (None, None);
                     return None;
@@ -471,7 +477,7 @@ impl StoreClient {
                 let lease = self.lease.as_ref().map_or(0, |holding| holding.lease);
                 StoreCommand::Attach { lease, home: self.home(node) }
             }
-            Deed::Close if self.chance(4) => match self.session {
+            Action::Close if self.chance(4) => match self.session {
                 Some(session) => {
                     self.session = None;
                     return Some((ReplicaRequest::CloseSession { session, deadline }, Intent::Closing));
@@ -485,33 +491,33 @@ impl StoreClient {
                     None => self.put(clients, node),
                 },
             },
-            Deed::Linger if self.chance(6) => {
+            Action::Linger if self.chance(6) => {
                 // Longer than the time to live, so that the lease can expire.
-                self.lingers = now + clients.ttl * 2;
+                self.idle_until = now + clients.ttl * 2;
                 self.put(clients, node)
             }
-            Deed::Revoke if self.chance(8) && self.lease.is_some() => {
+            Action::Revoke if self.chance(8) && self.lease.is_some() => {
                 StoreCommand::Revoke { lease: self.lease.as_ref().map_or(0, |holding| holding.lease) }
             }
-            Deed::Compact if self.chance(4) => {
+            Action::Compact if self.chance(4) => {
                 StoreCommand::Compact { revision: self.revision.saturating_sub(self.random.below(40)) }
             }
-            Deed::Lock => self.lock(clients, node, false),
-            Deed::Share => self.lock(clients, node, true),
-            Deed::Delete if self.chance(2) => {
+            Action::Lock => self.lock(clients, node, false),
+            Action::Share => self.lock(clients, node, true),
+            Action::Delete if self.chance(2) => {
                 let key = key_name(self.random.below(clients.keys));
                 let keys =
                     if self.chance(6) { KeyRange::prefix(PREFIXES[0].into()) } else { KeyRange::One(key) };
                 StoreCommand::Delete { keys, previous: self.chance(2) }
             }
-            Deed::Transact => self.transaction(clients),
-            Deed::Swap => {
+            Action::Transact => self.transaction(clients),
+            Action::Swap => {
                 let key = key_name(self.random.below(clients.keys));
                 let expected = self.expected();
                 let value = self.chance(5).then(Bytes::new).map_or_else(|| Some(self.value()), |_| None);
                 StoreCommand::CompareAndSwap { key, expected, value, lease: PutLease::None }
             }
-            // A put also replaces each deed whose condition above does not hold.
+            // An action whose condition above does not hold also becomes a put.
             _ => self.put(clients, node),
         };
         let stamp = self.session.filter(|_| !self.chance(8)).map(|session| self.stamp(session));
@@ -524,7 +530,7 @@ impl StoreClient {
         format!("{}:{}", self.number, self.tags).into()
     }
 
-    /// Returns the lease of a put: the client's own, the one that the key has, or none.
+    /// Returns the lease for a put: the client's own, the key's current one, or none.
     fn own_lease(&mut self) -> PutLease {
         match &self.lease {
             Some(holding) if self.random.below(2) == 0 => PutLease::With(holding.lease),
@@ -533,7 +539,7 @@ impl StoreClient {
         }
     }
 
-    /// Returns a put or, if the client has no lease, sometimes the grant of one.
+    /// Returns a put or, sometimes, a lease grant if the client has no lease.
     fn put(&mut self, clients: &Clients, node: NodeId) -> StoreCommand {
         if self.lease.is_none() && self.chance(3) {
             return self.grant(clients, node);
@@ -545,8 +551,7 @@ impl StoreClient {
     }
 
     fn grant(&mut self, clients: &Clients, node: NodeId) -> StoreCommand {
-        // Lease ids are used again: a command that was meant for an earlier lease must not affect a later
-        // one.
+        // Lease ids are reused: a command that was meant for an earlier lease must not affect a later one.
         let lease = if self.chance(2) { 0 } else { NAMED + self.number };
         StoreCommand::Grant { lease, ttl: clients.ttl, home: self.home(node) }
     }
@@ -572,8 +577,8 @@ impl StoreClient {
             (false, _) => return StoreCommand::Acquire { name, lease, value, wait },
             (true, 0) => (QueuePurpose::Writer, value),
             (true, 1) => (QueuePurpose::Reader, value),
-            // Now and then another number of permits, which the store must refuse while the semaphore is in
-            // use.
+            // Occasionally use a different number of permits, which the store must refuse while the semaphore
+            // is in use.
             (true, _) => (QueuePurpose::Permit, if self.chance(12) { "1" } else { "2" }.into()),
         };
         StoreCommand::AcquireFor { purpose, name, lease, value, wait }
@@ -641,7 +646,7 @@ impl StoreClient {
     fn stamp(&mut self, session: SessionId) -> SessionStamp {
         let sequence = self.sequence;
         self.sequence += 1;
-        // The client may be late in reporting which answers it has.
+        // The client may lag in acknowledging the answers that it has received.
         let answered_below = sequence.saturating_sub(self.random.below(4));
         SessionStamp { session, sequence, answered_below }
     }
@@ -656,21 +661,21 @@ impl StoreClient {
     }
 
     /// Handles an answer. After a timeout, the outcome is unknown.
-    fn learn(&mut self, intent: Intent, answer: Result<replica::MemberAnswer, ReplicaError>) {
+    fn handle_answer(&mut self, intent: Intent, answer: Result<replica::MemberAnswer, ReplicaError>) {
         match (intent, answer) {
             (Intent::Session, Ok(replica::MemberAnswer::Session(session))) => {
                 (self.session, self.sequence) = (Some(session), 0);
             }
             (Intent::Command(_, command, node), Ok(replica::MemberAnswer::Result { result, .. })) => {
                 if let Ok(answer) = StoreAnswer::from_bytes(result, VERSION) {
-                    self.learned(&command, node, &answer);
+                    self.handle_result(&command, node, &answer);
                 }
             }
             (Intent::Command(Some(stamp), ..), Err(ReplicaError::SessionExpired)) => {
-                // The answer may be about an earlier session, and then the present one stays.
+                // The answer may be about an earlier session; then the current one stays.
                 self.session.take_if(|session| *session == stamp.session);
             }
-            // Mostly the client asks another member for the outcome; sometimes it gives up.
+            // Usually the client retries to learn the outcome; sometimes it gives up.
             (Intent::Command(Some(stamp), command, _), Err(_)) if !self.chance(6) => {
                 self.again = Some((stamp, command));
             }
@@ -686,13 +691,13 @@ impl StoreClient {
         }
     }
 
-    fn learned(&mut self, command: &StoreCommand, node: NodeId, answer: &StoreAnswer) {
+    fn handle_result(&mut self, command: &StoreCommand, node: NodeId, answer: &StoreAnswer) {
         self.revision = self.revision.max(answer.revision);
         match (command, &answer.reply) {
             (_, CommandAnswer::Granted { lease, attachment }) => {
                 let (lease, attachment) = (*lease, *attachment);
                 self.lease = Some(Holding { lease, attachment, home: node, queued: Vec::new() });
-                self.lingers = Instant::ZERO;
+                self.idle_until = Instant::ZERO;
             }
             (StoreCommand::Attach { .. }, CommandAnswer::Attached { attachment }) => {
                 if let Some(holding) = &mut self.lease {
@@ -712,15 +717,15 @@ impl StoreClient {
     }
 
     /// Handles the answer to a watch. Returns whether the client continues at once.
-    fn watched(&mut self, answer: &Result<replica::MemberAnswer, ReplicaError>) -> bool {
+    fn handle_watch_answer(&mut self, answer: &Result<replica::MemberAnswer, ReplicaError>) -> bool {
         let decoded = store_answer(answer);
-        let forgets = self.chance(40);
+        let restarts = self.chance(40);
         let Some(watching) = &mut self.watch else { return false };
         watching.id = None;
         match decoded.map(|answer| (answer.revision, answer.reply)) {
             Some((_, CommandAnswer::Events { next, .. })) => {
                 (watching.from, watching.checks) = (next, false);
-                if forgets {
+                if restarts {
                     // Start again from somewhere in the past, which may be compacted.
                     let from = next.saturating_sub(self.random.below(200)).max(1);
                     self.begin_watch(from);

@@ -1,8 +1,9 @@
-//! The checker of a store's world.
+//! The checker of a store simulation.
 //!
-//! The checker of all replicated stores applies the log to a reference store, which is like those of the members. This
-//! one applies the log to a plain store as well (`Plain`), which defines the meaning of each entry. From time to time
-//! the two stores are compared in full. Locks, leases, watches and sessions are judged by what their holders believe.
+//! `ReplicatedJudge` applies the log to a reference store, which runs the same code as the members. This
+//! checker also applies it to a simple model (`Plain`), which defines the meaning of each entry. From time to
+//! time the two are compared in full. Locks, leases, watches and sessions are checked against the guarantees
+//! that their clients were given.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -29,52 +30,53 @@ use super::clients::NAMED;
 use super::plain::{excludes, permits, read_place};
 use super::{Plain, Scenario, limits};
 
-/// Compares each answer and the state of each member with the log, and with what clients may rely on.
+/// Checks each answer and each member's state against the log and the guarantees for clients.
 #[derive(Clone, Debug)]
 pub struct Judge {
-    /// Checks what holds in every world of a replicated store.
+    /// Checks the invariants of any replicated store.
     pub log: ReplicatedJudge,
     plain: Plain,
-    /// By revision: the keys after it. Only recent revisions are kept, which queries may still read.
+    /// The keys at each recent revision, which queries may still read.
     states: BTreeMap<Revision, BTreeMap<Bytes, store::KeyEntry>>,
-    /// By index: when the entry there granted a lease or attached a client to a lease.
+    /// For each log index that granted a lease or attached a client to one: when it was applied.
     granted: BTreeMap<Index, Instant>,
-    /// By name of a lock: its greatest token so far. Holders that do not exclude each other may learn of their
-    /// tokens in any order.
+    /// The greatest token of each lock so far. Holders that do not exclude each other may learn their tokens
+    /// in any order.
     tokens: BTreeMap<Bytes, Revision>,
-    leases: BTreeMap<LeaseId, Belief>,
+    leases: BTreeMap<LeaseId, LeaseGuarantee>,
     sections: Vec<Section>,
-    /// The last revision under version 1 of the semantics. 0: version 1 is still in effect.
+    /// The last revision under version 1 of the semantics, or 0 while version 1 is in effect.
     upgraded: Revision,
-    /// By lock and lease, or by lease alone (with an empty name): when the holder last asked for the release.
+    /// When the holder last requested a release, by lock name and lease. An empty name stands for all locks
+    /// of the lease.
     let_go: BTreeMap<(Bytes, LeaseId), Instant>,
-    /// The sessions that the log has closed, and those that a client knows to be closed.
+    /// The sessions that the log has closed. `known_closed` has those that a client knows to be closed.
     closed: BTreeSet<SessionId>,
     known_closed: BTreeSet<SessionId>,
-    /// The requests of sessions that their clients knew to be closed.
+    /// The requests sent in a session that its client already knew to be closed.
     late: BTreeSet<RequestId>,
     grace: Option<Duration>,
-    /// By attachment: the member that has seen the first of its two connections close.
+    /// For each attachment of a lease: the member that saw the first of its two connections close.
     half_closed: BTreeMap<Index, NodeId>,
-    /// By attachment: when its holder stops relying on it, because all its connections are closed.
+    /// For each attachment whose connections have all closed: when its holder stops relying on the lease.
     cut_off: BTreeMap<Index, Instant>,
-    /// The members that have crashed, and with them the holders in their processes.
+    /// The members that have crashed, which also ends the lease holders in their processes.
     crashed: BTreeSet<NodeId>,
-    /// Whether the network may claim that nothing listens at the address of a running member.
-    lies_about_deaths: bool,
-    /// When the faults were healed, if there must be progress from then on.
+    /// Whether the network may falsely report a refused connection to a running member.
+    has_false_refusals: bool,
+    /// When the faults healed, if progress is required from then on.
     healed: Option<Instant>,
     counts: Counts,
 }
 
-/// Counts of what was checked.
+/// The number of checks of each kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     /// Answers to commands.
     pub answers: u64,
     /// Answers to queries that were compared with the log.
     pub reads: u64,
-    /// Events that watches were told.
+    /// Events delivered to watches.
     pub events: u64,
     /// Watches that were refused because the history no longer reached back far enough.
     pub compacted: u64,
@@ -94,45 +96,45 @@ pub struct Counts {
     pub upgrades: u64,
 }
 
-/// What the holder of a lease may rely on.
+/// The guarantee that the holder of a lease was given.
 #[derive(Clone, Copy, Debug)]
-struct Belief {
+struct LeaseGuarantee {
     /// The lease lives at least until this time.
     until: Instant,
-    /// When the last request was sent that may prolong the lease.
+    /// When the last request that may extend the lease was sent.
     touched: Instant,
-    /// The lease has ended after its holder had died or given it up.
+    /// Whether the lease ended after its holder had died or given it up.
     gone: bool,
 }
 
 /// A critical section under a lock. It begins when the holder learns that it has the lock, and ends when the
-/// holder asks for the release.
+/// holder requests the release.
 #[derive(Clone, Debug)]
 struct Section {
     name: Bytes,
     purpose: QueuePurpose,
-    /// The key of the holder's place in the queue of the lock.
+    /// The key of the holder's entry in the lock's queue.
     key: Bytes,
     lease: LeaseId,
     token: Revision,
 }
 
-/// The violation that a command of a closed session took effect or was answered with a result.
-fn came_back(session: SessionId, what: &dyn Debug) -> Violation {
+/// Returns the violation for a command of a closed session that took effect or returned a result.
+fn closed_session_violation(session: SessionId, what: &dyn Debug) -> Violation {
     Violation::new("nothing of a closed session comes back", format!("{session} gave {what:?}"))
 }
 
-/// The violation that the reference store differs from the plain store.
+/// Returns the violation for a difference between the reference store and the model.
 fn differs(detail: impl Into<String>) -> Violation {
     Violation::new("the store means what the log means", detail)
 }
 
-/// Returns a lower bound, in the world's time, of a span on a leader's clock, which may run 1 % fast.
-fn by_any_clock(span: Duration) -> Duration {
+/// Returns a lower bound on the real length of a span measured by a leader's clock, which may run 1% fast.
+fn lower_bound(span: Duration) -> Duration {
     span / 1_000 * 985
 }
 
-/// How many revisions are kept for the comparison with queries of the past.
+/// How many revisions are kept for checking reads of past revisions.
 const STATES: usize = 3_000;
 
 impl Judge {
@@ -142,8 +144,8 @@ impl Judge {
         let (live, clients) = (scenario.is_live(), &scenario.clients);
         let from = from.filter(|_| live && clients.rate > 0.0 && clients.count > 0);
         if let Some(from) = from {
-            // A member outside the healed quorum keeps its faults, and may lead. While it is so slow that clients
-            // give up before their commands are committed, there is progress that no client sees.
+            // A member outside the healed quorum keeps its faults, and may lead. While it is so slow that
+            // clients give up before their commands are committed, there is progress that no client sees.
             let is_too_slow = |fault: &&Fault| match fault.kind {
                 FaultKind::SlowLink { by, .. } | FaultKind::SlowDisk { by, .. } => by * 2 >= clients.timeout,
                 _ => false,
@@ -171,19 +173,19 @@ impl Judge {
             half_closed: BTreeMap::new(),
             cut_off: BTreeMap::new(),
             crashed: BTreeSet::new(),
-            lies_about_deaths: (scenario.world.faults.faults.iter())
+            has_false_refusals: (scenario.world.faults.faults.iter())
                 .any(|fault| matches!(fault.kind, FaultKind::FalseEvidence { refused: true, .. })),
             healed: from.map(|from| Instant::ZERO + from),
             counts: Counts::default(),
         }
     }
 
-    /// Returns what was checked.
+    /// Returns the number of checks of each kind.
     pub const fn counts(&self) -> Counts {
         self.counts
     }
 
-    /// Checks, at the end of a world, that there was progress, that requests to healthy members were
+    /// Checks, at the end of a simulation, that there was progress, that requests to healthy members were
     /// answered, and that no lease outlives its last renewal for long.
     pub fn finish(&self, now: Instant) -> Result<(), Violation> {
         self.log.finish(now)?;
@@ -192,11 +194,11 @@ impl Judge {
         }
         let Some(healed) = self.healed else { return Ok(()) };
         for (lease, terms) in self.plain.leases() {
-            let touched = self.leases.get(&lease).map_or(Instant::ZERO, |belief| belief.touched);
+            let touched = self.leases.get(&lease).map_or(Instant::ZERO, |guarantee| guarantee.touched);
             let granted = self.granted.get(&terms.attachment).copied().unwrap_or_default();
             let touched = touched.max(granted);
-            // A lease lasts for its time to live, once more for that time if there is a new leader, and until
-            // the members have agreed on its end.
+            // A lease may last for its time to live, as long again after a leader change, and then until its
+            // expiry is committed.
             if now - touched.max(healed) > terms.ttl * 2 + super::PROGRESS_BOUND {
                 let detail = format!("{lease:x} lives at {now:?}, was touched at {touched:?}");
                 return Err(Violation::new("leases end", detail));
@@ -206,7 +208,7 @@ impl Judge {
     }
 }
 
-/// The log.
+/// Checks of the log.
 impl Judge {
     /// Applies entries that a member has applied, except those that another member has applied before.
     fn advance(&mut self, at: Instant, entries: &Entries) -> Result<(), Violation> {
@@ -246,13 +248,13 @@ impl Judge {
         {
             return match outcome {
                 EntryAnswer::SessionExpired => Ok(()),
-                other => Err(came_back(stamp.session, &other)),
+                other => Err(closed_session_violation(stamp.session, &other)),
             };
         }
         match decoded {
             Some(Entry::Plain(command) | Entry::Stamped(_, command)) => {
-                // The plain store knows no sessions, so it gets only the commands that the reference store
-                // has not recognized as retries.
+                // The model has no sessions, so it gets only the commands that the reference store has not
+                // recognized as retries.
                 let fresh = matches!(outcome, EntryAnswer::Result { index: first, .. } | EntryAnswer::Waiting { ticket: first } if first == index);
                 if !fresh {
                     return Ok(());
@@ -260,16 +262,16 @@ impl Judge {
                 let foreign = |_| Violation::new("only what was asked", format!("a command at {index}"));
                 let command =
                     StoreCommand::from_bytes(Bytes::copy_from_slice(command), VERSION).map_err(foreign)?;
-                let meant = self.plain.operate(index, &command);
-                let given = match outcome {
+                let expected = self.plain.operate(index, &command);
+                let actual = match outcome {
                     EntryAnswer::Result { result, .. } => Some(result),
                     _ => None,
                 };
                 // A release that was never answered may take effect after the client has acquired the lock
                 // again.
-                self.lets_go(at, &command);
-                self.agree(index, meant, given.as_ref())?;
-                self.see(at, index, &command);
+                self.end_released_sections(at, &command);
+                self.agree(index, expected, actual.as_ref())?;
+                self.record_effect(at, index, &command);
             }
             Some(Entry::Expire { lease, attachment }) => {
                 let home = NodeId(self.plain.lease(lease).map_or(0, |terms| terms.home));
@@ -277,7 +279,7 @@ impl Judge {
                     self.counts.expired += 1;
                     self.ended(at, (lease, attachment), home)?;
                 }
-                self.settle_woken()?;
+                self.check_woken()?;
             }
             Some(Entry::Compact(revision)) => {
                 self.plain.operate(index, &StoreCommand::Compact { revision });
@@ -293,7 +295,7 @@ impl Judge {
                     section.purpose = self.purpose_of(section);
                 }
                 self.sections = sections;
-                self.settle_woken()?;
+                self.check_woken()?;
             }
             Some(Entry::Close(session)) => {
                 self.closed.insert(session);
@@ -304,22 +306,22 @@ impl Judge {
         Ok(())
     }
 
-    /// Checks that the plain store and the reference store give the same answer.
+    /// Checks that the model and the reference store give the same answer.
     fn agree(
         &mut self,
         index: Index,
-        meant: Option<StoreAnswer>,
-        given: Option<&Bytes>,
+        expected: Option<StoreAnswer>,
+        actual: Option<&Bytes>,
     ) -> Result<(), Violation> {
-        let meant = meant.map(|answer| answer.to_bytes());
-        if meant.as_ref() != given {
-            return Err(differs(format!("{index} gave {given:?} instead of {meant:?}")));
+        let expected = expected.map(|answer| answer.to_bytes());
+        if expected.as_ref() != actual {
+            return Err(differs(format!("{index} gave {actual:?} instead of {expected:?}")));
         }
-        self.settle_woken()
+        self.check_woken()
     }
 
-    /// Compares the results of commands that have waited. The reference store has completed them.
-    fn settle_woken(&mut self) -> Result<(), Violation> {
+    /// Compares the results of commands that were waiting and have now completed.
+    fn check_woken(&mut self) -> Result<(), Violation> {
         for (ticket, answer) in self.plain.take_woken() {
             if self.log.result(ticket) != Some(&answer.to_bytes()) {
                 return Err(differs(format!("{ticket} was not given {answer:?}")));
@@ -329,8 +331,8 @@ impl Judge {
         Ok(())
     }
 
-    /// Records what later checks need to know of a command that took effect.
-    fn see(&mut self, at: Instant, index: Index, command: &StoreCommand) {
+    /// Records the details that later checks need about a command that took effect.
+    fn record_effect(&mut self, at: Instant, index: Index, command: &StoreCommand) {
         if let StoreCommand::Transaction { success, failure, .. } = command
             && success.len().max(failure.len()) > 1
         {
@@ -341,7 +343,7 @@ impl Judge {
             if matches!(reply, CommandAnswer::Granted { .. } | CommandAnswer::Attached { .. }) {
                 self.granted.insert(index, at);
             }
-            // A grant that is not new is the same grant.
+            // A repeated acquire returns its earlier token, which is not a violation.
             let _ = self.grant(&reply);
         }
     }
@@ -349,7 +351,7 @@ impl Judge {
     /// Checks that the tokens of a lock grow in the order of the log.
     fn grant(&mut self, reply: &CommandAnswer) -> Result<(), Violation> {
         let CommandAnswer::Locked { key, token } = reply else { return Ok(()) };
-        // In front of the lease, the key has the name of the lock and, from version 2 on, the purpose.
+        // Without its lease suffix, the key has the lock's name and, from version 2 on, the purpose.
         let name = key.rsplitn(2, |byte| [b'/', 0].contains(byte)).nth(1).unwrap_or_default();
         let purpose = read_place(key).map(|(purpose, ..)| purpose);
         if matches!(purpose, Some(QueuePurpose::Reader | QueuePurpose::Permit)) {
@@ -371,23 +373,25 @@ impl Judge {
         (lease, attachment): (LeaseId, Index),
         home: NodeId,
     ) -> Result<(), Violation> {
-        let has_died = self.crashed.contains(&home) || home.0 != 0 && self.lies_about_deaths;
+        let has_died = self.crashed.contains(&home) || home.0 != 0 && self.has_false_refusals;
         let has_given_up = self.cut_off.get(&attachment).is_some_and(|cut_off| *cut_off <= at);
         if self.grace.is_some() && (has_died || has_given_up) {
             self.touch(at, lease).gone = true;
             self.let_go(at, Bytes::new(), lease);
         }
-        let Some(belief) = self.leases.get(&lease) else { return Ok(()) };
-        if belief.gone || belief.until <= at {
+        let Some(guarantee) = self.leases.get(&lease) else { return Ok(()) };
+        if guarantee.gone || guarantee.until <= at {
             return Ok(());
         }
-        let detail =
-            format!("{lease:x} ended at {at:?}; its holder was told that it lives until {:?}", belief.until);
+        let detail = format!(
+            "{lease:x} ended at {at:?}; its holder was told that it lives until {:?}",
+            guarantee.until
+        );
         Err(Violation::new("no lease ends early", detail))
     }
 }
 
-/// Requests and answers.
+/// Checks of requests and answers.
 impl Judge {
     fn asked(&mut self, at: Instant, node: NodeId, id: RequestId, request: &ReplicaRequest) {
         self.log.asked(at, node, id, request);
@@ -400,7 +404,7 @@ impl Judge {
             ReplicaRequest::Command { command, .. } => {
                 if let Ok(command) = StoreCommand::from_bytes(command.clone(), VERSION) {
                     // From the moment at which a client sends a release, it no longer relies on the lock.
-                    self.lets_go(at, &command);
+                    self.end_released_sections(at, &command);
                     if let StoreCommand::Attach { lease, .. } = command {
                         self.touch(at, lease);
                     }
@@ -421,7 +425,8 @@ impl Judge {
         }
     }
 
-    /// Notes that the last connection of an attachment has closed. Its holder gives up by the rule of real clients.
+    /// Records that the last connection of an attachment has closed. Its holder stops relying on the lease at
+    /// the same time as a real client would.
     fn disconnected(&mut self, at: Instant, lease: LeaseId, attachment: Index) {
         self.touch(at, lease);
         if let Some(cut_off) = replica::cut_off_at([self.grace.map(|grace| (at, grace))]) {
@@ -429,9 +434,9 @@ impl Judge {
         }
     }
 
-    /// Ends the critical sections that a command gives up. Any command could delete the keys of locks, but in
-    /// these worlds clients delete them only by the commands below.
-    fn lets_go(&mut self, at: Instant, command: &StoreCommand) {
+    /// Ends the critical sections that a command gives up. Any command could delete the keys of locks, but
+    /// simulated clients delete them only with the commands below.
+    fn end_released_sections(&mut self, at: Instant, command: &StoreCommand) {
         match command {
             StoreCommand::Release { name, lease } => self.let_go(at, name.clone(), *lease),
             StoreCommand::Revoke { lease } => self.let_go(at, Bytes::new(), *lease),
@@ -445,11 +450,11 @@ impl Judge {
         self.let_go.insert((name, lease), at);
     }
 
-    fn touch(&mut self, at: Instant, lease: LeaseId) -> &mut Belief {
-        let fresh = Belief { until: Instant::ZERO, touched: at, gone: false };
-        let belief = self.leases.entry(lease).or_insert(fresh);
-        belief.touched = at;
-        belief
+    fn touch(&mut self, at: Instant, lease: LeaseId) -> &mut LeaseGuarantee {
+        let fresh = LeaseGuarantee { until: Instant::ZERO, touched: at, gone: false };
+        let guarantee = self.leases.entry(lease).or_insert(fresh);
+        guarantee.touched = at;
+        guarantee
     }
 
     fn answered(
@@ -462,7 +467,7 @@ impl Judge {
         let Some(Asked { at: asked, what, .. }) = self.log.answered(at, id, answer)? else { return Ok(()) };
         match (&what.request, answer) {
             (ReplicaRequest::Command { session: Some(stamp), .. }, Ok(answer)) if late => {
-                Err(came_back(stamp.session, answer))
+                Err(closed_session_violation(stamp.session, answer))
             }
             (
                 ReplicaRequest::Command { command, .. },
@@ -487,10 +492,11 @@ impl Judge {
                 Ok(replica::MemberAnswer::Lease { left, .. }),
             ) => {
                 self.counts.renewals += 1;
-                // From the request and not from the answer: the leader's count began at some time in between.
-                let until = asked + by_any_clock(*left);
-                let belief = self.touch(asked, *lease);
-                belief.until = belief.until.max(until);
+                // Count from the request, not from the answer: the leader started its timer somewhere in
+                // between.
+                let until = asked + lower_bound(*left);
+                let guarantee = self.touch(asked, *lease);
+                guarantee.until = guarantee.until.max(until);
                 Ok(())
             }
             (ReplicaRequest::Lease { lease, .. }, Err(ReplicaError::LeaseNotFound)) => {
@@ -505,11 +511,11 @@ impl Judge {
         }
     }
 
-    /// Checks the answer that a lease does not exist. The answer is also valid if the lease was granted
-    /// again, attached or renewed while the request was under way.
+    /// Checks an answer that says that a lease does not exist. The answer is also valid if the lease was
+    /// granted again, attached or renewed while the request was in flight.
     fn gone(&self, at: Instant, asked: Instant, lease: LeaseId) -> Result<(), Violation> {
         let Some(terms) = self.plain.lease(lease) else { return Ok(()) };
-        let touched = self.leases.get(&lease).map_or(at, |belief| belief.touched);
+        let touched = self.leases.get(&lease).map_or(at, |guarantee| guarantee.touched);
         if touched >= asked || self.granted_since(terms.attachment) {
             return Ok(());
         }
@@ -535,9 +541,9 @@ impl Judge {
                 if self.plain.lease(*lease).is_some_and(|terms| terms.attachment == index) {
                     // If the command was repeated, the time to live may have begun with an earlier attempt.
                     let asked = self.granted.get(&index).map_or(asked, |granted| asked.min(*granted));
-                    let until = asked + by_any_clock(*ttl);
-                    let belief = Belief { until, touched: at, gone: false };
-                    self.leases.insert(*lease, belief);
+                    let until = asked + lower_bound(*ttl);
+                    let guarantee = LeaseGuarantee { until, touched: at, gone: false };
+                    self.leases.insert(*lease, guarantee);
                     // Critical sections under an earlier lease with the same id are over.
                     self.sections.retain(|section| section.lease != *lease);
                 }
@@ -554,39 +560,41 @@ impl Judge {
                 CommandAnswer::Locked { key, token },
             ) => {
                 let let_go = |name: Bytes| self.let_go.get(&(name, *lease)).is_some_and(|at| *at >= asked);
-                // The client has asked for the release since it asked for the lock, so it does not rely on
-                // this answer.
+                // The client has requested a release since this acquire, so it does not rely on this answer.
                 if let_go(name.clone()) || let_go(Bytes::new()) {
                     return Ok(());
                 }
                 let (name, key) = (name.clone(), key.clone());
                 let section = Section { name, purpose: QueuePurpose::Any, key, lease: *lease, token: *token };
-                self.enters(at, index, Section { purpose: self.purpose_of(&section), ..section })
+                self.check_exclusion(at, index, Section { purpose: self.purpose_of(&section), ..section })
             }
             _ => Ok(()),
         }
     }
 
-    /// Returns the purpose of a section according to the key of its place. A lease that already has a place
-    /// keeps it, whatever purpose it asks for.
+    /// Returns the purpose of a section, according to the key of its queue entry. A lease that already has an
+    /// entry keeps it, whatever purpose it requests.
     fn purpose_of(&self, section: &Section) -> QueuePurpose {
         if let Some((purpose, ..)) = read_place(&section.key) {
             return purpose;
         }
-        // The key is of version 1 of the semantics. The switch to version 2 turned places with a value into
-        // elections, which exclude no locks.
+        // The key is from version 1 of the semantics. The switch to version 2 turned queue entries with a
+        // value into elections, which do not exclude locks.
         let key = place_key(QueuePurpose::Election, &section.name, section.lease);
         let place = self.plain.state().get(&key);
         let is_election = place.is_some_and(|place| place.create_revision == section.token);
         if is_election { QueuePurpose::Election } else { QueuePurpose::Any }
     }
 
-    /// Checks mutual exclusion when a client learns that it holds a lock: each earlier holder that excludes it
-    /// must have asked for the release, or can no longer rely on its lease. A semaphore has room for several.
-    fn enters(&mut self, at: Instant, index: Index, section: Section) -> Result<(), Violation> {
-        let there = self.plain.state().get(&section.key);
-        // A late answer to a repeated command may be about a place that no longer exists.
-        let Some(place) = there.filter(|entry| entry.create_revision == section.token) else { return Ok(()) };
+    /// Checks mutual exclusion when a client learns that it holds a lock: each earlier holder that excludes
+    /// it must have requested the release, or be unable to rely on its lease. A semaphore allows several
+    /// holders.
+    fn check_exclusion(&mut self, at: Instant, index: Index, section: Section) -> Result<(), Violation> {
+        let existing = self.plain.state().get(&section.key);
+        // A late answer to a repeated command may be about a queue entry that no longer exists.
+        let Some(place) = existing.filter(|entry| entry.create_revision == section.token) else {
+            return Ok(());
+        };
         let shares = section.purpose == QueuePurpose::Permit;
         let mut room = if shares { permits(&place.value).unwrap_or(0) } else { 1 };
         let first = self.plain.semantics() == 1;
@@ -594,18 +602,18 @@ impl Judge {
             other.name == section.name && (first || excludes(other.purpose, section.purpose))
         };
         for other in self.sections.iter().filter(|other| excludes(other)) {
-            // The same grant, answered once more.
+            // The same grant was answered again.
             if other.token == section.token {
                 return Ok(());
             }
             if other.lease == section.lease {
                 continue;
             }
-            let belief = self.leases.get(&other.lease);
-            let believes = belief.is_some_and(|belief| !belief.gone && belief.until > at);
-            // A holder whose lease may have ended takes no room: it cannot rely on the lock, and only its
+            let guarantee = self.leases.get(&other.lease);
+            let may_rely = guarantee.is_some_and(|guarantee| !guarantee.gone && guarantee.until > at);
+            // A holder whose lease may have ended does not count: it cannot rely on the lock, and only its
             // token protects the data.
-            room -= u64::from(believes);
+            room -= u64::from(may_rely);
             if room == 0 || other.token > section.token && !shares {
                 let detail = format!("{section:?} and {other:?}");
                 return Err(Violation::new("mutual exclusion", detail));
@@ -624,7 +632,7 @@ impl Judge {
     fn read(&mut self, query: &StoreQuery, answer: &StoreAnswer) -> Result<(), Violation> {
         let seen = || Violation::new("reads are of what was", format!("{query:?} saw {answer:?}"));
         match (query, &answer.reply) {
-            (StoreQuery::Watch(watch), reply) => return self.watched(watch, answer.revision, reply),
+            (StoreQuery::Watch(watch), reply) => return self.check_watch(watch, answer.revision, reply),
             (
                 StoreQuery::Range(RangeQuery { past: ReadAt::At(revision), .. }),
                 CommandAnswer::Refused(refusal),
@@ -665,7 +673,7 @@ impl Judge {
                     return Err(seen());
                 }
             }
-            // Ranges are compared with the log already.
+            // `self.log` has already checked ranges.
             (StoreQuery::Range(_), CommandAnswer::Done(_))
             | (
                 StoreQuery::Lease(_),
@@ -677,8 +685,8 @@ impl Judge {
         Ok(())
     }
 
-    /// Checks that a watch was told all events in order, each once, and never only a part of a revision.
-    fn watched(
+    /// Checks that a watch received all events in order, each once, and never only part of a revision.
+    fn check_watch(
         &mut self,
         watch: &store::WatchQuery,
         revision: Revision,
@@ -696,7 +704,7 @@ impl Judge {
                         return Err(Violation::new("watches miss nothing", detail));
                     };
                     let same = (next.kind, &next.entry) == (event.kind, &event.entry);
-                    // A previous value may be missing, because it was not asked for or is compacted. It must
+                    // A previous value may be missing, because it was not requested or is compacted. It must
                     // not be wrong.
                     let known = next.previous.is_none() || next.previous == event.previous;
                     if !same || !known {
@@ -758,8 +766,7 @@ impl<P: Replicates, H: SimulatedHost<P> + AsRef<Machine<Store>>> WorldWatch<P, H
     ) -> Result<(), Violation> {
         match effect {
             protocol::Effect::Notify(ReplicaEvent::Apply { entries, .. }) => {
-                // Not `self.log.effect`, which would apply the entries by itself: `advance` needs the outcome
-                // of each.
+                // `self.log.effect` would apply the entries itself, but `advance` needs the outcome of each.
                 self.log.raft.effect(seen, effect)?;
                 self.advance(seen.at, entries)
             }

@@ -1,5 +1,5 @@
-//! The standard world of a store: clients that put, read, compare, queue for locks, watch, and let leases run
-//! out.
+//! The standard simulation of a store: clients put, read, compare, queue for locks, watch, and let leases
+//! expire.
 
 mod clients;
 mod judge;
@@ -7,7 +7,7 @@ mod plain;
 
 use std::time::Duration;
 
-pub use clients::{Deed, Patrons};
+pub use clients::{Action, StoreClients};
 use coterie_core::base::id::NodeId;
 use coterie_core::base::protocol::{Application, Protocol};
 use coterie_core::base::random::{Random, mix};
@@ -29,46 +29,46 @@ pub use plain::Plain;
 
 use crate::scenarios::{StandardScenario, rot};
 
-/// The world of a replicated store.
-pub type Stored<M = ValueMedium> = World<Replica, StoreHost, Judge, Patrons, M>;
+/// The simulation of a replicated store.
+pub type Stored<M = ValueMedium> = World<Replica, StoreHost, Judge, StoreClients, M>;
 
-/// The settings that are drawn from a seed. A test may change them before it builds the world.
+/// The settings drawn from a seed. A test may change them before it builds the simulation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Scenario {
-    /// The world: its seed, network, disks, clocks and faults.
+    /// The simulation's seed, network, disks, clocks and faults.
     pub world: WorldSettings,
     /// The settings of the members.
     pub replica: replica::ReplicaSettings,
     /// The clients.
     pub clients: Clients,
-    /// What the operator orders until the horizon.
+    /// The actions that the operator takes until `HORIZON`.
     pub orders: Option<Orders>,
 }
 
-/// Clients of a store.
+/// The workload of a store's clients.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Clients {
-    /// The number of clients. Each has one command or query under way, besides a watch and a renewal.
+    /// The number of clients. Each has one command or query in flight, besides a watch and a renewal.
     pub count: u64,
-    /// How many commands and queries all clients together begin per second.
+    /// The total rate of commands and queries per second.
     pub rate: f64,
-    /// What the clients do. Each kind is equally likely.
-    pub deeds: Vec<Deed>,
-    /// The number of keys, without those of locks.
+    /// The actions of the clients. Each element is equally likely.
+    pub actions: Vec<Action>,
+    /// The number of keys, not counting those of locks.
     pub keys: u64,
     /// The number of locks.
     pub locks: u64,
     /// How long a lease lives without being renewed.
     pub ttl: Duration,
-    /// The deadline of each request. A client waits between a quarter of this time and twice this time.
+    /// The timeout of each request. A client waits between a quarter of this time and twice this time.
     pub timeout: Duration,
-    /// Whether all clients but the first hold their leases by connections to two members. The other clients have one
-    /// connection, and their leases end with its member, as if they ran in its process.
+    /// Whether all clients but the first hold their leases through connections to two members. A client
+    /// without such a witness has one connection, and its lease ends with that member, as if it ran in the
+    /// member's process.
     pub have_witnesses: bool,
 }
 
-/// Returns the limits of the stores in these worlds. The history is so short that it is compacted all the
-/// time.
+/// Returns the limits of the simulated stores. The history is so short that it is compacted constantly.
 pub fn limits() -> StoreLimits {
     StoreLimits { revisions_max: 300, answer_bytes_max: 4 << 10, ..StoreLimits::default() }
 }
@@ -78,14 +78,16 @@ impl Scenario {
     pub fn new(seed: u64) -> Self {
         let bare = StandardScenario::new(seed);
         let mut random = Random::new(mix(seed ^ 0x7374_6f72_6564_2121));
-        let deeds =
-            Deed::FIRST.into_iter().filter(|deed| *deed == Deed::Put || random.below(8) < 6).collect();
+        let actions = Action::FIRST
+            .into_iter()
+            .filter(|action| *action == Action::Put || random.below(8) < 6)
+            .collect();
         let ms = Duration::from_millis;
         let mut pick = |of: [u64; 4]| of[random.below(4) as usize];
         let mut clients = Clients {
             count: 4,
             rate: 80.0,
-            deeds,
+            actions,
             keys: 8,
             locks: pick([1, 1, 2, 3]),
             ttl: ms(pick([400, 800, 1_500, 4_000])),
@@ -96,9 +98,8 @@ impl Scenario {
         clients.have_witnesses = grace > 0 && bare.world.members > 1;
         let mut raft = bare.raft;
         if bare.world.network.latency.tail + bare.world.disk.sync.tail >= ms(10) {
-            // The snapshots of a store are larger than those of a few keys, and each chunk waits for the
-            // previous one. If a snapshot took longer than the progress bound, a quorum that needs it would
-            // miss the bound.
+            // A store's snapshots are large, and each chunk waits for the previous one. If a transfer took
+            // longer than the progress bound, a quorum that needs the snapshot would miss the bound.
             raft.chunk_bytes *= 8;
         }
         let replica = replica::ReplicaSettings {
@@ -111,15 +112,15 @@ impl Scenario {
         if random.below(2) == 0 {
             scenario.upgrade(ms(1_000 + random.below(20_000)), ms(200 + random.below(2_000)));
             if random.below(4) > 0 {
-                // Members of earlier releases refuse it.
-                scenario.clients.deeds.extend([Deed::Share; 3]);
+                // Only with an upgrade, because members of earlier releases refuse shared locks.
+                scenario.clients.actions.extend([Action::Share; 3]);
             }
         }
         scenario
     }
 
-    /// Draws the scenario of `seed` for a world through bytes: that of [`Scenario::new`], with bit rot unless
-    /// the membership changes.
+    /// Draws the scenario of `seed` for a simulation with encoded frames and logs: that of [`Scenario::new`],
+    /// plus bit rot unless the membership changes.
     pub fn through_bytes(seed: u64) -> Self {
         let mut scenario = Self::new(seed);
         let (members, changes) =
@@ -128,7 +129,8 @@ impl Scenario {
         scenario
     }
 
-    /// Crashes the members one after another. Each comes back with the present release.
+    /// Schedules a rolling upgrade: the members crash one after another, and restart with the current
+    /// release.
     fn upgrade(&mut self, start: Duration, step: Duration) {
         for member in 1..=self.world.members {
             let at = start + step * member as u32;
@@ -136,60 +138,60 @@ impl Scenario {
         }
     }
 
-    /// Returns whether the world must make progress in the end.
+    /// Returns whether progress is guaranteed once the faults heal.
     const fn is_live(&self) -> bool {
         self.replica.raft.pre_vote && self.replica.raft.check_quorum
     }
 
-    /// Builds the world.
+    /// Builds the simulation.
     ///
     /// # Panics
     ///
-    /// When the settings cannot work.
+    /// If the settings are invalid.
     pub fn build(self) -> Stored {
         self.build_over()
     }
 
-    /// Builds the world over a medium.
+    /// Builds the simulation over the medium `M`, which carries its messages and records.
     ///
     /// # Panics
     ///
-    /// When the settings cannot work.
+    /// If the settings are invalid.
     pub fn build_over<M: Medium<Replica>>(self) -> Stored<M> {
         self.build_of()
     }
 
-    /// Builds the same world with another application, for tests that plant a bug in the application.
+    /// Builds the simulation with the application `H`, for tests that plant a bug in the application.
     ///
     /// # Panics
     ///
-    /// When the settings cannot work.
-    pub fn build_of<H, M>(self) -> World<Replica, H, Judge, Patrons, M>
+    /// If the settings are invalid.
+    pub fn build_of<H, M>(self) -> World<Replica, H, Judge, StoreClients, M>
     where
         H: SimulatedHost<Replica> + AsRef<Machine<Store>>,
         M: Medium<Replica>,
     {
         let (seed, members) = (self.world.seed, self.world.members);
         let operator = self.orders.map(|orders| Operator::new(seed, members, orders));
-        let patrons = clients::patrons(seed, members, self.clients.clone(), operator);
-        // Allow for elections, and for clients that wait in vain.
+        let store_clients = clients::store_clients(seed, members, self.clients.clone(), operator);
+        // Allow time for elections and for client timeouts.
         let recovery_time = (self.replica.raft.election_timeout * 20).max(self.clients.timeout * 12);
         let judge = Judge::new(&self, PROGRESS_BOUND.max(recovery_time));
         let settings = self.replica;
         let make = move |id| Replica::new(id, settings.clone()).expect("settings that work");
-        World::with(self.world, make, judge, patrons)
+        World::with(self.world, make, judge, store_clients)
     }
 }
 
-/// Runs the standard world of `seed` to its end.
+/// Runs the standard simulation of `seed` to its end.
 pub fn run(seed: u64) -> Result<Stored, WorldFailure> {
     let mut world = Scenario::new(seed).build();
     finish(&mut world)?;
     Ok(world)
 }
 
-/// Runs a standard world from beginning to end, and checks what can be checked only at the end.
-pub fn finish<P, H, M>(world: &mut World<P, H, Judge, Patrons, M>) -> Result<(), WorldFailure>
+/// Runs a standard simulation to its end, and then makes the final checks.
+pub fn finish<P, H, M>(world: &mut World<P, H, Judge, StoreClients, M>) -> Result<(), WorldFailure>
 where
     P: Replicates + Fingerprint,
     H: SimulatedHost<P> + AsRef<Machine<Store>>,
@@ -198,9 +200,9 @@ where
     finish_within(world, HORIZON + EPILOGUE)
 }
 
-/// Runs a standard world like [`finish`], but for `length`.
+/// Runs a standard simulation like [`finish`], but for `length`.
 pub fn finish_within<P, H, M>(
-    world: &mut World<P, H, Judge, Patrons, M>,
+    world: &mut World<P, H, Judge, StoreClients, M>,
     length: Duration,
 ) -> Result<(), WorldFailure>
 where
@@ -212,7 +214,7 @@ where
     world.finish(Judge::finish)
 }
 
-/// Runs a scenario for `length` with bug number `mutant` planted in its stores; 0: none.
+/// Runs a scenario for `length` with bug number `mutant` planted in its stores, or none if that is 0.
 ///
 /// # Panics
 ///
@@ -227,16 +229,17 @@ pub fn run_mutant(scenario: Scenario, mutant: usize, length: Duration) -> Result
 
 #[cfg(feature = "mutants")]
 thread_local! {
-    /// The bug in the stores of this thread. As a parameter of the type, each bug would compile all of a world once more.
+    /// The bug in the stores of this thread. It is not a type parameter, because each bug would compile the
+    /// whole simulation again.
     static MUTANT: std::cell::Cell<Option<StoreMutant>> = const { std::cell::Cell::new(None) };
 }
 
-/// The application of the members in these worlds: a store. It begins as a store of the first release. After
-/// a crash, the member comes back with the present release.
+/// The application of a simulated member: a store. It starts as the first release, and restarts after a crash
+/// as the current release.
 #[derive(Clone, Debug)]
 pub struct StoreHost(Machine<Store>);
 
-/// What survives a crash: the snapshots, and whether the next start is of the present release.
+/// The state that survives a crash: the snapshots, and whether the next start runs the current release.
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
     /// The snapshots.
@@ -266,7 +269,7 @@ impl<P: Protocol<Event = ReplicaEvent, Request = ReplicaRequest>> SimulatedHost<
         {
             limits.mutant = MUTANT.get();
         }
-        // So any crash upgrades a member, and a world has members of both releases for a while.
+        // Any crash upgrades a member, so a simulation has members of both releases for a while.
         let known = if disk.is_upgraded { SEMANTICS } else { 1 };
         Self(Machine::open(id, Store::knowing(limits, known), LIMITS, disk.snapshots))
     }

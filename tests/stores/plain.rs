@@ -1,5 +1,7 @@
-//! A simple and slow model of the store, which keeps a map of all keys for every revision. It implements the
+//! A simple, slow model of the store, which keeps a map of all keys for every revision. It implements the
 //! documentation of [`StoreCommand`], independently of the store's code.
+//!
+//! A *place* is a lease's entry in the queue of a lock, election or semaphore.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,12 +27,12 @@ pub struct Plain {
     revision: Revision,
     compacted: Revision,
     alarm: bool,
-    /// By revision: the keys after it. Revisions before `compacted` are deleted.
+    /// The keys at each revision. Revisions before `compacted` are deleted.
     states: BTreeMap<Revision, State>,
-    /// By revision: its events. They are never deleted.
+    /// The events of each revision. They are never deleted.
     events: BTreeMap<Revision, Vec<KeyEvent>>,
     leases: BTreeMap<LeaseId, LeaseTerms>,
-    /// Commands that wait until their place in a queue is the first.
+    /// The acquires that are waiting in a queue.
     waits: Vec<Wait>,
     woken: Vec<(CommandTicket, StoreAnswer)>,
 }
@@ -43,7 +45,7 @@ struct Wait {
     ticket: CommandTicket,
 }
 
-/// What items count for in the size of the store, in bytes, besides their keys and values.
+/// The bytes that each item adds to the store's size, besides its key and value.
 const VERSION_WEIGHT: u64 = 64;
 const LEASE_WEIGHT: u64 = 128;
 const TICKET_WEIGHT: u64 = 64;
@@ -70,7 +72,7 @@ impl Plain {
         self.semantics
     }
 
-    /// Returns the present revision.
+    /// Returns the current revision.
     pub const fn revision(&self) -> Revision {
         self.revision
     }
@@ -90,7 +92,7 @@ impl Plain {
         self.leases.iter().map(|(id, terms)| (*id, *terms))
     }
 
-    /// Returns the keys as they are now.
+    /// Returns the current keys.
     pub fn state(&self) -> &State {
         &self.states[&self.revision]
     }
@@ -105,11 +107,11 @@ impl Plain {
 
     /// Executes the command at `index` of the log. Returns `None` if the command waits.
     pub fn operate(&mut self, index: CommandTicket, command: &StoreCommand) -> Option<StoreAnswer> {
-        // A command changes a copy, and `become_state` derives the events from the difference. So no command
-        // has to report its own events, as those of the store do.
+        // A command changes a copy, and `commit` derives the events from the difference. So commands need not
+        // report their own events, as they do in the real store.
         let mut next = self.state().clone();
         let reply = self.reply(index, command, &mut next);
-        self.become_state(next);
+        self.commit(next);
         let reply = match reply {
             Ok(None) => return None,
             Ok(Some(reply)) => reply,
@@ -120,13 +122,13 @@ impl Plain {
 
     /// Ends a lease that has expired, if it still has this attachment. Returns whether the lease was ended.
     pub fn expire(&mut self, lease: LeaseId, attachment: u64) -> bool {
-        let is_it = self.lease(lease).is_some_and(|terms| terms.attachment == attachment);
-        if is_it {
+        let is_match = self.lease(lease).is_some_and(|terms| terms.attachment == attachment);
+        if is_match {
             let mut next = self.state().clone();
             self.revoke(lease, &mut next);
-            self.become_state(next);
+            self.commit(next);
         }
-        is_it
+        is_match
     }
 
     /// Answers a query. The answer to a watch contains all events, whatever their size.
@@ -146,14 +148,14 @@ impl Plain {
                 let fit = self.limits.answer_bytes_max as usize / 8;
                 Ok(CommandAnswer::Leases(self.leases.keys().take(fit).copied().collect()))
             }
-            StoreQuery::Watch(watch) => self.look(watch),
+            StoreQuery::Watch(watch) => self.watch_answer(watch),
             // The model cannot know the digest of the store.
             StoreQuery::Status => Err(StoreRefusal::Malformed),
         };
         StoreAnswer { revision: self.revision, reply: reply.unwrap_or_else(CommandAnswer::Refused) }
     }
 
-    /// Returns everything that is replicated.
+    /// Returns the replicated state.
     pub fn contents(&self) -> Contents {
         let leases = self.leases.iter().map(|(id, terms)| (*id, *terms, self.keys_of(*id)));
         let mut waits: BTreeMap<Bytes, (LeaseId, Vec<CommandTicket>)> = BTreeMap::new();
@@ -210,7 +212,7 @@ impl Plain {
                     }
                     None => StoreOperation::Delete { keys: KeyRange::One(key.clone()), previous: false },
                 };
-                // Even if the comparison fails: a step that is not allowed is refused whatever the key holds.
+                // An invalid step is refused even if the comparison fails.
                 self.admit(&step, next)?;
                 if swaps {
                     self.one(&step, next)?;
@@ -273,19 +275,19 @@ impl Plain {
         }))
     }
 
-    /// Makes `next` the present state. If it differs from the last one, the differences are one new revision.
-    fn become_state(&mut self, mut next: State) {
+    /// Makes `next` the current state. Any differences from the previous state form one new revision.
+    fn commit(&mut self, mut next: State) {
         let before = self.state();
         let revision = self.revision + 1;
-        // The ordinary key that a place had in version 1 is deleted with the place.
+        // Deleting a place also deletes the ordinary key that it had in version 1.
         let gone: Vec<_> = before.iter().filter(|(key, _)| !next.contains_key(*key)).collect();
         for (key, entry) in gone {
             let Some((_, name, lease)) = read_place(key).filter(|_| self.semantics > 1) else { continue };
             let ordinary = [name, b"/", lease].concat();
-            let is_it = |other: &KeyEntry| {
+            let is_match = |other: &KeyEntry| {
                 other.create_revision == entry.create_revision && other.mod_revision < revision
             };
-            if next.get(&ordinary[..]).is_some_and(is_it) {
+            if next.get(&ordinary[..]).is_some_and(is_match) {
                 next.remove(&ordinary[..]);
             }
         }
@@ -306,7 +308,7 @@ impl Plain {
                 Some(_) => {}
             }
         }
-        // A command that changes no key makes no revision.
+        // A command that changes no key creates no revision.
         if events.is_empty() {
             return;
         }
@@ -348,7 +350,7 @@ impl Plain {
     }
 
     /// Returns each version of a key that the history must still contain: those visible at the compacted
-    /// revision, and those that were written there and later.
+    /// revision, and those written at or after it.
     fn versions(&self) -> Vec<KeyEntry> {
         let base = self.states.get(&self.compacted).into_iter().flat_map(BTreeMap::values);
         let since = self.events.range(self.compacted..).flat_map(|(_, events)| events);
@@ -380,7 +382,7 @@ impl Plain {
                 return Err(StoreRefusal::TooMany { count, limit });
             }
         }
-        // Both branches, so that a duplicate key is refused whichever way the comparisons go.
+        // Check both branches, so that a duplicate key is refused whichever one is taken.
         for branch in [success, failure] {
             for (at, step) in branch.iter().enumerate() {
                 let StoreOperation::Put(put) = step else { continue };
@@ -396,7 +398,7 @@ impl Plain {
         }
         let succeeded = compares.iter().all(|compare| self.holds(compare, next));
         let steps = if succeeded { success } else { failure };
-        // All steps are admitted before the first one runs, so a refusal leaves nothing half done.
+        // All steps are validated before the first one runs, so a refusal leaves nothing half done.
         for step in steps {
             self.admit(step, next)?;
         }
@@ -451,7 +453,7 @@ impl Plain {
         if !self.alarm && !full {
             return Ok(());
         }
-        // The alarm stays until `Disarm`, even if there is room again.
+        // The quota alarm stays on until `Disarm`, even if there is room again.
         self.alarm = true;
         Err(StoreRefusal::Quota { limit })
     }
@@ -540,7 +542,7 @@ impl Plain {
                 entry.value = Bytes::new();
             }
             bytes += (entry.key.len() + entry.value.len()) as u64;
-            // The first entry is returned whatever its size, so that a reader of pages always advances.
+            // The first entry is returned whatever its size, so that paging always advances.
             let full = bytes > self.limits.answer_bytes_max && !entries.is_empty();
             if full || (range.limit > 0 && entries.len() as u64 == range.limit) {
                 break;
@@ -553,7 +555,7 @@ impl Plain {
         Ok(OperationResult::Range { entries, more, count })
     }
 
-    fn look(&self, watch: &WatchQuery) -> Result<CommandAnswer, StoreRefusal> {
+    fn watch_answer(&self, watch: &WatchQuery) -> Result<CommandAnswer, StoreRefusal> {
         let from = if watch.from == 0 { self.revision + 1 } else { watch.from };
         if from < self.compacted {
             return Err(StoreRefusal::Compacted { revision: self.compacted });
@@ -564,8 +566,8 @@ impl Plain {
         Ok(CommandAnswer::Events { events, next: from.max(self.revision + 1) })
     }
 
-    /// Returns the events that a watch is told of the revisions from `from` up to `before` (exclusive),
-    /// including those that were compacted. `known` decides which previous values are told.
+    /// Returns a watch's events for the revisions from `from` up to `before` (exclusive), including compacted
+    /// ones. `known` decides which previous values are included.
     pub fn events_of(
         &self,
         watch: &WatchQuery,
@@ -588,8 +590,8 @@ impl Plain {
                 && self.semantics > 1
                 && watch.keys == KeyRange::prefix([name, b"/"].concat().into())
             {
-                // A client that observes an election as in version 1 sees its places under their keys of
-                // version 1.
+                // A client that watches an election as in version 1 sees its places under their version 1
+                // keys.
                 let key: Bytes = [name, b"/", lease].concat().into();
                 event.entry.key.clone_from(&key);
                 if let Some(previous) = &mut event.previous {
@@ -687,7 +689,7 @@ impl Plain {
         })
     }
 
-    /// Returns the token of the place that keeps `place` from holding the name. `None`: it holds the name.
+    /// Returns the token of the place that blocks `place`, or `None` if `place` holds the lock.
     fn ahead(&self, name: &[u8], place: &KeyEntry, state: &State) -> Option<Revision> {
         let purpose = self.purpose_of(&place.key);
         let age = |entry: &KeyEntry| (entry.create_revision, entry.key.clone());
@@ -696,7 +698,7 @@ impl Plain {
             excluding.map(|(_, entry)| age(entry)).filter(|of| *of < age(place)).collect();
         older.sort();
         let room = if purpose == QueuePurpose::Permit { permits(&place.value).unwrap_or(0) } else { 1 };
-        // A place holds the name if fewer than `room` older places exclude it.
+        // A place holds the lock if fewer than `room` older places exclude it.
         older.get(room as usize - 1).map(|(token, _)| *token)
     }
 
@@ -730,12 +732,13 @@ impl Plain {
         next: &mut State,
     ) -> Result<Option<CommandAnswer>, StoreRefusal> {
         self.lease(lease).ok_or(StoreRefusal::LeaseNotFound)?;
-        // A lease that has a place which may be meant for the same purpose keeps that place.
-        let is_vague = |other: &QueuePurpose| {
+        // A lease keeps an existing place whose purpose is the same or, through `Any`, may be the same.
+        let may_be_same = |other: &QueuePurpose| {
             *other == purpose || [*other, purpose].contains(&QueuePurpose::Any) && excludes(*other, purpose)
         };
-        let mut there = PURPOSES.into_iter().filter(is_vague).map(|other| self.key(other, name, lease));
-        let key = there.find(|key| next.contains_key(key)).unwrap_or_else(|| self.key(purpose, name, lease));
+        let mut existing = PURPOSES.into_iter().filter(may_be_same).map(|other| self.key(other, name, lease));
+        let key =
+            existing.find(|key| next.contains_key(key)).unwrap_or_else(|| self.key(purpose, name, lease));
         if purpose == QueuePurpose::Permit {
             let wanted = permits(value).ok_or(StoreRefusal::Malformed)?;
             let mut users = self.places(name, next).filter(|(other, _)| *other == purpose);
@@ -750,8 +753,8 @@ impl Plain {
         if let (None, false, Some(token)) = (next.get(&key), wait, ahead) {
             return Ok(Some(CommandAnswer::Held { token }));
         }
-        let as_it_is = |entry: &KeyEntry| entry.value == *value && entry.lease == lease;
-        if !next.get(&key).is_some_and(as_it_is) {
+        let is_unchanged = |entry: &KeyEntry| entry.value == *value && entry.lease == lease;
+        if !next.get(&key).is_some_and(is_unchanged) {
             self.add((key.len() + value.len()) as u64 + LEASE_WEIGHT)?;
             self.set(&Put { lease: PutLease::With(lease), ..Put::new(key.clone(), value.clone()) }, next);
         }
@@ -765,8 +768,8 @@ impl Plain {
         }
     }
 
-    /// Switches to later semantics, which all members know. After version 1 each place gets a key of its own
-    /// besides its ordinary key.
+    /// Switches to newer semantics, which all members support. On leaving version 1, each place gets a key in
+    /// the queue area in addition to its ordinary key.
     pub fn upgrade(&mut self, semantics: u16) {
         if self.semantics > 1 || semantics <= self.semantics {
             self.semantics = self.semantics.max(semantics);
@@ -789,11 +792,11 @@ impl Plain {
             }
         }
         self.semantics = semantics;
-        // Commands that wait for a key without a lease, which is no place any more, stop waiting.
+        // A key without a lease is no longer a place, so commands that wait for one stop waiting.
         let waits = std::mem::take(&mut self.waits).into_iter();
         let (waits, gone): (Vec<_>, Vec<_>) = waits.partition(|wait| wait.key.starts_with(AREA));
         self.waits = waits;
-        self.become_state(next);
+        self.commit(next);
         self.wake();
         for wait in gone {
             let reply = match self.lease(wait.lease) {
@@ -814,15 +817,15 @@ impl Plain {
                 Comparison::Less => order == Ordering::Less,
             }
         };
-        let there: Vec<&KeyEntry> =
+        let existing: Vec<&KeyEntry> =
             state.values().filter(|entry| self.selects(&compared.keys, entry)).collect();
-        // A missing key has 0 as its version, revisions and lease, but no value: each comparison of values
+        // A missing key has 0 as its version, revisions and lease, but no value: every comparison of values
         // fails.
-        if there.is_empty() {
+        if existing.is_empty() {
             return !matches!(compared.expected, ComparedValue::Value(_))
                 && holds(&deletion(&Bytes::new(), 0));
         }
-        there.into_iter().all(holds)
+        existing.into_iter().all(holds)
     }
 }
 
@@ -846,7 +849,7 @@ pub(super) fn excludes(one: QueuePurpose, other: QueuePurpose) -> bool {
     }
 }
 
-/// Returns the number of permits that a place of a semaphore names.
+/// Parses the number of permits from the value of a semaphore's place.
 pub(super) fn permits(value: &[u8]) -> Option<u64> {
     std::str::from_utf8(value).ok()?.parse().ok().filter(|permits| *permits > 0)
 }
@@ -854,7 +857,7 @@ pub(super) fn permits(value: &[u8]) -> Option<u64> {
 /// The prefix of all places, from version 2 of the semantics on.
 const AREA: &[u8] = b"\0queue/";
 
-/// Returns the purpose and the name of a place, and its lease in hexadecimal digits.
+/// Parses the key of a place into its purpose, its name, and its lease in hexadecimal digits.
 pub(super) fn read_place(key: &[u8]) -> Option<(QueuePurpose, &[u8], &[u8])> {
     let rest = key.strip_prefix(AREA)?;
     let kinds: [(&[u8], _); 6] = [

@@ -4,7 +4,7 @@
 //! - `put`, `get`: writes or linearizable reads of a value of BYTES;
 //! - `lock`: each client locks and unlocks a lock of its own;
 //! - `handover`: all clients take turns with one lock;
-//! - `gap`: one client writes with a time-out of 50 ms, and goes to the next endpoint after each failure. The
+//! - `gap`: one client writes with a timeout of 50 ms, and goes to the next endpoint after each failure. The
 //!   result is the longest time without a write.
 
 use std::time::{Duration, Instant};
@@ -127,7 +127,7 @@ async fn work(
     Ok(took)
 }
 
-/// Writes at one endpoint, and after each failure at the next one. Returns the longest time without an
+/// Writes to one endpoint, and moves to the next after each failure. Returns the longest time without an
 /// acknowledged write.
 async fn gap(mut clients: Vec<Client>, until: Instant) -> Duration {
     let (mut at, mut last, mut longest) = (0, Instant::now(), Duration::ZERO);
@@ -155,7 +155,7 @@ async fn main() -> Result<(), Failure> {
     let endpoints: Vec<&str> = endpoints.split(',').collect();
     let (count, seconds): (usize, f64) = (count.parse()?, seconds.parse()?);
     let bytes = rest.first().map_or(Ok(256), |bytes| bytes.parse())?;
-    // HTTP/2 shares a connection well up to some 16 clients.
+    // One HTTP/2 connection serves up to about 16 clients well.
     let channels = count.div_ceil(16).max(endpoints.len());
     let clients = (0..channels)
         .map(|at| Client::new(endpoints[at % endpoints.len()]))

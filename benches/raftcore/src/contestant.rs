@@ -1,24 +1,24 @@
 //! The interface of a Raft core under test, and the limits that all cores get.
 
-/// Milliseconds of a tick. Elections time out after 10 to 20 ticks, and a leader sends heartbeats at each
-/// tick.
+/// The length of a tick in milliseconds. Elections time out after 10 to 20 ticks, and a leader sends
+/// heartbeats at each tick.
 pub const TICK_MILLIS: u64 = 10;
-/// Ticks of an election time-out.
+/// The election timeout in ticks.
 pub const ELECTION_TICKS: u32 = 10;
-/// Bytes of entries in one message.
+/// The maximum bytes of entries in one message.
 pub const MESSAGE_BYTES: usize = 1 << 20;
-/// Appends on the way to one member.
+/// The maximum number of appends in flight to one member.
 pub const MESSAGES_IN_FLIGHT: usize = 256;
-/// Entries before the last applied one that are kept when a log is compacted.
+/// The number of applied entries that are kept when a log is compacted.
 pub const TAIL: u64 = 1024;
 
 /// One member of a core under test. Pre-vote and check-quorum are on, and each command is one entry. A member
-/// stores entries in its own memory before it promises anything, and nothing outlives a member.
+/// stores entries in memory before it acknowledges them; nothing is written to disk.
 pub trait Contestant {
     /// A message between members.
     type Message;
 
-    /// Makes a member of a cluster; it knows all `members`.
+    /// Creates a member of a cluster of `members`.
     fn new(id: u64, members: &[u64]) -> Self;
     /// Tells the member that a tick of the clock has passed.
     fn tick(&mut self);
@@ -28,9 +28,9 @@ pub trait Contestant {
     fn receive(&mut self, from: u64, message: Self::Message);
     /// Does all pending work: stores entries, sends messages (to `send`) and applies commands (to `applied`).
     fn work(&mut self, send: &mut Vec<(u64, Self::Message)>, applied: &mut Applied);
-    /// Forgets the log up to [`TAIL`] entries before the last applied one.
+    /// Discards the log, except for the last [`TAIL`] applied entries and later ones.
     fn compact(&mut self);
-    /// Hands leadership over.
+    /// Transfers leadership.
     fn transfer(&mut self, to: u64);
     /// Whether this member leads.
     fn leads(&self) -> bool;
@@ -51,7 +51,7 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// Takes one command, which begins with its number.
+    /// Applies one command, which begins with its sequence number.
     #[inline]
     pub fn apply(&mut self, command: &[u8]) {
         let number = command.first_chunk().map(|number| u64::from_le_bytes(*number));

@@ -6,7 +6,7 @@
 //! raftcore <coterie|raft-rs> elections|transfers <seconds>
 //! ```
 //!
-//! The output is the rate in a second.
+//! The output is the rate per second.
 
 mod contestant;
 mod ours;
@@ -47,7 +47,8 @@ fn run<C: Contestant>(work: &[&str]) -> f64 {
     }
 }
 
-/// Entries a second. Each round proposes `in_flight` commands one by one, and then delivers all messages.
+/// Returns entries per second. Each round proposes `in_flight` commands one by one, and then delivers all
+/// messages.
 fn propose<C: Contestant>(bytes: usize, in_flight: u64, wire: bool, span: Duration) -> f64 {
     let mut trio = Trio::<C>::new(wire);
     let leader = trio.elect(None);
@@ -77,8 +78,8 @@ fn propose<C: Contestant>(bytes: usize, in_flight: u64, wire: bool, span: Durati
     (after - before) as f64 / passed.as_secs_f64()
 }
 
-/// Elections a second. Each round cuts the leader off, waits for a new leader, heals the cut, and waits until
-/// all members agree.
+/// Returns elections per second. Each round partitions the leader, waits for a new leader, heals the
+/// partition, and waits until all members agree.
 fn elections<C: Contestant>(span: Duration) -> f64 {
     let mut trio = Trio::<C>::new(false);
     let mut leader = trio.elect(None);
@@ -95,7 +96,8 @@ fn elections<C: Contestant>(span: Duration) -> f64 {
     f64::from(count) / start.elapsed().as_secs_f64()
 }
 
-/// Transfers a second. In each round, the leader hands over to the next member, and all members agree.
+/// Returns transfers per second. In each round, the leader hands over to the next member, and all members
+/// agree.
 fn transfers<C: Contestant>(span: Duration) -> f64 {
     let mut trio = Trio::<C>::new(false);
     let mut leader = trio.elect(None);

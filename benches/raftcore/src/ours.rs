@@ -1,4 +1,4 @@
-//! Coterie's core, with a journal in memory and alarms in an array.
+//! Coterie's core, with its write-ahead log in memory and its timers in an array.
 
 use crate::contestant::{
     Applied, Contestant, ELECTION_TICKS, MESSAGE_BYTES, MESSAGES_IN_FLIGHT, TAIL, TICK_MILLIS,
@@ -27,7 +27,7 @@ thread_local! {
 pub struct Ours {
     raft: Raft,
     now: Instant,
-    /// The commands proposed since the last call of `work`, gathered as a driver does it.
+    /// The commands proposed since the last call of `work`, batched as a real driver does.
     gathered: CommandBatchBuilder,
     outbox: Outbox<Raft>,
     journal: Vec<RaftRecord>,
@@ -127,7 +127,8 @@ impl Contestant for Ours {
         }
         self.raft.flush(self.now, &mut self.outbox);
         self.perform(send, applied);
-        // All records are in the journal already, so the member gets its promises to itself at once.
+        // All records are already stored, so messages to the member itself that wait for a sync arrive at
+        // once.
         while !self.to_oneself.is_empty() {
             let own = self.raft.id();
             for message in self.to_oneself.drain(..) {

@@ -50,7 +50,7 @@ impl Contestant for RaftRs {
             max_inflight_msgs: MESSAGES_IN_FLIGHT,
             check_quorum: true,
             pre_vote: true,
-            // This is raft-rs's fastest setting in every case of more than one command.
+            // This is raft-rs's fastest setting whenever more than one command is in flight.
             batch_append: true,
             ..Config::default()
         };

@@ -5,7 +5,7 @@ use crate::contestant::{Applied, Contestant};
 /// How many members there are.
 pub const MEMBERS: usize = 3;
 
-/// The id of the member at this place.
+/// Returns the id of the member at index `place`.
 pub fn id(place: usize) -> u64 {
     place as u64 + 1
 }
@@ -73,7 +73,7 @@ impl<C: Contestant> Trio<C> {
         }
     }
 
-    /// The member at this place.
+    /// Returns the member at index `place`.
     pub fn member(&mut self, place: usize) -> &mut C {
         &mut self.members[place]
     }

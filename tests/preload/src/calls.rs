@@ -1,5 +1,5 @@
-//! Replacements for the C library's functions, which `LD_PRELOAD` puts in front of the originals. They reach
-//! the system by `libc::syscall`, so that no replacement calls itself.
+//! Replacements for C library functions, loaded with `LD_PRELOAD`. They call the kernel through
+//! `libc::syscall`, so that no replacement calls itself.
 
 use std::ffi::{CStr, OsStr, c_char, c_int, c_void};
 use std::fs::File;
@@ -24,7 +24,7 @@ struct Disk {
     stashed: AtomicU64,
 }
 
-/// Returns the settings, or `None` if this process is not watched.
+/// Returns the settings, or `None` if the environment does not enable logging for this process.
 fn disk() -> Option<&'static Disk> {
     static DISK: OnceLock<Option<Disk>> = OnceLock::new();
     DISK.get_or_init(Disk::from_environment).as_ref()
@@ -46,13 +46,13 @@ impl Disk {
         Some(Self { folder, log: log as RawFd, stash: stash.into(), lies, stashed: AtomicU64::new(0) })
     }
 
-    /// Returns the path of a descriptor, if it is below the folder.
+    /// Returns the path of a descriptor, if it is inside the watched directory.
     fn path(&self, file: RawFd) -> Option<PathBuf> {
         let path = std::fs::read_link(format!("/proc/self/fd/{file}")).ok()?;
         path.starts_with(&self.folder).then_some(path)
     }
 
-    /// Resolves a path as the system does. Returns the path if it is below the folder.
+    /// Resolves a path as `openat` does. Returns it if it is inside the watched directory.
     fn named(&self, at: RawFd, path: *const c_char) -> Option<PathBuf> {
         // SAFETY: programs pass a string that ends with a null byte.
         let path = Path::new(OsStr::from_bytes(unsafe { CStr::from_ptr(path) }.to_bytes()));
@@ -67,38 +67,38 @@ impl Disk {
     }
 
     fn place(&self) -> u64 {
-        look(self.log).metadata().map_or(0, |found| found.len())
+        borrow_file(self.log).metadata().map_or(0, |metadata| metadata.len())
     }
 
-    fn say(&self, record: &Record) {
+    fn append(&self, record: &Record) {
         let bytes = record.to_bytes();
         // SAFETY: the pointer and the length are those of `bytes`.
-        let said = unsafe { libc::syscall(libc::SYS_write, self.log, bytes.as_ptr(), bytes.len()) };
-        assert_eq!(said, bytes.len() as i64, "the log takes a record as a whole");
+        let written = unsafe { libc::syscall(libc::SYS_write, self.log, bytes.as_ptr(), bytes.len()) };
+        assert_eq!(written, bytes.len() as i64, "the log takes a record as a whole");
     }
 
-    /// Logs what a file contains before a write changes `covers` bytes at `offset`.
-    fn changes(&self, file: RawFd, offset: u64, covers: u64) {
+    /// Logs the `covers` bytes at `offset` before a write overwrites them.
+    fn log_write(&self, file: RawFd, offset: u64, covers: u64) {
         if self.path(file).is_none() {
             return;
         }
-        let file = look(file);
+        let file = borrow_file(file);
         let Ok(id) = Id::of(&file) else { return };
-        let length = file.metadata().map_or(0, |found| found.len());
+        let length = file.metadata().map_or(0, |metadata| metadata.len());
         let bytes = self.read(&file, offset, covers.min(length.saturating_sub(offset)));
-        self.say(&Record::Undo { id, length, offset, bytes, covers });
+        self.append(&Record::Undo { id, length, offset, bytes, covers });
     }
 
-    /// Logs what is cut off before the length of a file changes.
-    fn resizes(&self, file: RawFd, to: u64) {
+    /// Logs a file's length, and any bytes that will be cut off, before the length changes.
+    fn log_resize(&self, file: RawFd, to: u64) {
         if self.path(file).is_none() {
             return;
         }
-        let file = look(file);
+        let file = borrow_file(file);
         let Ok(id) = Id::of(&file) else { return };
-        let from = file.metadata().map_or(0, |found| found.len());
+        let from = file.metadata().map_or(0, |metadata| metadata.len());
         let tail = self.read(&file, to, from.saturating_sub(to));
-        self.say(&Record::Resized { id, from, to, tail });
+        self.append(&Record::Resized { id, from, to, tail });
     }
 
     /// Reads from a file. If the descriptor is open only for writing, the file is opened again by its path.
@@ -118,18 +118,18 @@ impl Disk {
         std::fs::hard_link(path, &stash).ok().map(|()| stash)
     }
 
-    /// Returns the offset of the next write that does not name one.
+    /// Returns the offset at which a plain `write` would write.
     fn cursor(&self, file: RawFd) -> u64 {
         // SAFETY: only a descriptor and numbers are passed.
         let (flags, place) =
             unsafe { (libc::fcntl(file, libc::F_GETFL), libc::lseek(file, 0, libc::SEEK_CUR)) };
         if flags & libc::O_APPEND != 0 {
-            return look(file).metadata().map_or(0, |found| found.len());
+            return borrow_file(file).metadata().map_or(0, |metadata| metadata.len());
         }
         place.max(0) as u64
     }
 
-    fn syncs(&self, file: RawFd, call: libc::c_long) -> c_int {
+    fn sync(&self, file: RawFd, call: libc::c_long) -> c_int {
         let path = self.path(file);
         let place = self.place();
         if path.is_some() && self.lies {
@@ -139,17 +139,17 @@ impl Disk {
         let done = unsafe { libc::syscall(call, file) } as c_int;
         if let (0, Some(path)) = (done, path) {
             if path.is_dir() {
-                self.say(&Record::Folder { path, place });
-            } else if let Ok(id) = Id::of(&look(file)) {
-                self.say(&Record::Synced { id, place });
+                self.append(&Record::Folder { path, place });
+            } else if let Ok(id) = Id::of(&borrow_file(file)) {
+                self.append(&Record::Synced { id, place });
             }
         }
         done
     }
 }
 
-/// Returns a file for a descriptor of the program, which is not closed afterwards.
-fn look(file: RawFd) -> ManuallyDrop<File> {
+/// Wraps one of the program's descriptors in a `File` that does not close it.
+fn borrow_file(file: RawFd) -> ManuallyDrop<File> {
     // SAFETY: the descriptor is open, because the program's call uses it, and `ManuallyDrop` never closes it.
     ManuallyDrop::new(unsafe { File::from_raw_fd(file) })
 }
@@ -159,48 +159,48 @@ fn raw(file: &File) -> RawFd {
     file.as_raw_fd()
 }
 
-fn opens(at: RawFd, path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
+fn open_at(at: RawFd, path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
     let named = disk().and_then(|disk| disk.named(at, path).map(|path| (disk, path)));
     let is_new = named.as_ref().is_some_and(|(_, path)| flags & libc::O_CREAT != 0 && !path.exists());
     if let Some((disk, path)) = &named
         && flags & libc::O_TRUNC != 0
         && let Ok(file) = File::open(path)
     {
-        disk.resizes(raw(&file), 0);
+        disk.log_resize(raw(&file), 0);
     }
     // SAFETY: these are the caller's own arguments.
     let file = unsafe { libc::syscall(libc::SYS_openat, at, path, flags, mode) } as c_int;
     if let (Some((disk, path)), true) = (named, is_new && file >= 0) {
-        disk.say(&Record::Created { path });
+        disk.append(&Record::Created { path });
     }
     file
 }
 
-fn removes(at: RawFd, path: *const c_char, flags: c_int) -> c_int {
+fn unlink_at(at: RawFd, path: *const c_char, flags: c_int) -> c_int {
     if let Some(disk) = disk()
         && let Some(path) = disk.named(at, path)
         && let Some(stash) = disk.stash(&path)
     {
-        disk.say(&Record::Removed { path, stash });
+        disk.append(&Record::Removed { path, stash });
     }
     // SAFETY: these are the caller's own arguments.
     unsafe { libc::syscall(libc::SYS_unlinkat, at, path, flags) as c_int }
 }
 
-fn renames(at: RawFd, from: *const c_char, to_at: RawFd, to: *const c_char) -> c_int {
+fn rename_at(at: RawFd, from: *const c_char, to_at: RawFd, to: *const c_char) -> c_int {
     if let Some(disk) = disk()
         && let (Some(from), Some(to)) = (disk.named(at, from), disk.named(to_at, to))
         && from.exists()
     {
         let stash = disk.stash(&to);
-        disk.say(&Record::Renamed { from, to, stash });
+        disk.append(&Record::Renamed { from, to, stash });
     }
     // SAFETY: these are the caller's own arguments.
     unsafe { libc::syscall(libc::SYS_renameat2, at, from, to_at, to, 0) as c_int }
 }
 
-fn total(parts: *const iovec, count: c_int) -> u64 {
-    // SAFETY: programs pass a pointer to `count` parts.
+fn total_length(parts: *const iovec, count: c_int) -> u64 {
+    // SAFETY: programs pass a pointer to `count` `iovec`s.
     let parts = unsafe { std::slice::from_raw_parts(parts, count.max(0) as usize) };
     parts.iter().map(|part| part.iov_len as u64).sum()
 }
@@ -208,7 +208,7 @@ fn total(parts: *const iovec, count: c_int) -> u64 {
 macro_rules! calls {
     ($(fn [$($name:ident)+] $arguments:tt -> $answer:ty $body:block)*) => {$($(
         /// # Safety
-        /// As the system's call of that name.
+        /// The same requirements as for the C function of this name.
         #[unsafe(no_mangle)]
         pub unsafe extern "C" fn $name $arguments -> $answer $body
     )+)*};
@@ -216,20 +216,20 @@ macro_rules! calls {
 
 calls! {
     fn [open open64] (path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-        opens(libc::AT_FDCWD, path, flags, mode)
+        open_at(libc::AT_FDCWD, path, flags, mode)
     }
 
     fn [openat openat64] (at: c_int, path: *const c_char, flags: c_int, mode: mode_t) -> c_int {
-        opens(at, path, flags, mode)
+        open_at(at, path, flags, mode)
     }
 
     fn [creat creat64] (path: *const c_char, mode: mode_t) -> c_int {
-        opens(libc::AT_FDCWD, path, libc::O_CREAT | libc::O_WRONLY | libc::O_TRUNC, mode)
+        open_at(libc::AT_FDCWD, path, libc::O_CREAT | libc::O_WRONLY | libc::O_TRUNC, mode)
     }
 
     fn [write] (file: c_int, bytes: *const c_void, length: size_t) -> ssize_t {
         if let Some(disk) = disk() && disk.path(file).is_some() {
-            disk.changes(file, disk.cursor(file), length as u64);
+            disk.log_write(file, disk.cursor(file), length as u64);
         }
         // SAFETY: these are the caller's own arguments.
         unsafe { libc::syscall(libc::SYS_write, file, bytes, length) as ssize_t }
@@ -237,7 +237,7 @@ calls! {
 
     fn [writev] (file: c_int, parts: *const iovec, count: c_int) -> ssize_t {
         if let Some(disk) = disk() && disk.path(file).is_some() {
-            disk.changes(file, disk.cursor(file), total(parts, count));
+            disk.log_write(file, disk.cursor(file), total_length(parts, count));
         }
         // SAFETY: these are the caller's own arguments.
         unsafe { libc::syscall(libc::SYS_writev, file, parts, count) as ssize_t }
@@ -245,7 +245,7 @@ calls! {
 
     fn [pwrite pwrite64] (file: c_int, bytes: *const c_void, length: size_t, offset: off_t) -> ssize_t {
         if let Some(disk) = disk() {
-            disk.changes(file, offset as u64, length as u64);
+            disk.log_write(file, offset as u64, length as u64);
         }
         // SAFETY: these are the caller's own arguments.
         unsafe { libc::syscall(libc::SYS_pwrite64, file, bytes, length, offset) as ssize_t }
@@ -253,72 +253,72 @@ calls! {
 
     fn [pwritev pwritev64] (file: c_int, parts: *const iovec, count: c_int, offset: off_t) -> ssize_t {
         if let Some(disk) = disk() {
-            disk.changes(file, offset as u64, total(parts, count));
+            disk.log_write(file, offset as u64, total_length(parts, count));
         }
-        // SAFETY: these are the caller's own arguments; the high half of the offset is not used on 64 bits.
+        // SAFETY: these are the caller's own arguments; the offset's high half is unused on 64-bit systems.
         unsafe { libc::syscall(libc::SYS_pwritev, file, parts, count, offset, 0) as ssize_t }
     }
 
     fn [ftruncate ftruncate64] (file: c_int, length: off_t) -> c_int {
         if let Some(disk) = disk() {
-            disk.resizes(file, length as u64);
+            disk.log_resize(file, length as u64);
         }
         // SAFETY: these are the caller's own arguments.
         unsafe { libc::syscall(libc::SYS_ftruncate, file, length) as c_int }
     }
 
     fn [fallocate fallocate64] (file: c_int, mode: c_int, offset: off_t, length: off_t) -> c_int {
-        reserves(file, mode, offset, length)
+        allocate(file, mode, offset, length)
     }
 
     fn [posix_fallocate posix_fallocate64] (file: c_int, offset: off_t, length: off_t) -> c_int {
-        // Unlike the other functions, this one returns the error's number.
-        if reserves(file, 0, offset, length) == 0 { 0 } else {
+        // Unlike the other functions, this one returns the error number.
+        if allocate(file, 0, offset, length) == 0 { 0 } else {
             std::io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)
         }
     }
 
     fn [fsync] (file: c_int) -> c_int {
-        disk().map_or_else(|| plain(file, libc::SYS_fsync), |disk| disk.syncs(file, libc::SYS_fsync))
+        disk().map_or_else(|| plain(file, libc::SYS_fsync), |disk| disk.sync(file, libc::SYS_fsync))
     }
 
     fn [fdatasync] (file: c_int) -> c_int {
-        disk().map_or_else(|| plain(file, libc::SYS_fdatasync), |disk| disk.syncs(file, libc::SYS_fdatasync))
+        disk().map_or_else(|| plain(file, libc::SYS_fdatasync), |disk| disk.sync(file, libc::SYS_fdatasync))
     }
 
     fn [unlink] (path: *const c_char) -> c_int {
-        removes(libc::AT_FDCWD, path, 0)
+        unlink_at(libc::AT_FDCWD, path, 0)
     }
 
     fn [unlinkat] (at: c_int, path: *const c_char, flags: c_int) -> c_int {
-        removes(at, path, flags)
+        unlink_at(at, path, flags)
     }
 
     fn [rename] (from: *const c_char, to: *const c_char) -> c_int {
-        renames(libc::AT_FDCWD, from, libc::AT_FDCWD, to)
+        rename_at(libc::AT_FDCWD, from, libc::AT_FDCWD, to)
     }
 
     fn [renameat] (at: c_int, from: *const c_char, to_at: c_int, to: *const c_char) -> c_int {
-        renames(at, from, to_at, to)
+        rename_at(at, from, to_at, to)
     }
 }
 
 fn plain(file: c_int, call: libc::c_long) -> c_int {
-    // SAFETY: a descriptor.
+    // SAFETY: only a descriptor is passed.
     unsafe { libc::syscall(call, file) as c_int }
 }
 
-fn reserves(file: c_int, mode: c_int, offset: off_t, length: off_t) -> c_int {
+fn allocate(file: c_int, mode: c_int, offset: off_t, length: off_t) -> c_int {
     if let Some(disk) = disk()
         && disk.path(file).is_some()
     {
         let end = (offset + length) as u64;
-        let now = look(file).metadata().map_or(0, |found| found.len());
+        let now = borrow_file(file).metadata().map_or(0, |metadata| metadata.len());
         if mode == 0 {
             // The content stays. Only the length may grow.
-            disk.resizes(file, end.max(now));
+            disk.log_resize(file, end.max(now));
         } else {
-            disk.changes(file, offset as u64, length as u64);
+            disk.log_write(file, offset as u64, length as u64);
         }
     }
     // SAFETY: these are the caller's own arguments.

@@ -1,11 +1,11 @@
-//! The log of changes, which has what is needed to undo them.
+//! The undo log, which records each change to files and directories.
 
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Identifies a file for its whole life. The number of its inode may be given to another file later.
+/// Identifies a file. The inode number alone is not enough, because a later file may reuse it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Id {
     /// The inode.
@@ -17,11 +17,11 @@ pub struct Id {
 impl Id {
     /// Returns the id of an open file.
     pub fn of(file: &File) -> io::Result<Self> {
-        let found = file.metadata()?;
-        let born = found.created().map_or(0, |time| {
+        let metadata = file.metadata()?;
+        let born = metadata.created().map_or(0, |time| {
             time.duration_since(std::time::UNIX_EPOCH).map_or(0, |since| since.as_nanos() as u64)
         });
-        Ok(Self { inode: found.ino(), born })
+        Ok(Self { inode: metadata.ino(), born })
     }
 }
 
@@ -36,7 +36,7 @@ pub enum Record {
         length: u64,
         /// The offset of the write.
         offset: u64,
-        /// The bytes there before the write, as far as the file reached.
+        /// The bytes that the write replaces, up to the file's old end.
         bytes: Vec<u8>,
         /// How many bytes the write covers.
         covers: u64,
@@ -52,7 +52,7 @@ pub enum Record {
         /// The bytes that are cut off.
         tail: Vec<u8>,
     },
-    /// Logged after a sync of a file. The sync covers all records before `place`.
+    /// Logged after a sync of a file. The sync covers all records before the log offset `place`.
     Synced {
         /// The file.
         id: Id,
@@ -64,11 +64,11 @@ pub enum Record {
         /// The file's path.
         path: PathBuf,
     },
-    /// Logged before a file is removed. `stash` is another name for the same file.
+    /// Logged before a file is removed.
     Removed {
         /// The file's path.
         path: PathBuf,
-        /// The other name.
+        /// A hard link that preserves the file.
         stash: PathBuf,
     },
     /// Logged before a file is renamed.
@@ -77,12 +77,12 @@ pub enum Record {
         from: PathBuf,
         /// The new name.
         to: PathBuf,
-        /// Another name for the file that the new name stood for, if there was one.
+        /// A hard link that preserves the file that the rename replaces, if there is one.
         stash: Option<PathBuf>,
     },
-    /// Logged after a sync of a folder. The sync covers all records before `place`.
+    /// Logged after a sync of a directory. The sync covers all records before the log offset `place`.
     Folder {
-        /// The folder's path.
+        /// The directory's path.
         path: PathBuf,
         /// The length of the log when the sync began.
         place: u64,
@@ -122,7 +122,7 @@ impl Record {
     }
 
     fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        let mut rest = Rest(bytes);
+        let mut rest = Reader(bytes);
         let record = match rest.take(1)?[0] {
             0 => {
                 let id = rest.id()?;
@@ -147,8 +147,8 @@ impl Record {
     }
 }
 
-/// Returns all records with their places in the log. The last record may be torn because its process was
-/// killed. Then the change that it announces was not made.
+/// Returns all records with their offsets in the log. The last record may be torn because its process was
+/// killed. It is then ignored, since its change was never made.
 pub fn read(log: &Path) -> io::Result<Vec<(u64, Record)>> {
     let mut bytes = Vec::new();
     File::open(log)?.read_to_end(&mut bytes)?;
@@ -165,9 +165,9 @@ pub fn read(log: &Path) -> io::Result<Vec<(u64, Record)>> {
     Ok(records)
 }
 
-struct Rest<'a>(&'a [u8]);
+struct Reader<'a>(&'a [u8]);
 
-impl<'a> Rest<'a> {
+impl<'a> Reader<'a> {
     fn take(&mut self, length: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;

@@ -1,4 +1,4 @@
-//! Changes files to what a disk has after a power failure.
+//! Rolls files back to a state that a power failure could leave on disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions};
@@ -11,29 +11,29 @@ use crate::log::{Id, Record, read};
 /// A torn write consists of whole sectors of this size.
 const SECTOR: u64 = 512;
 
-/// What was lost in a power failure.
+/// The changes lost in a power failure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lost {
-    /// Changes of files that no sync covered, and that are lost at least in part.
+    /// The number of unsynced file changes that are lost, at least in part.
     pub writes: u64,
-    /// Changes of files that no sync covered, but that had reached the disk at least in part.
+    /// The number of unsynced file changes that reached the disk, at least in part.
     pub kept: u64,
-    /// Created, removed and changed names that are lost.
+    /// The number of file creations, removals and renames that are lost.
     pub names: u64,
 }
 
-/// Undoes the changes in `folder` that no sync covered, and empties the log. No process may use the folder
-/// meanwhile. The seed decides which of these changes had reached the disk anyway; 0: none.
-pub fn lose_power(folder: &Path, log: &Path, seed: u64) -> io::Result<Lost> {
+/// Undoes the unsynced changes in `directory`, and empties the log. No process may use the directory
+/// meanwhile. The seed decides which of these changes had reached the disk anyway; with seed 0, none had.
+pub fn lose_power(directory: &Path, log: &Path, seed: u64) -> io::Result<Lost> {
     let records = read(log)?;
     let mut random = Random(seed);
     let mut lost = Lost::default();
-    let files = find_files(folder, &records)?;
-    let synced = last_places(&records, |record| match record {
+    let files = find_files(directory, &records)?;
+    let synced = last_offsets(&records, |record| match record {
         Record::Synced { id, place } => Some((*id, *place)),
         _ => None,
     });
-    let folders = last_places(&records, |record| match record {
+    let directories = last_offsets(&records, |record| match record {
         Record::Folder { path, place } => Some((path.clone(), *place)),
         _ => None,
     });
@@ -60,8 +60,8 @@ pub fn lose_power(folder: &Path, log: &Path, seed: u64) -> io::Result<Lost> {
     let names: Vec<&Record> = records
         .iter()
         .filter(|(place, record)| {
-            changed_folder(record)
-                .is_some_and(|folder| folders.get(folder).is_none_or(|covered| place >= covered))
+            changed_directory(record)
+                .is_some_and(|directory| directories.get(directory).is_none_or(|covered| place >= covered))
         })
         .map(|(_, record)| record)
         .collect();
@@ -77,10 +77,10 @@ pub fn lose_power(folder: &Path, log: &Path, seed: u64) -> io::Result<Lost> {
     Ok(lost)
 }
 
-/// Opens all files to which the log may refer: those that have a name, and those that had one.
-fn find_files(folder: &Path, records: &[(u64, Record)]) -> io::Result<BTreeMap<Id, File>> {
+/// Opens all files to which the log may refer, including those that were removed or replaced.
+fn find_files(directory: &Path, records: &[(u64, Record)]) -> io::Result<BTreeMap<Id, File>> {
     let mut paths = BTreeSet::new();
-    walk(folder, &mut paths)?;
+    walk(directory, &mut paths)?;
     for (_, record) in records {
         if let Record::Removed { stash, .. } | Record::Renamed { stash: Some(stash), .. } = record {
             paths.insert(stash.clone());
@@ -95,31 +95,31 @@ fn find_files(folder: &Path, records: &[(u64, Record)]) -> io::Result<BTreeMap<I
     Ok(files)
 }
 
-fn walk(folder: &Path, found: &mut BTreeSet<PathBuf>) -> io::Result<()> {
-    for entry in fs::read_dir(folder)? {
+fn walk(directory: &Path, paths: &mut BTreeSet<PathBuf>) -> io::Result<()> {
+    for entry in fs::read_dir(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            walk(&entry.path(), found)?;
+            walk(&entry.path(), paths)?;
         } else {
-            found.insert(entry.path());
+            paths.insert(entry.path());
         }
     }
     Ok(())
 }
 
-fn last_places<K: Ord>(
+fn last_offsets<K: Ord>(
     records: &[(u64, Record)],
-    mut look: impl FnMut(&Record) -> Option<(K, u64)>,
+    mut select: impl FnMut(&Record) -> Option<(K, u64)>,
 ) -> BTreeMap<K, u64> {
     let mut last = BTreeMap::new();
-    for (key, place) in records.iter().filter_map(|(_, record)| look(record)) {
+    for (key, place) in records.iter().filter_map(|(_, record)| select(record)) {
         let known = last.entry(key).or_insert(place);
         *known = (*known).max(place);
     }
     last
 }
 
-fn changed_folder(record: &Record) -> Option<&Path> {
+fn changed_directory(record: &Record) -> Option<&Path> {
     match record {
         Record::Created { path } | Record::Removed { path, .. } => path.parent(),
         Record::Renamed { to, .. } => to.parent(),
@@ -133,13 +133,13 @@ enum Change {
     Length(u64),
 }
 
-/// Undoes a change, and returns it. All later changes have been undone before, so the file still has what
+/// Undoes a change, and returns it. All later changes are already undone, so the file holds the bytes that
 /// this change wrote.
 fn undo(file: &File, record: &Record) -> io::Result<Change> {
     match record {
         Record::Undo { length, offset, bytes, covers, .. } => {
-            let there = file.metadata()?.len().saturating_sub(*offset).min(*covers);
-            let mut written = vec![0; there as usize];
+            let present = file.metadata()?.len().saturating_sub(*offset).min(*covers);
+            let mut written = vec![0; present as usize];
             file.read_exact_at(&mut written, *offset)?;
             file.set_len(*length)?;
             file.write_all_at(bytes, *offset)?;
@@ -162,7 +162,7 @@ impl Change {
         }
     }
 
-    /// Repeats a change, as far as its first `reached` bytes had reached the disk.
+    /// Redoes the first `reached` bytes of a change, which had reached the disk.
     fn redo(&self, file: &File, reached: u64) -> io::Result<()> {
         match self {
             Self::Write { offset, bytes } => file.write_all_at(&bytes[..reached as usize], *offset),
@@ -174,19 +174,18 @@ impl Change {
 
 fn rename_back(record: &Record) -> io::Result<()> {
     match record {
-        Record::Created { path } => forgive(fs::remove_file(path)),
-        Record::Removed { path, stash } => forgive(fs::rename(stash, path)),
+        Record::Created { path } => ignore_missing(fs::remove_file(path)),
+        Record::Removed { path, stash } => ignore_missing(fs::rename(stash, path)),
         Record::Renamed { from, to, stash } => {
-            forgive(fs::rename(to, from))?;
-            stash.as_ref().map_or(Ok(()), |stash| forgive(fs::rename(stash, to)))
+            ignore_missing(fs::rename(to, from))?;
+            stash.as_ref().map_or(Ok(()), |stash| ignore_missing(fs::rename(stash, to)))
         }
         _ => Ok(()),
     }
 }
 
-/// Ignores that a file is missing: the call that a record announces may have failed, or the process was
-/// killed before it.
-fn forgive(outcome: io::Result<()>) -> io::Result<()> {
+/// Ignores a missing file: the logged call may have failed, or the process may have been killed before it.
+fn ignore_missing(outcome: io::Result<()>) -> io::Result<()> {
     match outcome {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         outcome => outcome,

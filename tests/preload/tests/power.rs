@@ -1,5 +1,5 @@
-//! What a program under the shim may lose in a power failure, and what not. The programs are written in
-//! Python, like many members.
+//! Checks which changes a program loses in a simulated power failure. The programs are written in Python,
+//! like many members.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -66,7 +66,7 @@ os.pwrite(f, b'lost' * 2000, 2000)
 ";
 
 #[test]
-fn what_was_synced_stays_and_the_rest_goes() {
+fn synced_writes_survive_and_unsynced_writes_are_lost() {
     let machine = Machine::new("synced");
     machine.run(WRITE, false);
     assert_eq!(machine.read("a").unwrap().len(), 10_000, "the page cache survives a SIGKILL");
@@ -76,7 +76,7 @@ fn what_was_synced_stays_and_the_rest_goes() {
 }
 
 #[test]
-fn a_sync_that_lies_saves_nothing() {
+fn a_fake_sync_makes_nothing_durable() {
     let machine = Machine::new("lies");
     machine.run(WRITE, true);
     machine.lose_power(0);
@@ -84,7 +84,7 @@ fn a_sync_that_lies_saves_nothing() {
 }
 
 #[test]
-fn a_name_is_durable_when_its_folder_is() {
+fn a_directory_entry_is_durable_once_its_directory_is_synced() {
     let machine = Machine::new("names");
     machine.run(
         "folder = os.open('.', os.O_RDONLY)
@@ -108,7 +108,7 @@ open('d', 'w').close()",
 }
 
 #[test]
-fn a_later_life_can_sync_what_an_earlier_one_wrote() {
+fn a_later_process_can_sync_the_writes_of_an_earlier_one() {
     let machine = Machine::new("lives");
     machine.run(WRITE, false);
     machine.run("f = os.open('a', os.O_RDWR)\nos.fsync(f)\nos.pwrite(f, b'x', 0)", false);
@@ -119,7 +119,7 @@ fn a_later_life_can_sync_what_an_earlier_one_wrote() {
 }
 
 #[test]
-fn room_that_was_reserved_and_tails_that_were_cut_off_come_back() {
+fn unsynced_allocations_and_truncations_are_undone() {
     let machine = Machine::new("lengths");
     machine.run(
         "folder = os.open('.', os.O_RDONLY)
@@ -137,7 +137,7 @@ os.pwrite(f, b'z', 5)",
 }
 
 #[test]
-fn with_a_seed_some_of_it_had_reached_the_disk() {
+fn a_nonzero_seed_keeps_some_unsynced_sectors() {
     let mut seen = std::collections::BTreeSet::new();
     for seed in 1..20 {
         let machine = Machine::new(&format!("seed-{seed}"));

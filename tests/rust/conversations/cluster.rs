@@ -14,11 +14,10 @@ use coterie_core::raft::{
 use super::invariants::Invariants;
 use super::member::Member;
 
-/// Greater request ids belong to requests that no script has sent: those of the application, and the first
-/// membership.
-const OWN: u64 = 1 << 32;
+/// Request ids above this one are not from the script: they belong to the application and to bootstrapping.
+const SCRIPT_ID_MAX: u64 = 1 << 32;
 /// The greatest number of steps that one command may take to settle.
-const SETTLED: usize = 20_000;
+const STEPS_MAX: usize = 20_000;
 
 #[derive(Default)]
 pub(super) struct Cluster {
@@ -26,26 +25,26 @@ pub(super) struct Cluster {
     pub(super) settings: RaftSettings,
     pub(super) seed: u64,
     pub(super) members: BTreeMap<NodeId, Member>,
-    pub(super) flying: VecDeque<Letter>,
-    /// Messages that `delay` has put aside.
-    pub(super) late: VecDeque<Letter>,
+    pub(super) in_flight: VecDeque<Envelope>,
+    /// Messages that the `delay` command holds back.
+    pub(super) late: VecDeque<Envelope>,
     /// The links that are cut, each as sender and receiver.
     pub(super) cuts: BTreeSet<(NodeId, NodeId)>,
     pub(super) answers: BTreeMap<RequestId, Result<RaftAnswer, RaftError>>,
     pub(super) asked: u64,
-    own: u64,
-    /// The number of effects so far, without setting and cancelling alarms.
+    internal_requests: u64,
+    /// The number of effects so far, not counting those that set or cancel timers.
     done: u64,
     /// Output that is not printed yet.
-    pub(super) said: Vec<String>,
+    pub(super) output: Vec<String>,
     pub(super) detail: Detail,
     invariants: Invariants,
 }
 
-/// How much output there is.
+/// The verbosity of the output.
 #[derive(Clone, Copy, Default, PartialEq)]
 pub(super) enum Detail {
-    /// All effects, except setting and cancelling alarms.
+    /// All effects, except those that set or cancel timers.
     #[default]
     All,
     /// Answers, and most events for applications.
@@ -53,21 +52,21 @@ pub(super) enum Detail {
     Nothing,
 }
 
-/// A message under way.
+/// A message in flight.
 #[derive(Clone)]
-pub(super) struct Letter {
+pub(super) struct Envelope {
     pub(super) from: NodeId,
     pub(super) to: NodeId,
     pub(super) message: RaftMessage,
 }
 
-impl std::fmt::Display for Letter {
+impl std::fmt::Display for Envelope {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}→{} {}", self.from, self.to, self.message)
     }
 }
 
-/// An input for a machine.
+/// An input for a member's Raft state machine.
 pub(super) enum Input {
     Receive(NodeId, RaftMessage),
     Expire(RaftTimer),
@@ -94,8 +93,8 @@ impl Cluster {
         if member.machine.is_some() {
             return Err(format!("{id} runs"));
         }
-        member.lives += 1;
-        let random = Random::new(mix(seed ^ mix(id.0) ^ member.lives.rotate_left(32)));
+        member.starts += 1;
+        let random = Random::new(mix(seed ^ mix(id.0) ^ member.starts.rotate_left(32)));
         let mut machine = Raft::new(id, settings).map_err(|invalid| invalid.to_string())?;
         let mut out = Outbox::new();
         machine.start(now, random, member.disk.durable.clone(), &mut out);
@@ -119,21 +118,21 @@ impl Cluster {
 
     /// Sends a request for the script, with the next id.
     pub(super) fn ask(&mut self, id: NodeId, request: RaftRequest) -> Outcome {
-        self.awake(id)?;
+        self.running(id)?;
         self.asked += 1;
         self.give(id, Input::Request(RequestId(self.asked), request))
     }
 
     /// Sends a request whose answer does not matter.
     pub(super) fn ask_silently(&mut self, id: NodeId, request: RaftRequest) -> Outcome {
-        self.own += 1;
-        self.give(id, Input::Request(RequestId(OWN + self.own), request))
+        self.internal_requests += 1;
+        self.give(id, Input::Request(RequestId(SCRIPT_ID_MAX + self.internal_requests), request))
     }
 
-    /// Gives a machine one input, and then flushes the machine.
+    /// Gives one input to a member's state machine, and then flushes it.
     pub(super) fn give(&mut self, id: NodeId, input: Input) -> Outcome {
         let now = self.now;
-        let machine = self.awake(id)?.machine.as_mut().ok_or("it is down")?;
+        let machine = self.running(id)?.machine.as_mut().ok_or("it is down")?;
         let mut out = Outbox::new();
         match input {
             Input::Receive(from, message) => machine.receive(now, from, message, &mut out),
@@ -145,32 +144,32 @@ impl Cluster {
         self.act(id, &mut out)
     }
 
-    fn awake(&mut self, id: NodeId) -> Result<&mut Member, String> {
+    fn running(&mut self, id: NodeId) -> Result<&mut Member, String> {
         let member = self.members.get_mut(&id).ok_or_else(|| format!("{id} is nobody here"))?;
-        if member.awake() { Ok(member) } else { Err(format!("{id} is down or paused")) }
+        if member.running() { Ok(member) } else { Err(format!("{id} is down or paused")) }
     }
 
     fn member(&mut self, id: NodeId) -> &mut Member {
         self.members.get_mut(&id).expect("whoever acts is here")
     }
 
-    /// Carries out the effects of a machine.
+    /// Carries out the effects of a member's state machine.
     fn act(&mut self, id: NodeId, out: &mut Outbox<Raft>) -> Outcome {
         for effect in out.drain() {
             self.done += u64::from(!matches!(effect, Effect::Set(..) | Effect::Cancel(_)));
             match effect {
                 Effect::Send(to, message) => self.send(id, to, message),
                 Effect::Persist(record) => {
-                    self.say(Detail::All, || format!("{id} Persist {record}"));
+                    self.print(Detail::All, || format!("{id} Persist {record}"));
                     self.member(id).disk.queued.push(record);
                 }
                 Effect::Checkpoint(record) => {
-                    self.say(Detail::All, || format!("{id} {record}"));
+                    self.print(Detail::All, || format!("{id} {record}"));
                     self.member(id).disk.queued.push(record);
                 }
                 Effect::SendAfterSync(to, message) => {
                     let waits = if self.member(id).disk.held { " waits" } else { "" };
-                    self.say(Detail::All, || format!("{id}⇒{to} {message}{waits}"));
+                    self.print(Detail::All, || format!("{id}⇒{to} {message}{waits}"));
                     self.member(id).disk.promise(to, message);
                 }
                 Effect::Set(timer, at) => drop(self.member(id).alarms.insert(timer, at)),
@@ -183,16 +182,16 @@ impl Cluster {
     }
 
     fn send(&mut self, from: NodeId, to: NodeId, message: RaftMessage) {
-        let letter = Letter { from, to, message };
-        self.say(Detail::All, || letter.to_string());
-        self.flying.push_back(letter);
+        let envelope = Envelope { from, to, message };
+        self.print(Detail::All, || envelope.to_string());
+        self.in_flight.push_back(envelope);
     }
 
     fn answer(&mut self, id: NodeId, request: RequestId, answer: Result<RaftAnswer, RaftError>) -> Outcome {
-        if request.0 > OWN {
+        if request.0 > SCRIPT_ID_MAX {
             return Ok(());
         }
-        self.say(Detail::Outcomes, || match &answer {
+        self.print(Detail::Outcomes, || match &answer {
             Ok(answer) => format!("{id} Answer r{request} {answer}"),
             Err(error) => format!("{id} Answer r{request} error: {error}"),
         });
@@ -207,41 +206,41 @@ impl Cluster {
             RaftEvent::Read { .. } | RaftEvent::Write { .. } | RaftEvent::Discard(_) => Detail::All,
             _ => Detail::Outcomes,
         };
-        self.say(detail, || format!("{id} {event}"));
+        self.print(detail, || format!("{id} {event}"));
         if let RaftEvent::Committed(entries) = event {
             self.invariants.committed(id, entries)?;
         }
-        let asks = self.member(id).application.hear(event)?;
+        let asks = self.member(id).application.handle(event)?;
         self.member(id).disk.written.extend(asks);
         Ok(())
     }
 
-    /// Ends a sync of the disk of `id`. Promises to other members are sent; promises to `id` itself and
-    /// requests of its application are delivered at once.
+    /// Completes a sync of the disk of `id`. Messages that waited for it are sent; those to `id` itself, and
+    /// the requests of its application, are delivered at once.
     pub(super) fn sync(&mut self, id: NodeId) -> Outcome {
         let disk = &mut self.member(id).disk;
         let (promises, asks) = (disk.sync(), std::mem::take(&mut disk.written));
         let held = disk.held;
         for (to, message) in promises {
             if held {
-                self.say(Detail::All, || format!("{id}⇒{to} {message}"));
+                self.print(Detail::All, || format!("{id}⇒{to} {message}"));
             }
             if to == id {
                 self.give(id, Input::Receive(id, message))?;
             } else {
-                self.flying.push_back(Letter { from: id, to, message });
+                self.in_flight.push_back(Envelope { from: id, to, message });
             }
         }
         asks.into_iter().try_for_each(|request| self.ask_silently(id, request))
     }
 
-    /// Takes up to `count` of the messages under way that `wanted` selects.
-    pub(super) fn pick(&mut self, wanted: impl Fn(&Letter) -> bool, count: usize) -> VecDeque<Letter> {
+    /// Removes and returns up to `count` of the messages in flight that `filter` selects.
+    pub(super) fn pick(&mut self, filter: impl Fn(&Envelope) -> bool, count: usize) -> VecDeque<Envelope> {
         let mut picked = VecDeque::new();
-        self.flying.retain(|letter| {
-            let take = picked.len() < count && wanted(letter);
+        self.in_flight.retain(|envelope| {
+            let take = picked.len() < count && filter(envelope);
             if take {
-                picked.push_back(letter.clone());
+                picked.push_back(envelope.clone());
             }
             !take
         });
@@ -249,67 +248,67 @@ impl Cluster {
     }
 
     /// Delivers a message, unless the receiver is down or the link is cut.
-    pub(super) fn arrive(&mut self, letter: Letter) -> Outcome {
-        let there = self.members.get(&letter.to).is_some_and(|member| member.machine.is_some());
-        if !there || self.cuts.contains(&(letter.from, letter.to)) {
-            self.say(Detail::All, || format!("✗ {letter}"));
+    pub(super) fn arrive(&mut self, envelope: Envelope) -> Outcome {
+        let is_up = self.members.get(&envelope.to).is_some_and(|member| member.machine.is_some());
+        if !is_up || self.cuts.contains(&(envelope.from, envelope.to)) {
+            self.print(Detail::All, || format!("✗ {envelope}"));
             return Ok(());
         }
-        self.say(Detail::All, || format!("> {letter}"));
-        self.give(letter.to, Input::Receive(letter.from, letter.message))
+        self.print(Detail::All, || format!("> {envelope}"));
+        self.give(envelope.to, Input::Receive(envelope.from, envelope.message))
     }
 
-    /// Returns whether `id` is paused. Messages to a paused member stay under way.
-    pub(super) fn sleeps(&self, id: NodeId) -> bool {
+    /// Returns whether `id` is paused. Messages to a paused member stay in flight.
+    pub(super) fn is_paused(&self, id: NodeId) -> bool {
         self.members.get(&id).is_some_and(|member| member.machine.is_some() && member.paused)
     }
 
-    /// Delivers all messages under way, and those that they cause, in the order in which they were sent.
+    /// Delivers all messages in flight, and those that they cause, in the order in which they were sent.
     pub(super) fn settle(&mut self) -> Outcome {
-        for _ in 0..SETTLED {
-            let Some(at) = self.flying.iter().position(|letter| !self.sleeps(letter.to)) else {
+        for _ in 0..STEPS_MAX {
+            let Some(at) = self.in_flight.iter().position(|envelope| !self.is_paused(envelope.to)) else {
                 return Ok(());
             };
-            let letter = self.flying.remove(at).ok_or("it was just there")?;
-            self.arrive(letter)?;
+            let envelope = self.in_flight.remove(at).ok_or("it was just there")?;
+            self.arrive(envelope)?;
         }
         Err("they talk for ever".to_owned())
     }
 
-    /// Lets a timer of `id` expire. If the machine only postpones the alarm, the alarm rings once more.
+    /// Expires a timer of `id`. If the member only postpones the timer, it fires once more.
     pub(super) fn expire(&mut self, id: NodeId, timer: RaftTimer) -> Outcome {
         let before = self.done;
-        self.ring(id, timer)?;
-        let put_off = before == self.done && self.member(id).alarms.contains_key(&timer);
-        if put_off { self.ring(id, timer) } else { Ok(()) }
+        self.fire(id, timer)?;
+        let postponed = before == self.done && self.member(id).alarms.contains_key(&timer);
+        if postponed { self.fire(id, timer) } else { Ok(()) }
     }
 
-    /// Rings an alarm of `id`, at its time or, if that has passed, now.
-    fn ring(&mut self, id: NodeId, timer: RaftTimer) -> Outcome {
-        let Some(at) = self.awake(id)?.alarms.remove(&timer) else {
+    /// Fires a timer of `id`, first advancing the clock to its deadline if that is in the future.
+    fn fire(&mut self, id: NodeId, timer: RaftTimer) -> Outcome {
+        let Some(at) = self.running(id)?.alarms.remove(&timer) else {
             return Err(format!("{id} has set no alarm {timer}"));
         };
         self.now = self.now.max(at);
         self.give(id, Input::Expire(timer))
     }
 
-    /// Advances the time. Each alarm rings when it is due, and messages take no time.
+    /// Advances the clock. Each timer fires when it is due, and messages take no time.
     pub(super) fn advance(&mut self, span: Duration, deliver: bool) -> Outcome {
         let end = self.now + span;
-        for _ in 0..SETTLED {
+        for _ in 0..STEPS_MAX {
             if deliver {
                 self.settle()?;
             }
             let alarms = self
                 .members
                 .iter()
-                .filter(|(_, member)| member.awake())
+                .filter(|(_, member)| member.running())
                 .flat_map(|(id, member)| member.alarms.iter().map(move |(timer, at)| (*at, *id, *timer)));
             let Some((_, id, timer)) = alarms.min().filter(|(at, ..)| *at <= end) else {
                 self.now = end;
                 return Ok(());
             };
-            self.ring(id, timer)?;
+            self.fire(id, timer)?;
         }
         Err("alarms ring for ever".to_owned())
     }
@@ -328,9 +327,9 @@ impl Cluster {
         self.invariants.check(&self.members)
     }
 
-    fn say(&mut self, detail: Detail, line: impl FnOnce() -> String) {
+    fn print(&mut self, detail: Detail, line: impl FnOnce() -> String) {
         if self.detail == Detail::All || self.detail == detail {
-            self.said.push(line());
+            self.output.push(line());
         }
     }
 }

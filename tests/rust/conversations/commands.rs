@@ -11,15 +11,15 @@ use coterie_core::raft::{
     RaftRecord, RaftRequest, RaftRole, RaftTimer, Run, RunPayload, WEIGHT, Weight,
 };
 
-use super::cluster::{Cluster, Detail, Input, Letter};
+use super::cluster::{Cluster, Detail, Envelope, Input};
 use super::member::Member;
 
 type Outcome = Result<(), String>;
 
 /// Executes a line, and then checks all invariants.
-pub(super) fn obey(cluster: &mut Cluster, line: &str) -> Outcome {
-    // The last word may say how much output there is.
-    let (line, said) = match line.trim_end().rsplit_once(' ') {
+pub(super) fn execute(cluster: &mut Cluster, line: &str) -> Outcome {
+    // The last word may set the verbosity.
+    let (line, detail) = match line.trim_end().rsplit_once(' ') {
         Some((rest, "quietly")) => (rest, Some(Detail::Nothing)),
         Some((rest, "all")) => (rest, Some(Detail::All)),
         _ => (line, None),
@@ -30,7 +30,7 @@ pub(super) fn obey(cluster: &mut Cluster, line: &str) -> Outcome {
         "settle" | "advance" | "elect" => Detail::Outcomes,
         _ => Detail::All,
     };
-    cluster.detail = said.unwrap_or(usual);
+    cluster.detail = detail.unwrap_or(usual);
     if words.name.starts_with("expect") {
         expect(cluster, &words)?;
     } else {
@@ -59,7 +59,7 @@ fn act(cluster: &mut Cluster, words: &Words) -> Outcome {
         }
         "read" => {
             let request =
-                RaftRequest::Read { lease: words.says("lease"), deadline: words.deadline(cluster)? };
+                RaftRequest::Read { lease: words.has_flag("lease"), deadline: words.deadline(cluster)? };
             cluster.ask(words.id(0)?, request)
         }
         "change" => {
@@ -71,7 +71,7 @@ fn act(cluster: &mut Cluster, words: &Words) -> Outcome {
         "snapshot" => snapshot(cluster, words),
         "link" => cluster.give(words.id(0)?, Input::Link(words.id(1)?, link(words.plain(2)?)?)),
         "expire" => cluster.expire(words.id(0)?, timer(words.plain(1)?)?),
-        "advance" => cluster.advance(duration(words.plain(0)?)?, !words.says("undelivered")),
+        "advance" => cluster.advance(duration(words.plain(0)?)?, !words.has_flag("undelivered")),
         "settle" => cluster.settle(),
         _ => faults(cluster, words),
     }
@@ -81,19 +81,19 @@ fn faults(cluster: &mut Cluster, words: &Words) -> Outcome {
     match words.name.as_str() {
         "deliver" => {
             let picked = picked(cluster, words)?;
-            picked.into_iter().try_for_each(|letter| cluster.arrive(letter))
+            picked.into_iter().try_for_each(|envelope| cluster.arrive(envelope))
         }
         "drop" => picked(cluster, words).map(drop),
         "delay" => picked(cluster, words).map(|mut picked| cluster.late.append(&mut picked)),
         "late" => {
-            cluster.flying.append(&mut cluster.late);
+            cluster.in_flight.append(&mut cluster.late);
             Ok(())
         }
         "duplicate" => {
-            let before = cluster.flying.clone();
+            let before = cluster.in_flight.clone();
             let copies = picked(cluster, words)?;
-            cluster.flying = before;
-            cluster.flying.extend(copies);
+            cluster.in_flight = before;
+            cluster.in_flight.extend(copies);
             Ok(())
         }
         "cut" => cut(cluster, words),
@@ -118,11 +118,11 @@ fn faults(cluster: &mut Cluster, words: &Words) -> Outcome {
             member(cluster, words.id(0)?)?.disk.held = false;
             Ok(())
         }
-        _ => look(cluster, words),
+        _ => inspect(cluster, words),
     }
 }
 
-fn look(cluster: &mut Cluster, words: &Words) -> Outcome {
+fn inspect(cluster: &mut Cluster, words: &Words) -> Outcome {
     let mut lines = Vec::new();
     match words.name.as_str() {
         "status" => lines.extend(cluster.members.iter().map(|(id, member)| status(*id, member))),
@@ -141,10 +141,10 @@ fn look(cluster: &mut Cluster, words: &Words) -> Outcome {
             lines.extend(disk.durable.iter().map(ToString::to_string));
             lines.extend(disk.queued.iter().map(|record| format!("{record} (not durable)")));
         }
-        "flying" => lines.extend(cluster.flying.iter().map(ToString::to_string)),
+        "flying" => lines.extend(cluster.in_flight.iter().map(ToString::to_string)),
         unknown => return Err(format!("no command is called {unknown}")),
     }
-    cluster.said.extend(lines);
+    cluster.output.extend(lines);
     Ok(())
 }
 
@@ -204,7 +204,7 @@ fn expect(cluster: &mut Cluster, words: &Words) -> Outcome {
             if answer.contains(expected) { Ok(()) } else { Err(format!("the answer is {answer}")) }
         }
         "expect-no-lease" => equal("the lease", machine(cluster, words.id(0)?)?.holds_lease(), false),
-        "expect-quiet" => equal("in flight", cluster.flying.len(), 0),
+        "expect-quiet" => equal("in flight", cluster.in_flight.len(), 0),
         unknown => Err(format!("no command is called {unknown}")),
     }
 }
@@ -219,10 +219,10 @@ fn same_logs(cluster: &mut Cluster, words: &Words) -> Outcome {
     let state = member(cluster, first)?.application.commands().join(" ");
     for id in ids {
         let member = member(cluster, id)?;
-        let twin = member.disk.log();
-        equal("the end of the log", twin.last(), log.last())?;
+        let other_log = member.disk.log();
+        equal("the end of the log", other_log.last(), log.last())?;
         for entry in &log.entries {
-            if twin.at(entry.index).is_some_and(|other| other != entry) {
+            if other_log.at(entry.index).is_some_and(|other| other != entry) {
                 return Err(format!("{first} and {id} differ at {}", entry.index));
             }
         }
@@ -339,7 +339,7 @@ fn changes(words: &Words) -> Result<Vec<MembershipChange>, String> {
     Ok(changes)
 }
 
-/// `cut 1` cuts 1 off from all others, `cut 1 2` cuts both directions between 1 and 2, and `cut 1>2` loses
+/// `cut 1` isolates 1 from all others, `cut 1 2` cuts both directions between 1 and 2, and `cut 1>2` drops
 /// messages from 1 to 2.
 fn cut(cluster: &mut Cluster, words: &Words) -> Outcome {
     if let Some((from, to)) = words.plain(0)?.split_once('>') {
@@ -355,19 +355,20 @@ fn cut(cluster: &mut Cluster, words: &Words) -> Outcome {
     Ok(())
 }
 
-fn picked(cluster: &mut Cluster, words: &Words) -> Result<std::collections::VecDeque<Letter>, String> {
+fn picked(cluster: &mut Cluster, words: &Words) -> Result<std::collections::VecDeque<Envelope>, String> {
     let wanted = |key: &'static str| words.list(key).next();
     let (from, to) = (wanted("from").map(id).transpose()?, wanted("to").map(id).transpose()?);
     let kind = wanted("kind");
     let count = words.number("count")?.unwrap_or(u64::MAX) as usize;
-    let asleep: Vec<NodeId> = cluster.members.keys().copied().filter(|id| cluster.sleeps(*id)).collect();
+    let paused_ids: Vec<NodeId> =
+        cluster.members.keys().copied().filter(|id| cluster.is_paused(*id)).collect();
     let delivers = words.name == "deliver";
     let picked = cluster.pick(
-        |letter| {
-            from.is_none_or(|from| letter.from == from)
-                && to.is_none_or(|to| letter.to == to)
-                && kind.is_none_or(|kind| letter.message.to_string().split(' ').next() == Some(kind))
-                && !(delivers && asleep.contains(&letter.to))
+        |envelope| {
+            from.is_none_or(|from| envelope.from == from)
+                && to.is_none_or(|to| envelope.to == to)
+                && kind.is_none_or(|kind| envelope.message.to_string().split(' ').next() == Some(kind))
+                && !(delivers && paused_ids.contains(&envelope.to))
         },
         count,
     );
@@ -432,7 +433,7 @@ impl Words {
         number.map(RequestId).ok_or_else(|| "requests are called r1, r2, …".to_owned())
     }
 
-    fn says(&self, word: &str) -> bool {
+    fn has_flag(&self, word: &str) -> bool {
         self.plain.iter().any(|plain| plain == word)
     }
 

@@ -7,7 +7,7 @@ use coterie_core::raft::{Entries, Index, RaftRole, Term};
 
 use super::member::{Entry, Member, one_by_one};
 
-/// What was seen so far.
+/// The leaders, committed entries and terms observed so far.
 #[derive(Default)]
 pub(super) struct Invariants {
     leaders: BTreeMap<Term, NodeId>,
@@ -27,7 +27,7 @@ impl Invariants {
         Ok(())
     }
 
-    /// Notes a crash. Afterwards the member has only the term that was durable.
+    /// Records a crash, after which the member has only its durable term.
     pub(super) fn restarts(&mut self, id: NodeId, term: Term) {
         self.terms.insert(id, term);
     }
@@ -83,12 +83,15 @@ impl Invariants {
 /// Checks log matching: if two logs have an entry of the same index and term, they are equal up to there
 /// (§3.5).
 fn logs_match(one: (&NodeId, &Member), other: (&NodeId, &Member)) -> Result<(), String> {
-    let (log, twin) = (one.1.disk.log(), other.1.disk.log());
-    let common =
-        log.entries.iter().rev().find(|entry| twin.at(entry.index).is_some_and(|at| at.term == entry.term));
+    let (log, other_log) = (one.1.disk.log(), other.1.disk.log());
+    let common = log
+        .entries
+        .iter()
+        .rev()
+        .find(|entry| other_log.at(entry.index).is_some_and(|at| at.term == entry.term));
     let Some(common) = common else { return Ok(()) };
     for entry in log.entries.iter().filter(|entry| entry.index <= common.index) {
-        if twin.at(entry.index).is_some_and(|at| at != entry) {
+        if other_log.at(entry.index).is_some_and(|at| at != entry) {
             return Err(format!(
                 "{} and {} agree on {} but not on {}",
                 one.0, other.0, common.index, entry.index

@@ -1,4 +1,4 @@
-//! A member of a conversation's cluster: its machine, disk, alarms and application.
+//! A member of a conversation's cluster: its Raft state machine, disk, timers and application.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -11,10 +11,10 @@ use coterie_core::raft::{
 };
 
 pub(super) struct Member {
-    /// `None` while it is down.
+    /// `None` while the member is down.
     pub(super) machine: Option<Raft>,
     pub(super) paused: bool,
-    pub(super) lives: u64,
+    pub(super) starts: u64,
     pub(super) disk: Disk,
     pub(super) alarms: BTreeMap<RaftTimer, Instant>,
     pub(super) application: Application,
@@ -25,7 +25,7 @@ impl Member {
         Self {
             machine: None,
             paused: false,
-            lives: 0,
+            starts: 0,
             disk: Disk { durable: records, ..Disk::default() },
             alarms: BTreeMap::new(),
             application: Application::default(),
@@ -33,19 +33,19 @@ impl Member {
     }
 
     /// Returns whether the member takes input now.
-    pub(super) const fn awake(&self) -> bool {
+    pub(super) const fn running(&self) -> bool {
         self.machine.is_some() && !self.paused
     }
 }
 
-/// A write-ahead log whose end may not be durable yet, and the promises that wait for it.
+/// A write-ahead log whose tail may not be durable yet, and the promises (messages) that wait for its sync.
 #[derive(Default)]
 pub(super) struct Disk {
     pub(super) durable: Vec<RaftRecord>,
     pub(super) queued: Vec<RaftRecord>,
     /// Each promise with the number of queued records for which it waits.
     pub(super) promises: VecDeque<(usize, NodeId, RaftMessage)>,
-    /// Requests of the application that wait for its own writes.
+    /// The application's requests, which are held until its writes are synced.
     pub(super) written: Vec<RaftRequest>,
     pub(super) held: bool,
 }
@@ -88,7 +88,7 @@ impl Disk {
         terms.fold(0, |_, later| later)
     }
 
-    /// Returns the log that results from all records, durable or not. The machine must have the same log.
+    /// Returns the log that results from all records, durable or not. It must equal the state machine's log.
     pub(super) fn log(&self) -> Log {
         let mut log = Log::default();
         for record in self.durable.iter().chain(&self.queued) {
@@ -167,7 +167,7 @@ pub(super) struct Application {
 
 impl Application {
     /// Handles an event. Returns the application's request, if there is one.
-    pub(super) fn hear(&mut self, event: &RaftEvent) -> Result<Option<RaftRequest>, String> {
+    pub(super) fn handle(&mut self, event: &RaftEvent) -> Result<Option<RaftRequest>, String> {
         match event {
             RaftEvent::Committed(entries) => self.apply(entries)?,
             RaftEvent::Restore(snapshot) | RaftEvent::Install(snapshot) => self.install(snapshot)?,

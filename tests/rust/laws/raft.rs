@@ -1,4 +1,4 @@
-//! What the tests of the laws must know of Raft.
+//! Raft as a subject of the law tests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +40,7 @@ impl Subject for Raft {
         Self::new(id, settings).expect("these settings can work")
     }
 
-    fn beginning(members: &[NodeId]) -> Option<RaftRequest> {
+    fn bootstrap_request(members: &[NodeId]) -> Option<RaftRequest> {
         Some(RaftRequest::Bootstrap(Membership::of(members.iter().copied())))
     }
 
@@ -52,7 +52,7 @@ impl Subject for Raft {
         };
         let id = NodeId(1 + random.below(MEMBERS + 1));
         match random.below(20) {
-            // Only a bootstrap that is refused: members that begin together must all get the same membership.
+            // Only an invalid bootstrap, because all founding members must get the same membership.
             0 => RaftRequest::Bootstrap(Membership::default()),
             1..9 => {
                 let commands = (0..random.below(4)).map(|_| vec![b'x'; random.below(50) as usize]);
@@ -85,10 +85,10 @@ impl Subject for Raft {
         })
     }
 
-    fn nonsense(random: &mut Random, like: Option<&RaftMessage>) -> RaftMessage {
+    fn invalid_message(random: &mut Random, like: Option<&RaftMessage>) -> RaftMessage {
         let mut message = like.cloned().unwrap_or_else(|| any_message(random));
         for _ in 0..random.below(3) {
-            twist(random, &mut message);
+            alter_field(random, &mut message);
         }
         message
     }
@@ -107,7 +107,7 @@ impl Subject for Raft {
         *error == RaftError::Unknown
     }
 
-    fn binds(message: &RaftMessage) -> bool {
+    fn needs_sync(message: &RaftMessage) -> bool {
         matches!(
             message,
             RaftMessage::RequestVote { .. }
@@ -118,21 +118,21 @@ impl Subject for Raft {
         )
     }
 
-    fn backs(records: &[RaftRecord], to: NodeId, promise: &RaftMessage) -> Result<(), String> {
-        let (hard, last) = kept(records);
-        let wants =
+    fn check_promise(records: &[RaftRecord], to: NodeId, promise: &RaftMessage) -> Result<(), String> {
+        let (hard, last) = durable_state(records);
+        let require =
             |holds: bool| if holds { Ok(()) } else { Err(format!("the journal says {hard:?}, {last}")) };
         match promise {
-            RaftMessage::RequestVote { term, .. } => wants(hard.term == *term && hard.vote.is_some()),
-            RaftMessage::Vote { term, granted: true } => wants(hard.term == *term && hard.vote == Some(to)),
-            RaftMessage::Appended { term, matched, .. } => wants(hard.term >= *term && last >= *matched),
-            RaftMessage::Stored { term, last: stored } => wants(hard.term >= *term && last >= *stored),
+            RaftMessage::RequestVote { term, .. } => require(hard.term == *term && hard.vote.is_some()),
+            RaftMessage::Vote { term, granted: true } => require(hard.term == *term && hard.vote == Some(to)),
+            RaftMessage::Appended { term, matched, .. } => require(hard.term >= *term && last >= *matched),
+            RaftMessage::Stored { term, last: stored } => require(hard.term >= *term && last >= *stored),
             RaftMessage::Superseded { snapshot, .. } => {
                 let newest = records.iter().rev().find_map(|record| match record {
                     RaftRecord::Checkpoint(checkpoint) => checkpoint.snapshot.as_ref(),
                     _ => None,
                 });
-                wants(newest.is_some_and(|newest| newest.id != *snapshot))
+                require(newest.is_some_and(|newest| newest.id != *snapshot))
             }
             other => Err(format!("{other} is no promise")),
         }
@@ -149,7 +149,7 @@ impl Subject for Raft {
 }
 
 /// Returns the term, the vote and the last index of a write-ahead log.
-fn kept(records: &[RaftRecord]) -> (HardState, u64) {
+fn durable_state(records: &[RaftRecord]) -> (HardState, u64) {
     let (mut hard, mut last) = (HardState::default(), 0);
     for record in records {
         match record {
@@ -269,7 +269,7 @@ fn any_message(random: &mut Random) -> RaftMessage {
 }
 
 /// Alters one field. The rest stays plausible, so that the message passes the first checks.
-fn twist(random: &mut Random, message: &mut RaftMessage) {
+fn alter_field(random: &mut Random, message: &mut RaftMessage) {
     let other = number(random);
     match message {
         RaftMessage::Append { term, previous, commit, matched, entries, .. } => match random.below(6) {

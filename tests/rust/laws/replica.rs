@@ -1,4 +1,4 @@
-//! What the tests of the laws must know of a replica, in addition to its Raft.
+//! A replica as a subject of the law tests. It builds on the implementation for Raft.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ impl Subject for Replica {
         Self::new(id, settings).expect("these settings can work")
     }
 
-    fn beginning(members: &[NodeId]) -> Option<ReplicaRequest> {
+    fn bootstrap_request(members: &[NodeId]) -> Option<ReplicaRequest> {
         Some(ReplicaRequest::Raft(raft::RaftRequest::Bootstrap(Membership::of(members.iter().copied()))))
     }
 
@@ -121,10 +121,12 @@ impl Subject for Replica {
         })
     }
 
-    fn nonsense(random: &mut Random, like: Option<&ReplicaMessage>) -> ReplicaMessage {
+    fn invalid_message(random: &mut Random, like: Option<&ReplicaMessage>) -> ReplicaMessage {
         match (random.below(6), like) {
-            (0, Some(ReplicaMessage::Raft(like))) => ReplicaMessage::Raft(Raft::nonsense(random, Some(like))),
-            (0, _) => ReplicaMessage::Raft(Raft::nonsense(random, None)),
+            (0, Some(ReplicaMessage::Raft(like))) => {
+                ReplicaMessage::Raft(Raft::invalid_message(random, Some(like)))
+            }
+            (0, _) => ReplicaMessage::Raft(Raft::invalid_message(random, None)),
             (1, _) => ReplicaMessage::Forward {
                 term: random.below(9),
                 life: random.word(),
@@ -167,13 +169,17 @@ impl Subject for Replica {
         *error == ReplicaError::Unknown
     }
 
-    fn binds(message: &ReplicaMessage) -> bool {
-        matches!(message, ReplicaMessage::Raft(message) if Raft::binds(message))
+    fn needs_sync(message: &ReplicaMessage) -> bool {
+        matches!(message, ReplicaMessage::Raft(message) if Raft::needs_sync(message))
     }
 
-    fn backs(records: &[raft::RaftRecord], to: NodeId, promise: &ReplicaMessage) -> Result<(), String> {
+    fn check_promise(
+        records: &[raft::RaftRecord],
+        to: NodeId,
+        promise: &ReplicaMessage,
+    ) -> Result<(), String> {
         match promise {
-            ReplicaMessage::Raft(promise) => Raft::backs(records, to, promise),
+            ReplicaMessage::Raft(promise) => Raft::check_promise(records, to, promise),
             other => Err(format!("{other:?} is no promise")),
         }
     }
@@ -216,7 +222,7 @@ fn any_reply(random: &mut Random) -> ForwardReply {
     }
 }
 
-/// Converts a request of Raft for a replica. Requests that a replica does not pass on become a campaign.
+/// Wraps a Raft request for a replica. Requests that a replica does not pass through become a campaign.
 fn of_raft(request: raft::RaftRequest) -> ReplicaRequest {
     match request {
         raft::RaftRequest::Bootstrap(membership) => {

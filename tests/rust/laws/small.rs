@@ -1,4 +1,4 @@
-//! What the tests of the laws must know of the small protocols.
+//! The textbook protocols as subjects of the law tests.
 
 use std::time::Duration;
 
@@ -16,14 +16,14 @@ use coterie_core::textbook::ledger::{
 use coterie_core::textbook::paxos::{self, Ballot, Paxos};
 use coterie_core::textbook::replication::{self, PrimaryView, Replication};
 
-use super::{FIRST, MEMBERS, Subject};
+use super::{FOUNDERS, MEMBERS, Subject};
 use crate::small::ledger::{plain_keys, plain_secret};
 
 fn members() -> impl Iterator<Item = NodeId> {
-    (1..=FIRST).map(NodeId)
+    (1..=FOUNDERS).map(NodeId)
 }
 
-fn anybody(random: &mut Random) -> NodeId {
+fn any_member(random: &mut Random) -> NodeId {
     NodeId(1 + random.below(MEMBERS))
 }
 
@@ -36,7 +36,7 @@ fn any_number(random: &mut Random) -> u64 {
     if random.below(10) == 0 { random.word() } else { random.below(8) }
 }
 
-fn backed(holds: bool) -> Result<(), String> {
+fn require(holds: bool) -> Result<(), String> {
     if holds { Ok(()) } else { Err("the journal does not say so".to_owned()) }
 }
 
@@ -45,7 +45,7 @@ impl Subject for Paxos {
         Self::new(id, members())
     }
 
-    fn beginning(_members: &[NodeId]) -> Option<paxos::PaxosRequest> {
+    fn bootstrap_request(_members: &[NodeId]) -> Option<paxos::PaxosRequest> {
         None
     }
 
@@ -57,9 +57,9 @@ impl Subject for Paxos {
         None
     }
 
-    fn nonsense(random: &mut Random, like: Option<&paxos::PaxosMessage>) -> paxos::PaxosMessage {
+    fn invalid_message(random: &mut Random, like: Option<&paxos::PaxosMessage>) -> paxos::PaxosMessage {
         use paxos::PaxosMessage;
-        let mut ballot = || Ballot { round: any_number(random), node: anybody(random) };
+        let mut ballot = || Ballot { round: any_number(random), node: any_member(random) };
         let (ballot, other) = (ballot(), ballot());
         match (random.below(9), like) {
             (0, _) => PaxosMessage::Prepare(ballot),
@@ -80,12 +80,12 @@ impl Subject for Paxos {
         false
     }
 
-    fn binds(message: &paxos::PaxosMessage) -> bool {
+    fn needs_sync(message: &paxos::PaxosMessage) -> bool {
         use paxos::PaxosMessage::{Accepted, Learned, Prepare, Prepared};
         matches!(message, Prepare(_) | Prepared { .. } | Accepted(_) | Learned)
     }
 
-    fn backs(
+    fn check_promise(
         records: &[paxos::PaxosRecord],
         _to: NodeId,
         promise: &paxos::PaxosMessage,
@@ -100,7 +100,7 @@ impl Subject for Paxos {
         let accepted = |ballot: Ballot| {
             records.iter().any(|record| matches!(record, PaxosRecord::Accepted(other, _) if *other == ballot))
         };
-        backed(match promise {
+        require(match promise {
             PaxosMessage::Prepare(ballot) => promised(*ballot),
             PaxosMessage::Prepared { ballot, accepted: vote } => {
                 promised(*ballot) && vote.as_ref().is_none_or(|(ballot, _)| accepted(*ballot))
@@ -122,7 +122,7 @@ impl Subject for Gossip {
         Self::new(id, members())
     }
 
-    fn beginning(_members: &[NodeId]) -> Option<gossip::GossipRequest> {
+    fn bootstrap_request(_members: &[NodeId]) -> Option<gossip::GossipRequest> {
         None
     }
 
@@ -134,8 +134,8 @@ impl Subject for Gossip {
         None
     }
 
-    fn nonsense(random: &mut Random, _like: Option<&gossip::GossipMessage>) -> gossip::GossipMessage {
-        let version = GossipVersion { clock: any_number(random), writer: anybody(random) };
+    fn invalid_message(random: &mut Random, _like: Option<&gossip::GossipMessage>) -> gossip::GossipMessage {
+        let version = GossipVersion { clock: any_number(random), writer: any_member(random) };
         match random.below(2) {
             0 => gossip::GossipMessage::Offer(version),
             _ => gossip::GossipMessage::Value(Versioned { version, value: any_value(random) }),
@@ -150,12 +150,16 @@ impl Subject for Gossip {
         false
     }
 
-    fn binds(message: &gossip::GossipMessage) -> bool {
+    fn needs_sync(message: &gossip::GossipMessage) -> bool {
         matches!(message, gossip::GossipMessage::Value(_))
     }
 
-    fn backs(records: &[Versioned], _to: NodeId, promise: &gossip::GossipMessage) -> Result<(), String> {
-        backed(matches!(promise, gossip::GossipMessage::Value(value) if records.contains(value)))
+    fn check_promise(
+        records: &[Versioned],
+        _to: NodeId,
+        promise: &gossip::GossipMessage,
+    ) -> Result<(), String> {
+        require(matches!(promise, gossip::GossipMessage::Value(value) if records.contains(value)))
     }
 
     fn decided(event: &gossip::GossipEvent) -> Vec<(u64, String)> {
@@ -169,7 +173,7 @@ impl Subject for Election {
         Self::new(id, members(), seed.rotate_right(id.0 as u32) % 5)
     }
 
-    fn beginning(_members: &[NodeId]) -> Option<election::ElectionRequest> {
+    fn bootstrap_request(_members: &[NodeId]) -> Option<election::ElectionRequest> {
         None
     }
 
@@ -181,7 +185,10 @@ impl Subject for Election {
         None
     }
 
-    fn nonsense(random: &mut Random, _like: Option<&election::ElectionMessage>) -> election::ElectionMessage {
+    fn invalid_message(
+        random: &mut Random,
+        _like: Option<&election::ElectionMessage>,
+    ) -> election::ElectionMessage {
         let (term, weight) = (any_number(random), any_number(random));
         match random.below(3) {
             0 => election::ElectionMessage::Campaign { term, weight },
@@ -198,19 +205,19 @@ impl Subject for Election {
         false
     }
 
-    fn binds(message: &election::ElectionMessage) -> bool {
+    fn needs_sync(message: &election::ElectionMessage) -> bool {
         use election::ElectionMessage::{Campaign, Vote};
         matches!(message, Campaign { .. } | Vote { granted: true, .. })
     }
 
-    fn backs(
+    fn check_promise(
         records: &[election::ElectionVote],
         to: NodeId,
         promise: &election::ElectionMessage,
     ) -> Result<(), String> {
         use election::ElectionMessage::{Campaign, Vote};
         let last = records.last().copied().unwrap_or_default();
-        backed(match promise {
+        require(match promise {
             Campaign { term, .. } => last.term == *term,
             Vote { term, granted: true } => last == election::ElectionVote { term: *term, candidate: to },
             _ => false,
@@ -228,7 +235,7 @@ impl Subject for Replication {
         Self::new(id)
     }
 
-    fn beginning(_members: &[NodeId]) -> Option<replication::ReplicationRequest> {
+    fn bootstrap_request(_members: &[NodeId]) -> Option<replication::ReplicationRequest> {
         Some(replication::ReplicationRequest::View(view(1)))
     }
 
@@ -244,7 +251,7 @@ impl Subject for Replication {
         None
     }
 
-    fn nonsense(
+    fn invalid_message(
         random: &mut Random,
         like: Option<&replication::ReplicationMessage>,
     ) -> replication::ReplicationMessage {
@@ -252,7 +259,7 @@ impl Subject for Replication {
         let version = WriteVersion { epoch: any_number(random), number: any_number(random) };
         match (random.below(5), like) {
             (0, _) => {
-                let view = PrimaryView { primary: anybody(random), ..view(any_number(random)) };
+                let view = PrimaryView { primary: any_member(random), ..view(any_number(random)) };
                 ReplicationMessage::Update { view, version, value: any_value(random) }
             }
             (1, _) => ReplicationMessage::Held(version),
@@ -269,11 +276,11 @@ impl Subject for Replication {
         *error == replication::ReplicationError::Unknown
     }
 
-    fn binds(message: &replication::ReplicationMessage) -> bool {
+    fn needs_sync(message: &replication::ReplicationMessage) -> bool {
         !matches!(message, replication::ReplicationMessage::Superseded(_))
     }
 
-    fn backs(
+    fn check_promise(
         records: &[replication::ReplicationRecord],
         _to: NodeId,
         promise: &replication::ReplicationMessage,
@@ -284,7 +291,7 @@ impl Subject for Replication {
                 .iter()
                 .any(|record| matches!(record, ReplicationRecord::Write(written, _) if *written >= version))
         };
-        backed(match promise {
+        require(match promise {
             ReplicationMessage::Update { version, .. } | ReplicationMessage::Held(version) => held(*version),
             ReplicationMessage::Superseded(_) => false,
         })
@@ -298,19 +305,20 @@ impl Subject for Replication {
 
 /// Returns the view of this epoch. Each epoch has only one.
 fn view(epoch: u64) -> PrimaryView {
-    let primary = NodeId(1 + epoch % FIRST);
+    let primary = NodeId(1 + epoch % FOUNDERS);
     PrimaryView { epoch, primary, backups: members().filter(|member| *member != primary).collect() }
 }
 
-/// The tests use two phases. Three phases are safe only if delays are bounded, and here they are not.
+/// The tests use two-phase commit. Three-phase commit is safe only if delays are bounded, and here they are
+/// not.
 impl Subject for Commit {
     fn fresh(id: NodeId, _seed: u64) -> Self {
-        let mut settings = commit::CommitSettings::new(Phases::Two, NodeId(1), (2..=FIRST).map(NodeId));
+        let mut settings = commit::CommitSettings::new(Phases::Two, NodeId(1), (2..=FOUNDERS).map(NodeId));
         settings.delay = Duration::from_millis(10);
         Self::new(id, settings)
     }
 
-    fn beginning(_members: &[NodeId]) -> Option<commit::CommitRequest> {
+    fn bootstrap_request(_members: &[NodeId]) -> Option<commit::CommitRequest> {
         None
     }
 
@@ -327,7 +335,7 @@ impl Subject for Commit {
         (*event == commit::CommitEvent::Prepare).then_some(commit::CommitRequest::Vote(true))
     }
 
-    fn nonsense(random: &mut Random, _like: Option<&commit::CommitMessage>) -> commit::CommitMessage {
+    fn invalid_message(random: &mut Random, _like: Option<&commit::CommitMessage>) -> commit::CommitMessage {
         use commit::CommitMessage;
         let yes = random.below(2) == 0;
         let states = [
@@ -357,14 +365,18 @@ impl Subject for Commit {
         false
     }
 
-    fn binds(message: &commit::CommitMessage) -> bool {
+    fn needs_sync(message: &commit::CommitMessage) -> bool {
         !matches!(message, commit::CommitMessage::Ask { .. })
     }
 
-    fn backs(records: &[CommitState], _to: NodeId, promise: &commit::CommitMessage) -> Result<(), String> {
+    fn check_promise(
+        records: &[CommitState],
+        _to: NodeId,
+        promise: &commit::CommitMessage,
+    ) -> Result<(), String> {
         use commit::CommitMessage;
         let last = records.last().copied().unwrap_or_default();
-        backed(match promise {
+        require(match promise {
             CommitMessage::Prepare => last >= CommitState::Asked,
             CommitMessage::Vote(true) | CommitMessage::Ready | CommitMessage::Acknowledged => {
                 last >= CommitState::Prepared
@@ -392,10 +404,10 @@ fn any_entry(random: &mut Random) -> LedgerEntry {
 
 impl Subject for Ledger {
     fn fresh(id: NodeId, _seed: u64) -> Self {
-        Self::new(id, plain_secret(id), plain_keys(FIRST))
+        Self::new(id, plain_secret(id), plain_keys(FOUNDERS))
     }
 
-    fn beginning(_members: &[NodeId]) -> Option<ledger::LedgerRequest> {
+    fn bootstrap_request(_members: &[NodeId]) -> Option<ledger::LedgerRequest> {
         None
     }
 
@@ -407,10 +419,10 @@ impl Subject for Ledger {
         None
     }
 
-    /// Returns what a liar may say: all signatures are by the keys of one member.
-    fn nonsense(random: &mut Random, like: Option<&ledger::LedgerMessage>) -> ledger::LedgerMessage {
+    /// Returns a message that a Byzantine member could send: all its signatures are by one member's key.
+    fn invalid_message(random: &mut Random, like: Option<&ledger::LedgerMessage>) -> ledger::LedgerMessage {
         use ledger::LedgerMessage;
-        let (keys, member, height) = (plain_keys(FIRST), anybody(random), any_number(random));
+        let (keys, member, height) = (plain_keys(FOUNDERS), any_member(random), any_number(random));
         let parent = BlockId { height: any_number(random), hash: keys.chain.clone() };
         let block = LedgerBlock { height, parent, entries: vec![any_entry(random), any_entry(random)] };
         let kind = [BallotKind::Notarize, BallotKind::Skip, BallotKind::Finalize][random.below(3) as usize];
@@ -438,17 +450,17 @@ impl Subject for Ledger {
         false
     }
 
-    fn binds(message: &ledger::LedgerMessage) -> bool {
+    fn needs_sync(message: &ledger::LedgerMessage) -> bool {
         matches!(message, ledger::LedgerMessage::Vote(..) | ledger::LedgerMessage::Propose { .. })
     }
 
-    fn backs(
+    fn check_promise(
         records: &[ledger::LedgerRecord],
         _to: NodeId,
         promise: &ledger::LedgerMessage,
     ) -> Result<(), String> {
         use ledger::{LedgerMessage, LedgerRecord};
-        backed(records.iter().any(|record| match (record, promise) {
+        require(records.iter().any(|record| match (record, promise) {
             (LedgerRecord::Voted(vote, _), LedgerMessage::Vote(ballot, _)) => vote == ballot,
             (LedgerRecord::Voted(_, voted), LedgerMessage::Propose { block, .. }) => {
                 voted.as_ref() == Some(block)

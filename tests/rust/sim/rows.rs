@@ -1,5 +1,5 @@
-//! Checks what the rows of a trace say beyond the digest: when messages were sent, where they were lost,
-//! which role a process has, and which faults are in force.
+//! Checks the details in a trace's rows that the digest does not cover: when messages were sent, where they
+//! were lost, which role a process has, and which faults are active.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -15,7 +15,7 @@ use super::toys::Pinger;
 use super::{ms, pingers, replicators, swarm};
 use crate::scenarios::StandardScenario;
 
-type Said = (Option<NodeId>, Option<NodeId>, String);
+type MessageKey = (Option<NodeId>, Option<NodeId>, String);
 
 fn rafts(settings: WorldSettings) -> World<Raft, KeyWrites, ()> {
     let members = settings.members;
@@ -33,7 +33,7 @@ fn rafts(settings: WorldSettings) -> World<Raft, KeyWrites, ()> {
 }
 
 #[test]
-fn a_message_that_arrives_knows_when_it_left() {
+fn a_received_message_records_when_it_was_sent() {
     for seed in 0..10 {
         let mut settings = swarm(seed, 4);
         settings.record = true;
@@ -42,19 +42,19 @@ fn a_message_that_arrives_knows_when_it_left() {
             world.request(NodeId(1), 100 + value);
             world.run(ms(40)).expect("nothing is watched");
         }
-        // By sender, receiver and text: when the message was sent, and whether it had to wait for the disk.
-        let mut said: BTreeMap<Said, Vec<(Instant, bool)>> = BTreeMap::new();
+        // For each sender, receiver and text: when the message was sent, and whether it waited for a sync.
+        let mut sends: BTreeMap<MessageKey, Vec<(Instant, bool)>> = BTreeMap::new();
         let mut arrived = 0;
         for row in world.trace().rows() {
             match row.verb {
                 TraceVerb::Send | TraceVerb::Promise => {
                     let words = (row.node, row.peer, row.text.clone());
-                    said.entry(words).or_default().push((row.at, row.verb == TraceVerb::Promise));
+                    sends.entry(words).or_default().push((row.at, row.verb == TraceVerb::Promise));
                 }
                 TraceVerb::Receive if row.peer != row.node => {
                     let sent = row.sent.expect("it came over a link");
                     assert!(sent <= row.at, "{row}");
-                    let times = &said[&(row.peer, row.node, row.text.clone())];
+                    let times = &sends[&(row.peer, row.node, row.text.clone())];
                     let left = |&(at, promise): &(Instant, bool)| at == sent || promise && at < sent;
                     assert!(times.iter().any(left), "{row} left when nobody sent it: {sent:?}");
                     arrived += 1;
@@ -68,7 +68,7 @@ fn a_message_that_arrives_knows_when_it_left() {
 }
 
 #[test]
-fn a_message_is_under_way_as_long_as_the_network_says() {
+fn a_message_is_in_flight_for_the_configured_latency() {
     let mut settings = WorldSettings::new(3, 2);
     settings.poll = ms(0);
     settings.network.latency = coterie_core::verification::sim::Latency::fixed(ms(7));
@@ -80,7 +80,7 @@ fn a_message_is_under_way_as_long_as_the_network_says() {
     assert_eq!(took.into_iter().collect::<Vec<_>>(), [ms(7)]);
 }
 
-/// Returns how many messages were lost, first in rows of the sender and then in rows of the receiver.
+/// Returns the numbers of messages lost at the sender and at the receiver.
 fn lost(trace: &Trace) -> (usize, usize) {
     let rows = trace.rows().filter(|row| row.verb == TraceVerb::Lost);
     let (early, late): (Vec<&Row>, Vec<&Row>) = rows.partition(|row| row.sent.is_none());
@@ -88,7 +88,7 @@ fn lost(trace: &Trace) -> (usize, usize) {
 }
 
 #[test]
-fn every_message_arrives_or_is_lost_in_a_row_or_is_under_way() {
+fn every_message_is_delivered_or_traced_as_lost_or_still_in_flight() {
     let mut both = (0, 0);
     for seed in 0..20 {
         let mut settings = swarm(seed, 4);
@@ -98,7 +98,7 @@ fn every_message_arrives_or_is_lost_in_a_row_or_is_under_way() {
         plan.push(Fault::new(ms(300), ms(900), FaultKind::Corrupt { on: Links::ALL, rate: 0.2 }));
         plan.push(Fault::new(ms(400), ms(500), FaultKind::Crash { node: NodeId(2) }));
         plan.push(Fault::new(ms(350), ms(500), FaultKind::Pause { node: NodeId(2) }));
-        // In the end no process is paused, so messages that have not arrived are still under way.
+        // At the end no process is paused, so messages that have not arrived are still in flight.
         plan.push(Fault::new(ms(1_900), Fault::FOR_EVER, FaultKind::Heal { core: Vec::new() }));
         let mut world = pingers(settings);
         world.run(ms(2_000)).expect("nothing is watched");
@@ -118,7 +118,7 @@ fn every_message_arrives_or_is_lost_in_a_row_or_is_under_way() {
 }
 
 #[test]
-fn what_arrives_where_nobody_lives_is_lost_there() {
+fn a_message_to_a_crashed_process_is_lost_at_the_receiver() {
     let mut settings = WorldSettings::new(1, 3);
     settings.record = true;
     let mut world = pingers(settings);
@@ -131,15 +131,15 @@ fn what_arrives_where_nobody_lives_is_lost_there() {
     let rows = world.trace().rows().filter(|row| row.verb == TraceVerb::Lost);
     assert!(rows.clone().all(|row| row.node == Some(NodeId(3)) && row.text.starts_with("receiver down: ")));
     let quiet = |world: &World<Pinger>| (world.digest(), lost(world.trace()));
-    let mut twin = pingers(WorldSettings::new(1, 3));
-    twin.run(ms(100)).expect("nothing is watched");
-    twin.crash(NodeId(3));
-    twin.run(ms(100)).expect("nothing is watched");
-    assert_eq!(quiet(&world), quiet(&twin), "who does not record is told, too, in no words");
+    let mut unrecorded = pingers(WorldSettings::new(1, 3));
+    unrecorded.run(ms(100)).expect("nothing is watched");
+    unrecorded.crash(NodeId(3));
+    unrecorded.run(ms(100)).expect("nothing is watched");
+    assert_eq!(quiet(&world), quiet(&unrecorded), "who does not record is told, too, in no words");
 }
 
 #[test]
-fn who_plays_what_is_told_whether_recorded_or_not() {
+fn role_changes_are_traced_even_without_recording() {
     let run = |record: bool, rows: usize| {
         let mut settings = WorldSettings::new(5, 5);
         (settings.record, settings.trace_rows) = (record, rows);
@@ -152,10 +152,10 @@ fn who_plays_what_is_told_whether_recorded_or_not() {
             .collect();
         (world, becomes)
     };
-    let (loud, parts) = run(true, 0);
+    let (recorded, parts) = run(true, 0);
     let (_, quiet) = run(false, 1_000_000);
     assert_eq!(parts, quiet);
-    let roles: Vec<_> = (loud.trace().rows())
+    let roles: Vec<_> = (recorded.trace().rows())
         .filter(|row| row.verb == TraceVerb::Notify && row.text.starts_with("Role"))
         .collect();
     assert!(parts.len() >= 10 && parts.len() <= roles.len(), "{} of {}", parts.len(), roles.len());
@@ -167,46 +167,46 @@ fn who_plays_what_is_told_whether_recorded_or_not() {
     );
 }
 
-/// The situation after some rows: which processes are down, their roles, and the faults in force.
+/// The state after some rows: which processes are down, their roles, and the active faults.
 #[derive(Debug, Default, PartialEq)]
-struct Standing {
+struct Summary {
     down: BTreeSet<NodeId>,
     parts: BTreeMap<NodeId, ProcessRole>,
     broken: Vec<String>,
 }
 
-impl Standing {
+impl Summary {
     fn after<'a>(rows: impl Iterator<Item = &'a Row>) -> Self {
-        let mut standing = Self::default();
+        let mut summary = Self::default();
         for row in rows {
             match (row.verb, row.node) {
                 (TraceVerb::Start, Some(node)) => {
-                    standing.down.remove(&node);
-                    standing.parts.remove(&node);
+                    summary.down.remove(&node);
+                    summary.parts.remove(&node);
                 }
                 (TraceVerb::Crash, Some(node)) => {
-                    standing.down.insert(node);
-                    standing.parts.remove(&node);
+                    summary.down.insert(node);
+                    summary.parts.remove(&node);
                 }
                 (TraceVerb::Become, Some(node)) => {
-                    standing.parts.insert(node, row.part.expect("a part"));
+                    summary.parts.insert(node, row.part.expect("a part"));
                 }
-                (TraceVerb::Begin, _) => standing.broken.push(row.text.clone()),
+                (TraceVerb::Begin, _) => summary.broken.push(row.text.clone()),
                 (TraceVerb::End, _) => {
-                    if let Some(position) = standing.broken.iter().position(|words| *words == row.text) {
-                        standing.broken.remove(position);
+                    if let Some(position) = summary.broken.iter().position(|words| *words == row.text) {
+                        summary.broken.remove(position);
                     }
                 }
                 _ => {}
             }
         }
-        standing
+        summary
     }
 }
 
 #[test]
-fn rows_that_gave_way_leave_behind_what_lasts() {
-    let mut gone = 0;
+fn evicted_rows_leave_a_summary_of_crashes_roles_and_faults() {
+    let mut summarized = 0;
     for seed in 0..20 {
         let run = |record: bool| {
             let mut settings = swarm(seed, 5);
@@ -220,18 +220,18 @@ fn rows_that_gave_way_leave_behind_what_lasts() {
             world.run(ms(3_000)).expect("nothing is watched");
             world
         };
-        let (loud, quiet) = (run(true), run(false));
-        let (all, last) = (loud.trace(), quiet.trace());
+        let (recorded, quiet) = (run(true), run(false));
+        let (all, last) = (recorded.trace(), quiet.trace());
         assert_eq!((last.rows().count(), all.before().count()), (20, 0));
-        let kept = Standing::after(last.before().chain(last.rows()));
-        assert_eq!(kept, Standing::after(all.rows()), "seed {seed}");
-        gone += last.before().count();
+        let kept = Summary::after(last.before().chain(last.rows()));
+        assert_eq!(kept, Summary::after(all.rows()), "seed {seed}");
+        summarized += last.before().count();
     }
-    assert!(gone > 100, "{gone}");
+    assert!(summarized > 100, "{summarized}");
 }
 
 #[test]
-fn what_is_left_behind_is_bounded() {
+fn the_summary_of_evicted_rows_is_bounded() {
     let mut settings = WorldSettings::new(2, 3);
     settings.trace_rows = 8;
     let crashes = (0..400)
@@ -246,8 +246,8 @@ fn what_is_left_behind_is_bounded() {
 }
 
 #[test]
-fn a_pause_by_hand_is_told_and_changes_no_digest() {
-    // The digest below is that of a world whose trace has no rows for pauses by hand.
+fn a_manual_pause_is_traced_and_does_not_change_the_digest() {
+    // The expected digest is from a simulation whose trace had no rows for manual pauses.
     let mut settings = WorldSettings::new(6, 3);
     settings.record = true;
     let mut world = pingers(settings);
@@ -266,7 +266,7 @@ fn a_pause_by_hand_is_told_and_changes_no_digest() {
 }
 
 #[test]
-fn standard_worlds_tell_who_leads() {
+fn standard_simulations_trace_their_leaders() {
     let mut scenario = StandardScenario::new(1);
     scenario.world.faults = FaultPlan::none();
     let mut world = scenario.build();

@@ -1,4 +1,4 @@
-//! Small protocols for the tests of simulated worlds.
+//! Small protocols for the tests of the simulator.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use coterie_core::base::time::Instant;
 use coterie_core::base::wire::{Decode, Encode, Malformed, WireReader};
 use coterie_core::verification::sim::{Fingerprint, of_hash};
 
-/// Each process pings all others again and again. A process that is pinged answers.
+/// Each process periodically pings all others, and answers their pings.
 #[derive(Debug)]
 pub(crate) struct Pinger {
     id: NodeId,
@@ -120,7 +120,7 @@ pub(crate) struct Replicator {
     pub(crate) promised_to_self: Vec<u64>,
     pub(crate) latest: Instant,
     /// A planted bug: backups acknowledge values before they are durable.
-    pub(crate) hasty: bool,
+    pub(crate) acks_early: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Hash)]
@@ -136,19 +136,19 @@ impl Replicator {
         Self { id, members, ..Self::default() }
     }
 
-    fn tell(&self, out: &mut Outbox<Self>) {
+    fn send_to_backups(&self, out: &mut Outbox<Self>) {
         for peer in (2..=self.members).map(NodeId) {
             out.send(peer, Keep::All(self.kept.clone()));
         }
     }
 
-    fn has(&mut self, node: NodeId, count: u64, out: &mut Outbox<Self>) {
+    fn record_ack(&mut self, node: NodeId, count: u64, out: &mut Outbox<Self>) {
         let base = self.kept.len() - self.waiting.len();
         let all = self.members as usize;
-        for (offset, (id, who)) in self.waiting.iter_mut().enumerate() {
-            if ((base + offset) as u64) < count && !who.contains(&node) && who.len() < all {
-                who.push(node);
-                if who.len() == all {
+        for (offset, (id, holders)) in self.waiting.iter_mut().enumerate() {
+            if ((base + offset) as u64) < count && !holders.contains(&node) && holders.len() < all {
+                holders.push(node);
+                if holders.len() == all {
                     out.answer(*id, Ok((base + offset) as u64));
                     out.notify(self.kept[base + offset]);
                 }
@@ -156,7 +156,7 @@ impl Replicator {
         }
     }
 
-    fn see(&mut self, now: Instant) {
+    fn record_input(&mut self, now: Instant) {
         assert!(now >= self.latest, "now went back");
         self.latest = now;
         self.inputs += 1;
@@ -173,7 +173,7 @@ impl Protocol for Replicator {
     type Error = &'static str;
 
     fn start(&mut self, now: Instant, _random: Random, records: Vec<u64>, out: &mut Outbox<Self>) {
-        self.see(now);
+        self.record_input(now);
         self.kept = records;
         if self.id == NodeId(1) {
             out.set(0, now + Duration::from_millis(5));
@@ -181,7 +181,7 @@ impl Protocol for Replicator {
     }
 
     fn receive(&mut self, now: Instant, from: NodeId, message: Keep, out: &mut Outbox<Self>) {
-        self.see(now);
+        self.record_input(now);
         match message {
             Keep::All(all) => {
                 for &value in all.iter().skip(self.kept.len()) {
@@ -189,28 +189,28 @@ impl Protocol for Replicator {
                     out.persist(value);
                 }
                 let kept = Keep::Kept(self.kept.len() as u64);
-                if self.hasty { out.send(from, kept) } else { out.send_after_sync(from, kept) }
+                if self.acks_early { out.send(from, kept) } else { out.send_after_sync(from, kept) }
             }
             Keep::Kept(count) => {
                 if from == self.id {
                     self.promised_to_self.push(count);
                 }
-                self.has(from, count, out);
+                self.record_ack(from, count, out);
             }
         }
     }
 
     fn expire(&mut self, now: Instant, _timer: u8, out: &mut Outbox<Self>) {
-        self.see(now);
-        self.tell(out);
+        self.record_input(now);
+        self.send_to_backups(out);
         out.set(0, now + Duration::from_millis(5));
-        // This alarm is set and cancelled at once, so it must never ring.
+        // This timer is cancelled as soon as it is set, so it must never fire.
         out.set(1, now + Duration::from_millis(1));
         out.cancel(1);
     }
 
     fn request(&mut self, now: Instant, id: RequestId, value: u64, out: &mut Outbox<Self>) {
-        self.see(now);
+        self.record_input(now);
         if self.id != NodeId(1) {
             out.answer(id, Err("ask process 1"));
             return;
@@ -219,7 +219,7 @@ impl Protocol for Replicator {
         self.waiting.push((id, Vec::new()));
         out.persist(value);
         out.send_after_sync(self.id, Keep::Kept(self.kept.len() as u64));
-        self.tell(out);
+        self.send_to_backups(out);
     }
 
     fn flush(&mut self, _now: Instant, _out: &mut Outbox<Self>) {

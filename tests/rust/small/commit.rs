@@ -77,7 +77,7 @@ impl WorldWatch<Commit, Voter> for Judge {
     }
 }
 
-/// Asks the coordinator once for a commit, at this time.
+/// Asks the coordinator to commit, once, at the given time.
 struct Begin(Duration);
 
 impl WorldLoad<Commit> for Begin {
@@ -112,7 +112,7 @@ fn begun(
     World::with(world, move |id| Commit::new(id, settings.clone()), Judge::default(), Begin(at))
 }
 
-/// Runs a world to its end, and checks that each member that took part knows the outcome. Returns whether the
+/// Runs a simulation to its end, and checks that each participant knows the outcome. Returns whether the
 /// transaction was committed.
 fn ends(world: &mut Transaction) -> Result<bool, String> {
     world.run(HORIZON + CALM).map_err(|failure| failure.to_string())?;
@@ -135,8 +135,8 @@ fn in_two_phases(seed: u64, change: impl FnOnce(&mut CommitSettings)) -> Result<
 
 const DELAY: Duration = Duration::from_millis(10);
 
-/// Runs a transaction in three phases. Members crash, also while they send, so that some members get a
-/// message and others do not. All restart sooner or later, and there are no other faults.
+/// Runs a three-phase commit. Members crash, possibly while sending, so that only some members get a message.
+/// All restart eventually, and there are no other faults.
 fn in_three_phases(seed: u64, change: impl FnOnce(&mut CommitSettings)) -> Result<bool, String> {
     let members = 3 + seed % 3;
     let mut random = Random::new(seed);
@@ -153,12 +153,12 @@ fn in_three_phases(seed: u64, change: impl FnOnce(&mut CommitSettings)) -> Resul
             world.restart(node);
             continue;
         }
-        let mute = FaultKind::Drop { on: Links { from: Some(node), to: None }, rate: 0.5 };
-        world.strike(DELAY / 10, mute);
+        let loss = FaultKind::Drop { on: Links { from: Some(node), to: None }, rate: 0.5 };
+        world.strike(DELAY / 10, loss);
         world.step();
         world.step();
         world.crash(node);
-        // Give the messages that the member sends after its restart time to arrive.
+        // Let the message loss end, so that the member's messages arrive after its restart.
         world.run(DELAY / 10).map_err(|failure| failure.to_string())?;
     }
     for node in world.nodes() {
@@ -169,25 +169,25 @@ fn in_three_phases(seed: u64, change: impl FnOnce(&mut CommitSettings)) -> Resul
 
 #[test]
 #[ignore = "slow"]
-fn two_phases_hold_whatever_breaks() {
-    let committed = (0..500)
-        .filter(|seed| in_two_phases(*seed, |_| {}).unwrap_or_else(|complaint| panic!("{complaint}")));
+fn two_phase_commit_is_safe_under_all_faults() {
+    let committed =
+        (0..500).filter(|seed| in_two_phases(*seed, |_| {}).unwrap_or_else(|error| panic!("{error}")));
     let committed = committed.count();
     assert!(committed > 50, "only {committed} were committed");
 }
 
 #[test]
 #[ignore = "slow"]
-fn three_phases_hold_when_members_crash() {
-    let holds = |seed: &u64| in_three_phases(*seed, |_| {}).unwrap_or_else(|complaint| panic!("{complaint}"));
+fn three_phase_commit_is_safe_under_crashes() {
+    let holds = |seed: &u64| in_three_phases(*seed, |_| {}).unwrap_or_else(|error| panic!("{error}"));
     let committed = (0..5_000).filter(holds).count();
     assert!(committed > 1_000, "only {committed} were committed");
 }
 
-/// The coordinator crashes for good once all members have voted. With two phases the members wait for it,
+/// The coordinator crashes permanently once all members have voted. With two phases the members wait for it;
 /// with three they do not.
 #[test]
-fn only_two_phases_block() {
+fn only_two_phase_commit_blocks() {
     for (phases, ends) in [(Phases::Two, false), (Phases::Three, true)] {
         let mut world = transaction(sim::WorldSettings::new(1, 4), phases, |_| {});
         let voted = |world: &Transaction| {
@@ -205,9 +205,9 @@ fn only_two_phases_block() {
     }
 }
 
-/// Three phases do not claim to survive a partition: the two sides may end the transaction differently.
+/// Three-phase commit does not claim to survive a partition: the two sides may decide differently.
 #[test]
-fn a_partition_breaks_three_phases_and_not_two() {
+fn a_partition_breaks_three_phase_but_not_two_phase_commit() {
     let breaks = |seed: &u64, phases| {
         let mut random = Random::new(*seed);
         let side = (1..=4).map(NodeId).filter(|_| random.below(2) == 0).collect();

@@ -1,4 +1,4 @@
-//! No term has two leaders, and in the end the heaviest member leads.
+//! No term has two leaders, and eventually the member with the greatest weight leads.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -55,9 +55,9 @@ fn run(seed: u64, make: impl Fn(Election) -> Election + Send + 'static) -> Resul
 
 #[test]
 #[ignore = "slow"]
-fn one_leads_a_term_and_in_the_end_the_heaviest() {
+fn each_term_has_one_leader_and_the_heaviest_member_eventually_leads() {
     for seed in 0..300 {
-        run(seed, |machine| machine).unwrap_or_else(|complaint| panic!("{complaint}"));
+        run(seed, |machine| machine).unwrap_or_else(|error| panic!("{error}"));
     }
 }
 

@@ -1,4 +1,4 @@
-//! All members end with the same value, and no member gives up a newer value for an older one.
+//! All members converge on the same value, and no member replaces a newer value with an older one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -42,7 +42,7 @@ impl WorldWatch<Gossip, NoApplication> for Judge {
             }
             // A value that is sent to other members.
             Effect::Send(_, coterie_core::textbook::gossip::GossipMessage::Value(value)) => {
-                return self.tells(value);
+                return self.check_sent(value);
             }
             _ => {}
         }
@@ -56,14 +56,14 @@ impl WorldWatch<Gossip, NoApplication> for Judge {
         message: &coterie_core::textbook::gossip::GossipMessage,
     ) -> Result<(), Violation> {
         match message {
-            coterie_core::textbook::gossip::GossipMessage::Value(value) => self.tells(value),
+            coterie_core::textbook::gossip::GossipMessage::Value(value) => self.check_sent(value),
             coterie_core::textbook::gossip::GossipMessage::Offer(_) => Ok(()),
         }
     }
 }
 
 impl Judge {
-    fn tells(&mut self, value: &Versioned) -> Result<(), Violation> {
+    fn check_sent(&mut self, value: &Versioned) -> Result<(), Violation> {
         let known = self.written.entry(value.version).or_insert_with(|| value.value.clone());
         if *known == value.value {
             return Ok(());
@@ -98,17 +98,17 @@ fn run(seed: u64, make: impl Fn(Gossip) -> Gossip + Send + 'static) -> Result<()
 
 #[test]
 #[ignore = "slow"]
-fn all_have_the_same_in_the_end_whatever_breaks() {
+fn members_converge_under_all_faults() {
     for seed in 0..300 {
-        run(seed, |machine| machine).unwrap_or_else(|complaint| panic!("{complaint}"));
+        run(seed, |machine| machine).unwrap_or_else(|error| panic!("{error}"));
     }
 }
 
-/// In each round, about every member sends to another one, so the number of members that know a value
+/// In each round, nearly every member sends to another one, so the number of members that know a value about
 /// doubles.
 #[test]
 #[ignore = "slow"]
-fn a_value_spreads_in_rounds_like_the_logarithm_of_the_members() {
+fn a_value_spreads_in_a_logarithmic_number_of_rounds() {
     for members in [4_u64, 16, 64, 256] {
         let logarithm = members.ilog2();
         let worst = (0..10).map(|seed| {

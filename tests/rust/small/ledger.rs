@@ -1,5 +1,5 @@
-//! No height ever has two final blocks, while fewer than a third of the members lie; and entries become final once
-//! messages arrive in time.
+//! No height has two final blocks while fewer than a third of the members are Byzantine, and entries become
+//! final once messages arrive in time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +17,8 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::{CALM, Callers, HORIZON, broken};
 
-/// A quick scheme in which the public key is the secret. The liars of these worlds sign only with their own.
+/// A fast, insecure scheme in which the public key is the secret key. Byzantine members in these simulations
+/// sign only with their own key.
 const PLAIN: SignatureScheme = SignatureScheme {
     hash: plain_hash,
     sign: |secret, text| plain_hash(&[secret, text].concat()),
@@ -32,7 +33,7 @@ pub(crate) fn plain_secret(member: NodeId) -> Bytes {
     Bytes::copy_from_slice(&member.0.to_le_bytes())
 }
 
-/// Returns the keys of the members from 1 to this number.
+/// Returns the keys of the members 1 to `members`.
 pub(crate) fn plain_keys(members: u64) -> LedgerKeys {
     let public = (1..=members).map(|id| (NodeId(id), plain_secret(NodeId(id)))).collect();
     LedgerKeys::new(PLAIN, Bytes::from_static(b"a chain"), public)
@@ -94,7 +95,8 @@ fn entry(number: u64) -> LedgerEntry {
     LedgerEntry { number, data: Bytes::from_static(b"entry") }
 }
 
-/// Runs a world in which this many of the members lie. In the end, every honest member must write an entry.
+/// Runs a simulation with `liars` Byzantine members. At the end, every honest member must be able to append
+/// an entry.
 fn run(seed: u64, members: u64, liars: u64, keys: LedgerKeys) -> Result<LedgerWorld, String> {
     let is_liar = move |id: NodeId| (id.0 + seed) % members < liars;
     let make = move |id| {
@@ -121,21 +123,21 @@ fn run(seed: u64, members: u64, liars: u64, keys: LedgerKeys) -> Result<LedgerWo
     }
 }
 
-/// Returns how many of the members may lie: fewer than a third.
+/// Returns how many members may be Byzantine: fewer than a third.
 const fn tolerated(members: u64) -> u64 {
     (members - 1) / 3
 }
 
-/// `COTERIE_WORLDS=100000 cargo test --release members_agree` runs more worlds.
+/// `COTERIE_WORLDS=100000 cargo test --release members_agree -- --ignored` runs more simulations.
 #[test]
 #[ignore = "slow"]
-fn members_agree_while_fewer_than_a_third_lie_whatever_breaks() {
+fn members_agree_under_all_faults_while_fewer_than_a_third_are_byzantine() {
     let worlds = std::env::var("COTERIE_WORLDS").ok().and_then(|count| count.parse().ok()).unwrap_or(1_000);
     let mut blocks = 0;
     for seed in 0..worlds {
         let members = [4, 4, 5, 7][seed as usize % 4];
         let world = run(seed, members, tolerated(members), plain_keys(members));
-        blocks += world.unwrap_or_else(|complaint| panic!("{complaint}")).watch().blocks.len();
+        blocks += world.unwrap_or_else(|error| panic!("{error}")).watch().blocks.len();
     }
     println!("{worlds} worlds, {blocks} final blocks");
     assert!(blocks > 5 * worlds as usize, "only {blocks} blocks");
@@ -143,8 +145,8 @@ fn members_agree_while_fewer_than_a_third_lie_whatever_breaks() {
 
 #[test]
 #[ignore = "slow"]
-fn members_disagree_once_a_third_lies() {
-    let is_fork = |complaint: &String| complaint.contains("one final block a height");
+fn members_can_disagree_once_a_third_are_byzantine() {
+    let is_fork = |error: &String| error.contains("one final block a height");
     let forks = (0..100).filter(|seed| run(*seed, 3, 1, plain_keys(3)).is_err_and(|it| is_fork(&it))).count();
     println!(
         "{forks} of 100 worlds with three members, one of which lies, have two final blocks at one height"

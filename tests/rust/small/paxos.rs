@@ -57,8 +57,7 @@ fn run(seed: u64, make: impl Fn(Paxos) -> Paxos + Send + 'static) -> Result<(), 
     let mut load = Callers::new(seed, Duration::from_millis(5), |_, count| {
         PaxosRequest::Propose(count.to_string().into())
     });
-    // The protocol is finished soon. Therefore it begins while faults occur, and many messages are lost or
-    // late.
+    // Paxos finishes quickly, so start it while faults are active, and make many messages late or lost.
     load.from = Duration::from_micros(Random::new(seed).below(HORIZON.as_micros() as u64 / 2));
     let mut settings = broken(seed, members);
     settings.network.drop = 0.2;
@@ -67,7 +66,7 @@ fn run(seed: u64, make: impl Fn(Paxos) -> Paxos + Send + 'static) -> Result<(), 
         World::with(settings, make, Judge::default(), load);
     world.run(HORIZON + CALM).map_err(|failure| failure.to_string())?;
     // If all members that knew the value crashed at the same time, none may know it now. The next request
-    // finds it.
+    // would recover it.
     let knows = |node: &NodeId| world.machine(*node).is_some_and(|machine| machine.chosen().is_some());
     match world.nodes().find(|node| !knows(node)) {
         Some(node) if world.nodes().any(|node| knows(&node)) => {
@@ -79,9 +78,9 @@ fn run(seed: u64, make: impl Fn(Paxos) -> Paxos + Send + 'static) -> Result<(), 
 
 #[test]
 #[ignore = "slow"]
-fn one_value_is_chosen_whatever_breaks() {
+fn one_value_is_chosen_under_all_faults() {
     for seed in 0..1_000 {
-        run(seed, |machine| machine).unwrap_or_else(|complaint| panic!("{complaint}"));
+        run(seed, |machine| machine).unwrap_or_else(|error| panic!("{error}"));
     }
 }
 

@@ -1,4 +1,4 @@
-//! Acknowledged writes survive each change of the primary, and no read returns an older value.
+//! Acknowledged writes survive each change of primary, and no read returns an older value.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,13 +19,13 @@ use coterie_core::verification::sim::{
 
 use super::{CALM, HORIZON, broken};
 
-/// All written values are different, so a value is identified by the first version that it had.
+/// The checker. All written values are distinct, so a value is identified by its first version.
 #[derive(Default)]
 struct Judge {
     versions: BTreeMap<Bytes, WriteVersion>,
     /// The latest write that a client knows of.
     known: WriteVersion,
-    /// By request: the request, and the latest known write when it was sent.
+    /// Each open request, with the latest write known when it was sent.
     asked: BTreeMap<RequestId, (ReplicationRequest, WriteVersion)>,
     written: u64,
     read: u64,
@@ -78,12 +78,12 @@ impl WorldWatch<Replication, NoApplication> for Judge {
     }
 }
 
-/// Installs new views by the rules, whether the primary is healthy or not. In between, it writes and reads at
-/// random members.
-struct Outside {
+/// Installs valid new views, whether or not the primary is healthy. In between, it writes and reads at random
+/// members.
+struct ViewService {
     random: Random,
     members: u64,
-    /// The last view that was answered, and all views since then.
+    /// The last view that its primary confirmed, and all later views.
     views: Vec<PrimaryView>,
     asked: BTreeMap<RequestId, u64>,
     count: u64,
@@ -91,20 +91,20 @@ struct Outside {
 
 const PAUSE: Duration = Duration::from_millis(10);
 
-impl Outside {
+impl ViewService {
     fn next_view(&mut self) -> PrimaryView {
         let epoch = self.views.last().map_or(0, |view| view.epoch) + 1;
         let is_in = |view: &PrimaryView, node: &NodeId| view.primary == *node || view.backups.contains(node);
         let all = (1..=self.members).map(NodeId);
-        let able: Vec<NodeId> =
+        let eligible: Vec<NodeId> =
             all.clone().filter(|node| self.views.iter().all(|view| is_in(view, node))).collect();
-        let primary = able[self.random.below(able.len() as u64) as usize];
+        let primary = eligible[self.random.below(eligible.len() as u64) as usize];
         let backups = all.filter(|node| *node != primary && self.random.below(3) > 0).collect();
         PrimaryView { epoch, primary, backups }
     }
 }
 
-impl WorldLoad<Replication> for Outside {
+impl WorldLoad<Replication> for ViewService {
     fn begin(&mut self, asks: &mut LoadRequests<'_, Replication>) {
         self.wake(0, asks);
     }
@@ -113,7 +113,7 @@ impl WorldLoad<Replication> for Outside {
         self.count += 1;
         let ends = asks.now() > Instant::ZERO + HORIZON + CALM / 2;
         let last = self.views.last().map_or(NodeId(1), |view| view.primary);
-        let anybody =
+        let target =
             if self.random.below(4) == 0 { NodeId(1 + self.random.below(self.members)) } else { last };
         match self.random.below(40) {
             0 if !ends => {
@@ -122,8 +122,8 @@ impl WorldLoad<Replication> for Outside {
                 self.asked.insert(id, view.epoch);
                 self.views.push(view);
             }
-            1..20 => drop(asks.request(anybody, ReplicationRequest::Read)),
-            _ => drop(asks.request(anybody, ReplicationRequest::Write(self.count.to_string().into()))),
+            1..20 => drop(asks.request(target, ReplicationRequest::Read)),
+            _ => drop(asks.request(target, ReplicationRequest::Write(self.count.to_string().into()))),
         }
         if asks.now() < Instant::ZERO + HORIZON + CALM {
             asks.wake_at(asks.now() + PAUSE, 0);
@@ -148,10 +148,15 @@ impl WorldLoad<Replication> for Outside {
 fn run(seed: u64, make: impl Fn(Replication) -> Replication + Send + 'static) -> Result<(u64, u64), String> {
     let members = 3 + seed % 3;
     let first = PrimaryView { epoch: 0, primary: NodeId(1), backups: (2..=members).map(NodeId).collect() };
-    let load =
-        Outside { random: Random::new(!seed), members, views: vec![first], asked: BTreeMap::new(), count: 0 };
+    let load = ViewService {
+        random: Random::new(!seed),
+        members,
+        views: vec![first],
+        asked: BTreeMap::new(),
+        count: 0,
+    };
     let make = move |id| make(Replication::new(id));
-    let mut world: World<Replication, NoApplication, Judge, Outside> =
+    let mut world: World<Replication, NoApplication, Judge, ViewService> =
         World::with(broken(seed, members), make, Judge::default(), load);
     world.run(HORIZON + CALM).map_err(|failure| failure.to_string())?;
     Ok((world.watch().written, world.watch().read))
@@ -159,10 +164,10 @@ fn run(seed: u64, make: impl Fn(Replication) -> Replication + Send + 'static) ->
 
 #[test]
 #[ignore = "slow"]
-fn nothing_acknowledged_is_lost_whoever_is_primary() {
+fn no_acknowledged_write_is_lost_when_the_primary_changes() {
     let (mut written, mut read) = (0, 0);
     for seed in 0..300 {
-        let (writes, reads) = run(seed, |machine| machine).unwrap_or_else(|complaint| panic!("{complaint}"));
+        let (writes, reads) = run(seed, |machine| machine).unwrap_or_else(|error| panic!("{error}"));
         assert!(writes > 0, "seed {seed}: nothing was ever written");
         (written, read) = (written + writes, read + reads);
     }

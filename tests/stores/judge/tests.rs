@@ -1,4 +1,4 @@
-//! What the checker accepts and what it reports, in short scenarios.
+//! Short scenarios that the checker must accept or report.
 
 use coterie_core::raft::{CommandBatch, RunPayload};
 use coterie_core::replica::{Replica, SessionStamp};
@@ -11,30 +11,30 @@ const MINE: LeaseId = NAMED;
 const YOURS: LeaseId = NAMED + 1;
 
 /// A checker, and the log that the test feeds to it.
-struct Story {
+struct Fixture {
     judge: Judge,
     now: Instant,
     index: Index,
     requests: u64,
 }
 
-impl Story {
-    /// Two clients have leases and rely on them.
+impl Fixture {
+    /// Returns a fixture in which two clients hold leases.
     fn new() -> Self {
         let mut scenario = Scenario::new(0);
         scenario.replica.grace = None;
         let mut judge = Judge::new(&scenario, Duration::from_secs(60));
         WorldWatch::<Replica, super::super::StoreHost>::recovered(&mut judge, Instant::ZERO, MEMBER, &[])
             .expect("a member starts");
-        let mut story = Self { judge, now: Instant::ZERO, index: 0, requests: 0 };
+        let mut fixture = Self { judge, now: Instant::ZERO, index: 0, requests: 0 };
         for lease in [MINE, YOURS] {
             let ttl = Duration::from_secs(1_000);
-            story.does(&StoreCommand::Grant { lease, ttl, home: 1 }).expect("a lease");
+            fixture.execute(&StoreCommand::Grant { lease, ttl, home: 1 }).expect("a lease");
         }
-        story
+        fixture
     }
 
-    fn asks(&mut self, request: &ReplicaRequest) -> RequestId {
+    fn send(&mut self, request: &ReplicaRequest) -> RequestId {
         self.now = self.now + Duration::from_millis(1);
         self.requests += 1;
         let id = RequestId(self.requests);
@@ -42,13 +42,13 @@ impl Story {
         id
     }
 
-    fn asks_plainly(&mut self, command: &StoreCommand) -> RequestId {
+    fn send_unstamped(&mut self, command: &StoreCommand) -> RequestId {
         let (command, deadline) = (command.to_bytes(), Instant::ZERO);
-        self.asks(&ReplicaRequest::Command { session: None, command, deadline })
+        self.send(&ReplicaRequest::Command { session: None, command, deadline })
     }
 
-    /// Appends an entry to the log, and lets it take effect.
-    fn applies(&mut self, entry: &Entry<'_>) -> Result<Index, Violation> {
+    /// Appends an entry to the log, and applies it.
+    fn apply(&mut self, entry: &Entry<'_>) -> Result<Index, Violation> {
         let mut bytes = Vec::new();
         entry.encode(&mut bytes);
         self.index += 1;
@@ -57,20 +57,20 @@ impl Story {
         Ok(self.index)
     }
 
-    fn applies_plainly(&mut self, command: &StoreCommand) -> Result<Index, Violation> {
-        self.applies(&Entry::Plain(&command.to_bytes()))
+    fn apply_unstamped(&mut self, command: &StoreCommand) -> Result<Index, Violation> {
+        self.apply(&Entry::Plain(&command.to_bytes()))
     }
 
-    fn hears(&mut self, id: RequestId, index: Index) -> Result<(), Violation> {
+    fn answer(&mut self, id: RequestId, index: Index) -> Result<(), Violation> {
         let result = self.judge.log.result(index).cloned().expect("a result");
         self.judge.answered(self.now, id, &Ok(replica::MemberAnswer::Result { index, result }))
     }
 
-    /// A client sends a command, which takes effect and is answered.
-    fn does(&mut self, command: &StoreCommand) -> Result<(), Violation> {
-        let id = self.asks_plainly(command);
-        let index = self.applies_plainly(command)?;
-        self.hears(id, index)
+    /// Sends a command, applies it, and delivers its answer.
+    fn execute(&mut self, command: &StoreCommand) -> Result<(), Violation> {
+        let id = self.send_unstamped(command);
+        let index = self.apply_unstamped(command)?;
+        self.answer(id, index)
     }
 }
 
@@ -83,50 +83,54 @@ const fn release(lease: LeaseId) -> StoreCommand {
 }
 
 #[test]
-fn a_release_that_comes_late_ends_the_section_of_who_asked_for_it() {
-    let mut story = Story::new();
-    story.does(&acquire(MINE)).expect("it was free");
+fn a_late_release_ends_the_critical_section_of_its_sender() {
+    let mut fixture = Fixture::new();
+    fixture.execute(&acquire(MINE)).expect("it was free");
     // The release is sent but not answered, and the same client acquires the lock again.
-    story.asks_plainly(&release(MINE));
-    story.does(&acquire(MINE)).expect("it is still his");
-    assert_eq!(story.judge.sections.len(), 1);
-    story.applies_plainly(&release(MINE)).expect("late");
-    story.does(&acquire(YOURS)).expect("nobody holds it any more");
+    fixture.send_unstamped(&release(MINE));
+    fixture.execute(&acquire(MINE)).expect("it is still his");
+    assert_eq!(fixture.judge.sections.len(), 1);
+    fixture.apply_unstamped(&release(MINE)).expect("late");
+    fixture.execute(&acquire(YOURS)).expect("nobody holds it any more");
 }
 
 #[test]
-fn who_is_told_that_he_holds_what_another_holds_is_seen() {
-    let mut story = Story::new();
-    story.does(&acquire(MINE)).expect("it was free");
-    // The keys of the lock are deleted by a command that no client of these worlds sends, so the checker does
-    // not take it for a release.
+fn two_simultaneous_holders_of_a_lock_are_detected() {
+    let mut fixture = Fixture::new();
+    fixture.execute(&acquire(MINE)).expect("it was free");
+    // The lock's keys are deleted by a command that no simulated client sends, so the checker does not treat
+    // it as a release.
     let keys = store::KeyRange::prefix(LOCK);
     let delete = StoreCommand::Delete { keys, previous: false };
-    story.asks_plainly(&delete);
-    story.applies_plainly(&delete).expect("any client may");
-    let verdict = story.does(&acquire(YOURS));
+    fixture.send_unstamped(&delete);
+    fixture.apply_unstamped(&delete).expect("any client may");
+    let verdict = fixture.execute(&acquire(YOURS));
     assert_eq!(verdict.expect_err("both hold it").invariant, "mutual exclusion");
 }
 
 #[test]
-fn nothing_of_a_closed_session_comes_back() {
-    let mut story = Story::new();
-    let session = story.applies(&Entry::Open).expect("a session");
+fn a_result_for_a_closed_session_is_detected() {
+    let mut fixture = Fixture::new();
+    let session = fixture.apply(&Entry::Open).expect("a session");
     let stamp = SessionStamp { session, sequence: 0, answered_below: 0 };
     let command = acquire(MINE).to_bytes();
     let late =
         ReplicaRequest::Command { session: Some(stamp), command: command.clone(), deadline: Instant::ZERO };
-    story.asks(&late);
-    let index = story.applies(&Entry::Stamped(stamp, &command)).expect("it is open");
-    let close = story.asks(&ReplicaRequest::CloseSession { session, deadline: Instant::ZERO });
-    let mut early = story.judge.clone();
-    let verdict = early.answered(story.now, close, &Ok(replica::MemberAnswer::Done));
+    fixture.send(&late);
+    let index = fixture.apply(&Entry::Stamped(stamp, &command)).expect("it is open");
+    let close = fixture.send(&ReplicaRequest::CloseSession { session, deadline: Instant::ZERO });
+    let mut early = fixture.judge.clone();
+    let verdict = early.answered(fixture.now, close, &Ok(replica::MemberAnswer::Done));
     assert_eq!(verdict.expect_err("it is open").invariant, "a closed session stays closed");
-    story.applies(&Entry::Close(session)).expect("it is closed");
-    story.judge.answered(story.now, close, &Ok(replica::MemberAnswer::Done)).expect("it is closed");
-    let id = story.asks(&late);
-    story.applies(&Entry::Stamped(stamp, &command)).expect("it is refused");
-    story.judge.clone().answered(story.now, id, &Err(ReplicaError::SessionExpired)).expect("it is refused");
-    let verdict = story.hears(id, index);
+    fixture.apply(&Entry::Close(session)).expect("it is closed");
+    fixture.judge.answered(fixture.now, close, &Ok(replica::MemberAnswer::Done)).expect("it is closed");
+    let id = fixture.send(&late);
+    fixture.apply(&Entry::Stamped(stamp, &command)).expect("it is refused");
+    fixture
+        .judge
+        .clone()
+        .answered(fixture.now, id, &Err(ReplicaError::SessionExpired))
+        .expect("it is refused");
+    let verdict = fixture.answer(id, index);
     assert_eq!(verdict.expect_err("it was closed").invariant, "nothing of a closed session comes back");
 }

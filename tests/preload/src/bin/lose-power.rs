@@ -1,4 +1,4 @@
-//! `lose-power FOLDER LOG SEED`: changes the files in a folder to what a power failure would have left.
+//! `lose-power FOLDER LOG SEED`: changes the files in a directory as a power failure would.
 
 use std::path::Path;
 
