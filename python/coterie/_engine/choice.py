@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from coterie._engine.scope import chosen, default_client, is_client, task_options
 from coterie.exceptions import ConfigError
@@ -19,8 +19,20 @@ if TYPE_CHECKING:
 ALONE = ("sync", "synchronous", "single-threaded")
 LOCAL = (*ALONE, "threads", "threading", "processes", "multiprocessing")
 
+_T = TypeVar("_T")
 
-def choose(engine: Any, scheduler: Any, home: Callable[[], Any]) -> Any:
+
+class Chosen(NamedTuple):
+    """The setting of a `use_engine` block."""
+
+    engine: Engine | None
+    #: The argument of `use_engine`, with which a closed engine is opened again.
+    name: object
+    #: The process that has entered the block.
+    process: int
+
+
+def choose(engine: object, scheduler: object, home: Callable[[], object]) -> Any:
     """Return the engine of a computation, in any form that `opened` takes; None stands for this machine.
 
     The arguments of the call decide. Without them, it is the cluster that `home` finds among the inputs, or else the
@@ -35,14 +47,14 @@ def choose(engine: Any, scheduler: Any, home: Callable[[], Any]) -> Any:
     return engine if engine is not None or scheduler in LOCAL else home() or default_engine()
 
 
-def opened(engine: Any, processes: int | None = None) -> Engine:
+def opened(engine: object, processes: int | None = None) -> Engine:
     """As `engines.open_engine`, whose module loads slowly."""
     result: Engine = import_module("coterie._engine.engines").open_engine(engine, processes)
     return result
 
 
 @contextlib.contextmanager
-def use_engine(engine: Any) -> Iterator[None]:
+def use_engine(engine: object) -> Iterator[None]:
     """Compute all arrays, bags and estimators inside a ``with`` block on a Dask or Ray cluster.
 
     The setting applies to the thread or asyncio task that enters the block. It includes the arrays inside
@@ -62,19 +74,21 @@ def use_engine(engine: Any) -> Iterator[None]:
     ...     int(da.arange(5).sum().compute())
     10
     """
-    with _setting(chosen, (None if engine is None else opened(engine), engine, os.getpid())):
+    with _setting(chosen, Chosen(None if engine is None else opened(engine), engine, os.getpid())):
         yield
 
 
 def default_engine() -> Engine | None:
     """Return the engine of the `use_engine` block in which this code runs."""
-    engine, name, process = chosen.get() or (None, None, 0)
-    if process != os.getpid():  # a forked worker is not inside the block
+    block = chosen.get()
+    if (
+        not isinstance(block, Chosen) or block.process != os.getpid()
+    ):  # a forked worker is not inside the block
         return None
-    return engine if getattr(engine, "is_open", True) else opened(name)
+    return block.engine if block.engine is None or block.engine.is_open else opened(block.name)
 
 
-def scheduling(engine: object, settings: Mapping[str, Any]) -> contextlib.AbstractContextManager[None]:
+def scheduling(engine: object, settings: Mapping[str, object]) -> contextlib.AbstractContextManager[None]:
     """Check `retries` and `resources` among a computation's settings. Return a block that applies them to its tasks."""
     options = {name: settings[name] for name in ("retries", "resources") if settings.get(name)}
     if options and getattr(engine, "is_local", True):
@@ -87,7 +101,7 @@ def scheduling(engine: object, settings: Mapping[str, Any]) -> contextlib.Abstra
 
 
 @contextlib.contextmanager
-def _setting(variable: ContextVar[Any], value: Any) -> Iterator[None]:
+def _setting(variable: ContextVar[_T], value: _T) -> Iterator[None]:
     token = variable.set(value)
     try:
         yield

@@ -9,7 +9,7 @@ import threading
 import time
 import weakref
 from abc import abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any
 
@@ -24,7 +24,7 @@ _SIZE_AGE = 1.0
 PERSIST_AGAIN = "If the computation uses persisted data, they are lost: persist them again"
 
 #: The clusters that are in use, by each of their names.
-named: weakref.WeakValueDictionary[Any, Cluster] = weakref.WeakValueDictionary()
+named: weakref.WeakValueDictionary[Hashable, Cluster] = weakref.WeakValueDictionary()
 #: The connections to addresses, which stay open for the next use.
 kept: dict[str, Cluster] = {}
 #: Held while a cluster is opened.
@@ -37,18 +37,17 @@ class Cluster(Polled):
     #: Whether the cluster was started here, and so ends with this object.
     is_ours = False
 
-    def __init__(self, close: Callable[..., None], *args: Any) -> None:
+    def __init__(self, close: Callable[..., None], *args: object) -> None:
         self._owner = tasks.client_process = os.getpid()
         self.close = weakref.finalize(self, _in_process, self._owner, close, *args)
-        self._size = (-_SIZE_AGE, 0)
+        self._size, self._counted_at = 0, -_SIZE_AGE
         self._sizes: set[int] = set()
-        # Again for each cluster, so that it runs before what Dask and Ray have registered.
+        # Registered again for each cluster, so that it runs before the exit handlers of Dask and Ray.
         atexit.unregister(close_all)
         atexit.register(close_all)
 
     @property
     def is_open(self) -> bool:
-        """Whether this process can use the connection."""
         return self.close.alive and self._owner == os.getpid()
 
     def require_open(self) -> None:
@@ -60,12 +59,12 @@ class Cluster(Polled):
 
     @property
     def size(self) -> int:
-        if time.monotonic() - self._size[0] > _SIZE_AGE:
+        if time.monotonic() - self._counted_at > _SIZE_AGE:
             self.require_open()
             with self._translating():
-                self._size = (time.monotonic(), self._count())
-            self._sizes.add(self._size[1])
-        return max(1, self._size[1])
+                self._counted_at, self._size = time.monotonic(), self._count()
+            self._sizes.add(self._size)
+        return max(1, self._size)
 
     @property
     def is_elastic(self) -> bool:
@@ -102,7 +101,7 @@ class Cluster(Polled):
     def prepare_calls(self) -> None:
         """Prepare for `submit`, and raise if it is known already that workers cannot run tasks."""
 
-    def on_workers(self, function: Callable[..., None], *args: Any) -> None:
+    def on_workers(self, function: Callable[..., None], *args: object) -> None:
         """Let each worker call a function, if the cluster can do that."""
 
     @abstractmethod
@@ -114,7 +113,7 @@ class Cluster(Polled):
 
     @abstractmethod
     def submit(self, task: Task, resources: Mapping[str, float]) -> Future[Any]:
-        """Start a pool's task, which is not repeated if its worker dies. Its exception is yet to be `translated`."""
+        """Start a pool's task, which is not repeated if its worker dies. Pass its exception to `translated`."""
 
     @abstractmethod
     def translated(self, error: BaseException) -> BaseException:
@@ -125,11 +124,11 @@ class Cluster(Polled):
         """Ask how many tasks can run at a time."""
 
     @abstractmethod
-    def _gather(self, references: list[Any]) -> list[Any]:
+    def _gather(self, references: list[object]) -> list[object]:
         """Bring values to this process."""
 
 
-def _in_process(owner: int, close: Callable[..., None], *args: Any) -> None:
+def _in_process(owner: int, close: Callable[..., None], *args: object) -> None:
     if owner == os.getpid():
         close(*args)
 
@@ -141,4 +140,4 @@ def close_all() -> None:
     kept.clear()
 
 
-os.register_at_fork(after_in_child=lock._at_fork_reinit)  # type: ignore[attr-defined]
+os.register_at_fork(after_in_child=lock._at_fork_reinit)  # type: ignore[attr-defined]  # noqa: SLF001 - as `logging` does

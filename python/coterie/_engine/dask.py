@@ -19,13 +19,13 @@ import time
 import uuid
 import warnings
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from concurrent.futures import Future
-from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 
 import distributed
 from dask import config, task_spec
+from distributed import Client
 from distributed.deploy.subprocess import SubprocessWorker
 
 from coterie._engine import dask_plugin, modules
@@ -45,10 +45,21 @@ _STARTING = 60.0
 _ERROR_INTERVAL = 2.0
 # In bytes. A smaller shared argument is part of each task, which then need not wait for another worker.
 _SMALL = 1 << 14
-# Graphs hold only functions of Python itself, and bytes: a worker dies of a task that it cannot unpickle, and the
-# scheduler unpickles all of them.
+# Graphs hold only bytes and functions of the standard library, because a worker dies if it cannot unpickle a task,
+# and the scheduler unpickles all tasks.
 _ENTER = task_spec.Task(None, pkgutil.resolve_name, ENTRY)
 _ASK_VERSIONS = "'Python %d.%d' % __import__('sys').version_info[:2] + ' and coterie ' + __import__('coterie').__version__"
+
+
+class _Closable(Protocol):
+    def close(self) -> object: ...
+
+
+class _Started(NamedTuple):
+    """The tasks that were started together: the names of their groups, and their number."""
+
+    names: list[str]
+    total: int
 
 
 def connect(engine: Any, processes: int | None) -> Cluster:
@@ -67,7 +78,7 @@ def connect(engine: Any, processes: int | None) -> Cluster:
             cluster = named["dask", processes] = _identified(*_local(processes or cpus.available()))
             named.setdefault(("dask", None), cluster)
         return cluster
-    is_client = isinstance(engine, distributed.Client)
+    is_client = isinstance(engine, Client)
     if is_client and (engine.asynchronous or engine.status != "running"):
         raise ConfigError(f"the client must be open, and not asynchronous: {engine!r}")
     address = getattr(engine, "scheduler_address", engine)
@@ -76,14 +87,14 @@ def connect(engine: Any, processes: int | None) -> Cluster:
     if cluster is None or not cluster.is_open:
         if is_client:
             # The client keeps it for its next use.
-            cluster = engine._coterie_cluster = _identified(engine)
+            cluster = engine._coterie_cluster = _identified(engine)  # noqa: SLF001 - our own attribute
         else:
             cluster = _reached(name, getattr(engine, "security", None))
         named[name] = cluster
     return cluster
 
 
-def _reached(address: str, security: Any) -> Cluster:
+def _reached(address: str, security: object) -> Cluster:
     try:
         client = _Client(address, set_as_default=False, timeout=_TIMEOUT, security=security)
     except (OSError, TimeoutError) as error:
@@ -96,8 +107,8 @@ def _reached(address: str, security: Any) -> Cluster:
     return cluster
 
 
-def _identified(client: Any, ours: Sequence[Any] = ()) -> Cluster:
-    """Return the open engine of a client's scheduler, or else a new one, which closes `ours` at its end."""
+def _identified(client: Client, ours: Sequence[_Closable] = ()) -> Cluster:
+    """Return the open engine of a client's scheduler, or else a new one, which closes `ours` when it ends."""
     scheduler = client.scheduler_info(n_workers=0)["id"]
     cluster = named.get(scheduler)
     if cluster is not None and cluster.is_open:
@@ -107,8 +118,8 @@ def _identified(client: Any, ours: Sequence[Any] = ()) -> Cluster:
     return cluster
 
 
-def _local(workers: int) -> tuple[Any, list[Any]]:
-    """Start a cluster on this machine, and return its client and what has to be closed.
+def _local(workers: int) -> tuple[Client, list[_Closable]]:
+    """Start a cluster on this machine, and return its client and the objects to close.
 
     The workers are separate commands. Dask's `LocalCluster` would run the program's main script in each worker.
     """
@@ -129,7 +140,7 @@ def _local(workers: int) -> tuple[Any, list[Any]]:
                 dict.fromkeys(range(workers), worker), scheduler, silence_logs=logging.CRITICAL
             )
             started.callback(cluster.close)
-            client = distributed.Client(cluster, set_as_default=False)
+            client = Client(cluster, set_as_default=False)
             started.callback(client.close)
             client.wait_for_workers(workers, timeout=_STARTING)
         except (OSError, TimeoutError) as error:
@@ -138,7 +149,7 @@ def _local(workers: int) -> tuple[Any, list[Any]]:
     return client, [client, cluster]
 
 
-def _close(client: Any, ours: Sequence[Any], plugins: list[str]) -> None:
+def _close(client: Client, ours: Sequence[_Closable], plugins: list[str]) -> None:
     # The garbage collector may run in the client's own thread.
     if client.status != "closed" and client.asynchronous:
         threading.Thread(target=_close, args=(client, ours, plugins)).start()
@@ -150,7 +161,7 @@ def _close(client: Any, ours: Sequence[Any], plugins: list[str]) -> None:
         each.close()
 
 
-class _Client(distributed.Client):  # type: ignore[misc,unused-ignore]
+class _Client(Client):  # type: ignore[misc,unused-ignore]
     """Closes when its scheduler has gone. Dask's client would try to reconnect and log errors, even if it is idle."""
 
     async def _reconnect(self) -> None:
@@ -161,7 +172,7 @@ class _Client(distributed.Client):  # type: ignore[misc,unused-ignore]
 
 
 class _Handlers(dask_plugin.Handlers):
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> tuple[object, ...]:
         return eval, ("exec(source, globals()) or Handlers()", {"source": inspect.getsource(dask_plugin)})
 
 
@@ -171,7 +182,7 @@ class _Modules(distributed.WorkerPlugin):  # type: ignore[misc,unused-ignore]
     def __init__(self, sent: modules.Modules) -> None:
         self._pickled = pickle.dumps(sent)
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> tuple[object, ...]:
         # A worker would not start if this failed because it lacks Coterie.
         source = "try: plugin.modules = loads(pickled)\nexcept ImportError: pass"
         names = {
@@ -186,12 +197,12 @@ class _Modules(distributed.WorkerPlugin):  # type: ignore[misc,unused-ignore]
 class DaskCluster(Cluster):
     """A Dask cluster."""
 
-    def __init__(self, client: Any, ours: Sequence[Any]) -> None:
+    def __init__(self, client: Client, ours: Sequence[_Closable]) -> None:
         self._client, self._plugins = client, list[str]()
         super().__init__(_close, client, ours, self._plugins)
         self.address, self.is_ours = client.scheduler.address, len(ours) > 1
-        # What the scheduler has been sent, and over which connection: a new one may lead to a new scheduler.
-        self._sent: dict[str, tuple[Any, Any]] = {}
+        # The connection and the version with which each plugin was sent. A new connection may lead to a new scheduler.
+        self._sent: dict[str, tuple[object, object]] = {}
         self._sending, self._errors_due = threading.Lock(), time.monotonic() + _ERROR_INTERVAL
 
     @property
@@ -206,8 +217,7 @@ class DaskCluster(Cluster):
             )
 
     def is_submitting(self) -> bool:
-        """Whether this thread is pickling a graph for any client of this cluster."""
-        clients = (one for one in list(distributed.Client._instances) if is_submitting(one))
+        clients = (one for one in list(Client._instances) if is_submitting(one))  # noqa: SLF001 - Dask's only list of them
         return any(one.scheduler.address == self.address or one is self._client for one in clients)
 
     def _count(self) -> int:
@@ -221,7 +231,7 @@ class DaskCluster(Cluster):
             ((each["memory_limit"] or math.inf) / each["nthreads"] for each in workers), default=math.inf
         )
 
-    def _register(self, name: str, version: Any, plugin: Callable[[], Any]) -> None:
+    def _register(self, name: str, version: object, plugin: Callable[[], object]) -> None:
         with self._sending:
             if self._sent.get(name) != (state := (self._client.scheduler_comm, version)):
                 self._client.register_plugin(plugin(), name=name)
@@ -246,10 +256,10 @@ class DaskCluster(Cluster):
         started = [key for key, one in zip(keys, sources, strict=True) if not isinstance(one, Handle)]
         futures = iter(self._get(graph, started, **task_options.get()) if started else ())
         groups = Counter(key[0] for key, task in graph.items() if task.func is not operator.getitem)
-        record = SimpleNamespace(names=list(groups), total=groups.total())
+        record = _Started(list(groups), groups.total())
         return [one if isinstance(one, Handle) else Handle(self, next(futures), record) for one in sources]
 
-    def _key(self, handle: Handle) -> Any:
+    def _key(self, handle: Handle) -> object:
         future = self.own(handle)
         if future.status == "cancelled":  # as after a restart of the workers
             raise UnavailableError(f"the Dask cluster no longer has the input of a task. {PERSIST_AGAIN}")
@@ -258,7 +268,7 @@ class DaskCluster(Cluster):
             future.exception()  # it waits for the task
         return future.key
 
-    def _get(self, graph: dict[Any, Any], keys: Any, **options: Any) -> Any:
+    def _get(self, graph: Mapping[Any, task_spec.Task], keys: object, **options: object) -> Any:
         """Submit a graph. Dask warns of a large one because data may be repeated in it, but a single task repeats none."""
         arguments = itertools.chain.from_iterable(task.args for task in graph.values())
         is_quiet = len(graph) == 1 and any(type(one) is tuple and size_of(one) > 1 << 20 for one in arguments)
@@ -289,7 +299,7 @@ class DaskCluster(Cluster):
                 future.result()
         return all(future.status == "finished" for future in futures)
 
-    def _unfinished(self, graphs: list[Any]) -> int | None:
+    def _unfinished(self, graphs: list[_Started]) -> int | None:
         self._register(_Handlers.name, None, _Handlers)
         names = [name for graph in graphs for name in graph.names]
         count: int | None = self._client.sync(self._client.scheduler.coterie_unfinished, names=names)
@@ -300,7 +310,7 @@ class DaskCluster(Cluster):
             [each.reference for each in handles if each.reference.status in ("pending", "lost")]
         )
 
-    def _gather(self, references: list[Any]) -> list[Any]:
+    def _gather(self, references: list[object]) -> list[object]:
         return list(self._client.gather(references))
 
     def prepare_calls(self) -> None:
@@ -308,7 +318,7 @@ class DaskCluster(Cluster):
         if (error := self._unfit_workers()) is not None:
             raise error
 
-    def on_workers(self, function: Callable[..., None], *args: Any) -> None:
+    def on_workers(self, function: Callable[..., None], *args: object) -> None:
         if self.is_open:
             with contextlib.suppress(Exception):  # the connection was lost, or a worker does not answer
                 self._client.sync(self._client.run, function, *args, on_error="ignore", callback_timeout=1)
@@ -327,9 +337,9 @@ class DaskCluster(Cluster):
         graph = {key: task_spec.Task(key, operator.call, announce, key, VERSIONS, digest, pickled, *inputs)}
         future = self._get(graph, key, resources=dict(resources), fifo_timeout=0)
 
-        async def result() -> Any:
+        async def result() -> object:
             try:
-                return await future._result()
+                return await future._result()  # noqa: SLF001 - Dask's coroutine for it
             finally:
                 future.release()  # which cancels a task that has not started
 
@@ -348,7 +358,7 @@ class DaskCluster(Cluster):
             )
         if getattr(error, "reason", None) == "lost dependencies":
             return UnavailableError(f"the Dask cluster no longer has the input of a task. {PERSIST_AGAIN}")
-        # Dask says this of any stored result whose input has failed when it was computed again.
+        # Dask uses this message for any lost result whose input failed when it was computed again.
         if str(error) == "Worker holding Actor was lost":
             return WorkerDiedError(
                 f"a worker died, and its results could not be computed again. {PERSIST_AGAIN}"
@@ -371,15 +381,15 @@ def _translated(
     entry: tuple[Any, ...],
     new_key: Callable[..., Any],
     key_of: Callable[[Handle], Any],
-) -> tuple[dict[Any, Any], list[Any]]:
+) -> tuple[dict[Any, task_spec.Task], list[Any]]:
     """Return Dask's graph for some values, and their keys.
 
     Each task calls `entry`, a function and its first arguments. `new_key` gets a task's name and its other arguments.
     """
-    graph: dict[Any, Any] = {}
+    graph: dict[Hashable, task_spec.Task] = {}
     values: dict[Task | Output, Any] = {}
 
-    def add(name: str, function: tuple[Any, ...], *args: Any) -> Any:
+    def add(name: str, function: tuple[Any, ...], *args: object) -> task_spec.TaskRef:
         key = new_key(name, *args)
         graph[key] = task_spec.Task(key, *function, *args)
         return task_spec.TaskRef(key)
@@ -404,19 +414,21 @@ def _translated(
     return graph, [value(source).key for source in sources]
 
 
-def standalone(tasks: Mapping[Any, Task]) -> dict[Any, Any]:
-    """Return a graph with these keys for Dask's own functions to submit. Its tasks raise their exceptions as they are."""
+def standalone(tasks: Mapping[Any, Task]) -> dict[Hashable, object]:
+    """Return a graph with these keys for Dask's own functions to submit. Its tasks do not wrap their exceptions."""
 
     # A key that the scheduler already has must come with the same task, so each is named after its content.
-    def new_key(name: str, *args: Any) -> str:
+    def new_key(name: str, *args: object) -> str:
         content = [one.key if isinstance(one, task_spec.TaskRef) else one for one in args]
         return f"{name}-{hashlib.sha256(pickle.dumps((next(iter(tasks)), content))).hexdigest()[:32]}"
 
     graph, keys = _translated(list(tasks.values()), (call,), new_key, lambda handle: handle.reference.key)
-    return graph | {alias: task_spec.Alias(alias, key) for alias, key in zip(tasks, keys, strict=True)}
+    return dict[Hashable, object](graph) | {
+        alias: task_spec.Alias(alias, key) for alias, key in zip(tasks, keys, strict=True)
+    }
 
 
-async def _wait_briefly(futures: list[Any]) -> None:
+async def _wait_briefly(futures: list[distributed.Future]) -> None:
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(INTERVAL):
             for future in futures:
@@ -424,7 +436,7 @@ async def _wait_briefly(futures: list[Any]) -> None:
                     return
 
 
-def _enter_once(key: str, *args: Any) -> Any:
+def _enter_once(key: str, *args: object) -> object:
     """Run a pool's task on a worker, after telling the scheduler not to repeat it."""
     worker = distributed.get_worker()
     distributed.utils.sync(worker.loop, worker.scheduler.coterie_run_once, key=key)

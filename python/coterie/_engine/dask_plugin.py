@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import math
 import time
-from typing import Any
 
 from distributed import Scheduler, SchedulerPlugin
 
-# Seconds for which the request of a pool counts.
+# Seconds for which a pool's request for workers stays valid.
 _VALID = 3.0
 
 
@@ -18,7 +17,7 @@ class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
     name, idempotent = "coterie-handlers-2", True
 
     def start(self, scheduler: Scheduler) -> None:  # type: ignore[override,unused-ignore]
-        def run_once(key: Any) -> None:
+        def run_once(key: str) -> None:
             # Dask would run a task again on three more workers if its worker dies. But a pool decides this, by its
             # `retries`, because a call may have effects. So a call that starts has only one attempt left.
             if (task := scheduler.tasks.get(key)) is not None:
@@ -38,7 +37,7 @@ class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
                 del requests[expired]
             requests[pool] = (time.monotonic() + _VALID, tasks)
 
-        def adaptive_target(target_duration: Any = None) -> int:
+        def adaptive_target(target_duration: float | str | None = None) -> int:
             tasks = sum(tasks for end, tasks in requests.values() if end > time.monotonic())
             threads = scheduler.total_nthreads / max(1, len(scheduler.workers))
             return int(max(own_target(target_duration), math.ceil(tasks / max(1, threads))))
@@ -52,7 +51,7 @@ class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
         )
 
 
-def _pass_on_errors(scheduler: Any) -> None:
+def _pass_on_errors(scheduler: Scheduler) -> None:
     """Fail the tasks that wait for a failed one. Dask may leave them waiting if it failed after a worker's death."""
     failed = [task for one in scheduler.erred_tasks if (task := scheduler.tasks.get(one.key))]
     seen = set(failed)

@@ -1,7 +1,7 @@
 """Graphs of tasks: how arrays, bags and estimators use a cluster.
 
 A `Task` only describes a call. Its arguments may be other tasks, and that makes the graph. `Engine.start` hands a whole
-graph to the cluster, which orders the tasks, moves their results between workers, and repeats what a dead worker held.
+graph to the cluster, which orders the tasks, moves their results between workers, and recomputes the results that a dead worker held.
 """
 
 from __future__ import annotations
@@ -10,8 +10,9 @@ import contextlib
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
+from coterie._engine.modules import Modules
 from coterie._engine.scope import chosen
 from coterie._engine.tasks import Parcel, guarded, opened, packed
 from coterie._pool.functions import Dumper, Main
@@ -30,9 +31,10 @@ class Task:
     __slots__ = ("args", "function", "name", "outputs")
 
     def __init__(
-        self, name: str, function: Callable[..., Any], *args: Any, outputs: int | None = None
+        self, name: str, function: Callable[..., object], *args: object, outputs: int | None = None
     ) -> None:
-        self.name, self.function, self.args, self.outputs = name, function, args, outputs
+        self.name, self.function, self.outputs = name, function, outputs
+        self.args: tuple[Any, ...] = args
 
     def __getitem__(self, index: int) -> Output:
         return Output(self, index)
@@ -56,7 +58,7 @@ class Handle:
         #: The engine's record of the tasks that were started together with this one; `total` is their number.
         self.graph = graph
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> NoReturn:
         raise TypeError(
             "data that is persisted on a cluster cannot be pickled; compute it first, with its own method compute"
         )
@@ -89,6 +91,17 @@ class Engine(ABC):
 
     #: Whether the workers are those of a pool on this machine.
     is_local = False
+    #: The address of the cluster, if it is known.
+    address: str | None = None
+
+    @property
+    def is_open(self) -> bool:
+        """Whether this process can use the engine."""
+        return True
+
+    def is_submitting(self) -> bool:
+        """Whether this thread is pickling a graph for a `distributed.Client` of this engine's cluster."""
+        return False
 
     @property
     @abstractmethod
@@ -102,7 +115,7 @@ class Engine(ABC):
 
     @abstractmethod
     def start(self, sources: Sequence[Source]) -> list[Handle]:
-        """Start to compute values, without waiting. Values that are only needed on the way are freed after their last use."""
+        """Start to compute values, without waiting. Intermediate values are freed after their last use."""
 
     @abstractmethod
     def wait(self, handles: Sequence[Handle], progress: bool | Watcher = False) -> None:
@@ -201,10 +214,10 @@ def calls(sources: Iterable[Source]) -> Iterator[tuple[Task, Parcel, list[Source
                 yield task, packed(dump, (task.function, _with_slots(task.args))), list(_dependencies(task))
 
 
-def _with_slots(args: tuple[Any, ...]) -> list[Any]:
+def _with_slots(args: tuple[object, ...]) -> list[object]:
     count = 0
 
-    def slot(one: Any) -> Any:
+    def slot(one: object) -> object:
         nonlocal count
         if not isinstance(one, (Task, Output, Handle, Shared)):
             return one
@@ -214,16 +227,16 @@ def _with_slots(args: tuple[Any, ...]) -> list[Any]:
     return [list(map(slot, arg)) if type(arg) is list else slot(arg) for arg in args]
 
 
-def enter(versions: str, modules: Any, *args: Any) -> Any:
+def enter(versions: str, modules: Modules | str | None, *args: object) -> object:
     """Run a task on a worker of a cluster, with the arguments of `call`."""
     return guarded(versions, modules, call, *args)
 
 
-def call(pickled: Parcel, *values: Any) -> Any:
+def call(pickled: Parcel, *values: Any) -> object:
     """Run a task on a worker, with the values of its dependencies."""
     function, args = opened(pickled)
 
-    def value(one: Any) -> Any:
+    def value(one: object) -> object:
         if not isinstance(one, _Slot):
             return one
         return opened(values[one.position], copy=True) if one.is_pickled else values[one.position]

@@ -6,22 +6,21 @@ import pickle
 import threading
 import weakref
 from types import CodeType, ModuleType
-from typing import Any
 
 from coterie._pool.initialized import plain_pickle
 from coterie._pool.reach import defined_in, globals_of
 
-#: On a worker: the globals in which a pool's initializer has its values now, each with the address of its namespace.
+#: On a worker: the globals that currently hold values of a pool's initializer, each with the id of its namespace.
 reserved: set[tuple[int, str]] = set()
 # On a worker: the pickles that were last assigned to the globals of each module.
 _assigned: weakref.WeakKeyDictionary[ModuleType, dict[str, bytes]] = weakref.WeakKeyDictionary()
 _assigning = threading.Lock()
 
 
-def _meaning(value: Any) -> Any:
+def _fingerprint(value: object) -> object:
     """Return a value that is equal for two code objects that differ only in line numbers."""
     if isinstance(value, CodeType):
-        return value.co_code, value.co_names, tuple(map(_meaning, value.co_consts))
+        return value.co_code, value.co_names, tuple(map(_fingerprint, value.co_consts))
     return frozenset(map(repr, value)) if isinstance(value, frozenset) else repr(value)
 
 
@@ -31,15 +30,15 @@ def is_edited(module: ModuleType, file: str, text: str) -> bool:
         codes = [compile(text, file, "exec", dont_inherit=True)]
     except SyntaxError:
         return True
-    defined: dict[str, list[Any]] = {}
+    defined: dict[str, list[object]] = {}
     for code in codes:
         codes.extend(each for each in code.co_consts if isinstance(each, CodeType))
-        defined.setdefault(code.co_qualname, []).append(_meaning(code))
-    # A function that the text lacks may be left from before a reload, and a worker says that it is missing.
+        defined.setdefault(code.co_qualname, []).append(_fingerprint(code))
+    # A function that the text lacks may be left from before a reload. If it is used, a worker reports it as missing.
     return any(
         code.co_filename == file
         and code.co_qualname in defined
-        and _meaning(code) not in defined[code.co_qualname]
+        and _fingerprint(code) not in defined[code.co_qualname]
         for code in (function.__code__ for function in defined_in(module))
     )
 
@@ -64,7 +63,7 @@ def values_of(module: ModuleType, groups: list[set[str]]) -> dict[str, bytes]:
 
 
 def assign(module: ModuleType, values: dict[str, bytes]) -> None:
-    """Set the globals that have changed on the client. The others keep what initializers and tasks have put there."""
+    """Set the globals that have changed on the client. The others keep the values that initializers and tasks have set."""
     namespace = vars(module)
     with _assigning:
         assigned = _assigned.setdefault(module, {})

@@ -13,7 +13,7 @@ import pickle
 import sys
 import threading
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source
 from pathlib import Path
@@ -23,13 +23,13 @@ from typing import Any, NamedTuple
 from coterie._engine import live
 from coterie.exceptions import ConfigError
 
-# On a worker: what clients have sent, by its digest.
+# On a worker: the modules that clients have sent, by their digest.
 received: weakref.WeakValueDictionary[str, Modules] = weakref.WeakValueDictionary()
-# The latest of them stay, for the tasks that were submitted before a global has changed.
+# The latest of them are kept for tasks that were submitted before a global changed.
 _recent: collections.deque[Modules] = collections.deque(maxlen=32)
-# Its attribute `depth` counts the imports of the script's modules that a thread of a worker is in.
+# Its attribute `depth` counts a worker thread's nested imports of the script's modules.
 _importing = threading.local()
-# On a client: the length of `sys.modules` at the last search, the modules that it gave, and what was last sent.
+# On a client: the length of `sys.modules` at the last search, the modules that it found, and the last ones sent.
 _search: tuple[int, dict[str, _Imported], Modules | None] = (-1, {}, None)
 
 
@@ -49,7 +49,7 @@ class Modules:
         self.sources, self.values = sources, values
         self.digest = hashlib.sha256(pickle.dumps((sources, values))).hexdigest()[:16]
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> tuple[object, ...]:
         return _receive, (self.sources, self.values)
 
     def assign(self) -> None:
@@ -77,7 +77,8 @@ class Modules:
         if name not in self.sources:
             return None
         loader: Any = self
-        return ModuleSpec(name, loader, is_package=self.sources[name][0].endswith("__init__.py"))
+        file, _text = self.sources[name]
+        return ModuleSpec(name, loader, is_package=file.endswith("__init__.py"))
 
     def create_module(self, _: ModuleSpec) -> None:
         pass
@@ -95,7 +96,9 @@ class _OwnFiles:
 
     sent: Modules | None = None
 
-    def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
         if self.sent is None or name not in self.sent.sources:
             return None
         spec = PathFinder.find_spec(name, path, target)
@@ -164,23 +167,23 @@ def _beside_script(known: dict[str, _Imported]) -> dict[str, _Imported]:
         stem = "/".join([str(root), *name.split(".")])
         if spec.origin in (f"{stem}.py", f"{stem}/__init__.py"):
             with contextlib.suppress(OSError):  # it was deleted since
-                imported[name] = known.get(name) or _read(module, spec)
+                imported[name] = known.get(name) or _read(module, spec, spec.origin)
         elif spec.origin is None and stem in (spec.submodule_search_locations or ()):
             imported[name] = _Imported(module, spec, (f"{stem}/__init__.py", ""), [])  # a namespace package
     return imported
 
 
-def _read(module: ModuleType, spec: Any) -> _Imported:
-    text = decode_source(Path(spec.origin).read_bytes())
-    if type(module) is not ModuleType:  # a lazy module, which looking at it would load
-        return _Imported(ModuleType(spec.name), spec, (spec.origin, text), [])
+def _read(module: ModuleType, spec: ModuleSpec, file: str) -> _Imported:
+    text = decode_source(Path(file).read_bytes())
+    if type(module) is not ModuleType:  # a lazy module, which any attribute access would load
+        return _Imported(ModuleType(spec.name), spec, (file, text), [])
     # Other loaders, such as pytest's, change the code.
-    if type(spec.loader) is SourceFileLoader and live.is_edited(module, spec.origin, text):
+    if type(spec.loader) is SourceFileLoader and live.is_edited(module, file, text):
         raise ConfigError(
             f"the module {spec.name} was edited after this program imported it, so workers would run different code: "
             f"call importlib.reload({spec.name}), or restart the program"
         )
-    return _Imported(module, spec, (spec.origin, text), live.set_together(module))
+    return _Imported(module, spec, (file, text), live.set_together(module))
 
 
 def _spec(name: str) -> Any:

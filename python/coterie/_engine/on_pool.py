@@ -8,9 +8,10 @@ import threading
 from collections import defaultdict
 from collections.abc import Sequence
 from concurrent import futures
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from coterie._engine.graph import Handle, Output, Polled, Source, Task, call, calls, constant
+from coterie._engine.tasks import Parcel
 from coterie._pool.progress import INTERVAL
 
 if TYPE_CHECKING:
@@ -27,15 +28,18 @@ class PoolEngine(Polled):
 
     @property
     def size(self) -> int:
-        return self.pool._processes
+        return self.pool._processes  # noqa: SLF001 - multiprocessing's name for it
 
     def start(self, sources: Sequence[Source]) -> list[Handle]:
         graph = _Graph(self, sources)
         handles = [
-            Handle(self, graph.results[one], graph.count) if one in graph.results else one for one in sources
+            one if isinstance(one, Handle) else Handle(self, graph.results[one], graph.count)
+            for one in sources
         ]
-        threading.Thread(target=graph.run, args=(self.pool,), name="CoterieGraph", daemon=True).start()
-        return handles  # type: ignore[return-value]
+        threading.Thread(
+            target=graph.run, args=(self.pool, self.size), name="CoterieGraph", daemon=True
+        ).start()
+        return handles
 
     def _poll(self, handles: Sequence[Handle]) -> bool:
         done, pending = futures.wait(list(map(self.own, handles)), INTERVAL, futures.FIRST_EXCEPTION)
@@ -43,7 +47,7 @@ class PoolEngine(Polled):
             future.result()
         return not pending
 
-    def _unfinished(self, graphs: list[Any]) -> int | None:
+    def _unfinished(self, graphs: list[_Count]) -> int | None:
         return sum(graph.unfinished for graph in graphs)
 
     def _cancel(self, handles: Sequence[Handle]) -> None:
@@ -62,28 +66,41 @@ class _Count:
         self.is_cancelled = False
 
 
+class _Step(NamedTuple):
+    """A task, with the futures of its arguments and of its results."""
+
+    pickled: Parcel
+    inputs: list[futures.Future[object]]
+    outputs: list[futures.Future[object]]
+    #: Whether the task returns its only result, and not a list of them.
+    is_single: bool
+
+
+# An event is the index of a step of which one more argument exists, or a finished call with the fields for `_pass_on`.
+_Events: TypeAlias = "queue.SimpleQueue[int | tuple[futures.Future[Any], list[futures.Future[object]], bool]]"
+
+
 class _Graph:
-    """Hands out each task when its arguments exist; depth first, so that few values exist at a time."""
+    """Submits each task when its arguments exist. The order is depth first, so that few values exist at a time."""
 
     def __init__(self, engine: PoolEngine, sources: Sequence[Source]) -> None:
         # Only the steps that still need a value refer to its future.
-        values: defaultdict[Source, futures.Future[Any]] = defaultdict(futures.Future)
-        self._steps: dict[int, tuple[Any, list[futures.Future[Any]], list[futures.Future[Any]], bool]] = {}
+        values: defaultdict[Source, futures.Future[object]] = defaultdict(futures.Future)
+        self._steps: dict[int, _Step] = {}
         for task, pickled, dependencies in calls(sources):
             if (parcel := constant(task)) is not None:
                 values[task].set_result(parcel)
                 continue
             inputs = [engine.own(one) if isinstance(one, Handle) else values[one] for one in dependencies]
             outputs = [task] if task.outputs is None else map(task.__getitem__, range(task.outputs))
-            step = (pickled, inputs, [values[one] for one in outputs], task.outputs is None)
+            step = _Step(pickled, inputs, [values[one] for one in outputs], task.outputs is None)
             self._steps[len(self._steps)] = step
         self.results = {one: values[one] for one in sources if isinstance(one, (Task, Output))}
         self.count = _Count(len(self._steps))
 
-    def run(self, pool: Pool) -> None:
-        # An event is the index of a step of which an argument exists, or else a finished call with its outputs.
-        events: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        missing = {index: len(step[1]) + 1 for index, step in self._steps.items()}
+    def run(self, pool: Pool, size: int) -> None:
+        events: _Events = queue.SimpleQueue()
+        missing = {index: len(step.inputs) + 1 for index, step in self._steps.items()}
         for index in missing:
             events.put(index)
             self._notify(index, events)
@@ -94,7 +111,7 @@ class _Graph:
                 event = events.get()
                 if self.count.is_cancelled:
                     raise futures.CancelledError  # noqa: TRY301 - the results get it below
-                if type(event) is int:
+                if isinstance(event, int):
                     missing[event] -= 1
                     if not missing[event]:
                         heapq.heappush(ready, event)
@@ -102,7 +119,7 @@ class _Graph:
                     _pass_on(*event)
                     self.count.unfinished, running = self.count.unfinished - 1, running - 1
                 del event
-                while ready and events.empty() and running <= pool._processes:
+                while ready and events.empty() and running <= size:
                     self._submit(pool, heapq.heappop(ready), events)
                     running += 1
         except BaseException as error:  # noqa: BLE001 - it belongs to the results
@@ -111,16 +128,16 @@ class _Graph:
                 if not result.done():
                     result.set_exception(error)
 
-    def _notify(self, index: int, events: queue.SimpleQueue[Any]) -> None:
-        for value in self._steps[index][1]:
+    def _notify(self, index: int, events: _Events) -> None:
+        for value in self._steps[index].inputs:
             value.add_done_callback(lambda _: events.put(index))
 
-    def _submit(self, pool: Pool, index: int, events: queue.SimpleQueue[Any]) -> None:
+    def _submit(self, pool: Pool, index: int, events: _Events) -> None:
         pickled, inputs, outputs, is_single = self._steps.pop(index)
         future = pool.submit(call, pickled, *(value.result() for value in inputs))
         future.add_done_callback(lambda done: events.put((done, outputs, is_single)))
 
 
-def _pass_on(done: futures.Future[Any], outputs: list[futures.Future[Any]], is_single: bool) -> None:
+def _pass_on(done: futures.Future[Any], outputs: list[futures.Future[object]], is_single: bool) -> None:
     for output, value in zip(outputs, [done.result()] if is_single else done.result(), strict=True):
         output.set_result(value)

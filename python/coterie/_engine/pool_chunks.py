@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar, copy_context
-from typing import Any
+from dataclasses import dataclass
 
 from coterie._engine import live
 from coterie._engine.tasks import Parcel, opened, packed
@@ -19,14 +19,24 @@ from coterie._pool.functions import CallStyle, call_with
 from coterie._pool.reach import module_name, reached
 from coterie._pool.worker import Codec
 
-# A worker keeps what initializers have set for at most this many pools. It may not hear of a pool's end.
+# A worker keeps the globals of initializers for at most this many pools, as it may miss the end of a pool.
 _POOLS_MAX = 8
-# These modules draw from `random` on a worker of Dask's while tasks run, to estimate the size of a message for instance.
+# On a Dask worker, these modules draw from `random` while tasks run, for example to estimate the size of a message.
 _DRAWING = ("dask.sizeof", "distributed.comm.core", "distributed.utils_comm", "tornado.ioloop")
 # Stands for a global that does not exist.
 _ABSENT = object()
 # The pickles that the items refer to, while those are unpickled.
 _arguments: ContextVar[list[bytes]] = ContextVar("arguments")
+
+
+@dataclass
+class _Global:
+    """A global that a pool's initializer has set in an imported module."""
+
+    namespace: dict[str, object]
+    name: str
+    #: The value that is not in the module now: the pool's, or the module's own.
+    other: object
 
 
 class _PoolState(initialized.Record):
@@ -35,30 +45,28 @@ class _PoolState(initialized.Record):
     def __init__(self) -> None:
         super().__init__(is_worker=True)
         self.is_ready = False
-        # The globals that it has set in imported modules, each with the value that is not in the module now.
-        self.globals: list[list[Any]] = []
+        self.globals: list[_Global] = []
 
-    def initialize(self, initializer: Callable[..., object], arguments: tuple[Any, ...]) -> None:
+    def initialize(self, initializer: Callable[..., object], arguments: tuple[object, ...]) -> None:
         names = {module_name(each.__globals__) for each in reached(initializer, arguments)[0]} - {"__main__"}
         before = {name: dict(vars(sys.modules[name])) for name in names if name in sys.modules}
         initialized.call_initializer(self, initializer, arguments, shares_main=False)
         self.globals = [
-            [vars(sys.modules[module]), name, before[module].get(name, _ABSENT)]
+            _Global(vars(sys.modules[module]), name, before[module].get(name, _ABSENT))
             for module in before.keys() & self.namespaces.keys()
             for name in self.namespaces[module][1]
         ]
-        live.reserved.update((id(namespace), name) for namespace, name, _ in self.globals)
+        live.reserved.update((id(each.namespace), each.name) for each in self.globals)
         self.swap()
         self.is_ready = True
 
     def swap(self) -> None:
         """Put this pool's globals into the imported modules, or take them out again."""
-        for entry in self.globals:
-            namespace, name, value = entry
-            live.reserved.symmetric_difference_update({(id(namespace), name)})
-            entry[2] = namespace.pop(name, _ABSENT)
+        for each in self.globals:
+            live.reserved.symmetric_difference_update({(id(each.namespace), each.name)})
+            value, each.other = each.other, each.namespace.pop(each.name, _ABSENT)
             if value is not _ABSENT:
-                namespace[name] = value
+                each.namespace[each.name] = value
 
 
 class _Turns:
@@ -104,7 +112,7 @@ def run(
     style: CallStyle,
     items: Parcel,
     arguments: list[bytes],
-) -> list[tuple[bool, Any]] | bytes:
+) -> list[tuple[bool, Parcel | bytes]] | bytes:
     """Call a function with each item; return whether it has failed, and its pickled value or exception.
 
     If the pool's initializer fails, return only its exception.
@@ -129,7 +137,7 @@ def run(
             if getattr(module, "random", None) is random:
                 vars(module)["random"] = random.Random()  # noqa: S311 - not for secrets
         with _turns.take(state, alone=is_seeded):
-            # Unpickled for each chunk, so that a chunk does not see what others changed in the function.
+            # Unpickled for each chunk, so that a chunk does not see other chunks' changes to the function.
             function = pickle.loads(definition)
             (context := copy_context()).run(_arguments.set, arguments)
             return [_outcome(codec, function, style, item) for item in context.run(opened, items)]
@@ -137,12 +145,14 @@ def run(
         initialized.of_task.reset(token)
 
 
-def argument(position: int) -> Any:
+def argument(position: int) -> object:
     """Unpickle an argument that was sent beside the items."""
     return pickle.loads(_arguments.get()[position])
 
 
-def _outcome(codec: Codec, function: Callable[..., Any], style: CallStyle, item: Any) -> tuple[bool, Any]:
+def _outcome(
+    codec: Codec, function: Callable[..., object], style: CallStyle, item: object
+) -> tuple[bool, Parcel | bytes]:
     try:
         result = call_with(function, style, item)
     except BaseException as error:  # noqa: BLE001 - whatever a user's function raises

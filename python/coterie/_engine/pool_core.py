@@ -36,14 +36,16 @@ from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 _LARGE = 1 << 18
 # Bytes of items that are pickled before their turn.
 _AHEAD = 64 << 20
-# Seconds between two looks at the size of the cluster while items wait.
+# Seconds between two checks of the size of the cluster while items wait.
 _TICK = 1.0
 # Seconds within which a cluster that scales by itself should finish the waiting items; the same as Dask's default.
 _TARGET = 5.0
-# Unless `processes` is given, maps are cut for at least this many workers on a cluster that changes its size.
+# Unless `processes` is given, maps are divided for at least this many workers on a cluster that changes its size.
 _EXPECTED = 16
 # Collects the `Pickle`s among the items that are being pickled.
 _arguments: ContextVar[list[Pickle]] = ContextVar("arguments")
+# Whether an item has failed, and its value or its exception.
+_Outcome = tuple[bool, object]
 
 
 class Pickle:
@@ -53,12 +55,12 @@ class Pickle:
         self._data, self.is_large = data, len(data) > _LARGE
         self._handle: Handle | None = None
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> tuple[object, ...]:
         _arguments.get().append(self)
         return pool_chunks.argument, (len(_arguments.get()) - 1,)
 
     def argument(self, engine: Cluster) -> bytes | Handle:
-        """Return what to give to a task. The result of a task, unlike scattered data, survives its worker."""
+        """Return the argument for a task. The result of a task, unlike scattered data, survives its worker."""
         if not self.is_large:
             return self._data
         if self._handle is None or self._handle.engine is not engine:
@@ -75,7 +77,7 @@ class _Function(NamedTuple):
 class _Chunk:
     """The items of one task of the cluster."""
 
-    def __init__(self, job: Job, first: int, function: _Function, items: list[Any]) -> None:
+    def __init__(self, job: Job, first: int, function: _Function, items: list[object]) -> None:
         self.job, self.first, self.count, self.function, self.items = job, first, len(items), function, items
         self.parcel: Parcel | None = None
         self.arguments: list[Pickle] = []
@@ -107,7 +109,7 @@ class RemoteCore(Starter):
         self._notices: queue.SimpleQueue[int | None] = queue.SimpleQueue()
         self._ids, self._counts, self._began = itertools.count(), Counter[str](), time.monotonic()
         self._is_closed = self._is_stopped = False
-        self._failure: tuple[str, Any] | None = None
+        self._failure: tuple[str, object] | None = None
         name = options.name or "CoteriePool"
         self._dispatcher = threading.Thread(target=self._dispatch, name=f"{name}-dispatcher", daemon=True)
         self._notifier = threading.Thread(target=self._pass_on, name=f"{name}-callbacks", daemon=True)
@@ -136,18 +138,18 @@ class RemoteCore(Starter):
 
     @property
     def expected_size(self) -> int:
-        """The number of workers for which to cut a map."""
+        """The number of workers for which to divide a map."""
         if self._options.processes is None:
             with contextlib.suppress(UnavailableError):  # the tasks report it, or reconnect
                 return max(self.engine.size, _EXPECTED if self.engine.is_elastic else 1)
         return self.size
 
-    def define(self, style: CallStyle, function: Callable[..., Any]) -> _Function:
-        inner: Any = function
+    def define(self, style: CallStyle, function: Callable[..., object]) -> _Function:
+        inner: object = function
         while isinstance(inner, functools.partial):
             inner = inner.args[0] if inner.func is seeds.call_seeded else inner.func
         name = getattr(inner, "__name__", type(inner).__name__)
-        # Dask takes the words of a key up to the first one that is not made of letters for its name.
+        # Dask names a task after its key, up to the first word that has other characters than letters.
         name = "-".join(re.findall("[A-Za-z_]+", self._options.name or name)) or "call"
         return _Function(name, style, Pickle(self._dump.function(function)[0]))
 
@@ -157,7 +159,9 @@ class RemoteCore(Starter):
         self.unsealed.add(job.id)
         return job
 
-    def new_map(self, job: Job, function: _Function, _count: int, items: Any, _chunks: None) -> Map:
+    def new_map(
+        self, job: Job, function: _Function, _count: int, items: Iterable[object] | None, _chunks: None
+    ) -> Map:
         if items is not None:
             job.offer(function, items, sealed=True)
         return Map(job)
@@ -174,7 +178,7 @@ class RemoteCore(Starter):
             try:
                 self._pickle(chunk)
             except Exception as error:  # noqa: BLE001 - it belongs to the items
-                self._deliver(chunk, [(True, error)] * chunk.count)
+                self._fail_chunk(chunk, error)
                 return
         with self.changed:
             self.waiting[chunk.job.id, chunk.first] = chunk
@@ -198,7 +202,10 @@ class RemoteCore(Starter):
             chunk.arguments = []
         self.events.put(None)
 
-    def _deliver(self, chunk: _Chunk, outcomes: list[tuple[bool, Any]]) -> None:
+    def _fail_chunk(self, chunk: _Chunk, error: BaseException) -> None:
+        self._deliver(chunk, [(True, error)] * chunk.count)
+
+    def _deliver(self, chunk: _Chunk, outcomes: list[_Outcome]) -> None:
         with self.changed:
             chunk.job.receive(chunk.first, outcomes)
             self._counts["done"] += chunk.count
@@ -214,13 +221,13 @@ class RemoteCore(Starter):
     # The dispatcher
 
     def _dispatch(self) -> None:
-        looked = time.monotonic()
+        checked_at = time.monotonic()
         try:
             while not self._is_stopped and not (self._is_closed and self._is_idle()):
                 with contextlib.suppress(queue.Empty):
                     self._take(self.events.get(timeout=_TICK if self.waiting else None))
-                if self.waiting and time.monotonic() - looked >= _TICK:
-                    looked = time.monotonic()
+                if self.waiting and time.monotonic() - checked_at >= _TICK:
+                    checked_at = time.monotonic()
                     with contextlib.suppress(Exception):  # the running tasks report a lost connection
                         self._follow_cluster()
                 while not self._is_stopped and self._submit_next():
@@ -271,7 +278,7 @@ class RemoteCore(Starter):
             task = Task(name, pool_chunks.run, *pool, definition.argument(engine), style, parcel, arguments)
             chunk.future = engine.submit(task, options.resources or {})
         except Exception as error:  # noqa: BLE001 - it belongs to the items
-            self._deliver(chunk, [(True, error)] * chunk.count)
+            self._fail_chunk(chunk, error)
         else:
             self._counts["sent"] += size_of(parcel)
             events = self.events
@@ -281,9 +288,9 @@ class RemoteCore(Starter):
         try:
             self.engine = self._open()
         except UnavailableError as error:
-            # Otherwise each of them would wait as long again.
+            # Otherwise each waiting chunk would try to connect, and wait as long again.
             for chunk in list(self.waiting.values()):
-                self._deliver(chunk, [(True, error)] * chunk.count)
+                self._fail_chunk(chunk, error)
             raise
 
     def _take(self, chunk: _Chunk | None) -> None:
@@ -292,7 +299,7 @@ class RemoteCore(Starter):
             return
         if chunk.future.cancel():
             if not self._is_stopped:
-                self._deliver(chunk, [(True, CancelledError())] * chunk.count)
+                self._fail_chunk(chunk, CancelledError())
         elif self._is_stopped:
             pass
         elif (error := chunk.future.exception()) is not None:
@@ -303,7 +310,7 @@ class RemoteCore(Starter):
             if is_death and chunk.deaths <= self._options.retries and not chunk.job.is_dropped:
                 self._submit(chunk)
             else:
-                self._deliver(chunk, [(True, error)] * chunk.count)
+                self._fail_chunk(chunk, error)
         elif isinstance(outcomes := chunk.future.result(), bytes):
             self._fail("initializer", outcomes)
         else:
@@ -315,7 +322,7 @@ class RemoteCore(Starter):
     def _pass_on(self) -> None:
         while (job := self._notices.get()) is not None:
             self._notify(job)
-        # Only now: a listener of a stopped pool fails the calls whose results it does not have.
+        # This comes after the notices, because a listener of a stopped pool fails all calls that lack a result.
         self.terminate()
         for job in list(self.observed):
             self._notify(job)
@@ -337,11 +344,11 @@ class RemoteCore(Starter):
             self.changed.notify_all()
         self.events.put(None)
 
-    def _fail(self, kind: str, value: Any) -> None:
+    def _fail(self, kind: str, value: object) -> None:
         self._failure = (kind, value)
         self.terminate()
 
-    def failure(self) -> tuple[str, Any] | None:
+    def failure(self) -> tuple[str, object] | None:
         return self._failure
 
     def is_stopped(self) -> bool:
@@ -369,7 +376,7 @@ class RemoteCore(Starter):
     def leave(self) -> None:
         self.changed = threading.Condition()  # a thread of the parent may have held it
 
-    def statistics(self) -> dict[str, Any]:
+    def statistics(self) -> dict[str, object]:
         counts, spent = self._counts, self._counts["nanoseconds"]
         with self.changed:
             waiting = sum(chunk.count for chunk in [*self.waiting.values(), *self.running])
@@ -386,8 +393,8 @@ class RemoteCore(Starter):
         }
 
 
-def _read(index: int, failed: bool, encoded: Any) -> tuple[bool, Any]:
-    """Return whether an item failed, and its value or its exception."""
+def _read(index: int, failed: bool, encoded: Any) -> _Outcome:
+    """Unpickle the outcome of an item."""
     if failed:
         return True, Host.failed(index, encoded)
     try:
@@ -406,11 +413,11 @@ class Job:
         self._offered = self._finished = self._fetched = 0
         self._is_sealed = self._is_abandoned = self.is_dropped = False
         # The items of an incomplete chunk.
-        self._rest: list[Any] = []
-        self._results: dict[int, tuple[bool, Any]] = {}
+        self._rest: list[object] = []
+        self._results: dict[int, _Outcome] = {}
         self._forgotten: set[int] = set()
 
-    def offer(self, function: _Function, items: Iterable[Any], sealed: bool, _chunks: None = None) -> None:
+    def offer(self, function: _Function, items: Iterable[object], sealed: bool, _chunks: None = None) -> None:
         for item in items:
             self._rest.append(item)
             if len(self._rest) == self.chunk:
@@ -428,10 +435,10 @@ class Job:
             self._core.unsealed.discard(self.id)
         self._core.events.put(None)
 
-    def offer_call(self, function: _Function, item: Any, _waits: bool) -> int:
+    def offer_call(self, function: _Function, item: object, _waits: bool) -> int:
         return self._enter(function, [item])
 
-    def _enter(self, function: _Function, items: list[Any]) -> int:
+    def _enter(self, function: _Function, items: list[object]) -> int:
         with self._core.changed:
             first, self._offered = self._offered, self._offered + len(items)
         if not self.is_dropped:
@@ -442,7 +449,7 @@ class Job:
         window = (2 * self._core.size + 2) * self.chunk
         return max(0, min(most, window) - (self._offered - self._fetched))
 
-    def receive(self, first: int, outcomes: list[tuple[bool, Any]]) -> None:
+    def receive(self, first: int, outcomes: list[_Outcome]) -> None:
         """Take the results of a chunk. The lock is held."""
         self._finished += len(outcomes)
         if first in self._forgotten:
@@ -473,7 +480,7 @@ class Job:
                 timeout and min(timeout, threading.TIMEOUT_MAX),
             )
 
-    def outcomes(self, call: int | None = None) -> list[tuple[int, bool, Any]]:
+    def outcomes(self, call: int | None = None) -> list[tuple[int, bool, object]]:
         with self._core.changed:
             if call is not None:
                 indices = [call] if call in self._results else []
@@ -486,9 +493,9 @@ class Job:
             self._fetched += len(indices)
             return [(index, *self._results.pop(index)) for index in indices]
 
-    def fetch(self) -> tuple[list[Any], list[int]]:
+    def fetch(self) -> tuple[list[object], list[int]]:
         outcomes = self.outcomes()
-        return [value for *_, value in outcomes], [at for at, each in enumerate(outcomes) if each[1]]
+        return [value for *_, value in outcomes], [at for at, (_, failed, _) in enumerate(outcomes) if failed]
 
     def forget(self, call: int) -> None:
         with self._core.changed:
@@ -544,7 +551,7 @@ class Map:
     def advance(self, timeout: float | None) -> bool:
         return self._job.wait_for(bool, timeout)
 
-    def results(self) -> tuple[list[Any], Any] | None:
+    def results(self) -> tuple[list[object], object] | None:
         if self._job.is_dropped or not self._job.is_over():
             return None
         outcomes = self._job.outcomes()  # in the order of their arrival

@@ -16,14 +16,14 @@ from coterie._engine import local_ray, modules
 from coterie._engine.clusters import PERSIST_AGAIN, Cluster, kept, lock, named
 from coterie._engine.graph import Handle, Output, Source, Task, calls, constant
 from coterie._engine.scope import task_options
-from coterie._engine.tasks import ENTRY, VERSIONS, failure_in, size_of, unfit
+from coterie._engine.tasks import ENTRY, VERSIONS, Parcel, failure_in, size_of, unfit
 from coterie._pool import cpus
 from coterie._pool.progress import INTERVAL
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
 # In bytes. A smaller shared argument is part of each task.
 _SMALL = 1 << 12
-# A process has only one connection to Ray. This is the process that has used it, which a fork inherits.
+# A process has only one connection to Ray. This is the id of the process that uses it, which a fork inherits.
 _owner: int | None = None
 # Stands for the connection if it was opened here.
 _opened: object = None
@@ -51,7 +51,7 @@ def connect(engine: str, processes: int | None) -> Cluster:
                 f"this program is already connected to a Ray cluster other than {engine}; engine='ray' uses that cluster"
             )
         if cluster is None:
-            # Either the program has connected itself, or the engine that has did not get to close yet.
+            # Either the program has connected itself, or an earlier engine has not closed its connection yet.
             cluster = named["ray"] = RayCluster(None, _opened := _opened and object())
         return cluster
     try:
@@ -80,12 +80,12 @@ def _close(connection: object) -> None:
 class _Graph:
     """The tasks of one graph.
 
-    Each returns None beside its results. That shows its end or its exception, and does not keep a result in memory.
+    Each task returns an extra None. Its reference shows the task's end or exception without keeping a result in memory.
     """
 
     def __init__(self) -> None:
-        self.total, self.pending = 0, list[Any]()
-        self.ends: dict[Any, Any] = {}
+        self.total, self.pending = 0, list[ray.ObjectRef]()
+        self.ends: dict[ray.ObjectRef, ray.ObjectRef] = {}
 
 
 class RayCluster(Cluster):
@@ -98,13 +98,14 @@ class RayCluster(Cluster):
         entry = ENTRY
 
         # A local function is sent by value, so that a worker without Coterie can say so.
-        def coterie(outputs: int | None, *args: Any) -> Any:
+        def coterie(outputs: int | None, *args: object) -> object:
             result = pkgutil.resolve_name(entry)(*args)
             return (result, None) if outputs is None else (*result, None) if outputs else None
 
         self._function = ray.remote(coterie)
-        self._variants: dict[Any, Any] = {}
-        self._modules: tuple[modules.Modules | None, Any] = (None, None)
+        self._variants: dict[tuple[str, int, str], Any] = {}
+        self._modules: modules.Modules | None = None
+        self._modules_reference: object = None
 
     @property
     def is_open(self) -> bool:
@@ -118,7 +119,9 @@ class RayCluster(Cluster):
         with self._translating():
             return float(ray.cluster_resources().get("memory", math.inf)) / self.size
 
-    def _remote(self, task: Task, pickled: Any, inputs: list[Any], **options: Any) -> list[Any]:
+    def _remote(
+        self, task: Task, pickled: Parcel, inputs: list[object], **options: object
+    ) -> list[ray.ObjectRef]:
         """Submit a task, and return the references of its results and of its end."""
         count = 1 + (1 if task.outputs is None else task.outputs)
         variant = (task.name, count, repr(options))
@@ -126,21 +129,21 @@ class RayCluster(Cluster):
             self._variants[variant] = self._function.options(name=task.name, num_returns=count, **options)
         # A worker unpickles arguments in order: the modules first, and then the values that may need them.
         references = self._variants[variant].remote(
-            task.outputs, VERSIONS, self._modules[1], pickled, *inputs
+            task.outputs, VERSIONS, self._modules_reference, pickled, *inputs
         )
         return references if count > 1 else [references]
 
     def _send_modules(self) -> None:
         self.require_open()
-        if (sent := modules.of_script()) is not self._modules[0]:
-            self._modules = (sent, sent and ray.put(sent))
+        if (sent := modules.of_script()) is not self._modules:
+            self._modules, self._modules_reference = sent, sent and ray.put(sent)
 
     def start(self, sources: Sequence[Source]) -> list[Handle]:
         self._send_modules()
-        graph, results = _Graph(), dict[Task, list[Any]]()
+        graph, results = _Graph(), dict[Task, list[object]]()
         options = _options(**task_options.get())
 
-        def value(source: Source) -> Any:
+        def value(source: Source) -> object:
             if isinstance(source, Handle):
                 return self.own(source)
             return results[source.task][source.position] if isinstance(source, Output) else results[source][0]
@@ -176,7 +179,7 @@ class RayCluster(Cluster):
             return False
         return True
 
-    def _unfinished(self, graphs: list[Any]) -> int | None:
+    def _unfinished(self, graphs: list[_Graph]) -> int | None:
         return sum(len(graph.pending) for graph in graphs)
 
     def _cancel(self, handles: Sequence[Handle]) -> None:
@@ -184,26 +187,26 @@ class RayCluster(Cluster):
             for end in reversed(graph.pending):
                 ray.cancel(end)
 
-    def _gather(self, references: list[Any]) -> list[Any]:
+    def _gather(self, references: list[object]) -> list[object]:
         return list(ray.get(references))
 
     def ask_for(self, pool: str, tasks: int) -> int:  # noqa: ARG002 - Ray's autoscaler counts the tasks that wait
         return 0 if self.is_ours else max(0, min(self.size, tasks - self.size))
 
-    def submit(self, task: Task, resources: Mapping[str, float]) -> Future[Any]:
+    def submit(self, task: Task, resources: Mapping[str, float]) -> Future[object]:
         self._send_modules()
         ((_, pickled, handles),) = calls([task])
         # No retries by Ray, because the pool retries tasks itself.
         inputs = [self.own(handle) for handle in handles]  # type: ignore[arg-type]
         references = self._remote(task, pickled, inputs, max_retries=0, **_options(resources))[:1]
-        result: Future[Any] = Future()
+        result: Future[object] = Future()
 
-        def arrived(future: Future[Any]) -> None:
+        def arrived(future: Future[object]) -> None:
             with contextlib.suppress(InvalidStateError):  # it was canceled
                 error = future.exception()
                 result.set_result(future.result()) if error is None else result.set_exception(error)
 
-        def ended(future: Future[Any]) -> None:
+        def ended(future: Future[object]) -> None:
             reference = references.pop()
             if future.cancelled():
                 # With force, Ray kills the worker, and so also ends a task that is in compiled code.
@@ -234,16 +237,16 @@ class RayCluster(Cluster):
         return error
 
 
-def _options(resources: Mapping[str, float] | None = None, retries: int = 0) -> dict[str, Any]:
+def _options(resources: Mapping[str, float] | None = None, retries: int = 0) -> dict[str, object]:
     """Return Ray's options for a task."""
     own, amounts = {"CPU": "num_cpus", "GPU": "num_gpus", "memory": "memory"}, (resources or {}).items()
-    options: dict[str, Any] = {own[name]: amount for name, amount in amounts if name in own}
+    options: dict[str, object] = {own[name]: amount for name, amount in amounts if name in own}
     options["resources"] = {name: amount for name, amount in amounts if name not in own}
     return options | ({"max_retries": retries, "retry_exceptions": True} if retries else {})
 
 
 def _session() -> object:
-    """Return something that stays the same object as long as this process has the same connection."""
+    """Return an object that stays the same as long as this process has the same connection."""
     if ray.util.client.ray.is_connected():
         return ray.util.client.ray.get_context().client_worker
-    return ray._private.worker.global_worker.node if ray.is_initialized() else None
+    return ray._private.worker.global_worker.node if ray.is_initialized() else None  # noqa: SLF001 - Ray has no public name for it

@@ -7,10 +7,13 @@ import sys
 from collections.abc import Mapping
 from contextvars import ContextVar
 from types import MappingProxyType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-#: The engine of the `use_engine` block in which code runs, how it was named, and the process that has entered the block.
-chosen: ContextVar[tuple[Any, Any, int] | None] = ContextVar("engine", default=None)
+if TYPE_CHECKING:
+    from distributed import Client
+
+#: The `choice.Chosen` of the `use_engine` block in which code runs.
+chosen: ContextVar[object] = ContextVar("engine", default=None)
 #: `retries` and `resources` for each task that is started, if the computation has them.
 task_options: ContextVar[Mapping[str, Any]] = ContextVar("task_options", default=MappingProxyType({}))
 
@@ -20,18 +23,23 @@ def is_client(thing: object) -> bool:
     return is_instance(thing, "distributed.client.Client")
 
 
+def is_future(thing: object) -> bool:
+    """Whether an object is a `distributed.Future`."""
+    return is_instance(thing, "distributed.client.Future")
+
+
 def is_instance(thing: object, name: str) -> bool:
     """Whether an object has the class of this full name, whose module need not be imported."""
     return any(f"{kind.__module__}.{kind.__name__}" == name for kind in type(thing).__mro__)
 
 
-def default_client() -> Any:
+def default_client() -> Client | None:
     """Return Dask's default client, or None."""
     with contextlib.suppress(KeyError, ValueError):
         return sys.modules["distributed"].default_client()
     return None
 
 
-def is_submitting(client: Any) -> bool:
-    """Whether this thread is pickling a graph for a client. Its event loop may then be blocked, and answers nothing."""
-    return bool(client._refcount_lock._is_owned())
+def is_submitting(client: Client) -> bool:
+    """Whether this thread is pickling a graph for a client. The client's event loop may then be blocked."""
+    return bool(client._refcount_lock._is_owned())  # noqa: SLF001 - Dask has no public way to ask

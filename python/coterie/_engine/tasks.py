@@ -37,27 +37,29 @@ def packed(dump: Dumper, thing: object) -> Parcel:
 
 def opened(parcel: Parcel, *, copy: bool = False) -> Any:
     """Unpickle an object. Its arrays are writable; without `copy` they use the parcel's memory."""
-    return pickle.loads(parcel[0], buffers=map(bytearray, parcel[1]) if copy else parcel[1])
+    body, buffers = parcel
+    return pickle.loads(body, buffers=map(bytearray, buffers) if copy else buffers)
 
 
 def size_of(parcel: Parcel) -> int:
     """Return the number of bytes."""
-    return len(parcel[0]) + sum(map(len, parcel[1]))
+    body, buffers = parcel
+    return len(body) + sum(map(len, buffers))
 
 
 def unfit(workers: dict[str, str]) -> ConfigError:
     """Return the error for workers that cannot run tasks, naming the versions that each one has."""
-    named = "; ".join(f"worker {worker} has {what}" for worker, what in list(workers.items())[:5])
+    named = "; ".join(f"worker {worker} has {versions}" for worker, versions in list(workers.items())[:5])
     return ConfigError(f"{named}. Install {VERSIONS} on all workers to match this program")
 
 
 def guarded(
-    versions: str, sent: modules.Modules | str | None, function: Callable[..., Any], *args: Any
-) -> Any:
+    versions: str, sent: modules.Modules | str | None, function: Callable[..., object], *args: object
+) -> object:
     """Prepare this worker for a client, and call a function. `sent` are the client's modules, or their digest."""
     try:
         if versions != VERSIONS:
-            raise ConfigError(  # noqa: TRY301 - it travels like the others
+            raise ConfigError(  # noqa: TRY301 - it is sent back like a task's error
                 f"worker {os.getpid()} on {socket.gethostname()} has {VERSIONS}. "
                 f"Install {versions} on all workers to match this program"
             )
@@ -75,14 +77,14 @@ def guarded(
 
 
 def failure_in(carrier: BaseException) -> BaseException | None:
-    """Return the exception of a task if `guarded` has raised this one for it."""
+    """Return the exception of a task that `guarded` has wrapped in this one; None for any other exception."""
     failure = vars(carrier).get("coterie_failure")
     return None if failure is None else rebuild_error(failure, "a task")
 
 
 @functools.cache
 def _limit_threads() -> None:
-    """Let numeric libraries use one thread, as a cluster runs a task on each CPU; unless it has its own setting."""
+    """Limit numeric libraries to one thread, unless the worker has its own setting: each CPU has a task."""
     if client_process != os.getpid() and not limits.is_decided():
         limits.announce(1)
         limits.limit_openblas(1)
