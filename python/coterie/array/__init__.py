@@ -5,75 +5,9 @@ element-wise operations, and the reduction that follows them, into one loop over
 cache. For operations that the engine does not implement, it calls NumPy piece by piece. :meth:`Array.explain`
 lists those operations.
 
-This package needs NumPy 2, which the ``array`` extra installs.
-
-Notes
------
-**Intermediate results.** The engine does not store intermediate results, with one exception. If several later
-steps need a result that takes more than about 30 operations, that result is computed once and kept. The time
-of a loop therefore grows linearly with its steps, instead of doubling with each step.
-
-**NumPy functions.** A NumPy function returns a lazy array if it has a chunked version, as in
-``np.sum(x, where=mask)`` and ``np.add(x, 1, out=x)``. Other NumPy functions compute their arguments first,
-and so do ``np.sort`` and ``np.argsort``. In ``np.linalg``, the lazy functions are `norm`, `qr`, `svd`,
-`cholesky`, `solve`, `inv` and `lstsq`. They have NumPy's defaults: `cholesky` returns the lower factor, and
-`svd` returns square factors. All of :mod:`coterie.array.linalg` is lazy.
-
-**Data types.** The engine computes with booleans, integers, float32 and float64. NumPy computes complex
-numbers, float16, dates, strings and records. The engine does not warn about undefined results, but NumPy does
-warn in the parts that it computes, for example about all-NaN slices. ``astype("M8")`` reads strings
-immediately to find their unit, whereas ``astype("M8[s]")`` is lazy. An array of Python objects is computed
-whole, and cannot have ``"auto"`` chunks.
-
-**Memory.** `median` and `percentile` over all elements take two passes, between which chunks wait as described
-below. Along an axis, they need each whole line in memory. `reshape` and cumulative sums and products work
-block by block if they read files, or if they would take more than an eighth of the machine's memory or half
-of `memory_limit`. Sums, means, minima and maxima of ``x[mask]`` need neither the length of the selection nor
-a copy of it. The manual's page on arrays lists all functions that hold more than a few chunks.
-
-**Accuracy.** Sums of in-memory float16, float32 and float64 arrays are at least as accurate as NumPy's. They
-are bit-for-bit identical for any chunks, number of threads and memory limit. The same is true for cumulative
-sums that fit in memory. The last bits can depend on which other results the same call computes. Sums of files
-and of other dtypes, such as complex numbers, depend on the chunks. `sin`, `cos`, `exp` and `log` are accurate
-to two units in the last place. CPUs without AVX2 use other implementations, whose last bit can differ.
-
-**Reading files.** One computation fetches each stored chunk once, however many groups, windows, shifts,
-passes or results use it. Zarr, HDF5 and netCDF are read in their stored chunks, and other sources in the
-chunks of the array. Unneeded chunks are not read, except that small neighboring chunks are read together: up
-to 1 MiB, or up to 8 MiB within one chunk of the array. A selection after a reduction, such as one month of a
-climatology, reads only the region that it depends on. :meth:`Array.explain` counts the chunks of each source.
-
-Chunks that a later step needs, as in ``x - x.mean(axis=0)``, are cached in memory. The cache holds up to 128
-MiB, and at most half of the memory that is left under `memory_limit`. Further chunks go to a temporary file.
-A source is read again only if it is faster than that file (1 GB/s), or if the file would take more than half
-of the free disk space. A length that depends on the data takes a separate computation, which fetches its
-chunks again.
-
-All threads read and decompress Zarr concurrently. A store behind a URL receives 16 requests at a time, unless
-you pass `num_workers`. Packed netCDF variables are unpacked.
-
-**Chunks that differ from Dask's.** For data that already has chunks, ``chunks="auto"`` uses whole multiples
-of them, whereas Dask joins and splits them. `roll` keeps the chunks, whereas Dask splits them at the ends
-that moved. After xarray's `resample` and `groupby`, each reduced group is one chunk, and the chunks after
-`map` are of even size.
-
-**xarray.** With Dask installed, `ffill`, `bfill`, `polyfit`, `idxmax`, `idxmin`, ``.dt``, and `rolling` with
-Bottleneck or numbagg stay lazy. Without Dask, ``xarray.map_blocks`` calls its function once for the whole
-object, and a warning appears when the first variable is chunked. With Dask, it makes one call per chunk, and
-`to_dask_dataframe` creates one partition per chunk. Integer fields of ``.dt`` compute all dates first, into a
-temporary file if they are large.
-
-If flox is installed, it also takes over groupings along dimensions other than those of the grouping variable.
-It takes over `count`, `std` and similar reductions if a group is empty or a variable lacks the grouped
-dimension. A dataset can hold both Dask and Coterie arrays. ``ds.chunk()`` never converts a Coterie array,
-whichever type you name, so use :meth:`Array.to_dask_array` for that.
-
-Once a process uses both xarray and these arrays, Coterie wraps xarray's `to_zarr`, `to_netcdf` and
-`save_mfdataset`. With ``mode="w"``, they then refuse to overwrite a file that the data is read from, even for
-results that hold Dask arrays. Objects that read nothing through Coterie are written as before.
-
-**Dask.** ``dask.optimize`` leaves these arrays unchanged. Dask bags have a different default scheduler, so
-pass ``scheduler=`` when one ``dask.compute`` call has both a Dask bag and one of these arrays.
+This package needs NumPy 2, which the ``array`` extra installs. The manual's page on arrays describes memory use,
+accuracy and how files are read. Its page on array compatibility lists the differences from NumPy and Dask, and the
+limits with xarray.
 
 Examples
 --------

@@ -1,21 +1,30 @@
-"""The class of chunked arrays. It calls functions of all four directories, and none of them imports it."""
+"""The class of chunked arrays. It calls functions of all four subpackages, which import it only for type checking."""
 
 from __future__ import annotations
 
 import math
 import operator
 import pickle
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import MethodType, ModuleType
-from typing import Any, ClassVar, SupportsIndex
+from typing import Any, ClassVar, SupportsIndex, TypeVar
 
 import numpy as np
 
+from coterie._coterie import ArrayNode
 from coterie._engine import layers
 from coterie.array import standard
 from coterie.array._core import base, chunking, earlier, running
 from coterie.array._core.earlier import also_accepts
 from coterie.array._core.masks import has_mask, is_masked
+from coterie.array._core.resolver import boxed
+from coterie.array._core.types import (
+    ArrayLike,
+    ChunksLike,
+    DTypeLike,
+    NDArray,
+    Shape,
+)
 from coterie.array._interop import dask, picture, protocols, xarray_hooks
 from coterie.array._interop.dask import from_graph as _from_graph
 from coterie.array._io import files, storing
@@ -35,13 +44,14 @@ from coterie.array._routines import (
 
 __all__ = ["Array"]
 
-_Operator = Callable[["Array", Any], Any]
+_T = TypeVar("_T")
+_Operator = Callable[["Array", object], Any]
 
 
 def _operator(name: str, ufunc: np.ufunc, is_reflected: bool = False) -> _Operator:
     """Return the method of a binary operator that applies a ufunc; if reflected, the array is its right operand."""
 
-    def method(self: Array, other: Any) -> Any:
+    def method(self: Array, other: object) -> Any:
         # Python then tries the other operand's method, so objects of xarray and pandas keep their labels.
         if not elementwise.is_operand(other):
             return NotImplemented
@@ -60,7 +70,7 @@ def _operators(name: str, ufunc: np.ufunc) -> tuple[_Operator, _Operator]:
 class _UnlessHidden:
     """The method `__array_function__`. NumPy finds it in the class, and xarray tests for it in an instance."""
 
-    def __init__(self, method: Callable[..., Any]) -> None:
+    def __init__(self, method: Callable[..., object]) -> None:
         self._method = method
 
     def __get__(self, array: Array | None, owner: type | None = None) -> Callable[..., Any]:
@@ -96,23 +106,30 @@ class Array(base.BaseArray):
 
     # As with NumPy's arrays, == compares element by element, so no hash could agree with it.
     __hash__ = None  # type: ignore[assignment]
-    _baseclass = np.ndarray  # what numpy.ma finds under a mask
+    _baseclass = np.ndarray  # the class that numpy.ma expects below a mask
 
     @also_accepts(earlier.constructor)
     def __init__(
-        self, dask: Any, name: str, chunks: Any, dtype: Any = None, meta: Any = None, shape: Any = None
+        self,
+        dask: object,
+        name: str,
+        chunks: Any,
+        dtype: Any = None,
+        meta: object = None,
+        shape: object = None,
     ) -> None:
         if isinstance(dask, tuple):  # the engine's expression, from a call as in release 0.2
-            built = base.new_array(dask[0], chunks, dtype, dask[1])
+            node, unresolved = dask
+            built = base.new_array(node, chunks, dtype, unresolved)
         else:
             built = _from_graph(dask, name, chunks, dtype, meta, shape)
-        self.chunks, self.dtype = built.chunks, built.dtype
-        self._change(built)
+        self.chunks, self.dtype, self._state = built.chunks, built.dtype, base.State(None, None)
+        base.assign(self, built)
 
     # ── Shape and representation ─────────────────────────────────────────────────────────────────────────────────────
 
     @property
-    def shape(self) -> tuple[Any, ...]:
+    def shape(self) -> Shape:
         """The length along each axis; nan where it is not known yet."""
         return tuple(map(sum, self.chunks))
 
@@ -147,7 +164,7 @@ class Array(base.BaseArray):
         return math.prod(self.numblocks)
 
     @property
-    def chunksize(self) -> tuple[Any, ...]:
+    def chunksize(self) -> Shape:
         """The length of the longest chunk along each axis."""
         return tuple(map(max, self.chunks))
 
@@ -156,7 +173,7 @@ class Array(base.BaseArray):
             raise TypeError("len() of a zero-dimensional array")
         # Only the first length has to be known, so len() works if a mask selects along another axis.
         length = self.shape[0]
-        return self._known()[0] if math.isnan(length) else int(length)  # which raises an error
+        return base.known_shape(self)[0] if math.isnan(length) else int(length)  # the former raises an error
 
     def __repr__(self) -> str:
         return f"coterie.array<shape={self.shape}, dtype={self.dtype}, chunksize={self.chunksize}>"
@@ -165,7 +182,7 @@ class Array(base.BaseArray):
         return f"coterie.array<chunksize={self.chunksize}>"  # for xarray, which would call it Dask's
 
     def _repr_html_(self) -> str:
-        return picture.html(self)
+        return picture.html(self.chunks, self.dtype)
 
     def to_svg(self, size: int = 200) -> str:
         """Draw the chunks as an SVG image, as notebooks show them.
@@ -175,9 +192,9 @@ class Array(base.BaseArray):
         size : int, default 200
             The length of the longest side in pixels.
         """
-        return picture.svg(self, size)
+        return picture.svg(self.chunks, size)
 
-    def visualize(self, filename: str | None = "mydask", format: str | None = None, **layout: Any) -> Any:  # noqa: A002 - dask's own name
+    def visualize(self, filename: str | None = "mydask", format: str | None = None, **layout: object) -> Any:  # noqa: A002 - dask's own name
         """Draw how the array would be computed: an SVG image of the passes that :meth:`explain` describes.
 
         Parameters
@@ -198,22 +215,31 @@ class Array(base.BaseArray):
             raise TypeError(f"visualize() got an unexpected keyword argument {min(unknown)!r}")
         return picture.drawn(self.explain(), filename, format)
 
-    def _known(self) -> tuple[int, ...]:
-        """Return the shape; raise an error if it is not known yet."""
-        shape = self.shape
-        if any(math.isnan(length) for length in shape):
-            raise ValueError(f"the shape is not known yet: {shape}; call x.compute_chunk_sizes() first")
-        return shape
-
     @property
-    def _meta(self) -> np.ndarray[Any, Any]:
+    def _meta(self) -> NDArray:
         """An empty array with the type of the elements, which programs for Dask ask for."""
         return np.empty((0,) * self.ndim, self.dtype)
 
     @_meta.setter
-    def _meta(self, given: Any) -> None:
+    def _meta(self, given: NDArray) -> None:
         if given.dtype != self.dtype:
             raise TypeError(f"the elements are {self.dtype}, not {given.dtype}; convert them by x.astype()")
+
+    # Former names of the internal state.
+    _known = base.known_shape
+    _change = base.assign
+
+    @property
+    def _node(self) -> ArrayNode | None:
+        return self._state.node
+
+    @property
+    def _windows(self) -> tuple[Array, list[tuple[int, int]]] | None:
+        return self._state.windows
+
+    @_windows.setter
+    def _windows(self, windows: tuple[Array, list[tuple[int, int]]] | None) -> None:
+        self._state.windows = windows
 
     # ── Computing ────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -241,16 +267,14 @@ class Array(base.BaseArray):
         running.count(self)
         return self
 
-    def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray[Any, Any]:
+    def __array__(self, dtype: DTypeLike | None = None, copy: bool | None = None) -> NDArray:
         if copy is False:
             raise ValueError(
                 "copy=False is not possible: an array that is not computed yet has no memory to share"
             )
         elements = self.compute()
         if self.dtype == object and not self.ndim and isinstance(elements, (str, bytes)):
-            # Otherwise its width would pass for that of a dtype.
-            element, elements = elements, np.empty((), object)
-            elements[()] = element
+            elements = boxed(elements)  # NumPy would give it a text dtype
         elements = np.asanyarray(elements)
         return elements if dtype is None else elements.astype(dtype, copy=False)
 
@@ -263,21 +287,25 @@ class Array(base.BaseArray):
         return masking.mask_of(self)
 
     @property
-    def _mask(self) -> Any:
+    def _mask(self) -> object:
         """The computed mask, for which functions of :mod:`numpy.ma` ask."""
         return self.mask.compute() if is_masked(self) else np.ma.nomask
 
-    def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: Any, **settings: Any) -> Any:
+    def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: object, **settings: object) -> Any:
         return protocols.ufunc(ufunc, method, inputs, settings)
 
     @_UnlessHidden
     def __array_function__(
-        self, function: Callable[..., Any], types: Any, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> Any:
+        self,
+        function: Callable[..., object],
+        types: Iterable[type],
+        args: Sequence[object],
+        kwargs: Mapping[str, object],
+    ) -> object:
         return protocols.function(function, types, args, kwargs)
 
-    def _scalar(self, convert: Callable[[Any], Any]) -> Any:
-        if math.prod(self._known()) != 1:
+    def _scalar(self, convert: Callable[[Any], _T]) -> _T:
+        if math.prod(base.known_shape(self)) != 1:
             raise TypeError(
                 f"only an array of one element can be converted to a number; this one has the shape {self.shape}"
             )
@@ -286,18 +314,18 @@ class Array(base.BaseArray):
         return convert(value if value is np.ma.masked else np.asarray(value).item())
 
     def __bool__(self) -> bool:
-        if self._known() and math.prod(self.shape) != 1:
+        if base.known_shape(self) and math.prod(self.shape) != 1:
             raise ValueError("an array of several elements is neither true nor false; use any() or all()")
-        return bool(self._scalar(bool))
+        return self._scalar(bool)
 
     def __int__(self) -> int:
-        return int(self._scalar(int))
+        return self._scalar(int)
 
     def __float__(self) -> float:
-        return float(self._scalar(float))
+        return self._scalar(float)
 
     def __complex__(self) -> complex:
-        return complex(self._scalar(complex))
+        return self._scalar(complex)
 
     def __round__(self, ndigits: int | None = None) -> Any:
         return round(self.item(), ndigits)
@@ -325,7 +353,7 @@ class Array(base.BaseArray):
         # NumPy would take a mask of one element for a position.
         if self.dtype == bool:
             raise TypeError("an array of booleans is no position: compute a mask before NumPy selects by it")
-        return int(self._scalar(operator.index))
+        return self._scalar(operator.index)
 
     # ── The array API standard ──────────────────────────────────────────────────────────────────────────────────────
 
@@ -347,7 +375,7 @@ class Array(base.BaseArray):
             )
         return self
 
-    def to_device(self, device: str, /, *, stream: Any = None) -> Array:
+    def to_device(self, device: str, /, *, stream: object = None) -> Array:
         """Return the array itself, as there is only one device."""
         if device != "cpu" or stream is not None:
             raise ValueError(f"the device {device!r} is not supported; only 'cpu' is")
@@ -356,12 +384,17 @@ class Array(base.BaseArray):
     def __dlpack__(
         self,
         *,
-        stream: Any = None,
+        stream: object = None,
         max_version: tuple[int, int] | None = None,
-        dl_device: Any = None,
+        dl_device: tuple[int, int] | None = None,
         copy: bool | None = None,
     ) -> Any:
-        settings = {"stream": stream, "max_version": max_version, "dl_device": dl_device, "copy": copy}
+        settings: dict[str, Any] = {
+            "stream": stream,
+            "max_version": max_version,
+            "dl_device": dl_device,
+            "copy": copy,
+        }
         return np.asarray(self.compute()).__dlpack__(**settings)
 
     def __dlpack_device__(self) -> tuple[int, int]:
@@ -369,35 +402,25 @@ class Array(base.BaseArray):
 
     # ── Elements ─────────────────────────────────────────────────────────────────────────────────────────────────────
 
-    def __getitem__(self, key: Any) -> Array:
+    def __getitem__(self, key: object) -> Array:
         key = mask_rules.plain(dask.converted(key))
         return mask_rules.get(self, key) if is_masked(self) else indexing.get(self, key)
 
-    def __setitem__(self, key: Any, value: Any) -> None:
+    def __setitem__(self, key: object, value: Any) -> None:
         put = mask_rules.put if is_masked(self) or has_mask(value) else indexing.put
-        self._change(put(self, mask_rules.plain(dask.converted(key)), value))
-
-    def _change(self, other: Array) -> None:
-        """Take over the elements of an array of the same shape and dtype: all changes in place end here."""
-        running.refuse_in_trace()
-        self._node, self._unresolved = other._node, other._unresolved
-        if self.dtype.kind in "SUMm":  # the width of text, or the unit of times, may be known only now
-            self.dtype = other.dtype
-        # Both describe the old elements: Dask would take this array for the old one, and a reduction would
-        # read the old windows.
-        self._token = self._windows = None
+        base.assign(self, put(self, mask_rules.plain(dask.converted(key)), value))
 
     def __iter__(self) -> Iterator[Array]:
         for index in range(len(self)):
             yield self[index]
 
     @property
-    def vindex(self) -> Any:
+    def vindex(self) -> indexing.Points:
         """Pointwise indexing: ``x.vindex[[0, 1], [5, 6]]`` has the elements ``x[0, 5]`` and ``x[1, 6]``."""
         return indexing.Points(self)
 
     @property
-    def blocks(self) -> Any:
+    def blocks(self) -> indexing.Blocks:
         """Whole chunks, selected by their numbers: ``x.blocks[0, -1]``."""
         return indexing.Blocks(self)
 
@@ -426,10 +449,10 @@ class Array(base.BaseArray):
     __gt__ = _operator("__gt__", np.greater)
     __ge__ = _operator("__ge__", np.greater_equal)
 
-    def __divmod__(self, other: Any) -> Any:
+    def __divmod__(self, other: object) -> Any:
         return self // other, self % other
 
-    def __rdivmod__(self, other: Any) -> Any:
+    def __rdivmod__(self, other: object) -> Any:
         return other // self, other % self
 
     def __pow__(self, other: Any) -> Any:
@@ -471,7 +494,7 @@ class Array(base.BaseArray):
     @also_accepts(earlier.astype)
     def astype(
         self,
-        dtype: Any,
+        dtype: DTypeLike | None,
         order: str = "K",  # noqa: ARG002 - NumPy's own; the order in memory cannot be seen
         casting: Any = "unsafe",
         subok: bool = True,  # noqa: ARG002 - NumPy's own
@@ -484,15 +507,15 @@ class Array(base.BaseArray):
     def copy(self) -> Array:
         """Return a copy: assignments to one of the two arrays do not change the other."""
         copied = base.with_chunks(self, self.chunks)
-        copied._token = self._token
+        base.state_of(copied).token = self._state.token
         return copied
 
     __copy__ = copy
 
-    def __deepcopy__(self, _: Any) -> Array:
+    def __deepcopy__(self, _: object) -> Array:
         return self.copy()
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> str | tuple[object, ...]:
         from coterie.array._io import pickling  # noqa: PLC0415 - it loads the pool
 
         if (stand_in := dask.stand_in(self)) is not None:
@@ -500,9 +523,9 @@ class Array(base.BaseArray):
         if (expression := pickling.expression(self)) is not None:
             return _unpickled, (expression,)
         running.warn_of_pull([self], "a pickle of an array has its elements", {})
-        return _rebuilt, (self.compute(), self.chunks if self._node is not None else -1)
+        return _rebuilt, (self.compute(), self.chunks if self._state.node is not None else -1)
 
-    def view(self, dtype: Any = None, order: str = "C") -> Array:
+    def view(self, dtype: DTypeLike | None = None, order: str = "C") -> Array:
         """Reinterpret the bytes of the elements as another type.
 
         If its size differs, the length of the last axis changes or, with the order "F", that of the first one.
@@ -529,7 +552,7 @@ class Array(base.BaseArray):
         # Unlike the function np.conj(), NumPy's method leaves booleans as they are.
         return self.copy() if self.dtype.kind in "biuf" else elementwise.conj(self)
 
-    def clip(self, min: Any = None, max: Any = None) -> Array:  # noqa: A002 - NumPy's own names
+    def clip(self, min: ArrayLike | None = None, max: ArrayLike | None = None) -> Array:  # noqa: A002 - NumPy's own names
         """Limit the elements to a range."""
         return elementwise.clip(self, min, max)
 
@@ -563,17 +586,17 @@ class Array(base.BaseArray):
     # ── Shapes ───────────────────────────────────────────────────────────────────────────────────────────────────────
 
     @property
-    def T(self) -> Array:  # noqa: N802 - its name
+    def T(self) -> Array:  # noqa: N802 - NumPy's name
         """The array with its axes in reverse order."""
         return shapes.transpose(self)
 
     @property
-    def A(self) -> Array:  # noqa: N802 - its name
+    def A(self) -> Array:  # noqa: N802 - NumPy's name
         """The array itself, for programs that also take a :class:`numpy.matrix`."""
         return self
 
     @property
-    def mT(self) -> Array:  # noqa: N802 - its name
+    def mT(self) -> Array:  # noqa: N802 - NumPy's name
         """The array with its last two axes exchanged."""
         return shapes.swapaxes(self, -1, -2)
 
@@ -584,7 +607,9 @@ class Array(base.BaseArray):
         order = axes[0] if is_packed else axes
         return shapes.transpose(self, order if np.size(order) else None)
 
-    def reshape(self, *shape: Any, merge_chunks: bool = True, limit: Any = None, order: str = "C") -> Array:
+    def reshape(
+        self, *shape: Any, merge_chunks: bool = True, limit: int | str | None = None, order: str = "C"
+    ) -> Array:
         """Return the same elements in another shape."""
         return shapes.reshape(self, shape[0] if len(shape) == 1 else shape, merge_chunks, limit, order=order)
 
@@ -594,7 +619,7 @@ class Array(base.BaseArray):
 
     flatten = ravel
 
-    def dot(self, other: Any) -> Array:
+    def dot(self, other: ArrayLike) -> Array:
         """Multiply with another array; see :func:`numpy.dot`."""
         return products.dot(self, other)
 
@@ -604,10 +629,10 @@ class Array(base.BaseArray):
     def rechunk(
         self,
         chunks: Any = "auto",
-        threshold: Any = None,  # noqa: ARG002 - dask's own
+        threshold: object = None,  # noqa: ARG002 - dask's own
         block_size_limit: int | None = None,
         balance: bool = False,
-        method: Any = None,  # noqa: ARG002 - dask's own
+        method: object = None,  # noqa: ARG002 - dask's own
     ) -> Array:
         """Divide the array into other chunks.
 
@@ -638,22 +663,27 @@ class Array(base.BaseArray):
         return base.with_chunks(self, new_chunks)
 
     @also_accepts(earlier.map_blocks)
-    def map_blocks(self, func: Callable[..., Any], *args: Any, **settings: Any) -> Array:
+    def map_blocks(self, func: Callable[..., object], *args: object, **settings: Any) -> Array:
         """Call a function on each chunk; see :func:`coterie.array.map_blocks`."""
         if any(type(one).__module__ in ("dask.blockwise", "dask.layers") for one in args):
-            # Only Dask knows its arguments that differ for each block, which `dask.array.store` passes.
+            # `dask.array.store` passes arguments that differ for each block, and only Dask can evaluate them.
             return self.to_dask_array().map_blocks(func, *args, **settings)
-        args = tuple(dask.from_dask(one) if dask.is_array_class(type(one)) else one for one in args)
+        args = tuple(map(dask.ours, args))
         return blocks.map_blocks(func, self, *args, **settings)
 
     @also_accepts(earlier.map_overlap)
     def map_overlap(
-        self, func: Callable[..., Any], depth: Any, boundary: Any = None, trim: bool = True, **settings: Any
+        self,
+        func: Callable[..., object],
+        depth: Any,
+        boundary: Any = None,
+        trim: bool = True,
+        **settings: Any,
     ) -> Array:
         """Call a function on overlapping chunks; see :func:`coterie.array.map_overlap`."""
         return overlap.map_overlap(func, self, depth=depth, boundary=boundary, trim=trim, **settings)
 
-    def store(self, target: Any, **settings: Any) -> Any:
+    def store(self, target: object, **settings: Any) -> Any:
         """Write the array to a file or another target; see :func:`coterie.array.store`."""
         return storing.store([self], [target], **settings)
 
@@ -661,7 +691,7 @@ class Array(base.BaseArray):
         """Write the array to a Zarr store; see :func:`coterie.array.to_zarr`."""
         return files.to_zarr(self, *args, **settings)
 
-    def to_hdf5(self, filename: Any, datapath: str, **settings: Any) -> None:
+    def to_hdf5(self, filename: object, datapath: str, **settings: Any) -> None:
         """Write the array to an HDF5 file; see :func:`coterie.array.to_hdf5`."""
         files.to_hdf5(filename, datapath, self, **settings)
 
@@ -689,6 +719,6 @@ def _unpickled(expression: bytes) -> Array:
     return pickle.loads(expression)  # noqa: S301 - a part of the caller's own pickle
 
 
-def _rebuilt(elements: Any, chunks: Any) -> Array:
+def _rebuilt(elements: object, chunks: ChunksLike) -> Array:
     """Unpickle an array. Pickles of all releases name this function and this module, so neither may move."""
     return creation.from_array(np.asanyarray(elements), chunks)

@@ -12,7 +12,7 @@ from in_process import InProcess
 import coterie
 import coterie.array as da
 from coterie._engine.graph import calls
-from coterie.array._core import calls as block_calls, ranks
+from coterie.array._core import calls as block_calls, quantiles
 from coterie.array._core.cluster import plan, running, steps
 
 zarr = pytest.importorskip("zarr")
@@ -43,7 +43,7 @@ def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_the_tasks_of_a_shuffle_do_not_grow_with_the_square(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_tasks_in_a_shuffle_is_not_quadratic(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plan, "FAN", 8)
     rows = da.from_array(VALUES, (1, 64)).map_blocks(np.copy)
     columns = rows.rechunk((64, 1)).map_blocks(np.copy)
@@ -78,7 +78,7 @@ def test_a_task_takes_several_pieces_only_if_it_need_not_hold_them(program, join
 @pytest.mark.parametrize("distinct", [1, 3, 10**6])
 @pytest.mark.parametrize("compared", [0, 99])
 def test_quantiles_of_all_pieces_are_exact(method: str, distinct: int, compared: int, monkeypatch) -> None:
-    monkeypatch.setattr(ranks, "_COMPARED", compared)
+    monkeypatch.setattr(quantiles, "_COMPARED", compared)
     values = np.floor(VALUES * distinct)
     values[:9], values[20, 3] = np.nan, -np.inf
     q, x = np.linspace(0.01, 1, 23), da.from_array(values, 8)
@@ -103,7 +103,7 @@ def test_a_target_in_memory_is_written_by_the_caller(make) -> None:
 
 
 @pytest.mark.slow
-def test_what_cannot_stay_on_a_cluster_says_so_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fetching_large_arrays_from_a_cluster_warns_first(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(running, "PULLED", 1000)
     monkeypatch.setattr(plan, "_HELD", 1000)
     x, lock = da.from_array(VALUES, 8) + 1, threading.Lock()
@@ -165,6 +165,6 @@ def test_a_lazy_write_runs_on_the_engine_that_it_was_given(tmp_path) -> None:
 
 
 @pytest.mark.parametrize("dtype", ["M8[D]", "c16", "f2"])
-def test_an_empty_chunk_has_no_part_in_extremes(dtype: str) -> None:
+def test_an_empty_chunk_does_not_affect_minima_and_maxima(dtype: str) -> None:
     values = np.arange(12).astype(dtype)
     assert da.from_array(values, ((5, 0, 7),)).min().compute() == values.min()

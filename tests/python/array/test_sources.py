@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import weakref
 from collections.abc import Iterator
 from pathlib import Path
@@ -19,10 +17,12 @@ import zarr
 from dask.base import compute, optimize, persist
 from dask.delayed import delayed
 from dask.graph_manipulation import bind
+from programs import output_of
 
 import coterie
 import coterie.array as da
 from coterie._coterie import ArrayNode, array_compute, array_wait
+from coterie.array._core.base import is_unresolved
 
 # ── netCDF ───────────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -76,7 +76,7 @@ def test_a_netcdf_variable_has_the_elements_that_netcdf4_reads_and_nan_where_one
     np.testing.assert_array_equal(da.nansum(x).compute(), np.nansum(right))
 
 
-def test_missing_elements_that_a_variable_does_not_announce_are_refused_or_nan_as_you_like(
+def test_undeclared_missing_elements_are_refused_unless_nan_is_requested(
     file: netCDF4.Dataset,
 ) -> None:
     made = file.createVariable("v", "i4", ("x",))
@@ -136,10 +136,7 @@ with netCDF4.Dataset(directory / "a") as a, netCDF4.Dataset(directory / "b") as 
 @pytest.mark.parametrize("how", ["default", "True", "own"])
 @pytest.mark.requires(package="h5py")
 def test_threads_read_files_whose_libraries_are_not_thread_safe(how: str, tmp_path: Path) -> None:
-    ended = subprocess.run(
-        [sys.executable, "-c", THREADS, how, tmp_path], capture_output=True, text=True, check=False
-    )
-    assert ended.returncode == 0, ended.stderr[-2000:]
+    output_of("-c", THREADS, how, tmp_path)
 
 
 # ── Other objects ────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -200,7 +197,7 @@ def test_columns_of_pandas_are_taken_by_position_and_not_by_label(column: Any) -
 
 
 class Source:
-    """What the least of sources has."""
+    """A source with only the required attributes."""
 
     def __init__(self, array: Any, dtype: Any = None) -> None:
         self.array, self.shape, self.dtype = array, array.shape, dtype or array.dtype
@@ -209,7 +206,7 @@ class Source:
         return self.array[part]
 
 
-def test_a_source_that_does_not_keep_its_word_is_refused_and_not_rounded() -> None:
+def test_a_source_with_another_dtype_or_shape_than_declared_is_refused() -> None:
     halves = np.arange(4) / 2
     with pytest.raises(TypeError, match="meta="):
         da.from_array(Source(halves, np.dtype(int))).compute()
@@ -407,7 +404,7 @@ def test_a_gufunc_may_shorten_its_axis_and_arrays_that_do_not_fit_are_refused() 
         da.blockwise(np.add, "i", da.ones(3), "i", da.ones(4), "i", dtype=float)
 
 
-def test_functions_on_chunks_get_all_elements_of_what_numpy_computes_whole() -> None:
+def test_functions_on_chunks_get_all_elements_of_an_array_that_numpy_computes_whole() -> None:
     x = da.arange(5, chunks=3)
     joined = da.append(x[x > 0], x)
     assert joined.map_blocks(np.negative).compute().tolist() == [-1, -2, -3, -4, 0, -1, -2, -3, -4]
@@ -641,7 +638,7 @@ def test_elements_are_changed_in_place_without_a_copy() -> None:
     a = np.zeros(100)
     x = da.from_array(a, 10)
     for y in (x * 2 + 1, x.map_blocks(np.cumsum), np.i0(x)):
-        assert da.store(y, a, compute=False)._unresolved is None
+        assert not is_unresolved(da.store(y, a, compute=False))
 
 
 def test_unlimited_dimensions_grow(file: netCDF4.Dataset) -> None:

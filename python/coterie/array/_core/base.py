@@ -1,4 +1,4 @@
-"""The state of an array, and the only way to create one.
+"""The state of an array, and the functions that create, read and change it.
 
 `Array` in `_array` adds the methods, which call functions of nearly all modules. So those modules cannot import it:
 they use its base class to recognize an array, and `new_array` to create one.
@@ -6,38 +6,50 @@ they use its base class to recognize an array, and `new_array` to create one.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from coterie._coterie import ArrayNode
+from coterie.array._core.threads import refuse_in_trace
+from coterie.array._core.types import Chunks, DType, DTypeLike, Shape
 
 __all__ = ["Array"]
 
 
+@dataclass(eq=False, slots=True)
+class State:
+    """The internal fields of an array. Exactly one of `node` and `unresolved` says how its elements are computed."""
+
+    node: ArrayNode | None
+    #: An `Unresolved`, or None. `resolver.unresolved_of` returns it with its type.
+    unresolved: object
+    #: The array's name in Dask's graphs.
+    token: str | None = None
+    #: For the sliding windows of another array: that array, and each window's axis and length.
+    windows: tuple[Array, list[tuple[int, int]]] | None = None
+
+
 class BaseArray:
-    """The fields of an array. Exactly one of `_node` and `_unresolved` says how its elements are computed."""
+    """The fields of an array."""
 
     # There are no `__slots__`: with them, no class could derive from both this one and Dask's.
     # This is dask's value. is_operand() leaves an operation to a class with a higher one.
     __array_priority__ = 11
 
-    chunks: tuple[tuple[Any, ...], ...]
-    dtype: np.dtype[Any]
-    _node: ArrayNode | None
-    if TYPE_CHECKING:  # typing.get_type_hints() would not find the name
-        _unresolved: Unresolved | None
-    _token: str | None  # the name that Dask's functions know it by
-    # If these are the windows of another array: that, and for each window its axis and length.
-    _windows: tuple[Array, list[tuple[int, int]]] | None
+    chunks: Chunks
+    dtype: DType
+    _state: State
 
 
 # Each `BaseArray` is an `Array`, so isinstance() gives the same for both. Type checkers and editors see the methods;
 # at run time, call them on an instance, as the class under this name lacks them.
+# This import is the package's only cycle: the routines return an `Array`, whose methods are routines.
 if TYPE_CHECKING:
     from coterie.array._array import Array
-    from coterie.array._core.unresolved import Unresolved
 else:
     Array = BaseArray
 
@@ -50,32 +62,53 @@ def register_array_class(subclass: type[Array]) -> None:
     _array_class = subclass
 
 
-def new_array(
-    node: ArrayNode | None,
-    chunks: tuple[tuple[Any, ...], ...],
-    dtype: np.dtype[Any],
-    unresolved: Unresolved | None = None,
-) -> Array:
+def new_array(node: ArrayNode | None, chunks: Chunks, dtype: DType, unresolved: object = None) -> Array:
     """Create an array from an expression of the engine, or from an `Unresolved`."""
-    array = object.__new__(_array_class)  # the class's own arguments are those of dask's
-    array._node, array.chunks, array.dtype, array._unresolved = node, chunks, dtype, unresolved
-    array._token = array._windows = None
+    array = object.__new__(_array_class)  # the constructor takes the arguments of dask's class
+    array.chunks, array.dtype = chunks, dtype
+    array._state = State(node, unresolved)  # noqa: SLF001 - the only way to create an array
     return array
 
 
-def from_node(node: ArrayNode, chunks: Sequence[tuple[Any, ...]], dtype: Any) -> Array:
+def state_of(array: BaseArray) -> State:
+    """Return the internal fields of an array."""
+    return array._state  # noqa: SLF001 - the only way into the public class
+
+
+def from_node(node: ArrayNode, chunks: Sequence[Shape], dtype: DTypeLike | None) -> Array:
     """Create an array from an expression of the engine."""
     return new_array(node, tuple(chunks), np.dtype(dtype))
 
 
-def is_same(one: Array, other: Array) -> bool:
+def known_shape(array: BaseArray) -> tuple[int, ...]:
+    """Return the shape; raise an error if it is not known yet."""
+    shape = tuple(map(sum, array.chunks))
+    if any(map(math.isnan, shape)):
+        raise ValueError(f"the shape is not known yet: {shape}; call x.compute_chunk_sizes() first")
+    return shape
+
+
+def assign(array: BaseArray, other: BaseArray) -> None:
+    """Give an array the elements of another one with the same shape and dtype. All in-place changes use this."""
+    refuse_in_trace()
+    state, new = state_of(array), state_of(other)
+    state.node, state.unresolved = new.node, new.unresolved
+    if array.dtype.kind in "SUMm":  # the width of text, or the unit of times, may be known only now
+        array.dtype = other.dtype
+    # Both describe the old elements: Dask would mistake this array for the old one, and a reduction would
+    # read the old windows.
+    state.token = state.windows = None
+
+
+def is_same(one: BaseArray, other: BaseArray) -> bool:
     """Whether two arrays were built in the same way from the same inputs."""
-    if one._node is None or other._node is None:
-        return one._unresolved is other._unresolved
-    return one._node.is_same(other._node)
+    first, second = state_of(one), state_of(other)
+    if first.node is None or second.node is None:
+        return first.unresolved is second.unresolved
+    return first.node.is_same(second.node)
 
 
-def map_arrays(change: Callable[[Any], Any], thing: Any, kind: type | None = None) -> Any:
+def map_arrays(change: Callable[[Any], object], thing: Any, kind: type | None = None) -> Any:
     """Replace the arrays, or objects of `kind`, among arguments by `change(array)`, in nested lists, tuples and dicts, too."""
     if isinstance(thing, kind or Array):
         return change(thing)
@@ -89,7 +122,7 @@ def map_arrays(change: Callable[[Any], Any], thing: Any, kind: type | None = Non
     return thing
 
 
-def arrays_in(things: Any) -> list[Array]:
+def arrays_in(things: object) -> list[Array]:
     """Return the arrays among arguments."""
     arrays: list[Array] = []
     map_arrays(arrays.append, things)
@@ -99,12 +132,13 @@ def arrays_in(things: Any) -> list[Array]:
 def is_unresolved(thing: Any) -> bool:
     """Whether this array, or any that `map_arrays` would visit, is one that the engine cannot represent."""
     if isinstance(thing, Array):
-        return thing._unresolved is not None
+        return state_of(thing).unresolved is not None
     if type(thing) in (list, tuple) or (isinstance(thing, tuple) and hasattr(thing, "_make")):
         return any(map(is_unresolved, thing))
     return type(thing) is dict and any(map(is_unresolved, thing.values()))
 
 
-def with_chunks(x: Array, chunks: tuple[tuple[Any, ...], ...]) -> Array:
-    """Return a new array with the elements of `x`. It shares their expression: an assignment replaces that."""
-    return new_array(x._node, chunks, x.dtype, x._unresolved)
+def with_chunks(x: BaseArray, chunks: Chunks) -> Array:
+    """Return a new array with the elements of `x`. They share the expression until either is assigned to."""
+    state = state_of(x)
+    return new_array(state.node, chunks, x.dtype, state.unresolved)

@@ -3,39 +3,45 @@
 from __future__ import annotations
 
 import math
-import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from itertools import chain, pairwise
-from typing import Any, NamedTuple
 
 import numpy as np
 
-from coterie._coterie import ArrayBlock, ArrayNode, array_steps
-from coterie.array._core import chunking
-from coterie.array._core.base import Array, from_node
+from coterie._coterie import ArrayBlock, ArrayNode
+from coterie.array._core import chunking, stored
+from coterie.array._core.base import Array, from_node, known_shape, state_of
+from coterie.array._core.expressions import (
+    Block,
+    BlockFunction,
+    Call,
+    Ranks,
+    Region,
+    RemoteRead,
+    Span,
+    View,
+    last_operation,
+)
 from coterie.array._core.masks import is_masked, refuse_mask
+from coterie.array._core.sources import Reader
+from coterie.array._core.threads import inside, this_thread
+from coterie.array._core.types import (
+    Chunks,
+    DType,
+    DTypeLike,
+    NDArray,
+)
+from coterie.exceptions import InternalError
 
-Block = tuple[int, ...]
-Region = tuple[tuple[int, int], ...]
+__all__ = ["Block", "Ranks", "Region"]  # imported names that the routines take from here
 
-
-class Ranks(NamedTuple):
-    """A statistic that follows from the elements with some ranks. A call that has it as `ranks` can be divided."""
-
-    #: Takes the number of elements that are not nan, and returns the ranks.
-    wanted: Callable[[int], list[int]]
-    #: Takes that number and the elements with those ranks, and returns the statistic.
-    result: Callable[[int, Any], Any]
-
-
-class _Thread(threading.local):
-    is_computing = False  # whether the engine has called a Python function on this thread
-
-
-this_thread = _Thread()
+#: Computes a block of a result from its number, its region, and the blocks of its inputs.
+OnBlocks = Callable[[Block, Region, list[NDArray]], object]
+#: The inputs of a call, each with a span for each of its axes.
+Inputs = Sequence[tuple[Array, Sequence[Span]]]
 
 
-def _computing(function: Callable[..., Any], *arguments: Any) -> Any:
+def _computing(function: Callable[..., object], *arguments: object) -> NDArray:
     """Call a function for the engine, and mark the thread meanwhile."""
     before, this_thread.is_computing = this_thread.is_computing, True
     try:
@@ -44,59 +50,36 @@ def _computing(function: Callable[..., Any], *arguments: Any) -> Any:
         this_thread.is_computing = before
 
 
-def as_numpy(block: ArrayBlock, dtype: np.dtype[Any]) -> np.ndarray[Any, Any]:
+def as_numpy(block: ArrayBlock | NDArray, dtype: DType) -> NDArray:
     """View memory of the engine as a NumPy array, without a copy."""
     array = np.asarray(block)
-    # The engine knows dates, text, records and complex numbers only as so many bytes.
+    # The engine knows dates, text, records and complex numbers only as raw bytes.
     return array if array.dtype == dtype else array.view(dtype)
 
 
-def exact(block: np.ndarray[Any, Any], dtype: np.dtype[Any], name: str) -> np.ndarray[Any, Any]:
-    """Convert what a user's function or file gave to the promised dtype, but raise an error if that changes values.
-
-    Floats may be rounded.
-    """
-    if np.ma.is_masked(block):
-        raise TypeError(
-            f"{name} gave masked elements, which were not promised; say meta=np.ma.empty(0, {str(dtype)!r})"
-        )
-    if block.dtype == dtype:
-        return block
-    with np.errstate(all="ignore"):
-        converted = block.astype(dtype)
-    # A narrower type is accepted if all elements of this block survive the conversion.
-    rounds = dtype.kind in "fc" and (block.dtype.hasobject or np.can_cast(block.dtype, dtype, "same_kind"))
-    if not rounds and not np.can_cast(block.dtype, dtype, "safe") and not np.array_equal(converted, block):
-        raise TypeError(
-            f"{name} gave elements of dtype {block.dtype}, which are not those of the promised dtype {dtype}; "
-            f"say dtype={str(block.dtype)!r}, or for a file meta=np.empty(0, {str(block.dtype)!r})"
-        )
-    return converted
-
-
-def is_open(dtype: np.dtype[Any]) -> bool:
-    """Whether a dtype leaves it to the elements how long text is, or which unit times have."""
+def is_open(dtype: DType) -> bool:
+    """Whether a dtype lacks the width of text or the unit of times, which then depend on the elements."""
     if dtype.kind in "Mm":
         return np.datetime_data(dtype)[0] == "generic"
     return dtype.kind in "SU" and not dtype.itemsize
 
 
-def check_width(dtype: np.dtype[Any], name: str) -> None:
+def check_width(dtype: DType, name: str) -> None:
     """Refuse text without a width where memory is set aside before the elements are known."""
     if dtype.kind in "SU" and not dtype.itemsize:
         raise TypeError(f"{name} needs the width of its text; say dtype='{dtype.kind}20', for example")
 
 
 def wrap(
-    function: Callable[[Block, Region, list[np.ndarray[Any, Any]]], Any],
+    function: OnBlocks,
     name: str,
-    inputs: Sequence[np.dtype[Any]],
-    dtype: np.dtype[Any],
-) -> Callable[..., Any]:
-    """Wrap a function for the engine: it gets NumPy arrays, and its result the promised shape and dtype."""
+    inputs: Sequence[DType],
+    dtype: DType,
+) -> BlockFunction:
+    """Wrap a function for the engine: it gets NumPy arrays, and its result is given the promised shape and dtype."""
     check_width(dtype, name)
 
-    def call(block: Block, region: Region, blocks: list[ArrayBlock]) -> np.ndarray[Any, Any]:
+    def call(block: Block, region: Region, blocks: Sequence[ArrayBlock | NDArray]) -> NDArray:
         arrays = [as_numpy(block, kind) for block, kind in zip(blocks, inputs, strict=True)]
         result = _computing(function, block, region, arrays)
         shape = tuple(end - start for start, end in region)
@@ -108,23 +91,37 @@ def wrap(
             result = np.broadcast_to(result, shape) if result.size == 1 else result.reshape(shape)
         return result.astype(dtype, copy=False)
 
-    return call
+    return BlockFunction(call)
+
+
+def reading(reader: Reader, chunks: Chunks) -> ArrayNode:
+    """Return the expression that reads an array with these chunks from a file or another object."""
+
+    def read(_block: Block, region: Region, _blocks: list[NDArray]) -> NDArray:
+        with inside(deep=True):  # the source may itself compute chunked arrays
+            return reader(region)
+
+    name, dtype = stored.name_of(reader.source), reader.dtype
+    kind = RemoteRead if stored.is_remote(reader.source) else BlockFunction
+    function = kind(wrap(read, name, [], dtype).call, reader=reader)
+    cuts = stored.read_cuts(reader.source, chunks, dtype.itemsize)
+    return ArrayNode.call(
+        function, name, [], list(map(sum, chunks)), dtype.str, cuts, elastic=True, borrows=True
+    )
 
 
 def on_blocks(
-    function: Callable[[Block, Region, list[np.ndarray[Any, Any]]], Any],
+    function: OnBlocks,
     name: str,
-    inputs: Sequence[tuple[Array, Sequence[Any]]],
+    inputs: Inputs,
     cuts: Sequence[list[int]],
-    dtype: Any,
+    dtype: DTypeLike | None,
     chunks: Sequence[tuple[int, ...]] | None = None,
     borrows: bool = True,
 ) -> Array:
     """Return an array that a function computes block by block; `cuts` are the blocks' bounds along each axis.
 
-    An input says for each of its axes what a block needs of it: all (None), the block's own range along an axis
-    of the result (`axis`), or a range for each block along such an axis (``(axis, ranges)``). Unless the function
-    `borrows` its inputs, it may change or keep them. The result has a single chunk by default.
+    Unless the function `borrows` its inputs, it may change or keep them. The result has a single chunk by default.
     """
     shape, dtype = [cut[-1] for cut in cuts], np.dtype(dtype)
     nodes = [(node(array), spans) for array, spans in inputs]
@@ -134,11 +131,11 @@ def on_blocks(
 
 
 def elementwise(
-    function: Callable[..., Any],
+    function: Callable[..., object],
     name: str,
     arrays: Sequence[Array],
     shape: Sequence[int],
-    dtype: np.dtype[Any],
+    dtype: DType,
 ) -> ArrayNode:
     """Return an expression that calls an elementwise function.
 
@@ -147,7 +144,7 @@ def elementwise(
     check_width(dtype, name)
     kinds = [array.dtype for array in arrays]
 
-    def call(_block: Block, _region: Region, blocks: list[ArrayBlock]) -> np.ndarray[Any, Any]:
+    def call(_block: Block, _region: Region, blocks: Sequence[ArrayBlock | NDArray]) -> NDArray:
         given = [as_numpy(block, kind) for block, kind in zip(blocks, kinds, strict=True)]
         with np.errstate(all="ignore"):  # the engine's own loops do not warn either
             result = _computing(function, *given)
@@ -160,23 +157,25 @@ def elementwise(
     axes = list(range(len(shape)))
     inputs = [(node(array).broadcast(list(shape)), axes) for array in arrays]
     cuts = [[0, length] for length in shape]
-    return ArrayNode.call(call, name, inputs, list(shape), dtype.str, cuts, elastic=True, borrows=True)
+    return ArrayNode.call(
+        BlockFunction(call), name, inputs, list(shape), dtype.str, cuts, elastic=True, borrows=True
+    )
 
 
 def whole(
-    function: Callable[..., Any],
+    function: Callable[..., object],
     name: str,
     arrays: Sequence[Array],
-    chunks: chunking.Chunks,
-    dtype: Any,
+    chunks: Chunks,
+    dtype: DTypeLike | None,
     overwrites: bool = False,
 ) -> Array:
     """Return an array that one call of a function on whole arrays computes.
 
-    If the function overwrites them, it gets copies, which it may return: in files if they take most of the memory.
+    A function that `overwrites` them gets copies, which it may return. Very large copies are stored in files.
     """
 
-    def apply(_block: Block, _region: Region, blocks: list[np.ndarray[Any, Any]]) -> Any:
+    def apply(_block: Block, _region: Region, blocks: list[NDArray]) -> object:
         with np.errstate(all="ignore"):  # the engine's own loops do not warn either
             result = np.asarray(function(*blocks))
         # The inputs may be borrowed memory of a user's array, so a result that is a view of them is copied.
@@ -191,23 +190,23 @@ PIECE = 1 << 19  # the number of elements in a piece, of all arrays together
 
 
 def in_pieces(
-    function: Callable[..., Any],
+    function: Callable[..., object],
     name: str,
     arrays: Sequence[Array],
-    letters: Sequence[Sequence[Any]],
-    output: Sequence[Any],
-    chunks: chunking.Chunks,
-    dtype: Any,
+    letters: Sequence[Sequence[Hashable]],
+    output: Sequence[Hashable],
+    chunks: Chunks,
+    dtype: DTypeLike | None,
     joining: str = "sum",
 ) -> Array:
     """Return an array that a function computes on pieces of arrays, so that they need not be in memory.
 
     Letters say which axes correspond; None stands for an axis that each call needs whole. The arrays are cut along
-    the axis with the most chunks, or else their longest one. If the result lacks its letter, that is the sum of what the function returns for the pieces,
-    or what another reduction gives, whose name is `joining`.
+    the axis with the most chunks, or else along their longest one. If the result lacks that axis, the results of
+    the pieces are combined by the reduction that `joining` names.
     """
     dtype = np.dtype(dtype)
-    lengths = {
+    lengths: dict[Hashable, int] = {
         letter: length
         for array, axes in zip(arrays, letters, strict=True)
         for letter, length in zip(axes, array.shape, strict=True)
@@ -236,7 +235,7 @@ def in_pieces(
     else:
         cut_axis = list(output).index(longest)
         cuts[cut_axis] = parts
-    inputs: list[tuple[Array, list[Any]]] = []
+    inputs: list[tuple[Array, Sequence[Span]]] = []
     taken: list[tuple[int, bool]] = []  # for each array its input, and whether that is transposed
     for array, axes in zip(arrays, letters, strict=True):
         spans = [
@@ -257,7 +256,7 @@ def in_pieces(
             known = [(len(inputs) - 1, turned)]
         taken.append(known[0])
 
-    def apply(_block: Block, _region: Region, blocks: list[np.ndarray[Any, Any]]) -> Any:
+    def apply(_block: Block, _region: Region, blocks: list[NDArray]) -> object:
         with np.errstate(all="ignore"):
             result = function(*(blocks[number].T if turned else blocks[number] for number, turned in taken))
         return np.asarray(result)[None] if is_sum else result
@@ -271,11 +270,11 @@ def in_pieces(
 
 def _chunked_letter(
     arrays: Sequence[Array],
-    letters: Sequence[Sequence[Any]],
-    output: Sequence[Any],
-    chunks: chunking.Chunks,
-    lengths: dict[Any, int],
-) -> Any:
+    letters: Sequence[Sequence[Hashable]],
+    output: Sequence[Hashable],
+    chunks: Chunks,
+    lengths: Mapping[Hashable, int],
+) -> Hashable:
     """Return the letter along which the largest array reads the most chunks, if each call then needs little else."""
     main, axes = max(zip(arrays, letters, strict=True), key=lambda pair: pair[0].size)
     grid = node(main).grid() if main.size > PIECE else None
@@ -288,9 +287,17 @@ def _chunked_letter(
     return best if max(others) <= min(main.size // counts[best], PIECE) else None
 
 
-def marked(array: Array, **attributes: Any) -> Array:
-    """Give attributes to the function of the call that made an array, for code that reads expressions."""
-    vars(array_steps([node(array)])[0][-1][1][0]).update(attributes)
+def function_of(array: Array) -> BlockFunction:
+    """Return the function of the call that has just made an array, so that its fields can be set."""
+    operation = last_operation(node(array))
+    if not isinstance(operation, Call):
+        raise InternalError("the array is not the result of a function")
+    return operation.function
+
+
+def marked(array: Array, **fields: object) -> Array:
+    """Former way to set fields of :func:`function_of`."""
+    vars(function_of(array)).update(fields)
     return array
 
 
@@ -298,9 +305,9 @@ def _is_transposed(array: Array) -> bool:
     """Whether a matrix is the transpose of another one, which is then computed along its own rows."""
     if array.ndim != 2:
         return False
-    name, arguments = array_steps([node(array)])[0][-1]
+    operation = last_operation(node(array))
     # Each entry is an axis of the result, a start and a step: these exchange the two axes.
-    return name == "view" and list(arguments[2]) == [(1, 0, 1), (0, 0, 1)]
+    return isinstance(operation, View) and operation.axes == [(1, 0, 1), (0, 0, 1)]
 
 
 def block_cuts(array: Array, whole_axes: Sequence[int] = ()) -> list[list[int]]:
@@ -320,7 +327,7 @@ def block_cuts(array: Array, whole_axes: Sequence[int] = ()) -> list[list[int]]:
 
 
 def long_cuts(array: Array, axis: int, least: int, end: int) -> list[list[int]]:
-    """Return :func:`block_cuts` for blocks that have at least a length along an axis, and stop at `end` there."""
+    """Return :func:`block_cuts` for blocks whose length along an axis is at least `least`, and that stop at `end`."""
     cuts, starts = block_cuts(array), [0]
     for cut in cuts[axis]:
         if cut - starts[-1] >= least and cut < end:
@@ -333,25 +340,25 @@ def long_cuts(array: Array, axis: int, least: int, end: int) -> list[list[int]]:
 
 
 def along(
-    function: Callable[..., Any],
+    function: Callable[..., object],
     name: str,
     array: Array,
     axes: Sequence[int],
     lengths: Sequence[int],
-    dtype: Any,
+    dtype: DTypeLike | None,
 ) -> Array:
     """Return an array that a function computes on blocks, each of which spans `axes` entirely.
 
     In the result these axes have the lengths `lengths`.
     """
-    shape = array._known()
+    shape = known_shape(array)
     new = [lengths[list(axes).index(axis)] if axis in axes else length for axis, length in enumerate(shape)]
     cuts = block_cuts(array, axes)
     for axis in axes:
         cuts[axis] = [0, new[axis]]
     spans = [None if axis in axes else axis for axis in range(array.ndim)]
 
-    def apply(_block: Block, _region: Region, blocks: list[np.ndarray[Any, Any]]) -> Any:
+    def apply(_block: Block, _region: Region, blocks: list[NDArray]) -> object:
         with np.errstate(all="ignore"):
             return function(blocks[0])
 
@@ -361,12 +368,14 @@ def along(
 
 def node(array: Array) -> ArrayNode:
     """Return the engine's expression for an array; raise an error if there is none."""
-    if array._node is not None:
-        return array._node
+    if (expression := state_of(array).node) is not None:
+        return expression
     if is_masked(array):
         raise refuse_mask()
-    array._known()
+    known_shape(array)
     if array.dtype.hasobject:
         raise ValueError("this operation does not support arrays of objects; convert them by astype()")
     # Only the lengths of its inputs are unknown, so it is a computation of its own within this one.
-    return node(marked(whole(array.copy().compute, "compute", [], array.chunks, array.dtype), is_nested=True))
+    nested = whole(array.copy().compute, "compute", [], array.chunks, array.dtype)
+    function_of(nested).is_nested = True
+    return node(nested)

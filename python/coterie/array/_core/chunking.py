@@ -6,15 +6,15 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate, pairwise
 from numbers import Integral, Number, Real
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 
 from coterie._base.sizes import parse_bytes
 from coterie.array._core import dask_settings
+from coterie.array._core.types import Chunks, DType, Shape
 
-# For each axis the lengths of its chunks; nan where a length is not known yet.
-Chunks: TypeAlias = tuple[tuple[Any, ...], ...]
+__all__ = ["Chunks"]  # an imported name that the routines take from here
 
 # The size of an "auto" chunk in bytes, which is dask's default.
 TARGET = 128 << 20
@@ -44,7 +44,7 @@ def cuts(chunks: Iterable[int]) -> list[int]:
 def normalize(
     chunks: Any,
     shape: Sequence[int],
-    dtype: np.dtype[Any] | None = None,
+    dtype: DType | None = None,
     previous: Chunks | None = None,
 ) -> Chunks:
     """Return the lengths of all chunks that `chunks` describes, in any notation of dask.array."""
@@ -62,41 +62,41 @@ def normalize(
         return tuple(map(uniform, shape, chunks))
     if isinstance(chunks, (tuple, list)) and not chunks and not any(shape):
         chunks = 0  # as in dask: no chunks for no elements
-    wishes = _wish_for_each_axis(chunks, len(shape))
+    specs = _specs_by_axis(chunks, len(shape))
     target = None
-    for wish in wishes:
-        if isinstance(wish, str) and wish != "auto":
-            amount = parse_bytes(wish)
+    for spec in specs:
+        if isinstance(spec, str) and spec != "auto":
+            amount = parse_bytes(spec)
             if target not in (None, amount):
                 raise ValueError(f"chunks= can have only one amount of memory, not two: chunks={chunks!r}")
             target = amount
-    wishes = ["auto" if isinstance(wish, str) else wish for wish in wishes]
-    wishes = [
-        length if wish is None or (isinstance(wish, Integral) and wish == -1) else wish
-        for wish, length in zip(wishes, shape, strict=True)
+    specs = ["auto" if isinstance(spec, str) else spec for spec in specs]
+    specs = [
+        length if spec is None or (isinstance(spec, Integral) and spec == -1) else spec
+        for spec, length in zip(specs, shape, strict=True)
     ]
-    if "auto" in [wish for wish in wishes if isinstance(wish, str)]:
+    if "auto" in [spec for spec in specs if isinstance(spec, str)]:
         if dtype is None or dtype.hasobject:
             raise NotImplementedError(
                 f"chunk sizes cannot be chosen automatically for dtype {dtype}; give the number of elements"
             )
         _check_known(shape)
-        wishes = _fill(wishes, shape, dtype, auto_size() if target is None else target, previous)
-    return tuple(_divided(wish, length) for wish, length in zip(wishes, shape, strict=True))
+        specs = _fill(specs, shape, dtype, auto_size() if target is None else target, previous)
+    return tuple(_divided(spec, length) for spec, length in zip(specs, shape, strict=True))
 
 
-def _check_known(shape: Sequence[Any]) -> None:
+def _check_known(shape: Sequence[float]) -> None:
     if any(map(math.isnan, shape)):
         raise ValueError("the length of an axis is not known yet; call x.compute_chunk_sizes() first")
 
 
-def _divided(wish: Any, length: int) -> tuple[Any, ...]:
-    if not isinstance(wish, Iterable):
+def _divided(spec: Any, length: int) -> Shape:
+    if not isinstance(spec, Iterable):
         _check_known([length])
-        if not isinstance(wish, (Integral, float, np.floating)) or wish != wish // 1:
-            raise ValueError(f"chunks must be whole numbers, not {wish!r}")
-        return uniform(length, int(wish))
-    parts = tuple(part if isinstance(part, Real) and math.isnan(part) else int(part) for part in wish)
+        if not isinstance(spec, (Integral, float, np.floating)) or spec != spec // 1:
+            raise ValueError(f"chunks must be whole numbers, not {spec!r}")
+        return uniform(length, int(spec))
+    parts = tuple(part if isinstance(part, Real) and math.isnan(part) else int(part) for part in spec)
     if not parts:
         raise ValueError(
             "an axis needs at least one chunk; an axis without elements has one chunk of length 0"
@@ -111,41 +111,41 @@ def _divided(wish: Any, length: int) -> tuple[Any, ...]:
     return parts
 
 
-def _wish_for_each_axis(chunks: Any, ndim: int) -> list[Any]:
+def _specs_by_axis(chunks: Any, ndim: int) -> list[Any]:
     if chunks is None:
         raise ValueError("chunks must not be None; use -1 for one chunk, or 'auto'")
     if isinstance(chunks, Mapping):
-        given = {axis % ndim if axis < 0 else axis: wish for axis, wish in chunks.items()}
+        given = {axis % ndim if axis < 0 else axis: spec for axis, spec in chunks.items()}
         return [given.get(axis) for axis in range(ndim)]
     if isinstance(chunks, (Number, str)):
         return [chunks] * ndim
-    wishes = list(chunks)
+    specs = list(chunks)
     # As in dask, (2, 3) for a single axis stands for ((2, 3),).
-    if ndim == 1 and len(wishes) > 1 and all(isinstance(wish, Number) for wish in wishes):
-        return [tuple(wishes)]
-    if len(wishes) != ndim:
+    if ndim == 1 and len(specs) > 1 and all(isinstance(spec, Number) for spec in specs):
+        return [tuple(specs)]
+    if len(specs) != ndim:
         raise ValueError(
-            f"there are chunks for {len(wishes)} axes, but the array has {ndim}: chunks={chunks!r}"
+            f"there are chunks for {len(specs)} axes, but the array has {ndim}: chunks={chunks!r}"
         )
-    return wishes
+    return specs
 
 
 def _fill(
-    wishes: list[Any], shape: Sequence[int], dtype: np.dtype[Any], target: int, previous: Chunks | None
+    specs: list[Any], shape: Sequence[int], dtype: DType, target: int, previous: Chunks | None
 ) -> list[Any]:
     """Replace each "auto" by a length, so that a chunk has about `target` bytes.
 
     The lengths are equal along all these axes, or equal multiples of the median chunk in `previous`.
     """
-    wishes = list(wishes)
-    free = [axis for axis, wish in enumerate(wishes) if isinstance(wish, str)]
-    taken = math.prod(
-        max(wish) if isinstance(wish, Iterable) else wish for wish in wishes if not isinstance(wish, str)
+    specs = list(specs)
+    free = [axis for axis, spec in enumerate(specs) if isinstance(spec, str)]
+    fixed = math.prod(
+        max(spec) if isinstance(spec, Iterable) else spec for spec in specs if not isinstance(spec, str)
     )
     steps = {axis: 1 if previous is None else max(int(np.median(previous[axis])), 1) for axis in free}
     while free:
         room = (
-            max(target, 1) / max(dtype.itemsize, 1) / max(taken, 1) / math.prod(steps[axis] for axis in free)
+            max(target, 1) / max(dtype.itemsize, 1) / max(fixed, 1) / math.prod(steps[axis] for axis in free)
         )
         times = room ** (1 / len(free))
         # An axis that is shorter than its share is taken whole. The next round divides the room that it
@@ -153,15 +153,15 @@ def _fill(
         short = [axis for axis in free if shape[axis] < times * steps[axis]]
         for axis in short or free:
             step = steps[axis]
-            wishes[axis] = (
+            specs[axis] = (
                 shape[axis] if short else max(int(times) * step if times >= 1 else int(times * step), 1)
             )
-            taken *= max(wishes[axis], 1)
+            fixed *= max(specs[axis], 1)
         free = [axis for axis in free if axis not in short] if short else []
-    return wishes
+    return specs
 
 
-def common(candidates: Iterable[tuple[Any, ...]]) -> tuple[Any, ...]:
+def common(candidates: Iterable[Shape]) -> Shape:
     """Return the coarsest chunks of which each candidate's chunks are unions."""
     different = set(candidates)
     divided = {chunks for chunks in different if len(chunks) > 1}
@@ -179,7 +179,7 @@ def common(candidates: Iterable[tuple[Any, ...]]) -> tuple[Any, ...]:
 
 
 def balanced(chunks: tuple[int, ...]) -> tuple[int, ...]:
-    """Return chunks of about equal lengths. As in dask, there is one less if one was half as long as another."""
+    """Return chunks of about equal lengths. As in dask, one is dropped if the shortest was at most half the longest."""
     count = max(len(chunks) - (2 * min(chunks) <= max(chunks)), 1)
     even = uniform(sum(chunks), -(-sum(chunks) // count))
     return even if len(even) == count and even[0] <= 1.5 * np.median(chunks) else chunks
@@ -193,13 +193,12 @@ def joined(chunks: Chunks, size: int) -> Chunks:
         parts = result[axis]
         if room > 1:
             result[axis] = tuple(sum(parts[start : start + room]) for start in range(0, len(parts), room))
-            # The axis ahead is joined only by the factor that remains when this one has become a single
-            # chunk.
+            # The previous axis is joined only by the factor that remains once this axis is a single chunk.
             room //= len(parts)
     return tuple(result)
 
 
-def selected(chunks: tuple[Any, ...], chosen: range) -> tuple[int, ...]:
+def selected(chunks: Shape, chosen: range) -> tuple[int, ...]:
     """Return how many elements of a slice come from each chunk, in the slice's order; zeros are left out."""
     counts = []
     for start, end in pairwise(cuts(chunks)):
@@ -216,7 +215,7 @@ def selected(chunks: tuple[Any, ...], chosen: range) -> tuple[int, ...]:
     return tuple(counts if chosen.step > 0 else counts[::-1]) or (0,)
 
 
-def taken(chunks: tuple[Any, ...], count: int) -> tuple[int, ...]:
+def taken(chunks: Shape, count: int) -> tuple[int, ...]:
     """Return chunks for `count` elements picked by index: about as long as the mean chunk of their source."""
     if not count:
         return (0,)
@@ -232,7 +231,7 @@ def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunk
     """Return the chunks after a change of shape.
 
     Leading and trailing axes that keep their length keep their chunks; the others are divided into about as
-    many as before. Without `merges`, each line of first axes that become one keeps its chunks.
+    many as before. If leading axes become one axis and `merges` is false, each of their rows keeps its chunks.
     """
     old = [sum(parts) for parts in chunks]
     new = list(shape)
@@ -258,28 +257,34 @@ def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunk
     return (*ahead, *parts, *behind)
 
 
-def of_source(source: Any, chunks: Any, shape: tuple[int, ...], dtype: np.dtype[Any]) -> Chunks:
+def stored_chunks(thing: object) -> Shape | None:
+    """Return the shards or else the chunks that a source or a target declares; None if it has no such tuple."""
+    stored = getattr(thing, "shards", None) or getattr(thing, "chunks", None)
+    return stored if isinstance(stored, tuple) else None
+
+
+def of_source(source: object, chunks: object, shape: tuple[int, ...], dtype: DType) -> Chunks:
     """Return the lengths of the chunks of an array that is read from memory or from a file."""
     # Chunks that are "auto" become multiples of those in the file, so that no stored chunk is read twice.
-    previous = getattr(source, "shards", None) or getattr(source, "chunks", None)
-    previous = normalize(previous, shape) if isinstance(previous, tuple) and shape else None
+    stored = stored_chunks(source)
+    previous = normalize(stored, shape) if stored is not None and shape else None
     # The size of objects is not known, so chunks cannot be chosen by bytes.
     return normalize(-1 if dtype.hasobject and isinstance(chunks, str) else chunks, shape, dtype, previous)
 
 
-def limited(chunks: Any, size: int) -> Any:
+def limited(chunks: object, size: int) -> Any:
     """Replace "auto" by a number of bytes."""
     if isinstance(chunks, dict):
-        return {axis: limited(wish, size) for axis, wish in chunks.items()}
+        return {axis: limited(spec, size) for axis, spec in chunks.items()}
     if isinstance(chunks, (list, tuple)):
-        return tuple(limited(wish, size) for wish in chunks)
+        return tuple(limited(spec, size) for spec in chunks)
     return f"{size} B" if isinstance(chunks, str) and chunks == "auto" else chunks
 
 
 def with_counts(chunks: Chunks, counts: Sequence[int]) -> Chunks:
     """Return the chunks of an array whose lengths have become known, with the promised number along each axis.
 
-    If an axis has turned out to have another number, its first chunk gets all of it.
+    If an axis turned out to have another number of chunks, its first chunk gets all elements.
     """
     return tuple(
         lengths if len(lengths) == count else (sum(lengths), *[0] * (count - 1))

@@ -6,10 +6,10 @@ import contextlib
 import functools
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from importlib import import_module
 from numbers import Integral
-from typing import Any
+from typing import Any, NamedTuple
 
 
 def get(name: str) -> Any:
@@ -17,7 +17,7 @@ def get(name: str) -> Any:
     _import_if_configured()
     config = sys.modules.get("dask.config")
     # Another thread may be in the middle of the import.
-    return getattr(config, "get", dict[str, Any]().get)(name, None)
+    return config.get(name, None) if config is not None and hasattr(config, "get") else None
 
 
 def num_workers() -> int | None:
@@ -37,39 +37,55 @@ def _import_if_configured() -> None:
             import_module("dask")
 
 
+class _Hooks(NamedTuple):
+    """An active callback of Dask. Each field is a function, or None."""
+
+    start: object
+    start_state: object
+    pretask: object
+    posttask: object
+    finish: object
+
+
 @contextlib.contextmanager
-def progress_bars() -> Iterator[Callable[[int, Any], None] | None]:
+def progress_bars() -> Iterator[Callable[[int, int | None], None] | None]:
     """Run Dask's active progress bars; yield a function that takes the per cent done, or None without a bar."""
-    callbacks: Any = sys.modules.get("dask.callbacks")
-    bars = [one for one in getattr(getattr(callbacks, "Callback", None), "active", ()) if _is_bar(one)]
-    if not bars:
+    callbacks = sys.modules.get("dask.callbacks")
+    active = map(_Hooks._make, getattr(getattr(callbacks, "Callback", None), "active", ()))
+    bars = list(filter(_is_bar, active))
+    if callbacks is None or not bars:
         yield None
         return
     # The bars count tasks, so each per cent is one.
-    state: dict[str, Any] = {"finished": range(0), "ready": range(100), "waiting": (), "running": ()}
+    state: dict[str, Sequence[int]] = {
+        "finished": range(0),
+        "ready": range(100),
+        "waiting": (),
+        "running": (),
+    }
 
-    def call(position: int, *args: Any) -> None:
+    def call(name: str, *args: object) -> None:
         for bar in bars:
-            if bar[position] is not None:
-                bar[position](*args)
+            if (hook := getattr(bar, name)) is not None:
+                hook(*args)
 
-    def advance(done: int, _total: Any) -> None:
+    def advance(done: int, _total: int | None) -> None:
         for task in range(len(state["finished"]), done):
-            call(2, task, {}, state)
+            call("pretask", task, {}, state)
             state.update(finished=range(task + 1), ready=range(task + 1, 100))
-            call(3, task, None, {}, state, 0)
+            call("posttask", task, None, {}, state, 0)
 
     # As in Dask, computations within this one do not start the bars again.
     with callbacks.local_callbacks():
-        call(0, {})
-        call(1, {}, state)
+        call("start", {})
+        call("start_state", {}, state)
         try:
             yield advance
         finally:
-            call(4, {}, state, bool(state["ready"]))
+            call("finish", {}, state, bool(state["ready"]))
 
 
-def _is_bar(methods: tuple[Any, ...]) -> bool:
+def _is_bar(hooks: _Hooks) -> bool:
     """Whether a callback only shows progress. Others, such as caches and profilers, need real tasks."""
-    kinds = type(getattr(methods[4], "__self__", None)).__mro__
+    kinds = type(getattr(hooks.finish, "__self__", None)).__mro__
     return any(kind.__name__ in ("ProgressBar", "TqdmCallback") for kind in kinds)

@@ -1,4 +1,4 @@
-"""The one point that decides what a function does with arrays that the engine cannot represent.
+"""Decides how each function handles arrays that the engine cannot represent.
 
 Routines are written for ordinary arrays, and pass any other on to `dispatch`, most of them by `@like`:
 
@@ -12,7 +12,7 @@ Elementwise functions try `push_down` first. The routines above this module fill
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypeVar, cast
 
 import numpy as np
@@ -23,21 +23,21 @@ from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.selection import before_selection
 from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths
 
-_F = TypeVar("_F", bound=Callable[..., Any])
+_F = TypeVar("_F", bound=Callable[..., object])
 
 # For each function of NumPy's, the one of this package that implements it.
-IMPLEMENTATIONS: dict[Any, Callable[..., Any]] = {}
+IMPLEMENTATIONS: dict[object, Callable[..., Any]] = {}
 # For each function of NumPy's that supports masks: ``rule(function, implementation, *args, **kwargs)``. The rule of all
 # elementwise functions has the key `np.ufunc`, and the arguments of `push_down`.
-MASK_RULES: dict[Any, Callable[..., Any]] = {}
+MASK_RULES: dict[object, Callable[..., Any]] = {}
 
 
-def like(numpy_function: Any, elementwise: bool = False) -> Callable[[_F], _F]:
+def like(numpy_function: Callable[..., object], elementwise: bool = False) -> Callable[[_F], _F]:
     """Register a function as the implementation of one of NumPy's, and let it see only ordinary arrays."""
 
     def decorate(function: _F) -> _F:
         @functools.wraps(function)
-        def either(*args: Any, **kwargs: Any) -> Any:
+        def either(*args: object, **kwargs: object) -> object:
             if not is_unresolved((args, kwargs)):
                 return function(*args, **kwargs)
             result = push_down(either, args, kwargs) if elementwise else None
@@ -49,7 +49,7 @@ def like(numpy_function: Any, elementwise: bool = False) -> Callable[[_F], _F]:
     return decorate
 
 
-def register_by_name(functions: dict[str, Any]) -> None:
+def register_by_name(functions: Mapping[str, Callable[..., object]]) -> None:
     """Register functions as the implementations of those of the same name in `numpy` itself, except for ufuncs."""
     for name, own in functions.items():
         function = vars(np).get(name)
@@ -57,8 +57,8 @@ def register_by_name(functions: dict[str, Any]) -> None:
             IMPLEMENTATIONS.setdefault(function, own)
 
 
-def dispatch(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Return what a function, usually one of NumPy's, returns for arrays of which some are unresolved."""
+def dispatch(function: Callable[..., object], *args: object, **kwargs: object) -> Any:
+    """Apply a function, usually one of NumPy's, to arrays of which some are unresolved."""
     arrays, own = arrays_in([args, kwargs]), IMPLEMENTATIONS.get(function, function)
     if any(map(is_masked, arrays)):
         if function not in MASK_RULES:
@@ -71,8 +71,8 @@ def dispatch(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
     return describe(AwaitsElements(function, args, kwargs), own, args, kwargs, typed)
 
 
-def push_down(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-    """Apply an elementwise function to the arrays inside masked arrays or selections; return None if it cannot be."""
+def push_down(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
+    """Apply an elementwise function to the arrays inside masked arrays or selections; return None if that is not possible."""
     if any(map(is_masked, arrays_in([args, kwargs]))):
         return MASK_RULES[np.ufunc](function, args, kwargs)
     return before_selection(function, args, kwargs)

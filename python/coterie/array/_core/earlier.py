@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import TypeVar, cast
 
 import numpy as np
 
 from coterie._coterie import ArrayNode
 
-_F = TypeVar("_F", bound=Callable[..., Any])
-_Arguments = dict[str, Any] | None
+_F = TypeVar("_F", bound=Callable[..., object])
+_Arguments = dict[str, object] | None
 _BOOL = (bool, np.bool_)
 
 
@@ -24,7 +24,7 @@ def also_accepts(earlier: Callable[..., _Arguments], *, is_method: bool = True) 
 
     def decorate(function: _F) -> _F:
         @functools.wraps(function)
-        def call(*args: Any, **keywords: Any) -> Any:
+        def call(*args: object, **keywords: object) -> object:
             try:
                 translated = earlier(*args[is_method:], **keywords)
             except TypeError:  # the call does not fit the earlier signature
@@ -39,39 +39,41 @@ def also_accepts(earlier: Callable[..., _Arguments], *, is_method: bool = True) 
     return decorate
 
 
-def constructor(node: Any, chunks: Any, dtype: Any, later: Any = None) -> _Arguments:
+def constructor(node: object, chunks: object, dtype: object, later: object = None) -> _Arguments:
     if node is not None and not isinstance(node, ArrayNode):
         return None
     return {"dask": (node, later), "name": None, "chunks": chunks, "dtype": dtype}
 
 
-def astype(dtype: Any, casting: Any, copy: Any = True) -> _Arguments:
+def astype(dtype: object, casting: object, copy: object = True) -> _Arguments:
     is_casting = casting in ("no", "equiv", "safe", "same_kind", "same_value", "unsafe")
     return {"dtype": dtype, "casting": casting, "copy": copy} if is_casting else None
 
 
-def moment(order: Any, axis: Any, keepdims: Any, **others: Any) -> _Arguments:
+def moment(order: object, axis: object, keepdims: object, **others: object) -> _Arguments:
     is_flag = isinstance(keepdims, (*_BOOL, int))  # no dtype is given as a number
     return {"order": order, "axis": axis, "keepdims": keepdims, **others} if is_flag else None
 
 
-def rechunk(chunks: Any, balance: Any, **others: Any) -> _Arguments:
+def rechunk(chunks: object, balance: object, **others: object) -> _Arguments:
     return {"chunks": chunks, "balance": balance, **others} if isinstance(balance, _BOOL) else None
 
 
-def map_blocks(function: Any, **others: Any) -> _Arguments:
+def map_blocks(function: object, **others: object) -> _Arguments:
     return None if "func" in others else {"func": function, **others}
 
 
-def map_overlap(function: Any, depth: Any, boundary: Any = None, **others: Any) -> _Arguments:
+def map_overlap(function: object, depth: object, boundary: object = None, **others: object) -> _Arguments:
     return map_blocks(function, depth=depth, boundary=boundary, **others)
 
 
-def array(a: Any, dtype: Any = None, **others: Any) -> _Arguments:
+def array(a: object, dtype: object = None, **others: object) -> _Arguments:
     return None if "x" in others else {"x": a, "dtype": dtype, **others}
 
 
-def choice(a: Any, size: Any, replace: Any, p: Any, axis: Any, chunks: Any, **others: Any) -> _Arguments:
+def choice(
+    a: object, size: object, replace: object, p: object, axis: object, chunks: object, **others: object
+) -> _Arguments:
     if isinstance(chunks, _BOOL):
         return None
     return {"a": a, "size": size, "replace": replace, "p": p, "axis": axis, "chunks": chunks, **others}

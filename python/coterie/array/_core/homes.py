@@ -1,45 +1,43 @@
-"""Arrays that belong to a cluster, and are computed there unless the caller names another engine."""
+"""The cluster that an array belongs to. The array is computed there unless the caller names another engine."""
 
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any
-
-from coterie._coterie import array_steps
-from coterie.array._core.base import Array
-from coterie.array._core.calls import node
-from coterie.array._core.unresolved import resolved_inputs
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, NoReturn
 
 if TYPE_CHECKING:
-    from coterie._engine.graph import Engine
+    from distributed import Future
 
-_alive: weakref.WeakSet[Home] = weakref.WeakSet()
+    from coterie._engine.graph import Engine, Source
+
+#: The homes that exist in this process.
+alive: weakref.WeakSet[Home] = weakref.WeakSet()
 
 
 class Home:
-    """Names an engine. It is the function of a call in an expression, or that function's attribute `home`."""
+    """Names an engine, in any form that ``engine=`` accepts. It is the `home` of a `BlockFunction`."""
 
-    #: The futures of Dask that hold the elements, if Dask's client has computed them.
-    futures: Sequence[Any] = ()
-
-    def __init__(self, engine: Engine | Any) -> None:
+    def __init__(self, engine: object) -> None:
         self.engine = engine
-        _alive.add(self)
+        alive.add(self)
 
-    def __reduce__(self) -> Any:
-        return bool, ()  # a worker has no use for it
-
-
-def homes_of(arrays: Iterable[Any]) -> list[Home]:
-    """Return the homes in the expressions of arrays."""
-    if not _alive:  # most programs have no cluster, and need not search their expressions
-        return []
-    nodes = [node(one) for array in arrays if isinstance(array, Array) for one in resolved_inputs(array)]
-    marks = (getattr(args[0], "home", args[0]) for name, args in array_steps(nodes)[0] if name == "call")
-    return [one for one in marks if isinstance(one, Home)]
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(None), ()  # a worker has no use for it
 
 
-def home_of(arrays: Iterable[Any]) -> Any:
-    """Return the engine to which one of the arrays belongs, or None."""
-    return next((home.engine for home in homes_of(arrays)), None)
+class Persisted(Home):
+    """The pieces of an array that a cluster holds, by their positions in the array's grid."""
+
+    engine: Engine
+
+    def __init__(
+        self, engine: Engine, pieces: Mapping[tuple[int, ...], Source], futures: Sequence[Future] = ()
+    ) -> None:
+        super().__init__(engine)
+        self.pieces = pieces
+        #: The futures of Dask that hold the elements, if Dask's client has computed them.
+        self.futures = futures
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("an array that was persisted on a cluster cannot be pickled; compute it first")

@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import running
-from coterie.array._core.base import Array, arrays_in, from_node, map_arrays
+from coterie.array._core.base import Array, arrays_in, from_node, is_unresolved, map_arrays
+from coterie.array._core.types import (
+    DType,
+)
 from coterie.array._core.unresolved import Part, Unresolved, promise
 
 # Lengths that stand for an unknown one. With 0, x[:10] shows that its length depends on that of x, and with 1,
@@ -24,9 +27,13 @@ _LENGTHS = (5040, 0, 1, 2520)
 
 
 def describe(
-    unresolved: Unresolved, function: Callable[..., Any], args: Any, kwargs: dict[str, Any], typed: Any = None
+    unresolved: Unresolved,
+    function: Callable[..., object],
+    args: object,
+    kwargs: Mapping[str, object],
+    typed: object = None,
 ) -> Any:
-    """Return an unresolved array, or several, with the dtype and the known lengths of what a function returns.
+    """Return an unresolved array, or several, with the dtype and the known lengths of a function's result.
 
     The function is called with examples of its arguments. If NumPy has to compute, `typed` has the dtypes, and
     the examples are arrays of integers.
@@ -34,7 +41,7 @@ def describe(
     arrays = arrays_in([args, kwargs])
     # An unknown length may have to match a known one of another argument, so these are tried last.
     others = {length for array in arrays for length in array.shape if not math.isnan(length)}
-    examples: list[Any] = []
+    examples: list[object] = []
     for length in (*_LENGTHS, *sorted(others)):
         change = functools.partial(_example, length=length, is_object=typed is not None)
         given, named = map_arrays(change, [args, kwargs])
@@ -47,13 +54,13 @@ def describe(
             continue
         if len(examples) == 3:
             return _promised(examples, unresolved, typed)
-    # Whether the call is possible depends on the very lengths, so they are needed now.
+    # If no example fits, the call needs the real lengths, so they are computed now.
     return _promised(examples, unresolved, typed) if examples else running.resolve(unresolved)
 
 
 def _example(array: Array, length: int, is_object: bool) -> Array:
     """Return a lazy array like another one, with `length` elements along axes of unknown length."""
-    if array._unresolved is None and not is_object:
+    if not is_unresolved(array) and not is_object:
         return array
     # The engine cannot hold objects. Integers give the same shapes, and `typed` has the dtypes.
     dtype = np.dtype(int) if is_object and array.dtype.kind not in "biuf" else array.dtype
@@ -65,17 +72,17 @@ def _example(array: Array, length: int, is_object: bool) -> Array:
     return from_node(element.broadcast([sum(parts) for parts in chunks]), chunks, dtype)
 
 
-def call_on_ones(function: Callable[..., Any], args: Any, kwargs: Any, dtype: np.dtype[Any]) -> Any:
-    """Return what a function returns for small arrays of ones, to find its dtype if there are objects."""
-    args, kwargs = map_arrays(lambda array: np.ones((3,) * array.ndim, array.dtype), [args, kwargs])
+def call_on_ones(function: Callable[..., object], args: object, kwargs: object, dtype: DType) -> object:
+    """Call a function with small arrays of ones, to find the dtype of its result if there are objects."""
+    given, named = map_arrays(lambda array: np.ones((3,) * array.ndim, array.dtype), [args, kwargs])
     try:
         with np.errstate(all="ignore"):
-            return function(*args, **kwargs)
+            return function(*given, **named)
     except Exception:  # noqa: BLE001 - objects may raise anything when they meet the number 1
         return np.empty(0, dtype)
 
 
-def _promised(examples: list[Any], unresolved: Unresolved, typed: Any) -> Any:
+def _promised(examples: list[Any], unresolved: Unresolved, typed: Any) -> object:
     """Return an unresolved array, or several, with everything that the examples have in common."""
     first = examples[0]
     if isinstance(first, (tuple, list)):
@@ -98,6 +105,6 @@ def _promised(examples: list[Any], unresolved: Unresolved, typed: Any) -> Any:
         else (np.nan,) * min(len(one[axis]) for one in divided)
         for axis, parts in enumerate(divided[0])
     ]
-    # What NumPy returns for objects may be an object of any class.
+    # For an array of objects, NumPy may return an object of any class.
     dtype = first.dtype if typed is None else getattr(typed, "dtype", np.dtype(object))
     return promise(unresolved, chunks, dtype)

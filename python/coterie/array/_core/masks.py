@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
-from coterie.array._core.base import Array
+from coterie.array._core.base import Array, state_of
+from coterie.array._core.resolver import Resolver
+from coterie.array._core.types import (
+    DType,
+    DTypeLike,
+    NDArray,
+)
 from coterie.array._core.unresolved import Unresolved, promise
-
-if TYPE_CHECKING:
-    from coterie.array._core.resolver import Resolver
-
 
 # The fields of a record that stands for an element of a masked array, as functions on chunks return them.
 MASKED = ("_data", "_mask")
@@ -27,29 +29,29 @@ class Masked(Unresolved):
 
     def step(self, resolver: Resolver) -> Array:
         data, mask = resolver.known(self.inputs)
-        # Resolver.resolve() knows that an array is finished by its `_unresolved` being the very step that returned it.
+        # An array that refers to the step that returned it tells Resolver.resolve() that it is finished.
         return promise(Masked(data, mask, self.fill_value) if self.needs else self, data.chunks, data.dtype)
 
     def check_as_input(self) -> None:
         # Operations with a rule for masks take masked arrays apart first. Any other one would lose the mask.
         raise refuse_mask()
 
-    def joined(self, data: Any, mask: Any) -> Any:
-        """Return the masked array of NumPy's for computed elements and their masks; of one element, that or `masked`."""
+    def joined(self, data: Any, mask: NDArray) -> object:
+        """Return NumPy's masked array for computed elements and their mask; without axes, a scalar or `masked`."""
         return np.ma.MaskedArray(data, mask, fill_value=self.fill_value)[() if np.ndim(data) == 0 else ...]
 
 
-def is_masked(thing: Any) -> bool:
+def is_masked(thing: object) -> bool:
     """Whether this is a chunked array with a mask."""
-    return isinstance(thing, Array) and isinstance(thing._unresolved, Masked)
+    return isinstance(thing, Array) and isinstance(state_of(thing).unresolved, Masked)
 
 
-def with_mask(dtype: Any) -> np.dtype[Any]:
+def with_mask(dtype: DTypeLike | None) -> DType:
     """Return the dtype of records that have an element and its mask."""
     return np.dtype([(MASKED[0], dtype), (MASKED[1], bool)])
 
 
-def refuse_mask(function: Any = None) -> TypeError:
+def refuse_mask(function: object = None) -> TypeError:
     """Return the error for a function that would ignore a mask."""
     name = getattr(function, "__name__", "_")
     return TypeError(
@@ -58,18 +60,19 @@ def refuse_mask(function: Any = None) -> TypeError:
     )
 
 
-def unmasked(x: Array, function: Any = None) -> Array:
+def unmasked(x: Array, function: object = None) -> Array:
     """Return the argument of a function that has no rule for masks; raise an error if it has a mask."""
     if is_masked(x):
         raise refuse_mask(function)
     return x
 
 
-def has_mask(thing: Any) -> bool:
+def has_mask(thing: object) -> bool:
     """Whether this is a masked array: a chunked one, or one of NumPy's."""
     return is_masked(thing) or isinstance(thing, np.ma.MaskedArray)
 
 
-def parts_of(x: Array) -> Masked | None:
-    """Return the elements, the mask and the fill value of a masked array; None for another one."""
-    return x._unresolved if isinstance(x._unresolved, Masked) else None
+def parts_of(x: object) -> Masked | None:
+    """Return the elements, the mask and the fill value of a masked array; None for anything else."""
+    unresolved = state_of(x).unresolved if isinstance(x, Array) else None
+    return unresolved if isinstance(unresolved, Masked) else None

@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
-
 import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import chunking
 from coterie.array._core.base import Array, from_node, new_array
 from coterie.array._core.masks import Masked
+from coterie.array._core.resolver import Resolver
+from coterie.array._core.types import (
+    Chunks,
+    ChunksLike,
+    NDArray,
+)
 from coterie.array._core.unresolved import Unresolved, promise
-
-if TYPE_CHECKING:
-    from coterie.array._core.resolver import Resolver
 
 
 class Objects(Unresolved):
     """Python objects in memory, with which only NumPy can compute."""
 
-    def __init__(self, elements: np.ndarray[Any, Any], chunks: chunking.Chunks) -> None:
+    def __init__(self, elements: NDArray, chunks: Chunks) -> None:
         super().__init__()
         self._elements, self._chunks = elements, chunks
 
@@ -28,7 +29,7 @@ class Objects(Unresolved):
         return resolver.keep(new_array(None, self._chunks, self._elements.dtype, self), self._elements.copy())
 
 
-def from_numpy(x: np.ndarray[Any, Any], chunks: Any = "auto", copy: bool = False) -> Array:
+def from_numpy(x: NDArray, chunks: ChunksLike = "auto", copy: bool = False) -> Array:
     """Create an array that borrows the memory of a NumPy array, or has a copy of it."""
     if isinstance(x, np.ma.MaskedArray):
         data = from_numpy(x.data, chunks, copy)

@@ -1,4 +1,4 @@
-"""Sending sources and targets to workers: as how to open them, wherever the worker's working directory is."""
+"""Pickles sources and targets so that a worker opens them again, whatever its working directory is."""
 
 from __future__ import annotations
 
@@ -13,31 +13,31 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from coterie.array._core.stored import _is_from, inner_store, library_lock, protocols_of
+from coterie.array._core.stored import inner_store, is_from, library_lock, protocols_of
 
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
 # Stands in for a lock of the calling process, which cannot be sent.
 _lock = threading.RLock()
-# What closes the files that are being opened by unpickling, if anything does.
+# The stack that closes the files that unpickling opens, if there is one.
 _closer: ContextVar[contextlib.ExitStack | None] = ContextVar("closer", default=None)
 
 
 class Portable:
-    """Is unpickled as the object that it holds."""
+    """A wrapper that is pickled with `dumps`, and unpickled as the object that it holds."""
 
     def __init__(self, thing: object) -> None:
         self._thing = thing
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> tuple[object, ...]:
         return pickle.loads, (dumps(self._thing),)
 
 
-def dumps(thing: object, reduced: Callable[[Any], Any] = lambda _: None) -> bytes:
+def dumps(thing: object, reduced: Callable[[object], object] = lambda _: None) -> bytes:
     """Pickle an object for another process; `reduced` may return how to rebuild an object within it."""
     import cloudpickle  # type: ignore[import-untyped]  # noqa: PLC0415 - it loads slowly
 
     class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-        def reducer_override(self, thing: Any) -> Any:
+        def reducer_override(self, thing: object) -> object:
             return reduced(thing) or _reduced(thing) or super().reducer_override(thing)
 
     file = io.BytesIO()
@@ -55,11 +55,11 @@ def closed_by(stack: contextlib.ExitStack) -> Iterator[None]:
         _closer.reset(token)
 
 
-def is_shared_store(target: Any) -> bool:
+def is_shared_store(target: object) -> bool:
     """Whether a target is a Zarr array that several processes can write to."""
-    if not _is_from(target, "zarr") or not hasattr(target, "store"):
+    if not is_from(target, "zarr") or not hasattr(target, "store"):
         return False
-    store = inner_store(target)
+    store = inner_store(target.store)
     if hasattr(store, "fs"):
         return protocols_of(store).isdisjoint({"memory", "zip"})
     if type(store).__name__ == "ObjectStore":
@@ -67,17 +67,17 @@ def is_shared_store(target: Any) -> bool:
     return any(kind.__name__ in ("LocalStore", "DirectoryStore") for kind in type(store).__mro__)
 
 
-def _reduced(thing: Any) -> Any:
+def _reduced(thing: Any) -> tuple[object, ...] | None:
     """Return how to open an object elsewhere; None if its own pickle is right."""
     if isinstance(thing, _LOCKS):
         return _own_lock, ()
     names = {kind.__name__ for kind in type(thing).__mro__}
-    if _is_from(thing, "zarr"):
+    if is_from(thing, "zarr"):
         return _reduced_store(thing, names)
-    if "Dataset" in names and _is_from(thing, "h5py") and thing.file.driver == "sec2":
+    if "Dataset" in names and is_from(thing, "h5py") and thing.file.driver == "sec2":
         thing.file.flush()
         return _hdf5, (_path_of_open_file(thing.file.filename, thing.file.id.get_vfd_handle()), thing.name)
-    if "Variable" in names and _is_from(thing, "netCDF4"):
+    if "Variable" in names and is_from(thing, "netCDF4"):
         with library_lock:
             group = thing.group()
             group.sync()
@@ -90,7 +90,7 @@ def _reduced(thing: Any) -> Any:
     return None
 
 
-def _reduced_store(store: Any, names: set[str]) -> Any:
+def _reduced_store(store: Any, names: set[str]) -> tuple[object, ...] | None:
     if "LocalStore" in names:
         return _store, (type(store), vars(store) | {"root": store.root.absolute()}, "root")
     if "ZipStore" in names and hasattr(store, "read_only"):
@@ -107,11 +107,11 @@ def _path_of_open_file(name: str, descriptor: int | None = None) -> str:
     return str(link.resolve() if link.exists() else Path(name).absolute())
 
 
-def _own_lock() -> Any:
+def _own_lock() -> object:
     return _lock
 
 
-def _check(path: Any) -> None:
+def _check(path: str | Path) -> None:
     # Zarr would take missing chunks for the fill value, and write to a directory that nobody reads.
     if not Path(path).exists():
         raise FileNotFoundError(
@@ -121,21 +121,21 @@ def _check(path: Any) -> None:
         )
 
 
-def _store(kind: type, state: dict[str, Any], name: str) -> Any:
+def _store(kind: type, state: dict[str, Any], name: str) -> object:
     _check(state[name])
-    store: Any = object.__new__(kind)
+    store: object = object.__new__(kind)
     vars(store).update(state)
     return store
 
 
-def _zip_store(kind: type, path: Path) -> Any:
+def _zip_store(kind: type, path: Path) -> object:
     _check(path)
     store = kind(path, mode="r")
-    store._sync_open()
+    store._sync_open()  # noqa: SLF001 - Zarr's public method is a coroutine
     return store
 
 
-def _hdf5(path: str, name: str) -> Any:
+def _hdf5(path: str, name: str) -> object:
     _check(path)
     h5py = import_module("h5py")
     try:
@@ -144,7 +144,7 @@ def _hdf5(path: str, name: str) -> Any:
         return h5py.File(path, locking=False)[name]
 
 
-def _netcdf(path: str, name: str, settings: tuple[bool, ...]) -> Any:
+def _netcdf(path: str, name: str, settings: tuple[bool, ...]) -> object:
     if "://" not in path:
         _check(path)
     with library_lock:

@@ -5,48 +5,77 @@ from __future__ import annotations
 import collections
 import math
 from collections.abc import Callable, Sequence
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
 from coterie._base.sizes import parse_bytes
-from coterie.array._core.base import Array, arrays_in, map_arrays
-from coterie.array._core.memory import from_numpy
-from coterie.array._core.unresolved import Unresolved
+from coterie.array._core.base import Array, arrays_in, map_arrays, state_of
+from coterie.array._core.types import (
+    ChunksLike,
+    NDArray,
+)
+
+
+class Unresolved:
+    """How to compute an array for which the engine has no expression yet."""
+
+    def __init__(self, *inputs: object) -> None:
+        # Copies, so that later assignments to the caller's arrays do not change this one.
+        self.inputs = map_arrays(lambda array: array.copy(), inputs)
+        self.needs = [one for one in map(unresolved_of, arrays_in(self.inputs)) if one is not None]
+        for one in self.needs:
+            one.check_as_input()
+
+    def check_as_input(self) -> None:
+        """Raise an error if another `Unresolved` cannot be computed from this one."""
+
+    def step(self, resolver: Resolver) -> object:
+        """Return the array, which may be unresolved in turn; `resolver` knows the arrays that this one needs."""
+        raise NotImplementedError
+
+
+def unresolved_of(thing: object) -> Unresolved | None:
+    """Return how an unresolved array is computed; None for anything else."""
+    unresolved = state_of(thing).unresolved if isinstance(thing, Array) else None
+    return unresolved if isinstance(unresolved, Unresolved) else None
 
 
 class Resolver:
     """Resolves the arrays of one computation, each of them only once.
 
-    What is used several times is computed and kept until its last use, unless it is larger than everything that
-    had to be in memory so far. Without that, each step would repeat the work of all steps before it.
+    An array that is used several times is computed and kept until its last use, unless it is larger than every
+    array that had to be in memory so far. Otherwise, each step would repeat the work of all steps before it.
     """
 
     def __init__(
         self,
-        compute: Callable[..., Sequence[Any]],
+        compute: Callable[..., Sequence[object]],
+        from_numpy: Callable[[NDArray, ChunksLike], Array],
         memory_limit: float | str | None,
         keep_remotely: Callable[[Array], Array | None],
     ) -> None:
-        self._compute = compute
+        self._compute, self._from_numpy = compute, from_numpy
         #: Persists an array on the cluster that computes; returns None without one.
         self.keep_remotely = keep_remotely
         self._resolved: dict[Unresolved, Any] = {}
-        self._memory: dict[int, tuple[Array, np.ndarray[Any, Any]]] = {}
+        self._memory: dict[int, tuple[Array, NDArray]] = {}
         self._uses: collections.Counter[Unresolved] = collections.Counter()
         self._largest = 0
         self.limit: float = math.inf if memory_limit is None else parse_bytes(memory_limit)
 
-    def resolve_all(self, arrays: Sequence[Array]) -> list[Any]:
+    def resolve_all(self, arrays: Sequence[Array]) -> list[Array | NDArray]:
         """Replace unresolved arrays by their elements, or by arrays that the engine can compute."""
-        # All uses are counted before the first array is resolved, or what two of them share would be dropped too soon.
-        for array in arrays:
-            if array._unresolved is not None:
-                self.expect(array._unresolved)
-        resolved = [one if one._unresolved is None else self.resolve(one._unresolved) for one in arrays]
-        return [self.take(one) if isinstance(one, Array) else one for one in resolved]
+        steps = list(map(unresolved_of, arrays))
+        # All uses are counted before the first array is resolved, or a shared input would be dropped too soon.
+        for step in filter(None, steps):
+            self._expect(step)
+        resolved = [
+            one if step is None else self.resolve(step) for one, step in zip(arrays, steps, strict=True)
+        ]
+        return [self._take(one) if isinstance(one, Array) else one for one in resolved]
 
-    def expect(self, unresolved: Unresolved) -> None:
+    def _expect(self, unresolved: Unresolved) -> None:
         """Count how often each array is used for this one."""
         # The inputs of a step count once, however often it is used: it runs only once.
         stack = [] if unresolved in self._uses else [unresolved]
@@ -60,8 +89,8 @@ class Resolver:
     def resolve(self, unresolved: Unresolved) -> Any:
         """Return an unresolved array, or several, with all lengths known."""
         if unresolved not in self._uses:
-            self.expect(unresolved)
-        steps: dict[Unresolved, Any] = {}
+            self._expect(unresolved)
+        steps: dict[Unresolved, object] = {}
         stack = [unresolved]  # instead of recursion, as an expression may have thousands of steps
         while stack:
             top = stack[-1]
@@ -77,12 +106,12 @@ class Resolver:
             if top not in steps:
                 steps[top] = top.step(self)
             result = steps[top]
-            if isinstance(result, Array) and result._unresolved is not None and result._unresolved is not top:
-                if result._unresolved not in self._resolved:
-                    self.expect(result._unresolved)
-                    stack.append(result._unresolved)
+            if (following := unresolved_of(result)) is not None and following is not top:
+                if following not in self._resolved:
+                    self._expect(following)
+                    stack.append(following)
                     continue
-                result = self._resolved[result._unresolved]
+                result = self._resolved[following]
             elif isinstance(result, Array) and self._uses[top] > 1 and result.size <= self._largest:
                 result = self.keep_result(self.compute(result), result.chunks)
             self._resolved[top] = result
@@ -96,15 +125,15 @@ class Resolver:
             # This was the last use, so a long chain of steps holds only the arrays that are still needed.
             self._memory.pop(id(self._resolved.pop(unresolved)), None)
 
-    def known(self, things: Any) -> Any:
+    def known(self, things: object) -> Any:
         """Replace the arrays among arguments by arrays whose lengths are known."""
         return map_arrays(self._known, things)
 
     def _known(self, array: Array) -> Array:
-        if array._unresolved is None:
+        if (unresolved := unresolved_of(array)) is None:
             return array
-        resolved = cast("Array", self._resolved[array._unresolved])
-        # What was built on a wrong length, such as a division by len(x), would be wrong, too.
+        resolved: Array = self._resolved[unresolved]
+        # An expression that was built on a wrong length, such as a division by len(x), would be wrong, too.
         if array.ndim == resolved.ndim and any(
             length != real and not math.isnan(length)
             for length, real in zip(array.shape, resolved.shape, strict=True)
@@ -115,25 +144,23 @@ class Resolver:
             )
         return resolved
 
-    def keep(self, array: Array, elements: np.ndarray[Any, Any]) -> Array:
+    def keep(self, array: Array, elements: NDArray) -> Array:
         """Remember the elements of an array, which need not be computed again."""
         # Arrays cannot be hashed. The entry holds the array, so that no other object gets its id.
         self._memory[id(array)] = array, elements
         self._largest = max(self._largest, elements.size)
         return array
 
-    def keep_result(self, result: Any, chunks: Any = -1) -> Array:
-        """Return an array for what NumPy has computed, and remember its elements."""
-        elements = np.asarray(result)
-        if not isinstance(result, (np.ndarray, np.generic)):  # an element of an array of objects
-            elements = np.empty((), object)
-            elements[()] = result
-        return self.keep(from_numpy(elements, chunks), elements)
+    def keep_result(self, result: object, chunks: ChunksLike = -1) -> Array:
+        """Return an array for a result of NumPy, and remember its elements."""
+        is_element = not isinstance(result, (np.ndarray, np.generic))  # of an array of objects
+        elements = boxed(result) if is_element else np.asarray(result)
+        return self.keep(self._from_numpy(elements, chunks), elements)
 
-    def take(self, array: Array) -> Any:
+    def _take(self, array: Array) -> Array | NDArray:
         """Return the elements of an array, for the caller to keep; if they are not computed yet, the array.
 
-        So it is with a memory limit, too: the engine copies the elements, or refuses to.
+        With a memory limit, the array is returned, too, so that the engine checks the limit when it copies them.
         """
         if id(array) not in self._memory or (self.limit < math.inf and not array.dtype.hasobject):
             return array
@@ -142,7 +169,7 @@ class Resolver:
         self.keep(array, elements.copy())
         return elements
 
-    def compute(self, things: Any) -> Any:
+    def compute(self, things: object) -> Any:
         """Compute the arrays among arguments, whose lengths are known."""
         arrays = {id(one): one for one in arrays_in(things)}
         # They are computed together, so that inputs which they share are read once.
@@ -150,3 +177,10 @@ class Resolver:
         computed = dict(zip(missing, self._compute(*missing.values()), strict=True))
         computed |= {key: self._memory[key][1] for key in arrays.keys() - missing.keys()}
         return map_arrays(lambda one: computed[id(one)], things)
+
+
+def boxed(element: object) -> NDArray:
+    """Return a zero-dimensional array of objects. Unlike `np.asarray`, this does not look inside the element."""
+    array = np.empty((), object)
+    array[()] = element
+    return array

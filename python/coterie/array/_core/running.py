@@ -9,26 +9,38 @@ import itertools
 import math
 import os
 import re
-import threading
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
 from coterie._base.sizes import parse_bytes
-from coterie._coterie import array_compute, array_explain
+from coterie._coterie import ArrayBlock, array_compute, array_explain
 from coterie._engine import choice
 from coterie._pool import cpus, progress as bars
-from coterie.array._core import calls, dask_settings
-from coterie.array._core.base import Array, from_node, is_unresolved, map_arrays
+from coterie._pool.progress import Watcher
+from coterie.array._core import calls, dask_settings, homes, threads as _context
+from coterie.array._core.base import (
+    Array,
+    assign,
+    from_node,
+    is_unresolved,
+    map_arrays,
+    with_chunks,
+)
 from coterie.array._core.calls import node
-from coterie.array._core.homes import home_of
-from coterie.array._core.masks import Masked, is_masked
+from coterie.array._core.expressions import functions_in, operations_of
+from coterie.array._core.masks import Masked, is_masked, parts_of
 from coterie.array._core.memory import from_numpy
-from coterie.array._core.resolver import Resolver
+from coterie.array._core.resolver import Resolver, unresolved_of
 from coterie.array._core.selection import Filtered
-from coterie.array._core.unresolved import Unresolved, promise
+from coterie.array._core.stored import REMOTE_THREADS
+from coterie.array._core.threads import refuse_in_trace, this_thread
+from coterie.array._core.types import (
+    NDArray,
+)
+from coterie.array._core.unresolved import Unresolved, promise, resolved_inputs
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -37,19 +49,9 @@ if TYPE_CHECKING:
 __all__ = ["compute", "persist"]
 
 
-class _Thread(threading.local):
-    """What is known about each thread."""
-
-    deep = False  # whether it runs a user's function: arrays computed there use that thread alone
-    traces = False  # whether it finds out what a user's function does: nothing can be computed or changed
-    spills = (
-        False  # whether results are for a function that needs whole arrays: large ones may be stored in files
-    )
-
-
-_inside = _Thread()
-# The threads for reading from an object store, which mostly wait.
-_REMOTE_THREADS = 16
+_T = TypeVar("_T")
+# Keyword arguments of `compute`.
+_Settings = Mapping[str, Any]
 _SCHEDULERS = (*choice.LOCAL, "distributed")
 
 
@@ -66,7 +68,7 @@ os.register_at_fork(after_in_child=_cpu_count.cache_clear)
 _SCHEDULING = frozenset({"chunksize", "pool", "rerun_exceptions_locally"})
 
 
-def replaced(change: Callable[[list[Array]], Sequence[Any]], args: tuple[Any, ...]) -> tuple[Any, ...]:
+def replaced(change: Callable[[list[Array]], Sequence[object]], args: tuple[object, ...]) -> tuple[Any, ...]:
     """Change all arrays in nested lists, tuples and dicts at once."""
     # Arrays cannot be hashed, so they go by id. One that occurs twice is changed once.
     distinct: dict[int, Array] = {}
@@ -75,7 +77,7 @@ def replaced(change: Callable[[list[Array]], Sequence[Any]], args: tuple[Any, ..
     return map_arrays(lambda array: known[id(array)], args)
 
 
-def _threads(scheduler: Any, threads: int | None, num_workers: int | None) -> int:
+def thread_count(scheduler: object = None, threads: int | None = None, num_workers: int | None = None) -> int:
     """Return the number of threads to use; 0 stands for the calling thread alone."""
     if isinstance(scheduler, str) and scheduler not in _SCHEDULERS:
         raise ValueError(f"scheduler={scheduler!r} is not one of {', '.join(_SCHEDULERS)}")
@@ -85,23 +87,27 @@ def _threads(scheduler: Any, threads: int | None, num_workers: int | None) -> in
     if scheduler is None:
         scheduler = dask_settings.get("scheduler")
     name = scheduler.lower() if isinstance(scheduler, str) else getattr(scheduler, "__name__", "")
-    alone = name in (*choice.ALONE, "get_sync") or _inside.deep
+    alone = name in (*choice.ALONE, "get_sync") or this_thread.deep
     return 0 if alone else threads or num_workers or _cpu_count(cpus.sharers)
 
 
+_threads = thread_count  # its former name
+inside = _context.inside  # its former place
+
+
 def compute(
-    *args: Any,
-    scheduler: Any = None,
+    *args: object,
+    scheduler: object = None,
     num_workers: int | None = None,
     threads: int | None = None,
     memory_limit: float | str | None = None,
-    progress: bool | Callable[..., Any] = False,
-    engine: Any = None,
+    progress: bool | Callable[..., object] = False,
+    engine: object = None,
     traverse: bool = True,
     optimize_graph: bool = True,  # noqa: ARG001 - dask's own
     retries: int = 0,
     resources: Mapping[str, float] | None = None,
-    **dask: Any,
+    **dask: object,
 ) -> tuple[Any, ...]:
     """Compute several arrays together, so that inputs which they share are read only once.
 
@@ -118,7 +124,8 @@ def compute(
         object store.
     memory_limit : int or str, optional
         How much memory the computation may add to that of the process, results included: ``"2 GiB"``. A result
-        that does not fit is refused; what only later steps need is then stored in a temporary file.
+        that does not fit is refused; intermediate data that does not fit is stored in a temporary file. The
+        manual's page on arrays lists the memory that the limit does not cover.
     progress : bool or callable, default False
         Whether to draw a progress bar (tqdm's, if it is installed), or a function that is called with
         ``(done, total)`` in per cent.
@@ -130,7 +137,7 @@ def compute(
     retries : int, default 0
         How often a cluster runs a task again that has raised an exception.
     resources : dict, optional
-        What each task on a cluster needs, such as ``{"GPU": 1}``.
+        The resources that each task on a cluster needs, such as ``{"GPU": 1}``.
     **dask
         Settings of dask's schedulers, which have no effect: `pool`, `chunksize`,
         `rerun_exceptions_locally`.
@@ -147,20 +154,6 @@ def compute(
     MemoryError
         The computation needs more memory than `memory_limit` allows, or than the machine has.
 
-    Notes
-    -----
-    `memory_limit` covers results, blocks, and data that is kept between passes. It does not cover:
-
-    - Your own arrays and the system's file cache.
-    - The working memory of NumPy functions (about 25 MiB per thread for `fft`), and freed blocks that the
-      allocator keeps.
-    - Arrays of Python objects.
-    - `unique` along an axis, or of elements that are not real numbers.
-    - An array that derives from one of unknown length and is passed to a function that needs a known shape,
-      such as `map_blocks`, `map_overlap` or `sort`.
-
-    Temporary files disappear with the process. :meth:`Array.explain` shows whether a computation needs one.
-
     Examples
     --------
     >>> x = da.arange(5)
@@ -174,7 +167,7 @@ def compute(
     refuse_in_trace()
     # The call below passes nothing but arrays, which ends the recursion.
     if traverse and not all(isinstance(one, Array) for one in args):
-        settings = {
+        settings: _Settings = {
             "scheduler": scheduler,
             "num_workers": num_workers,
             "threads": threads,
@@ -187,7 +180,7 @@ def compute(
         )
         # Dask's function of this name also computes its own collections, and objects of xarray.
         return tuple(one.compute() if hasattr(type(one), "__dask_graph__") else one for one in results)
-    workers = _threads(scheduler, threads, num_workers)
+    workers = thread_count(scheduler, threads, num_workers)
     remote = engine_for(args, engine, scheduler)
     scheduling = choice.scheduling(remote, {"retries": retries, "resources": resources})
     if remote is not None:
@@ -199,11 +192,11 @@ def compute(
         with scheduling:
             return _compute_remotely(args, remote, progress)
     if not (threads or num_workers) and (num_workers := dask_settings.num_workers()):
-        workers = _threads(scheduler, None, num_workers)
-    waiting = 0 if threads or num_workers or not workers else _REMOTE_THREADS
+        workers = thread_count(scheduler, None, num_workers)
+    waiting = 0 if threads or num_workers or not workers else REMOTE_THREADS
     limit = None if memory_limit is None else parse_bytes(memory_limit)
 
-    def run(arrays: list[Array]) -> list[Any]:
+    def run(arrays: list[Array]) -> Sequence[ArrayBlock | NDArray]:
         nodes = [node(array) for array in arrays]
         with contextlib.ExitStack() as stack:
             bar = bars.bar(
@@ -212,7 +205,9 @@ def compute(
             if bar is not None:
                 stack.callback(bar.close)
             report = None if bar is None else lambda share: bar.to(int(share * 100))
-            blocks = array_compute(nodes, workers, limit, report, _inside.spills, waiting) if nodes else []
+            blocks = (
+                array_compute(nodes, workers, limit, report, this_thread.spills, waiting) if nodes else []
+            )
             if bar is not None:
                 bar.to(100)
         return blocks
@@ -223,35 +218,35 @@ def compute(
 
 
 def _results(
-    args: tuple[Any, ...], run: Callable[[list[Array]], list[Any]], settings: dict[str, Any]
+    args: Sequence[object], run: Callable[[list[Array]], Sequence[ArrayBlock | NDArray]], settings: _Settings
 ) -> tuple[Any, ...]:
     """Replace the arrays among the arguments by their elements; `run` computes arrays in the engine."""
     if any(map(is_masked, args)):
         # Elements and masks go into the same computation, since masks mostly follow from the elements.
-        parts = [_elements_and_mask(one) if is_masked(one) else [one] for one in args]
-        computed = iter(_results(tuple(itertools.chain(*parts)), run, settings))
+        computed = iter(_results(_without_masks(args), run, settings))
         return tuple(
-            one._unresolved.joined(next(computed), next(computed)) if is_masked(one) else next(computed)
+            next(computed)
+            if (masked := parts_of(one)) is None
+            else masked.joined(next(computed), next(computed))
             for one in args
         )
-    positions = [position for position, arg in enumerate(args) if isinstance(arg, Array)]
+    arrays = {position: arg for position, arg in enumerate(args) if isinstance(arg, Array)}
     # Unresolved arrays come first, since the engine has to know all shapes before it plans the computation.
-    resolved = [args[position] for position in positions]
-    if is_unresolved(resolved):
-        resolved = _resolver(settings).resolve_all(resolved)
+    given = list(arrays.values())
+    resolved = _resolver(settings).resolve_all(given) if is_unresolved(given) else given
     blocks = iter(run([one for one in resolved if isinstance(one, Array)]))
     results = list(args)
-    for position, one in zip(positions, resolved, strict=True):
+    for position, one in zip(arrays, resolved, strict=True):
         array = calls.as_numpy(next(blocks), one.dtype) if isinstance(one, Array) else one
         # As from NumPy's reductions, a result without axes is a scalar.
         results[position] = array if array.ndim else array[()]
     return tuple(results)
 
 
-def _resolver(settings: dict[str, Any]) -> Resolver:
+def _resolver(settings: _Settings) -> Resolver:
     """Return a resolver that computes with these settings of `compute`."""
 
-    def compute_inputs(*arrays: Array) -> tuple[Any, ...]:
+    def compute_inputs(*arrays: Array) -> tuple[object, ...]:
         warn_of_pull(
             arrays,
             "NumPy needs whole arrays for an operation with objects or with a result of unknown length",
@@ -268,80 +263,74 @@ def _resolver(settings: dict[str, Any]) -> Resolver:
             else _persist_remotely([array], engine, progress=False)[0]
         )
 
-    return Resolver(compute_inputs, settings.get("memory_limit"), keep_remotely)
+    return Resolver(compute_inputs, from_numpy, settings.get("memory_limit"), keep_remotely)
 
 
 def resolve(unresolved: Unresolved) -> Any:
-    """Return an unresolved array, or several, with all lengths known. This computes what they depend on."""
+    """Return an unresolved array, or several, with all lengths known. This computes the inputs that determine them."""
     return _resolver({}).resolve(unresolved)
 
 
-def engine_for(arrays: Sequence[Any], engine: Any = None, scheduler: Any = None) -> Engine | None:
+def homes_of(arrays: Iterable[object]) -> list[homes.Home]:
+    """Return the homes in the expressions of arrays."""
+    if not homes.alive:  # most programs have no cluster, and need not search their expressions
+        return []
+    nodes = [node(one) for array in arrays if isinstance(array, Array) for one in resolved_inputs(array)]
+    return [one.home for one in functions_in(operations_of(*nodes)) if one.home is not None]
+
+
+def engine_for(arrays: Sequence[object], engine: object = None, scheduler: object = None) -> Engine | None:
     """Return the engine on which arrays are computed with these settings; None stands for this process."""
-    # A user's function that runs in a computation starts no other one on a cluster, unless it names that.
-    if _inside.deep and scheduler is None:
+    # Inside a user's function, a computation uses a cluster only if the call names it.
+    if this_thread.deep and scheduler is None:
         scheduler = "sync"
-    engine = choice.choose(engine, scheduler, lambda: home_of(arrays))
+    engine = choice.choose(engine, scheduler, lambda: next((home.engine for home in homes_of(arrays)), None))
     return None if engine is None else choice.opened(engine)
 
 
-def _compute_remotely(
-    args: tuple[Any, ...], engine: Engine, progress: bool | Callable[..., Any]
-) -> tuple[Any, ...]:
+def _compute_remotely(args: Sequence[object], engine: Engine, progress: bool | Watcher) -> tuple[object, ...]:
     from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - most compute here
 
-    def run(arrays: list[Array]) -> list[Any]:
+    def run(arrays: list[Array]) -> Sequence[ArrayBlock | NDArray]:
         return cluster.compute([node(array) for array in arrays], engine, progress)
 
-    # What an array needs to compute first goes there, too.
+    # Nested computations, such as that of an unknown length, use the same engine.
     with choice.use_engine(engine):
         return _results(args, run, {"engine": engine})
 
 
-def _persist_remotely(
-    arrays: list[Array], engine: Engine, progress: bool | Callable[..., Any]
-) -> list[Array]:
+def _persist_remotely(arrays: list[Array], engine: Engine, progress: bool | Watcher) -> list[Array]:
     from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - most compute here
 
     with choice.use_engine(engine):
-        resolver = _resolver({"engine": engine})
-        plain = [part for one in arrays for part in (_elements_and_mask(one) if is_masked(one) else [one])]
-        plain = [
-            one if isinstance(one, Array) else from_numpy(one, -1) for one in resolver.resolve_all(plain)
-        ]
-        known = [one for one in plain if one._unresolved is None]
-        nodes = iter(cluster.persist([node(one) for one in known], engine, progress))
-    kept = iter(
-        [from_node(next(nodes), one.chunks, one.dtype) if one._unresolved is None else one for one in plain]
-    )
-    return [
-        promise(
-            Masked(data := next(kept), next(kept), cast("Masked", one._unresolved).fill_value),
-            data.chunks,
-            one.dtype,
+        resolved = _resolver({"engine": engine}).resolve_all(_without_masks(arrays))
+        plain = [one if isinstance(one, Array) else from_numpy(one, -1) for one in resolved]
+        nodes = iter(
+            cluster.persist([node(one) for one in plain if not is_unresolved(one)], engine, progress)
         )
-        if is_masked(one)
-        else _with_chunks(next(kept), one)
-        for one in arrays
-    ]
+    parts = (one if is_unresolved(one) else from_node(next(nodes), one.chunks, one.dtype) for one in plain)
+
+    def rebuilt(array: Array) -> Array:
+        kept = next(parts)
+        if (masked := parts_of(array)) is not None:
+            return promise(Masked(kept, next(parts), masked.fill_value), kept.chunks, array.dtype)
+        return kept if math.isnan(array.size) or is_unresolved(kept) else with_chunks(kept, array.chunks)
+
+    return list(map(rebuilt, arrays))
 
 
-def _with_chunks(kept: Array, array: Array) -> Array:
-    return (
-        kept
-        if math.isnan(array.size) or kept._node is None
-        else from_node(kept._node, array.chunks, kept.dtype)
-    )
+def _without_masks(things: Sequence[_T]) -> list[_T | Array]:
+    """Replace each masked array by its elements and its mask."""
+    parts: list[_T | Array] = []
+    for one in things:
+        parts += [one] if (masked := parts_of(one)) is None else [masked.data, masked.mask]
+    return parts
 
 
-def _elements_and_mask(array: Any) -> list[Array]:
-    return [array._unresolved.data, array._unresolved.mask]
-
-
-def persist(*args: Any, **settings: Any) -> tuple[Any, ...]:
+def persist(*args: object, **settings: Any) -> tuple[Any, ...]:
     """Compute arrays now and keep them in memory; return them as arrays with the same chunks.
 
-    With an `engine` they stay on its workers, and what is made from them is computed there.
+    With an `engine` they stay on its workers, and arrays that derive from them are computed there.
 
     >>> (x,) = da.persist(da.ones(4, chunks=2) + 1)
     >>> x
@@ -352,7 +341,7 @@ def persist(*args: Any, **settings: Any) -> tuple[Any, ...]:
         engine = engine_for(arrays, settings.get("engine"), settings.get("scheduler"))
         # A pool on this machine has no memory of its own, and may be closed before the arrays are used.
         if engine is not None and not engine.is_local:
-            resolved: dict[str, Any] = settings | {"engine": engine, "scheduler": None}
+            resolved: _Settings = settings | {"engine": engine, "scheduler": None}
             compute(**resolved)  # checks the other settings
             with choice.scheduling(engine, settings):
                 return _persist_remotely(arrays, engine, settings.get("progress", False))
@@ -368,14 +357,14 @@ def load(arrays: list[Array], reason: str, **settings: Any) -> list[Array]:
         return _in_memory(arrays, settings)
 
 
-def _in_memory(arrays: list[Array], settings: dict[str, Any]) -> list[Array]:
+def _in_memory(arrays: list[Array], settings: _Settings) -> list[Array]:
     return [
         from_numpy(np.asanyarray(elements), -1 if math.isnan(array.size) else array.chunks)
         for array, elements in zip(arrays, compute(*arrays, **settings), strict=True)
     ]
 
 
-def warn_of_pull(arrays: Sequence[Array], reason: str, settings: dict[str, Any]) -> None:
+def warn_of_pull(arrays: Sequence[Array], reason: str, settings: _Settings) -> None:
     """Warn if large arrays are about to come from a cluster to this process."""
     if (engine := engine_for(arrays, settings.get("engine"), settings.get("scheduler"))) is not None:
         from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - most compute here
@@ -385,7 +374,7 @@ def warn_of_pull(arrays: Sequence[Array], reason: str, settings: dict[str, Any])
 
 def explain(array: Array) -> str:
     """Describe how an array would be computed."""
-    unresolved = array._unresolved
+    unresolved = unresolved_of(array)
     if unresolved is None:
         return _folded(array_explain([node(array)]))
     if isinstance(unresolved, Masked):
@@ -398,10 +387,10 @@ def explain(array: Array) -> str:
 
 
 def _folded(text: str) -> str:
-    """Say once what repeats: the results of a pass, and consecutive passes, as in ``2-13. 12 times: …``."""
+    """Merge the equal results of a pass, and equal consecutive passes, as in ``2-13. 12 times: …``."""
 
-    def results(found: re.Match[str]) -> str:
-        counts = collections.Counter(found[0].split(", "))
+    def results(match: re.Match[str]) -> str:
+        counts = collections.Counter(match[0].split(", "))
         return ", ".join(name if times == 1 else f"{name} {times} times" for name, times in counts.items())
 
     text = re.sub(
@@ -421,24 +410,7 @@ def _folded(text: str) -> str:
 
 def count(array: Array) -> None:
     """Determine the lengths of an array that are not known yet, and store them in the array."""
-    if array._unresolved is not None:
-        resolved = resolve(array._unresolved)
-        array._change(resolved)
+    if (unresolved := unresolved_of(array)) is not None:
+        resolved = resolve(unresolved)
+        assign(array, resolved)
         array.chunks = resolved.chunks
-
-
-def refuse_in_trace() -> None:
-    """Raise an error if a function asks for a value, or changes its argument, while it is traced."""
-    if _inside.traces:
-        raise TypeError("the elements of a block are not known while a function is traced")
-
-
-@contextlib.contextmanager
-def inside(**changes: bool) -> Iterator[None]:
-    """Change what is known about the present thread, as `_Thread` describes it."""
-    before = {name: getattr(_inside, name) for name in changes}
-    vars(_inside).update(changes)
-    try:
-        yield
-    finally:
-        vars(_inside).update(before)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 import numpy as np
 
@@ -18,12 +18,16 @@ from coterie.array._core.base import (
     is_unresolved,
     map_arrays,
     new_array,
+    state_of,
 )
 from coterie.array._core.calls import node
+from coterie.array._core.resolver import Resolver
+from coterie.array._core.types import (
+    Chunks,
+    NDArray,
+    Shape,
+)
 from coterie.array._core.unresolved import Unresolved
-
-if TYPE_CHECKING:
-    from coterie.array._core.resolver import Resolver
 
 
 class Filtered(Unresolved):
@@ -35,7 +39,7 @@ class Filtered(Unresolved):
 
     def step(self, resolver: Resolver) -> Array:
         values, mask = resolver.known(self.inputs)
-        is_large = values._unresolved is None and mask._unresolved is None and values.size > calls.PIECE
+        is_large = not is_unresolved([values, mask]) and values.size > calls.PIECE
         if is_large and (kept := resolver.keep_remotely(mask)) is not None:
             return _selected_remotely(values, kept, resolver)
         # The mask comes first, so that only the selected elements are computed.
@@ -44,12 +48,12 @@ class Filtered(Unresolved):
         cuts = itertools.pairwise(chunking.cuts(mask.chunks[0]))
         counts = tuple(int(np.count_nonzero(flags[start:end])) for start, end in cuts)
         # The indices of many elements would take much memory.
-        is_many = sum(counts) > calls.PIECE and values.size and values._unresolved is None
+        is_many = sum(counts) > calls.PIECE and values.size and not is_unresolved(values)
         selected = _selected(values, flags) if is_many else values[np.flatnonzero(flags)]
         return resolver.keep_result(resolver.compute(selected), (counts, *values.chunks[1:]))
 
 
-def _selected(values: Array, flags: np.ndarray[Any, Any]) -> Array:
+def _selected(values: Array, flags: NDArray) -> Array:
     """Return the rows of an array whose flags are set, which are picked piece by piece."""
     rows = max(calls.PIECE * len(values) // values.size, 1)
     # Pieces from which nothing is selected are never computed.
@@ -80,36 +84,38 @@ def _selected_remotely(values: Array, mask: Array, resolver: Resolver) -> Array:
 
 
 def _picked(
-    values: Array, mask: Array, pieces: list[tuple[int, int]], counts: list[int], chunks: Any = None
+    values: Array, mask: Array, pieces: list[tuple[int, int]], counts: list[int], chunks: Chunks | None = None
 ) -> Array:
     """Return the rows that a mask selects from some pieces; `counts` says how many from each."""
     cuts = [chunking.cuts(tuple(counts)), *([0, length] for length in values.shape[1:])]
-    inputs = [(array, [(0, pieces), *[None] * (array.ndim - 1)]) for array in (values, mask)]
+    inputs: calls.Inputs = [(array, [(0, pieces), *[None] * (array.ndim - 1)]) for array in (values, mask)]
     return calls.on_blocks(
         lambda _block, _region, both: both[0][both[1]], "x[mask]", inputs, cuts, values.dtype, chunks
     )
 
 
-def before_selection(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+def before_selection(
+    function: Callable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]
+) -> object:
     """Apply an elementwise function before the mask that all of its arrays have; return None if they differ.
 
     So a reduction of the result needs no copy of the selected elements.
     """
     arrays = arrays_in([args, kwargs])
+    selections = list(filter(None, map(selection_of, arrays)))
     # A NumPy array or a list has elements for the selected positions, and would not fit the array before the
     # mask.
-    filtered = [array._unresolved for array in arrays if isinstance(array._unresolved, Filtered)]
-    if not filtered or any(isinstance(one, (np.ndarray, list, tuple)) for one in args):
+    if not selections or any(isinstance(one, (np.ndarray, list, tuple)) for one in args):
         return None
-    mask, ndim = filtered[0].mask, filtered[0].values.ndim
+    mask, ndim = selections[0].mask, selections[0].values.ndim
     for array in arrays:
-        if isinstance(array._unresolved, Filtered):
-            if array.ndim != ndim or not is_same(array._unresolved.mask, mask):
+        if (selection := selection_of(array)) is not None:
+            if array.ndim != ndim or not is_same(selection.mask, mask):
                 return None
-        elif array._unresolved is not None or array.ndim >= ndim:
+        elif is_unresolved(array) or array.ndim >= ndim:
             return None  # it may have elements of its own along the masked axis
     args, kwargs = map_arrays(
-        lambda one: one._unresolved.values if isinstance(one._unresolved, Filtered) else one,
+        lambda one: one if (selection := selection_of(one)) is None else selection.values,
         [list(args), kwargs],
     )
     values = function(*args, **kwargs)
@@ -118,17 +124,18 @@ def before_selection(function: Callable[..., Any], args: Sequence[Any], kwargs: 
     return _filtered(values, mask, next(array for array in arrays if array.ndim == ndim).chunks[0])
 
 
-def _filtered(values: Any, mask: Array, lengths: tuple[Any, ...]) -> Any:
+def _filtered(values: Array | tuple[Array, ...], mask: Array, lengths: Shape) -> object:
     if isinstance(values, tuple):
         return tuple(_filtered(one, mask, lengths) for one in values)
     return apply_mask(values, mask, (lengths, *values.chunks[1:]))
 
 
-def apply_mask(values: Array, mask: Array, chunks: chunking.Chunks) -> Array:
+def apply_mask(values: Array, mask: Array, chunks: Chunks) -> Array:
     """Return the elements that a mask selects along the first axis."""
     return new_array(None, chunks, values.dtype, Filtered(values, mask))
 
 
 def selection_of(x: Array) -> Filtered | None:
-    """Return the array and the mask that `x` is selected from and by, if it is a selection."""
-    return x._unresolved if isinstance(x._unresolved, Filtered) else None
+    """Return the source array and the mask of a selection; None for another array."""
+    unresolved = state_of(x).unresolved
+    return unresolved if isinstance(unresolved, Filtered) else None

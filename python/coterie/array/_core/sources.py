@@ -1,6 +1,6 @@
 """Reading from files and other objects that are not NumPy arrays.
 
-What such an object gives may differ from what it promises: netCDF4 unpacks and masks elements, and keeps the
+Such an object may return another type than it declares: netCDF4 unpacks and masks elements, and keeps the
 dtype of the packed ones. Here reading gives NumPy arrays of one known dtype, or raises an error.
 """
 
@@ -13,11 +13,14 @@ from typing import Any
 
 import numpy as np
 
-from coterie.array._core import calls
 from coterie.array._core.portable import Portable
 from coterie.array._core.stored import library_lock, lock_of, with_lock
+from coterie.array._core.types import (
+    DType,
+    NDArray,
+)
 
-# What stands for a missing element, for each kind of dtype that has something for it.
+# The value for a missing element, for each kind of dtype that has one.
 _MISSING = {"f": np.nan, "c": np.nan, "M": "NaT", "m": "NaT", "S": b"", "U": ""}
 # The attributes by which a netCDF variable says that elements may be missing.
 _DECLARES_MISSING = ("_FillValue", "missing_value", "valid_min", "valid_max", "valid_range")
@@ -40,6 +43,29 @@ def holding(lock: Any) -> Iterator[None]:
             yield
 
 
+def exact(block: NDArray, dtype: DType, name: str) -> NDArray:
+    """Convert a block from a user's function or file to the promised dtype, but raise an error if that changes values.
+
+    Floats may be rounded.
+    """
+    if np.ma.is_masked(block):
+        raise TypeError(
+            f"{name} gave masked elements, which were not promised; say meta=np.ma.empty(0, {str(dtype)!r})"
+        )
+    if block.dtype == dtype:
+        return block
+    with np.errstate(all="ignore"):
+        converted = block.astype(dtype)
+    # A narrower type is accepted if all elements of this block survive the conversion.
+    rounds = dtype.kind in "fc" and (block.dtype.hasobject or np.can_cast(block.dtype, dtype, "same_kind"))
+    if not rounds and not np.can_cast(block.dtype, dtype, "safe") and not np.array_equal(converted, block):
+        raise TypeError(
+            f"{name} gave elements of dtype {block.dtype}, which are not those of the promised dtype {dtype}; "
+            f"say dtype={str(block.dtype)!r}, or for a file meta=np.empty(0, {str(block.dtype)!r})"
+        )
+    return converted
+
+
 def takes(function: Any, name: str) -> bool:
     """Whether a function has a parameter of this name."""
     try:
@@ -48,10 +74,10 @@ def takes(function: Any, name: str) -> bool:
         return False
 
 
-def dtype_of(source: Any) -> np.dtype[Any]:
+def dtype_of(source: Any) -> DType:
     """Return the dtype of the elements that reading from an object gives.
 
-    Only variables of netCDF4 have another one than they say. An empty part tells it, without a read from the file.
+    Only netCDF4's variables declare another dtype. An empty slice shows the real one without reading the file.
     """
     # netCDF4 gives `str` as the dtype of strings of any length, which it reads as objects.
     declared = np.dtype(source.dtype) if source.dtype is not str else np.dtype(object)
@@ -82,23 +108,28 @@ class Reader:
     dtype : dtype
         The type of the elements that are returned.
     lock : bool or lock
-        What a thread has to hold while it reads: True stands for the lock that all files share.
+        The lock that a thread holds while it reads: True stands for the lock that all files share.
     getitem : callable, optional
         Reads a part: ``getitem(source, slices)``. If it has the parameters `asarray` and `lock`, it gets them, and
         takes the lock itself.
     asarray : bool, optional
-        Whether to convert what is read to a NumPy array; False refuses anything else.
+        Whether to convert each part to a NumPy array; False refuses anything else.
     """
 
     def __init__(
-        self, source: Any, dtype: np.dtype[Any], lock: Any, getitem: Callable[..., Any] | None, asarray: Any
+        self,
+        source: Any,
+        dtype: DType,
+        lock: object,
+        getitem: Callable[..., Any] | None,
+        asarray: bool | None,
     ) -> None:
         self.source, self.dtype, self.lock, self.getitem, self.asarray = source, dtype, lock, getitem, asarray
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> tuple[object, ...]:
         return Reader, (Portable(self.source), self.dtype, Portable(self.lock), self.getitem, self.asarray)
 
-    def __call__(self, region: tuple[tuple[int, int], ...]) -> np.ndarray[Any, Any]:
+    def __call__(self, region: tuple[tuple[int, int], ...]) -> NDArray:
         """Read the part between the two indices along each axis."""
         part = tuple(slice(start, end) for start, end in region)
         lock = library_lock if self.lock is True else self.lock
@@ -129,14 +160,14 @@ class Reader:
     def _name(self) -> str:
         return f"{type(self.source).__module__}.{type(self.source).__qualname__}"
 
-    def _converted(self, block: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+    def _converted(self, block: NDArray) -> NDArray:
         missing = np.ma.getmask(block)
         if np.any(missing):
             return self._filled(np.asarray(block), missing)
-        return calls.exact(np.asarray(block), self.dtype, f"reading {self._name}")
+        return exact(np.asarray(block), self.dtype, f"reading {self._name}")
 
-    def _filled(self, block: np.ndarray[Any, Any], missing: Any) -> np.ndarray[Any, Any]:
-        """Return the elements with nan, or what else stands for nothing, where one is missing."""
+    def _filled(self, block: NDArray, missing: NDArray | np.bool_) -> NDArray:
+        """Return the elements with the missing ones replaced by nan, NaT or empty text."""
         if self.dtype.kind not in _MISSING:
             raise ValueError(
                 f"elements of {self._name} are missing, which {self.dtype} cannot express; pass from_array() the "

@@ -8,57 +8,70 @@ import math
 import threading
 from contextlib import AbstractContextManager, nullcontext
 from numbers import Integral
-from typing import Any, cast
+from typing import Any
 
 from coterie.array._core import chunking
+from coterie.array._core.types import (
+    Chunks,
+)
 
 # The libraries behind HDF5 and netCDF files are not thread-safe, not even for two files. h5py has a lock of its own,
 # netCDF4 and PyTables have none, and all may use the same copy of the HDF5 library: so they all share this lock.
 # The thread that holds it may take it again, because reading one source may read another.
 library_lock = threading.RLock()
 _HDF5_MODULES = ("h5netcdf", "h5py", "netCDF4", "tables")
-_XARRAY_NETCDF_MODULES = ("xarray.backends.netCDF4_", "xarray.backends.h5netcdf_", "xarray.backends.scipy_")
+_XARRAY_HDF5_MODULES = ("xarray.backends.netCDF4_", "xarray.backends.h5netcdf_")
+_XARRAY_NETCDF_MODULES = (*_XARRAY_HDF5_MODULES, "xarray.backends.scipy_")
 
-# A read takes libraries a fraction of a millisecond, however short it is, so small chunks are read together.
+#: The number of threads that read from an object store. They mostly wait.
+REMOTE_THREADS = 16
+# Even the shortest read takes a fraction of a millisecond, so small chunks are read together.
 _SHORT_READ = 1 << 20
 # Longer reads are no faster, and take more memory.
 _LONG_READ = 1 << 23
 
 
-def _is_from(thing: Any, *modules: str) -> bool:
+def is_from(thing: object, *modules: str) -> bool:
+    """Whether an object's class is defined in one of these modules or packages, which need not be imported."""
     # Base classes count, so that a user's subclass of a library's variable is recognized, too.
     homes = [f"{kind.__module__}." for kind in type(thing).__mro__]
     return any(home.startswith(f"{module}.") for home in homes for module in modules)
 
 
-def _layers(source: Any) -> list[Any]:
-    """Return a source and what it wraps: xarray has a layer for each step of indexing and decoding above its backend's array."""
-    layers = [source]
-    while _is_from(layers[-1], "xarray.core.indexing") and hasattr(layers[-1], "array"):
+def _layers(source: object) -> list[Any]:
+    """Return a source and the objects that it wraps. xarray adds a layer for each step of indexing and decoding."""
+    layers: list[Any] = [source]
+    while is_from(layers[-1], "xarray.core.indexing") and hasattr(layers[-1], "array"):
         layers.append(layers[-1].array)
     return layers
 
 
-def lock_of(thing: Any) -> AbstractContextManager[Any]:
-    """Return what a thread has to hold while it reads from an object, or writes to it."""
+def unwrapped(source: object) -> Any:
+    """Return the array below xarray's layers: that of xarray's backend, or for Zarr the Zarr array itself."""
+    inner = _layers(source)[-1]
+    return inner.get_array() if is_from(inner, "xarray.backends.zarr") else inner
+
+
+def lock_of(thing: object) -> AbstractContextManager[object]:
+    """Return the lock that a thread has to hold while it reads from an object, or writes to it."""
     inner = _layers(thing)[-1]
-    if _is_from(inner, "xarray.backends"):  # the other backends are made for Dask's threads
-        is_locked = _is_from(inner, *_XARRAY_NETCDF_MODULES)
+    if is_from(inner, "xarray.backends"):  # the other backends are made for Dask's threads
+        is_locked = is_from(inner, *_XARRAY_NETCDF_MODULES)
     else:
-        is_locked = _is_from(inner, "xarray", *_HDF5_MODULES)
+        is_locked = is_from(inner, "xarray", *_HDF5_MODULES)
     return library_lock if is_locked else nullcontext()
 
 
-def with_lock(source: Any) -> tuple[Any, AbstractContextManager[Any]]:
-    """Return an object that reads a source, and what a thread has to hold meanwhile.
+def with_lock(source: object) -> tuple[Any, AbstractContextManager[object]]:
+    """Return an object that reads a source, and the lock that a thread has to hold meanwhile.
 
     xarray's netCDF variables are copied so that only the backend's read takes the lock, and threads unpack at the same time.
     """
     *wrappers, inner = _layers(source)
-    if not wrappers or not _is_from(inner, *_XARRAY_NETCDF_MODULES):
+    if not wrappers or not is_from(inner, *_XARRAY_NETCDF_MODULES):
         return source, lock_of(source)
     inner = copy.copy(inner)
-    inner.__class__ = _locking(cast("Any", type(inner)))
+    inner.__class__ = _locking(inner.__class__)
     for wrapper in map(copy.copy, reversed(wrappers)):
         wrapper.array, inner = inner, wrapper
     return inner, nullcontext()
@@ -66,49 +79,34 @@ def with_lock(source: Any) -> tuple[Any, AbstractContextManager[Any]]:
 
 @functools.cache
 def _locking(backend: Any) -> type:
-    def read(self: Any, key: Any) -> Any:
+    def read(self: object, key: object) -> object:
         with library_lock:
             return backend.__getitem__(self, key)
 
     return type(backend.__name__, (backend,), {"__slots__": (), "__getitem__": read})
 
 
-def _variable(source: Any) -> Any:
-    """Return the array of the library that reads the file."""
-    inner = _layers(source)[-1]
-    if _is_from(inner, "xarray.backends.zarr", *_XARRAY_NETCDF_MODULES[:2]):
-        return inner.get_array()
-    return inner
-
-
-def name_of(source: Any) -> str:
-    """Return what `explain` and errors call a source: its type, and the name of its variable if it has one."""
-    inner = _layers(source)[-1]
-    kind = type(inner)
-    variable = (
-        _variable(source).path
-        if _is_from(inner, "zarr", "xarray.backends.zarr")
-        else getattr(inner, "variable_name", "")
-    )
+def name_of(source: object) -> str:
+    """Return a source's name for `explain` and for errors: its type, and the name of its variable if it has one."""
+    kind, array = type(_layers(source)[-1]), unwrapped(source)
+    variable = array.path if is_from(array, "zarr") else getattr(array, "variable_name", "")
     return f"{kind.__module__.partition('.')[0]}.{kind.__name__}" + (f" {variable!r}" if variable else "")
 
 
-def is_remote(source: Any) -> bool:
+def is_remote(source: object) -> bool:
     """Whether a source is a Zarr array in an object store or on a web server."""
-    inner = _layers(source)[-1]
-    if not _is_from(inner, "zarr", "xarray.backends.zarr"):
+    if not is_from(array := unwrapped(source), "zarr"):
         return False
-    store = inner_store(_variable(source))
+    store = inner_store(array.store)
     if hasattr(store, "fs"):
         return protocols_of(store).isdisjoint({"file", "memory", "zip"})
     return type(store).__name__ in ("IcechunkStore", "ObjectStore")
 
 
-def inner_store(array: Any) -> Any:
-    """Return the store of a Zarr array without its wrappers, such as one for logging."""
-    store = array.store
-    while hasattr(store, "_store") and _is_from(store, "zarr"):
-        store = store._store
+def inner_store(store: object) -> Any:
+    """Return a Zarr store without its wrappers, such as one for logging."""
+    while hasattr(store, "_store") and is_from(store, "zarr"):
+        store = store._store  # noqa: SLF001 - Zarr's wrappers have no public name for it
     return store
 
 
@@ -118,13 +116,15 @@ def protocols_of(store: Any) -> set[str]:
     return {protocols} if isinstance(protocols, str) else set(protocols)
 
 
-def _stored_chunk(source: Any, shape: tuple[int, ...]) -> tuple[int, ...] | None:
+def _stored_chunk(source: object, shape: tuple[int, ...]) -> tuple[int, ...] | None:
     """Return the shape of the parts that a source has to read whole, or None if that is not known."""
     with lock_of(source):
-        variable = _variable(source)
-        if _is_from(variable, "xarray.backends.scipy_", "numpy"):
+        variable = unwrapped(source)
+        if is_from(variable, *_XARRAY_HDF5_MODULES):
+            variable = variable.get_array()
+        if is_from(variable, "xarray.backends.scipy_", "numpy"):
             return (1,) * len(shape)
-        if not _is_from(variable, "zarr", *_HDF5_MODULES) or tuple(variable.shape) != shape:
+        if not is_from(variable, "zarr", *_HDF5_MODULES) or tuple(variable.shape) != shape:
             return None
         stored = variable.chunking() if hasattr(variable, "chunking") else getattr(variable, "chunks", None)
         stored = getattr(variable, "chunkshape", stored)  # PyTables
@@ -133,8 +133,8 @@ def _stored_chunk(source: Any, shape: tuple[int, ...]) -> tuple[int, ...] | None
     return tuple(map(int, stored)) if all(isinstance(length, Integral) for length in stored) else None
 
 
-def read_cuts(source: Any, chunks: chunking.Chunks, itemsize: int) -> list[list[int]]:
-    """Return where the parts of a source begin that are read at a time: near the user's chunks, and never inside a stored one."""
+def read_cuts(source: object, chunks: Chunks, itemsize: int) -> list[list[int]]:
+    """Return the bounds of a source's reads along each axis: near the user's chunks, and never inside a stored chunk."""
     shape, itemsize = tuple(map(sum, chunks)), max(itemsize, 1)
     stored = _stored_chunk(source, shape) if math.prod(shape) > 1 else None
     if (

@@ -1,7 +1,7 @@
 """Users' functions on blocks as loops of the engine.
 
 A function that only combines its arguments by NumPy's operations is called with lazy arrays, once for each kind of
-block. What it returns is the expression that the engine computes for all blocks of that kind. Its bytecode says
+block. Its result is the expression that the engine computes for all blocks of that kind. Its bytecode says
 whether it is such a function: it changes nothing, and reads nothing that could change. All others, and those that ask
 for a value, are called with each block, as they were written.
 """
@@ -12,16 +12,30 @@ import builtins
 import dis
 import functools
 import types
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Hashable, Sequence
+from typing import NoReturn
 
 import numpy as np
 
-from coterie._coterie import ArrayBlock, ArrayNode, array_replace, array_steps
-from coterie.array._core import calls, running
-from coterie.array._core.base import Array, from_node
+from coterie._coterie import ArrayBlock, ArrayNode, array_replace
+from coterie.array._core import calls
+from coterie.array._core.base import Array, from_node, state_of
+from coterie.array._core.expressions import (
+    Block,
+    BlockFunction,
+    Fold,
+    Map,
+    Region,
+    functions_in,
+    operations_of,
+)
+from coterie.array._core.threads import inside
+from coterie.array._core.types import (
+    DType,
+    NDArray,
+)
 
-# What these instructions do depends on nothing but their operands, and changes nothing that others see. The names are
+# These instructions depend only on their operands, and have no side effects. The names are
 # those of several versions of Python. A function with any other instruction is not traced.
 _INSTRUCTIONS = frozenset(
     """
@@ -46,7 +60,7 @@ _ATTRIBUTES = frozenset(
 )
 _BUILTINS = frozenset({abs, enumerate, len, range, slice, sum, tuple, zip})
 _KEYWORDS = frozenset({"axis", "constant_values", "keepdims", "mode", "shift"})
-# What a function may read from outside: values that cannot change.
+# The immutable types, which a function may read from outside.
 _PLAIN = (int, float, str, bool, type(None), np.number, np.bool_, np.dtype)
 
 
@@ -54,7 +68,7 @@ class _NotTraceableError(Exception):
     """A function has to be called as it was written."""
 
 
-def is_plain(value: Any) -> bool:
+def is_plain(value: object) -> bool:
     """Whether a value cannot change."""
     return all(map(is_plain, value)) if type(value) is tuple else isinstance(value, _PLAIN)
 
@@ -80,9 +94,9 @@ def _names(code: types.CodeType) -> tuple[str, ...]:
     return tuple(names)
 
 
-def outside(function: Any, callers: tuple[Any, ...] = ()) -> list[Any]:
-    """Return what a function and those that it calls read from outside; raise an error if they cannot be traced."""
-    name = getattr(function, "__name__", None)
+def outside(function: object, callers: tuple[object, ...] = ()) -> list[object]:
+    """Return the outside values that a function and its callees read; raise an error if they cannot be traced."""
+    name = getattr(function, "__name__", "")
     if name in _ATTRIBUTES and getattr(np, name, None) is function:
         return [function]
     # Other callables have no bytecode to check, and following a recursive function would never end.
@@ -93,7 +107,7 @@ def outside(function: Any, callers: tuple[Any, ...] = ()) -> list[Any]:
         raise _NotTraceableError
     cells = dict(zip(code.co_freevars, function.__closure__ or (), strict=True))
     # A function's code and defaults can be replaced, so they are compared like the values that it reads.
-    values = [code, defaults]
+    values: list[object] = [code, defaults]
     for name in _names(code):
         if name in cells:
             value = cells[name].cell_contents
@@ -105,7 +119,7 @@ def outside(function: Any, callers: tuple[Any, ...] = ()) -> list[Any]:
     return values
 
 
-def is_traceable(function: Any) -> bool:
+def is_traceable(function: object) -> bool:
     """Whether a function only combines its arguments, as far as its bytecode tells."""
     try:
         return bool(outside(function))
@@ -117,44 +131,54 @@ def is_traceable(function: Any) -> bool:
 _STEPS = 1000
 
 
-class Traced:
+# The expression for a kind of block, and the placeholders for its inputs.
+_Trace = tuple[ArrayNode, list[ArrayNode]]
+
+
+class Traced(BlockFunction):
     """A function for the engine to call on blocks, of which the engine may also ask for an expression.
 
-    `call` calls the user's function with arrays of any kind, and `as_written` is what the engine would call otherwise.
+    `on_arrays` calls the user's function with arrays of any kind. `as_written` is called for blocks without a trace.
     """
 
     def __init__(
         self,
-        function: Any,
-        call: Callable[..., Any],
-        as_written: Callable[..., Any],
-        dtypes: Sequence[np.dtype[Any]],
+        function: object,
+        on_arrays: Callable[[Block, list[Array]], object],
+        as_written: BlockFunction,
+        dtypes: Sequence[DType],
         chunks: Sequence[tuple[int, ...]],
-        dtype: np.dtype[Any],
+        dtype: DType,
     ) -> None:
-        self._function, self._call, self._as_written = function, call, as_written
+        super().__init__(as_written.call)
+        self._function, self._on_arrays = function, on_arrays
         self._dtypes, self._chunks, self._dtype = dtypes, chunks, dtype
-        self._known: dict[Any, tuple[ArrayNode, list[ArrayNode]] | None] = {}
-        self._read: list[Any] = []
+        self._known: dict[Hashable, _Trace | None] = {}
+        self._read: list[object] = []
 
-    def __reduce__(self) -> Any:  # the expressions stay here
-        given = self._function, self._call, self._as_written, self._dtypes, self._chunks, self._dtype
+    def __reduce__(self) -> tuple[object, ...]:  # the expressions stay here
+        given = (
+            self._function,
+            self._on_arrays,
+            BlockFunction(self.call),
+            self._dtypes,
+            self._chunks,
+            self._dtype,
+        )
         return Traced, given
 
-    def __call__(self, block: tuple[int, ...], region: Any, blocks: list[ArrayBlock]) -> Any:
+    def __call__(self, block: Block, region: Region, blocks: list[ArrayBlock]) -> NDArray | ArrayNode:
         arrays = [calls.as_numpy(one, kind) for one, kind in zip(blocks, self._dtypes, strict=True)]
         shape = tuple(end - start for start, end in region)
         traced = self.trace(block, shape, [one.shape for one in arrays])
         if traced is None:
             # The function may change its arguments, which are the caller's memory here.
-            return self._as_written(block, region, [one.copy() for one in arrays])
-        memory = map(ArrayNode.memory, arrays)
-        return array_replace(traced[0], list(zip(traced[1], memory, strict=True)))
+            return self.call(block, region, [one.copy() for one in arrays])
+        expression, placeholders = traced
+        return array_replace(expression, list(zip(placeholders, map(ArrayNode.memory, arrays), strict=True)))
 
-    def trace(
-        self, block: tuple[int, ...], shape: tuple[int, ...], shapes: list[tuple[int, ...]]
-    ) -> tuple[ArrayNode, list[ArrayNode]] | None:
-        """Return the expression for a block, and what stands for its inputs; None if the function has to be called."""
+    def trace(self, block: Block, shape: tuple[int, ...], shapes: list[tuple[int, ...]]) -> _Trace | None:
+        """Return the expression for a block, and the placeholders for its inputs; None if the function has to be called."""
         if not is_traceable(self._function):
             return None
         read = outside(self._function)
@@ -171,37 +195,34 @@ class Traced:
             self._known[kind] = self._trace(block, shape, shapes)
         return self._known[kind]
 
-    def _trace(
-        self, block: Any, shape: tuple[int, ...], shapes: list[tuple[int, ...]]
-    ) -> tuple[ArrayNode, list[ArrayNode]] | None:
+    def _trace(self, block: Block, shape: tuple[int, ...], shapes: list[tuple[int, ...]]) -> _Trace | None:
         inputs, arrays = [], []
         for lengths, kind in zip(shapes, self._dtypes, strict=True):
             cuts = [[0, length] for length in lengths]
-            node = ArrayNode.call(_placeholder, "a block", [], list(lengths), kind.str, cuts, elastic=True)
+            node = ArrayNode.call(_PLACEHOLDER, "a block", [], list(lengths), kind.str, cuts, elastic=True)
             inputs.append(node)
             arrays.append(from_node(node, [(length,) for length in lengths], kind))
         try:
-            with running.inside(traces=True):
-                result = self._call(block, arrays)
-        except Exception:  # noqa: BLE001 - the function as it was written may well succeed, or says what is wrong
+            with inside(traces=True):
+                result = self._on_arrays(block, arrays)
+        except Exception:  # noqa: BLE001 - the call with real blocks may succeed, or raises the real error
             return None
-        if (
-            not isinstance(result, Array)
-            or result._node is None
-            or (result.shape, result.dtype) != (shape, self._dtype)
-        ):
+        if not isinstance(result, Array) or (result.shape, result.dtype) != (shape, self._dtype):
             return None
-        steps, _ = array_steps([result._node])
-        if len(steps) > _STEPS:
+        if (expression := state_of(result).node) is None or len(
+            operations := operations_of(expression)
+        ) > _STEPS:
             return None
-        # Without an operation, the result would be the memory of a block. And for what NumPy has to do in any case, the
-        # function is better called once.
-        names = [name for name, _ in steps]
-        called = [arguments for name, arguments in steps if name == "call"]
-        if not {"map", "fold"} & {*names} or any(arguments[0] is not _placeholder for arguments in called):
+        # Without a loop, the result would be the memory of a block. And if the engine has to call NumPy anyway, one
+        # call of the whole function is faster.
+        has_loop = any(isinstance(one, (Map, Fold)) for one in operations)
+        if not has_loop or any(one is not _PLACEHOLDER for one in functions_in(operations)):
             return None
-        return result._node, inputs
+        return expression, inputs
 
 
-def _placeholder(*_: Any) -> Any:
+def _unreachable(*_: object) -> NoReturn:
     raise AssertionError("a block is put in the place of this function before anything is computed")
+
+
+_PLACEHOLDER = BlockFunction(_unreachable)

@@ -6,33 +6,20 @@ the other, and the call is made with ordinary arrays, so one implementation serv
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
-from coterie.array._core.base import Array, arrays_in, map_arrays, new_array
+from coterie.array._core.base import Array, arrays_in, new_array
+from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
+from coterie.array._core.types import (
+    ChunksLike,
+    DTypeLike,
+    NDArray,
+    Shape,
+)
 
-if TYPE_CHECKING:
-    from coterie.array._core.resolver import Resolver
-
-
-class Unresolved:
-    """How to compute an array for which the engine has no expression yet."""
-
-    def __init__(self, *inputs: Any) -> None:
-        # Copies, so that later assignments to the caller's arrays do not change this one.
-        self.inputs: Any = map_arrays(lambda array: array.copy(), inputs)
-        self.needs = [array._unresolved for array in arrays_in(self.inputs) if array._unresolved is not None]
-        for one in self.needs:
-            one.check_as_input()
-
-    def check_as_input(self) -> None:
-        """Raise an error if another `Unresolved` cannot be computed from this one."""
-
-    def step(self, resolver: Resolver) -> Any:
-        """Return the array, which may be unresolved in turn; `resolver` knows the arrays that this one needs."""
-        raise NotImplementedError
+__all__ = ["Unresolved"]  # an imported name that the routines take from here
 
 
 class AwaitsLengths(Unresolved):
@@ -42,12 +29,16 @@ class AwaitsLengths(Unresolved):
     """
 
     def __init__(
-        self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any], values: Any = None
+        self,
+        function: Callable[..., object],
+        args: Sequence[object],
+        kwargs: Mapping[str, object],
+        values: object = None,
     ) -> None:
         super().__init__(tuple(args), kwargs, values)
         self._function = function
 
-    def step(self, resolver: Resolver) -> Any:
+    def step(self, resolver: Resolver) -> object:
         args, kwargs, values = resolver.known(self.inputs)
         if values is not None:
             args = (*args, resolver.compute(values))
@@ -57,11 +48,13 @@ class AwaitsLengths(Unresolved):
 class AwaitsElements(Unresolved):
     """A call of a function on whole NumPy arrays, made when the elements of its arguments are known."""
 
-    def __init__(self, function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> None:
+    def __init__(
+        self, function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
+    ) -> None:
         super().__init__(tuple(args), kwargs)
         self._function = function
 
-    def step(self, resolver: Resolver) -> Any:
+    def step(self, resolver: Resolver) -> Array | list[Array]:
         args, kwargs = resolver.compute(resolver.known(self.inputs))
         with np.errstate(all="ignore"):  # the engine's own loops do not warn either
             result = self._function(*args, **kwargs)
@@ -73,11 +66,11 @@ class AwaitsElements(Unresolved):
 class AwaitsBlocks(Unresolved):
     """A function that computes an array block by block, and returns its elements and the chunks that they had."""
 
-    def __init__(self, function: Callable[[], tuple[Any, Any]]) -> None:
+    def __init__(self, function: Callable[[], tuple[NDArray, ChunksLike]]) -> None:
         super().__init__()
         self._function = function
 
-    def step(self, resolver: Resolver) -> Any:
+    def step(self, resolver: Resolver) -> Array:
         with np.errstate(all="ignore"):
             return resolver.keep_result(*self._function())
 
@@ -90,24 +83,24 @@ class Part(Unresolved):
         self.needs = [call]
         self._index = index
 
-    def step(self, resolver: Resolver) -> Any:
+    def step(self, resolver: Resolver) -> Array:
         result = resolver.resolve(self.needs[0])[self._index]
         return result if isinstance(result, Array) else resolver.keep_result(result)
 
 
-def promise(unresolved: Unresolved, chunks: Sequence[tuple[Any, ...]], dtype: Any) -> Array:
+def promise(unresolved: Unresolved, chunks: Sequence[Shape], dtype: DTypeLike | None) -> Array:
     """Return an unresolved array; unknown lengths are nan."""
     return new_array(None, tuple(chunks), np.dtype(dtype), unresolved)
 
 
 def resolved_inputs(source: Array) -> list[Array]:
     """Return the arrays of the engine that an array is made from: itself, if it is one."""
-    if source._unresolved is None:
+    if (last := unresolved_of(source)) is None:
         return [source]
-    inputs, seen, stack = [], {source._unresolved}, [source._unresolved]
+    inputs, seen, stack = [], {last}, [last]
     while stack:
         unresolved = stack.pop()
-        inputs += [one for one in arrays_in(unresolved.inputs) if one._unresolved is None]
+        inputs += [one for one in arrays_in(unresolved.inputs) if unresolved_of(one) is None]
         stack += set(unresolved.needs) - seen
         seen.update(unresolved.needs)
     return inputs

@@ -16,20 +16,29 @@ import threading
 import types
 import uuid
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from importlib import import_module
 from itertools import pairwise
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, SupportsIndex, cast
 
 import numpy as np
 
-from coterie._coterie import array_steps
 from coterie._engine import layers
-from coterie._engine.scope import default_client, is_instance
+from coterie._engine.scope import default_client, is_future, is_instance
 from coterie.array._core import calls, chunking, running
-from coterie.array._core.base import Array, from_node, is_same, map_arrays
-from coterie.array._core.homes import homes_of
+from coterie.array._core.base import Array, from_node, is_same, is_unresolved, map_arrays, state_of
+from coterie.array._core.expressions import Block, Call, Fold, Scan, operations_of
+from coterie.array._core.homes import Persisted
 from coterie.array._core.masks import is_masked, parts_of
+from coterie.array._core.resolver import boxed
+from coterie.array._core.sources import exact
+from coterie.array._core.threads import inside, this_thread
+from coterie.array._core.types import (
+    DType,
+    DTypeLike,
+    NDArray,
+    Shape,
+)
 from coterie.array._core.unresolved import AwaitsElements, promise
 from coterie.array._interop import dask_tasks
 from coterie.array._routines import creation
@@ -37,18 +46,23 @@ from coterie.array._routines.blocks import blockwise, call_blocks, fitting, prom
 from coterie.array._routines.masking import make
 from coterie.exceptions import ConfigError
 
+if TYPE_CHECKING:
+    from distributed import Future
+
+    from coterie._engine.graph import Task
+
 __all__ = ["PerformanceWarning", "array_expr_enabled", "atop", "from_dask", "from_delayed"]
 
 atop = blockwise  # its old name
 
-# How the name of a task begins that computes a whole array for the tasks of its chunks.
+# The prefix of the name of a task that computes a whole array for the tasks of its chunks.
 _WHOLE = "coterie-whole-"
-# The arrays that were given a name last.
+# The arrays that were most recently given a name.
 _named: collections.deque[weakref.ref[Array]] = collections.deque(maxlen=64)
 
 
 class PerformanceWarning(Warning):
-    """Dask's warning of many chunks, for programs that filter it. It is never given here.
+    """Dask's warning of many chunks, for programs that filter it. Coterie never issues it.
 
     >>> import warnings
     >>> warnings.simplefilter("ignore", da.PerformanceWarning)
@@ -56,7 +70,7 @@ class PerformanceWarning(Warning):
 
 
 def array_expr_enabled() -> bool:
-    """Tell whether dask.array's own expressions are in use: never, as this package has others.
+    """Tell whether dask.array's own expressions are in use: never, as this package has its own.
 
     >>> da.array_expr_enabled()
     False
@@ -64,7 +78,7 @@ def array_expr_enabled() -> bool:
     return False
 
 
-def from_graph(*args: Any) -> Array:
+def from_graph(*args: object) -> Array:
     """Return an array for the arguments of ``dask.array.Array``: a graph of tasks, its name, and the chunks."""
     import dask.array  # noqa: PLC0415 - only a few functions need it
 
@@ -84,13 +98,13 @@ def from_dask(x: Any) -> Array:
     np.float64(16.0)
     """
 
-    def read(source: Any, part: Any) -> Any:
+    def read(source: Any, part: tuple[slice, ...]) -> object:
         # The engine's other threads read other chunks meanwhile, so Dask must not start threads of its own.
         return source[part].compute(scheduler=dask_tasks.ALONE)
 
     if isinstance(x, Array):  # it passes for one of Dask's
         return x.copy()
-    if isinstance(x._meta, np.ma.MaskedArray):
+    if isinstance(x._meta, np.ma.MaskedArray):  # noqa: SLF001 - Dask has no public name for it
         from dask.array import ma  # noqa: PLC0415 - it is loaded already
 
         return make(from_dask(ma.getdata(x)), from_dask(ma.getmaskarray(x)))
@@ -103,14 +117,15 @@ def from_dask(x: Any) -> Array:
             return held
     if not x.dtype.hasobject and any(_has_whole_task(layer) for layer in x.dask.layers.values()):
         # Chunk by chunk, that task would run again each time.
-        # A write looks for `dask_array` to learn which files the array reads.
-        return calls.marked(calls.whole(x.compute, "from_dask", [], x.chunks, x.dtype), dask_array=x)
+        whole = calls.whole(x.compute, "from_dask", [], x.chunks, x.dtype)
+        calls.function_of(whole).dask_array = x  # from this, a write learns which files the array reads
+        return whole
     return creation.from_array(x, x.chunks, getitem=read)
 
 
-def _on_cluster(futures: Sequence[Any], chunks: Any, dtype: np.dtype[Any]) -> Array | None:
-    """Return an array whose chunks are the values of futures, and stay on their cluster; None if it cannot have them."""
-    if not all(is_instance(one, "distributed.client.Future") for one in futures):
+def _on_cluster(futures: Sequence[Future], chunks: Sequence[Shape], dtype: DType) -> Array | None:
+    """Return an array whose chunks are the values of futures, and stay on their cluster; None if that is not possible."""
+    if not all(map(is_future, futures)):
         return None
     is_known = all(length > 0 for parts in chunks for length in parts) and not calls.is_open(dtype)
     if not is_known or dtype.hasobject or futures[0].client.asynchronous:
@@ -121,23 +136,26 @@ def _on_cluster(futures: Sequence[Any], chunks: Any, dtype: np.dtype[Any]) -> Ar
     return from_node(cluster.of_futures(futures, grid, dtype, check), tuple(chunks), dtype)
 
 
-def _checked(dtype: np.dtype[Any], value: Any, shape: tuple[int, ...]) -> Any:
-    return calls.exact(fitting(value, shape, "a future"), dtype, "a future")
+def _checked(dtype: DType, value: object, shape: tuple[int, ...]) -> NDArray:
+    return exact(fitting(value, shape, "a future"), dtype, "a future")
 
 
-def converted(value: Any) -> Any:
-    """Replace an array of Dask, or those in a tuple, by one that reads its chunks."""
-    if type(value) is tuple:
-        return tuple(map(converted, value))
+def ours(value: object) -> Any:
+    """Convert an array of Dask, and return anything else unchanged."""
     return from_dask(value) if is_array_class(type(value)) else value
 
 
-def _has_whole_task(layer: Any) -> bool:
+def converted(key: object) -> Any:
+    """Convert the arrays of Dask in an index."""
+    return tuple(map(converted, key)) if type(key) is tuple else ours(key)
+
+
+def _has_whole_task(layer: object) -> bool:
     tasks = getattr(layer, "mapping", None)
     return isinstance(tasks, _Tasks) and tasks.is_shared
 
 
-def _unmasked(x: Any) -> Any:
+def _unmasked(x: Any) -> object:
     """Compute an array of Dask, which may have forgotten that it has a mask."""
     elements = x.compute()
     if np.ma.is_masked(elements):
@@ -148,7 +166,13 @@ def _unmasked(x: Any) -> Any:
     return elements
 
 
-def from_delayed(value: Any, shape: Any, dtype: Any = None, meta: Any = None, name: Any = None) -> Array:  # noqa: ARG001 - dask's own
+def from_delayed(
+    value: Any,
+    shape: Sequence[SupportsIndex | float],
+    dtype: DTypeLike | None = None,
+    meta: Any = None,
+    name: object = None,  # noqa: ARG001 - dask's own
+) -> Array:
     """Return an array of a single chunk, which a delayed object of Dask computes. Unknown lengths are nan.
 
     With a future of a `distributed.Client`, the array counts as persisted on that cluster.
@@ -170,13 +194,14 @@ def from_delayed(value: Any, shape: Any, dtype: Any = None, meta: Any = None, na
     value = layers.started(value)
     source = dask_tasks.Source(value) if hasattr(value, "dask") and hasattr(value, "key") else None
 
-    def call(_block: Any, blocks: list[Any], /) -> Any:
+    def call(_block: Block, blocks: list[NDArray], /) -> object:
         if source is not None:
             return source.compute(int(blocks[0]))
-        # What cannot be computed is a future.
+        # An object without `compute` is a future.
         return value.compute(scheduler=dask_tasks.ALONE) if hasattr(value, "compute") else value.result()
 
-    chunks = [(length,) for length in shape]
+    lengths: Shape = tuple(shape)
+    chunks = [(length,) for length in lengths]
     if not isinstance(meta, np.ma.MaskedArray) and (held := _on_cluster([value], chunks, kind)) is not None:
         return held
     # The only input is the number of the running computation, under which shared tasks keep their results.
@@ -184,15 +209,15 @@ def from_delayed(value: Any, shape: Any, dtype: Any = None, meta: Any = None, na
     if any(map(math.isnan, shape)) or kind.hasobject or calls.is_open(kind) or kind.names:
         return call_blocks(call, "from_delayed", inputs, range(len(shape)), chunks, kind)
 
-    def first(block: Any, blocks: list[Any], /) -> Any:
-        return np.expand_dims(fitting(call(block, blocks), tuple(shape), "from_delayed"), 0)
+    def first(block: Block, blocks: list[NDArray], /) -> NDArray:
+        return np.expand_dims(fitting(call(block, blocks), lengths, "from_delayed"), 0)
 
     # The engine computes an array of one block before all else, and keeps it. As the first of two blocks, the object is
     # computed when it is needed, beside others, and is dropped afterwards. Nothing can ask for the second block.
     return call_blocks(first, "from_delayed", inputs, range(len(shape) + 1), [(1, 1), *chunks], kind)[0]
 
 
-def to_delayed(x: Array, optimize_graph: bool = True) -> Any:  # noqa: ARG001 - dask's own
+def to_delayed(x: Array, optimize_graph: bool = True) -> NDArray:  # noqa: ARG001 - dask's own
     """Return a delayed object of Dask for each chunk, in an array of objects.
 
     If chunks share work, as in ``x - x.mean()``, one task computes them all: in a temporary file if they are large.
@@ -207,19 +232,21 @@ def to_delayed(x: Array, optimize_graph: bool = True) -> Any:  # noqa: ARG001 - 
 
 def _shares_work(x: Array) -> bool:
     """Whether several chunks need one reduction, one cumulative sum, or one call on whole arrays."""
-    if x._node is None:
+    if (node := state_of(x).node) is None:
         masked = parts_of(x)
         return masked is None or _shares_work(masked.data) or _shares_work(masked.mask)
-    steps = array_steps([x._node])[0]
-    for name, parts in steps:
-        # A reduction is shared if it keeps fewer axes than `x` has, because then it is broadcast.
-        if name == "scan" or (name == "fold" and x.ndim > parts[2].count(False)):
-            return True
-        if name == "call":
-            _, _, inputs, _, _, cuts, is_elastic, _ = parts
-            is_large = any(spans for _, spans in inputs) or hasattr(parts[0], "dask_array")
-            if not is_elastic and is_large and all(len(cut) == 2 for cut in cuts):
+    for operation in operations_of(node):
+        match operation:
+            case Scan():
                 return True
+            # A reduction is shared if it keeps fewer axes than `x` has, because then it is broadcast.
+            case Fold(reduced=reduced) if x.ndim > reduced.count(False):
+                return True
+            case Call(function, inputs=inputs, cuts=cuts, is_elastic=False) if all(
+                len(one) == 2 for one in cuts
+            ):
+                if any(spans for _, spans in inputs) or function.dask_array is not None:
+                    return True
     return False
 
 
@@ -239,10 +266,17 @@ def to_dask_array(x: Array) -> Any:
     from dask.delayed import delayed  # noqa: PLC0415 - the same
 
     running.warn_of_pull([x], _TAKEN_OVER, {})
-    meta = np.ma.empty((0,) * x.ndim, x.dtype) if is_masked(x) else x._meta
     if math.isnan(x.size):
-        return dask.array.from_delayed(delayed(x.copy().compute)(), x.shape, meta=meta)  # type: ignore[no-untyped-call]
-    return dask.array.Array(tasks(x), token(x), x.chunks, meta=meta)  # type: ignore[no-untyped-call]
+        return dask.array.from_delayed(delayed(x.copy().compute)(), x.shape, meta=_meta(x))  # type: ignore[no-untyped-call]
+    return _of_tasks(x)
+
+
+def _meta(x: Array) -> NDArray:
+    return (np.ma if is_masked(x) else np).empty((0,) * x.ndim, x.dtype)
+
+
+def _of_tasks(x: Array) -> object:
+    return import_module("dask.array").Array(tasks(x), token(x), x.chunks, meta=_meta(x))
 
 
 def is_array_class(kind: type) -> bool:
@@ -250,33 +284,33 @@ def is_array_class(kind: type) -> bool:
     return kind.__name__ == "Array" and kind.__module__.startswith("dask.array")
 
 
-def as_dask(things: Any) -> Any:
+def as_dask(things: object) -> Any:
     """Convert the arrays among arguments to Dask's."""
     return map_arrays(to_dask_array, things)
 
 
-def to_dask_dataframe(x: Array, columns: Any = None, index: Any = None, meta: Any = None) -> Any:
+def to_dask_dataframe(x: Array, columns: object = None, index: object = None, meta: object = None) -> Any:
     """Return a DataFrame or a Series of Dask, as the method of its arrays does."""
     return x.to_dask_array().to_dask_dataframe(columns, index, meta)
 
 
-# ── What Dask's functions ask of a collection: the methods `__dask_…__` of arrays ────────────────────────────────────
+# ── Dask's interface for collections: the methods `__dask_…__` of arrays ─────────────────────────────────────────────
 
 
 def apparent_class(x: Array) -> type:
     """For `__class__`: Dask and its libraries recognize a chunked array by ``isinstance(x, dask.array.Array)``."""
-    core = sys.modules.get("dask.array.core")  # nobody can ask before it is loaded
+    core = sys.modules.get("dask.array.core")  # no caller can test for it before it is loaded
     if not hasattr(core, "Array"):
         return type(x)
     # Dask's conversions would refuse the array, or return it unconverted.
-    caller = sys._getframe().f_back
+    caller = sys._getframe().f_back  # noqa: SLF001 - documented by Python
     if (
         caller
         and caller.f_code.co_name in ("from_array", "asarray", "asanyarray")
         and caller.f_globals is vars(core)
     ):
         return type(x)
-    return _joint_class(cast("Any", type(x)), vars(core)["Array"])
+    return _joint_class(cast("Hashable", type(x)), vars(core)["Array"])
 
 
 @functools.cache
@@ -291,7 +325,7 @@ class _Tasks(layers.Layer):
     def __init__(self, x: Array) -> None:
         # With a copy, a later assignment to `x` does not change the tasks.
         self._name, self.array = token(x), x.copy()
-        self.array._token = self._name
+        state_of(self.array).token = self._name
 
     @functools.cached_property
     def is_shared(self) -> bool:
@@ -299,9 +333,11 @@ class _Tasks(layers.Layer):
         x = self.array
         return x.npartitions > 1 and (x.dtype.hasobject or _shares_work(x) or _shares_reads(x))
 
-    def local(self) -> dict[Any, Any]:
+    def local(self) -> dict[Hashable, object]:
         x, whole = self.array, _WHOLE + self._name
-        tasks = {future.key: future for home in homes_of([x]) for future in home.futures}
+        tasks: dict[Hashable, object] = {
+            future.key: future for home in _persisted([x]) for future in home.futures
+        }
         if _is_with_default_client(x) and (planned := _chunk_tasks([x])) is not None:
             return tasks | dict(import_module("coterie._engine.dask").standalone(planned))
         if x.npartitions == 1:
@@ -316,46 +352,47 @@ class _Tasks(layers.Layer):
             tasks[self._name, *block] = task
         return tasks
 
-    def remote(self) -> Any:
-        return "" if self.array._node is not None and self.array._node.is_memory else planned([self.array])
+    def remote(self) -> Mapping[Hashable, Task] | str:
+        node = state_of(self.array).node
+        return "" if node is not None and node.is_memory else planned([self.array])
 
 
-def planned(arrays: Sequence[Array], *, may_write: bool = False) -> Any:
+def planned(arrays: Sequence[Array], *, may_write: bool = False) -> Mapping[Hashable, Task] | str:
     """Return the tasks of arrays for Dask's workers, or the reason why this process has to compute them."""
-    is_on_dask = [is_instance(one, "coterie._engine.dask.DaskCluster") for one in _holders(arrays)]
+    is_on_dask = [is_instance(home.engine, "coterie._engine.dask.DaskCluster") for home in _persisted(arrays)]
     if all(is_on_dask) and (tasks := _chunk_tasks(arrays, may_write=may_write)) is not None:
         return tasks
     reason = "Dask's client cannot send this array to its workers"
-    if any(is_on_dask):  # it could not fetch the elements now
+    if any(is_on_dask):  # this process cannot fetch the elements while the client sends a graph
         raise ConfigError(f"{reason}: compute it with its own method, which runs on their cluster")
     return f"{reason}, so this process computes it"
 
 
-def _chunk_tasks(arrays: Sequence[Array], *, may_write: bool = False) -> dict[Any, Any] | None:
+def _chunk_tasks(arrays: Sequence[Array], *, may_write: bool = False) -> dict[Hashable, Task] | None:
     from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - it loads the pool
 
-    return cluster.chunk_tasks(arrays, token, may_write=may_write)
+    if is_unresolved(list(arrays)):
+        return None
+    layouts = [(token(array), array.chunks, array.dtype) for array in arrays]
+    return cluster.chunk_tasks(list(map(calls.node, arrays)), layouts, may_write=may_write)
 
 
-def _holders(arrays: Sequence[Array]) -> list[Any]:
-    """Return the engines on which inputs of arrays are persisted."""
-    return [home.engine for home in homes_of(arrays) if hasattr(home, "handles")]
+def _persisted(arrays: Sequence[Array]) -> list[Persisted]:
+    """Return the inputs of arrays that are persisted on a cluster."""
+    return [home for home in running.homes_of(arrays) if isinstance(home, Persisted)]
 
 
-def stand_in(x: Array) -> Any:
+def stand_in(x: Array) -> object:
     """Return Dask's array for one that Dask's client is pickling for the cluster that holds its inputs; otherwise None.
 
     xarray puts its arrays into the graph beside their tasks, and nothing may be fetched at that moment.
     """
-    if not any(hasattr(one, "is_submitting") and one.is_submitting() for one in _holders([x])):
-        return None
-    meta = np.ma.empty((0,) * x.ndim, x.dtype) if is_masked(x) else x._meta
-    return import_module("dask.array").Array(tasks(x), token(x), x.chunks, meta=meta)
+    return _of_tasks(x) if any(home.engine.is_submitting() for home in _persisted([x])) else None
 
 
 def _is_with_default_client(x: Array) -> bool:
     """Whether an array has persisted inputs, and all are on the cluster where Dask computes by default."""
-    addresses = {getattr(one, "address", None) for one in _holders([x])}
+    addresses = {home.engine.address for home in _persisted([x])}
     return (client := default_client()) is not None and addresses == {client.scheduler.address}
 
 
@@ -365,29 +402,27 @@ class _Task:
     def __init__(self, x: Array, part: tuple[slice, ...] | None = None) -> None:
         self._x, self._part = x, part
 
-    def __call__(self) -> Any:
+    def __call__(self) -> object:
         # Dask's other threads compute other parts. Only a scheduler without threads uses the main one.
         is_alone = self._part is not None or threading.current_thread() is threading.main_thread()
-        with running.inside(deep=is_alone or running._inside.deep):
+        with inside(deep=is_alone or this_thread.deep):
             return self._computed()
 
-    def _computed(self) -> Any:
+    def _computed(self) -> object:
         x = self._x if self._part is None else self._x[self._part]
         if self._part is None and x.npartitions > 1:
-            with running.inside(spills=True):
+            with inside(spills=True):
                 known = x.copy().compute_chunk_sizes() if math.isnan(x.size) else x
                 return known.compute(), [*map(chunking.cuts, chunking.with_counts(known.chunks, x.numblocks))]
         elements = x.compute()
         if elements is np.ma.masked:  # a constant, which has lost the dtype
             return np.ma.masked_all((), x.dtype)
-        if x.ndim or not x.dtype.hasobject:
-            return np.asanyarray(elements)
-        return np.fromiter([elements], object).reshape(())
+        return np.asanyarray(elements) if x.ndim or not x.dtype.hasobject else boxed(elements)
 
-    def __dask_tokenize__(self) -> Any:
+    def __dask_tokenize__(self) -> object:
         return token(self._x), self._part
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> tuple[object, ...]:
         from coterie.array._io import pickling  # noqa: PLC0415 - it loads the pool
 
         # A worker gets the expression if it can compute that, and otherwise the elements.
@@ -397,7 +432,7 @@ class _Task:
         return functools.partial, (operator.getitem, [self._computed()], 0)
 
 
-def _computed_there(expression: bytes, is_part: bool) -> Any:
+def _computed_there(expression: bytes, is_part: bool) -> object:
     x = pickle.loads(expression)  # noqa: S301 - from the worker's client
     return _Task(x, () if is_part else None)()
 
@@ -406,21 +441,22 @@ def _part(cuts: list[list[int]], block: tuple[int, ...]) -> tuple[slice, ...]:
     return tuple(slice(*cut[at : at + 2]) for cut, at in zip(cuts, block, strict=True))
 
 
-def _cut(block: tuple[int, ...], whole: tuple[Any, list[list[int]]]) -> Any:
-    return whole[0][_part(whole[1], block)].copy()  # a function on the chunk may change it
+def _cut(block: tuple[int, ...], whole: tuple[NDArray, list[list[int]]]) -> NDArray:
+    elements, cuts = whole
+    return elements[_part(cuts, block)].copy()  # a function on the chunk may change it
 
 
 def _shares_reads(x: Array) -> bool:
     """Whether the chunks of an array overlap or cut through those that it reads, which would be read more than twice."""
-    if x._node is None or (grid := x._node.grid()) is None:
+    if (node := state_of(x).node) is None or (grid := node.grid()) is None:
         return False
-    steps = array_steps([x._node])[0]
-    spans = (one for name, parts in steps if name == "call" for _, axes in parts[2] for one in axes)
+    spans = (
+        span for one in operations_of(node) if isinstance(one, Call) for _, own in one.inputs for span in own
+    )
+    neighbors = (pair for span in spans if isinstance(span, tuple) for pair in pairwise(span[1]))
     if any(
-        a[0] < b[0] < a[1] or b[0] < a[1] < b[1]
-        for one in spans
-        if isinstance(one, tuple)
-        for a, b in pairwise(one[1])
+        start < next_start < end or next_start < end < next_end
+        for (start, end), (next_start, next_end) in neighbors
     ):
         return True
     pieces = math.prod(
@@ -429,22 +465,25 @@ def _shares_reads(x: Array) -> bool:
     return pieces > 2 * math.prod(len(cuts) - 1 for cuts in grid)
 
 
-def tasks(x: Array) -> Any:
+def tasks(x: Array) -> Mapping[Any, Any]:
     """Return the graph of the tasks that compute the chunks."""
     return _Tasks(x).graph(token(x))
 
 
 def token(x: Array) -> str:
-    """Return a name for an array. One that was built in the same way as a recent one gets the name of that.
+    """Return a name for an array. One that was built in the same way as a recent one gets the same name.
 
     xarray compares the names of lazy coordinates in each operation, and computes their elements if these differ.
     """
-    if x._token is None:
+    state = state_of(x)
+    if state.token is None:
         recent = [other for reference in _named.copy() if (other := reference()) is not None]
         same = (one for one in recent if is_same(one, x) and (one.chunks, one.dtype) == (x.chunks, x.dtype))
-        x._token = next((one._token for one in same if one._token), None) or f"coterie-{uuid.uuid4()}"
+        state.token = (
+            next(filter(None, (state_of(one).token for one in same)), None) or f"coterie-{uuid.uuid4()}"
+        )
         _named.append(weakref.ref(x))
-    return x._token
+    return state.token
 
 
 def keys(x: Array, *block: int) -> list[Any]:
@@ -475,16 +514,18 @@ def _joined(chunks: Any) -> Any:
     return first if first.ndim else first[()]
 
 
-def postpersist(x: Array) -> tuple[Callable[..., Any], tuple[()]]:
+def postpersist(x: Array) -> tuple[Callable[..., Array], tuple[()]]:
     """Return the function that makes an array of the results of the tasks, or of a new graph."""
     return functools.partial(_rebuilt, token(x), x.copy()), ()
 
 
-def _rebuilt(name: str, x: Array, results: Any, rename: Any = None) -> Array:
+def _rebuilt(
+    name: str, x: Array, results: Mapping[Hashable, Any], rename: Mapping[str, str] | None = None
+) -> Array:
     from dask.delayed import Delayed  # noqa: PLC0415 - only Dask's functions call this
     from dask.utils import deepmap  # noqa: PLC0415 - the same
 
-    def each(function: Callable[[Any], Any]) -> Any:
+    def each(function: Callable[[tuple[object, ...]], object]) -> object:
         return deepmap(lambda key: function((name, *key[1:])), keys(x))  # type: ignore[no-untyped-call]
 
     # Depending on the function of Dask and its scheduler, `results` has elements, futures or tasks.
@@ -493,15 +534,10 @@ def _rebuilt(name: str, x: Array, results: Any, rename: Any = None) -> Array:
     if isinstance(first, np.ndarray):
         elements = first if x.npartitions == 1 else _joined(each(results.__getitem__))
         return creation.from_array(elements, -1 if math.isnan(x.size) else x.chunks)
-    value: Any
-    if is_instance(first, "distributed.client.Future"):
-        if (
-            not is_masked(x)
-            and (
-                held := _on_cluster([results[name, *at] for at in np.ndindex(x.numblocks)], x.chunks, x.dtype)
-            )
-            is not None
-        ):
+    value: object
+    if is_future(first):
+        futures = [results[name, *block] for block in np.ndindex(x.numblocks)]
+        if not is_masked(x) and (held := _on_cluster(futures, x.chunks, x.dtype)) is not None:
             return held
         value = types.SimpleNamespace(result=lambda: _joined(each(lambda key: results[key].result())))
     elif rename:

@@ -8,15 +8,25 @@ import functools
 import secrets
 import threading
 import weakref
+from collections.abc import Collection, Hashable, Sequence
 from typing import Any
 
 import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core.base import Array, from_node
+from coterie.array._core.expressions import BlockFunction
+from coterie.array._core.types import (
+    NDArray,
+)
 
 # Dask's scheduler within one of our blocks: the other CPUs have blocks of their own.
 ALONE = "synchronous"
+
+# Dask's tasks by their keys.
+_Graph = dict[Hashable, object]
+# For the key of each task, the keys of its inputs.
+_Inputs = dict[Hashable, Collection[Hashable]]
 
 
 class _Needs:
@@ -25,13 +35,15 @@ class _Needs:
     def __init__(self) -> None:
         self.lock = threading.Lock()
         self.new: weakref.WeakSet[Source] = weakref.WeakSet()
-        self.gone: list[dict[Any, Any]] = []  # the tasks of sources that no longer exist
-        self.counts: collections.Counter[Any] = collections.Counter()  # how many sources need each task
-        # For each task those that take its result; None stands for a source itself.
-        self.takers: dict[Any, collections.Counter[Any]] = collections.defaultdict(collections.Counter)
+        self.gone: list[_Inputs] = []  # the tasks of sources that no longer exist
+        self.counts: collections.Counter[Hashable] = collections.Counter()  # how many sources need each task
+        # For each task, the tasks that use its result; None stands for a source itself.
+        self.dependents: dict[Hashable, collections.Counter[Hashable]] = collections.defaultdict(
+            collections.Counter
+        )
 
-    def shared(self, source: Source) -> dict[Any, int]:
-        """Return the tasks of a source after which sources part ways, and how many sources need each."""
+    def shared(self, source: Source) -> dict[Hashable, int]:
+        """Return the last tasks that a source shares with others, and how many sources need each."""
         with self.lock:
             for one in list(self.new):
                 self.new.discard(one)
@@ -44,22 +56,22 @@ class _Needs:
             return {
                 key: count
                 for key in source.inputs
-                # If all takers of a task are shared just as widely, keeping their results is enough.
+                # If all dependents of a task are shared just as widely, keeping their results is enough.
                 if (count := self.counts[key]) > 1
-                and any(self.counts[taker] < count for taker in self.takers.get(key, ()))
+                and any(self.counts[dependent] < count for dependent in self.dependents.get(key, ()))
             }
 
-    def _count(self, inputs: dict[Any, Any], change: int) -> None:
-        for taker, keys in inputs.items():
-            if taker is not None:
-                _add(self.counts, taker, change)
+    def _count(self, inputs: _Inputs, change: int) -> None:
+        for dependent, keys in inputs.items():
+            if dependent is not None:
+                _add(self.counts, dependent, change)
             for key in keys:
-                _add(self.takers[key], taker, change)
-                if not self.takers[key]:
-                    del self.takers[key]
+                _add(self.dependents[key], dependent, change)
+                if not self.dependents[key]:
+                    del self.dependents[key]
 
 
-def _add(counts: collections.Counter[Any], key: Any, change: int) -> None:
+def _add(counts: collections.Counter[Hashable], key: Hashable, change: int) -> None:
     counts[key] += change
     if not counts[key]:
         del counts[key]
@@ -70,14 +82,14 @@ class _Result:
 
     def __init__(self, users: int) -> None:
         self.lock, self.users = threading.Lock(), users
-        self.held: list[Any] = []
+        self.held: list[object] = []
 
 
 _needs = _Needs()
-_computations: dict[int, dict[Any, _Result]] = {}
+_computations: dict[int, dict[Hashable, _Result]] = {}
 
 
-def _begin(*_: Any) -> np.ndarray[Any, Any]:
+def _begin(*_: object) -> NDArray:
     # The number may travel to a worker in another process. Being random, it matches no computation there.
     number = np.array(secrets.randbits(63), np.int64)
     _computations[int(number)] = {}
@@ -87,12 +99,16 @@ def _begin(*_: Any) -> np.ndarray[Any, Any]:
 
 @functools.cache
 def computation() -> Array:
-    """Return a number that is another one in each computation. All sources have it as their input."""
-    return from_node(ArrayNode.call(_begin, "from_delayed", [], [], np.dtype(np.int64).str, []), (), np.int64)
+    """Return an array of one number that identifies the running computation. All sources have it as their input."""
+    return from_node(
+        ArrayNode.call(BlockFunction(_begin), "from_delayed", [], [], np.dtype(np.int64).str, []),
+        (),
+        np.int64,
+    )
 
 
 class Source:
-    """A delayed object of Dask, of which an array is made."""
+    """A delayed object of Dask that computes the elements of an array."""
 
     def __init__(self, value: Any) -> None:
         self.value = value
@@ -100,15 +116,15 @@ class Source:
             _needs.new.add(self)
 
     @functools.cached_property
-    def _culled(self) -> tuple[dict[Any, Any], dict[Any, Any]]:
+    def _culled(self) -> tuple[_Graph, _Inputs]:
         return _cull(dict(self.value.__dask_graph__()), [self.value.key])
 
     @functools.cached_property
-    def inputs(self) -> dict[Any, Any]:
-        """For each task those whose results it takes; None stands for the source itself."""
+    def inputs(self) -> _Inputs:
+        """The inputs of each task; None stands for the source itself."""
         return {**self._culled[1], None: [self.value.key]}
 
-    def compute(self, number: int) -> Any:
+    def compute(self, number: int) -> object:
         """Compute the object within the computation of this number."""
         results, counts = _computations.get(number), _needs.shared(self)
         if results is None or not counts:
@@ -128,7 +144,7 @@ class Source:
         # The locks are released by now, so the sources' own tasks run in parallel.
         return self._run([self.value.key], known)[0]
 
-    def _run(self, keys: list[Any], known: dict[Any, Any]) -> Any:
+    def _run(self, keys: list[Any], known: _Graph) -> Sequence[object]:
         from dask.local import get_sync  # noqa: PLC0415 - it is loaded already
 
         # A known result becomes a task that returns it. As a plain value, Dask might take it for a key or a
@@ -137,8 +153,8 @@ class Source:
         return get_sync(_cull(self._culled[0] | given, keys)[0], keys) if keys else ()
 
 
-def _cull(graph: dict[Any, Any], keys: list[Any]) -> tuple[dict[Any, Any], dict[Any, Any]]:
-    """Return the tasks that are needed for some, and the inputs of each."""
+def _cull(graph: _Graph, keys: list[Hashable]) -> tuple[_Graph, _Inputs]:
+    """Return the tasks that some keys need, and the inputs of each."""
     from dask.optimization import cull  # noqa: PLC0415 - it is loaded already
 
     return cull(graph, keys)  # type: ignore[no-untyped-call]

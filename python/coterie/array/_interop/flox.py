@@ -19,6 +19,10 @@ from xarray.core import duck_array_ops
 
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array
+from coterie.array._core.expressions import Block, Region, Span
+from coterie.array._core.types import (
+    NDArray,
+)
 from coterie.array._routines import creation, shapes
 from coterie.array._routines.groups import group_runs
 
@@ -27,7 +31,7 @@ FEW_GROUPS = 400  # enough for the days of a year
 reduction: contextvars.ContextVar[dict[str, Any]] = contextvars.ContextVar("reduction")
 
 
-def groupby_reduce(flox_reduce: Callable[..., Any], x: Any, /, *by: Any, **settings: Any) -> Any:
+def groupby_reduce(flox_reduce: Callable[..., object], x: object, /, *by: NDArray, **settings: Any) -> object:
     """As flox's function of this name, for xarray: each label in `by` is the number of a group, or -1."""
     arguments = reduction.get(None)
     is_in_memory = all(isinstance(one, np.ndarray) for one in by)
@@ -73,25 +77,28 @@ def _reduced(group: Array, ndim: int, arguments: dict[str, Any], min_count: Any)
     return (result.where(variable.count(dims) >= min_count) if is_masked else result).data
 
 
-def _in_blocks(reduce: Callable[..., Any], x: Array, codes: Any, axis: int | None) -> Array:
+def _in_blocks(reduce: Callable[..., Any], x: Array, codes: NDArray, axis: int | None) -> Array:
     """Apply flox to blocks of whole groups. These are whole lines, unless the groups follow each other."""
 
-    def apply(_block: Any, region: Any, blocks: list[Any]) -> Any:
+    def apply(_block: Block, region: Region, blocks: list[NDArray]) -> NDArray:
         first, end = region[-1]
         with np.errstate(all="ignore"):
             numbers = np.maximum(blocks[1] - first, -1)
             return reduce(blocks[0], numbers, expected_groups=(pd.RangeIndex(end - first),))[0]
 
-    sample = apply((), [(0, 1)], [np.ones((1,) * x.ndim, x.dtype), np.zeros((1,) * codes.ndim, int)])
+    sample = apply((), ((0, 1),), [np.ones((1,) * x.ndim, x.dtype), np.zeros((1,) * codes.ndim, int)])
     kept, count = x.ndim - codes.ndim, int(codes.max()) + 1
     added = sample.shape[: -1 - kept]  # the axis of several quantiles
-    spans: list[Any] = [None] * codes.ndim
+    spans: list[Span] = [None] * codes.ndim
     firsts, longest = [0], x
     if axis is not None and (runs := group_runs(x, axis, codes.ravel())):
         firsts, ranges = runs
         spans[axis] = (len(added) + kept, ranges)
         longest = _take(x, axis, range(np.diff(ranges).max()))
-    inputs = [(x, [*range(len(added), len(added) + kept), *spans]), (creation.from_array(codes), spans)]
+    inputs: calls.Inputs = [
+        (x, [*range(len(added), len(added) + kept), *spans]),
+        (creation.from_array(codes), spans),
+    ]
     cuts = [
         *([0, one] for one in added),
         *calls.block_cuts(longest, range(kept, x.ndim))[:kept],
@@ -101,7 +108,7 @@ def _in_blocks(reduce: Callable[..., Any], x: Array, codes: Any, axis: int | Non
     return calls.on_blocks(apply, "reduction of groups", inputs, cuts, sample.dtype, chunks)
 
 
-def _take(x: Array, axis: int, positions: Any) -> Array:
+def _take(x: Array, axis: int, positions: range | NDArray) -> Array:
     """Select ascending positions along an axis, which counts from the end."""
     is_run = positions[-1] - positions[0] < len(positions)
     key = slice(positions[0], positions[-1] + 1) if is_run else positions

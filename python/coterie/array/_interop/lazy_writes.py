@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import functools
 import uuid
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Hashable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
 
 from dask.delayed import Delayed
 
@@ -14,19 +14,22 @@ from coterie.array._core import running
 from coterie.array._core.base import Array
 from coterie.array._interop.dask import planned
 
+if TYPE_CHECKING:
+    from coterie._engine.graph import Task
+
 
 class _Writes(Layer):
     """One task that computes the results of a lazy `store`."""
 
-    def __init__(self, arrays: Sequence[Array], targets: Sequence[Any]) -> None:
+    def __init__(self, arrays: Sequence[Array], targets: Sequence[object]) -> None:
         self.name, self.arrays = f"store-{uuid.uuid4()}", arrays
         # With a distributed client, xarray closes a netCDF file after each write, under a lock of the whole cluster.
         self._is_shared = all(getattr(getattr(one, "datastore", None), "autoclose", False) for one in targets)
 
-    def local(self) -> dict[Any, Any]:
+    def local(self) -> dict[Hashable, object]:
         return {self.name: (functools.partial(running.compute, *self.arrays),)}
 
-    def remote(self) -> Any:
+    def remote(self) -> Mapping[Hashable, Task] | str:
         from coterie._engine.graph import Task  # noqa: PLC0415 - it loads the pool
 
         tasks = planned(self.arrays, may_write=self._is_shared)
@@ -49,14 +52,14 @@ class LazyWrite(Delayed):
         return Delayed(self.key, rest).compute(scheduler="sync")  # type: ignore[no-untyped-call]
 
 
-def delayed(written: Array | Sequence[Array], targets: Sequence[Any]) -> Delayed:
+def delayed(written: Array | Sequence[Array], targets: Sequence[object]) -> Delayed:
     """Return the results of a lazy `store` as one object."""
     writes = _Writes([written] if isinstance(written, Array) else written, targets)
     return Delayed(writes.name, writes.graph(writes.name))  # type: ignore[no-untyped-call]
 
 
 def with_engine(result: Delayed) -> Delayed:
-    """Return the object that xarray has built on such objects, as one that takes ``engine=``."""
+    """Return the object that xarray has built on the results of `delayed`, as one whose `compute` takes ``engine=``."""
     return LazyWrite(result.key, result.dask) if _writes_in(result) else result  # type: ignore[no-untyped-call]
 
 

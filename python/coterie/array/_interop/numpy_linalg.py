@@ -7,21 +7,23 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import Any
 
 import numpy as np
 
 from coterie.array import linalg
-from coterie.array._core.base import is_unresolved
+from coterie.array._core.base import Array, is_unresolved
+from coterie.array._core.types import (
+    ArrayLike,
+)
 from coterie.array._routines import creation, elementwise
 
 
-def _cholesky(a: Any, *, upper: bool = False) -> Any:
+def _cholesky(a: Array, *, upper: bool = False) -> object:
     # NumPy reads only the triangle that it returns.
     return linalg.cholesky(a.mT.conj(), lower=False) if upper else linalg.cholesky(a, lower=True)
 
 
-def _lstsq(a: Any, b: Any, rcond: Any = None) -> Any:
+def _lstsq(a: ArrayLike, b: ArrayLike, rcond: float | None = None) -> object:
     if rcond is not None:
         return NotImplemented
     # NumPy solves in the common type, whose precision also decides the rank.
@@ -31,27 +33,27 @@ def _lstsq(a: Any, b: Any, rcond: Any = None) -> Any:
     return x, residuals if a.shape[0] > a.shape[1] else creation.empty(0, dtype=values.dtype), rank, values
 
 
-def _qr(a: Any, mode: str = "reduced") -> Any:
+def _qr(a: Array, mode: str = "reduced") -> object:
     if mode == "r":
         return linalg.qr(a).R
     return linalg.qr(a, mode=mode) if mode in ("reduced", "complete") else NotImplemented
 
 
-def _svd(a: Any, full_matrices: bool = True, compute_uv: bool = True, hermitian: bool = False) -> Any:
+def _svd(a: Array, full_matrices: bool = True, compute_uv: bool = True, hermitian: bool = False) -> object:
     if hermitian:
         return NotImplemented
     return linalg.svd(a, coerce_signs=False, full_matrices=full_matrices) if compute_uv else linalg.svdvals(a)
 
 
-def _of_plain_arrays(function: Callable[..., Any]) -> Callable[..., Any]:
+def _of_plain_arrays(function: Callable[..., object]) -> Callable[..., object]:
     @functools.wraps(function)
-    def call(*args: Any, **kwargs: Any) -> Any:
+    def call(*args: object, **kwargs: object) -> object:
         return NotImplemented if is_unresolved((args, kwargs)) else function(*args, **kwargs)
 
     return call
 
 
-_LAZY: dict[Any, Callable[..., Any]] = {
+_LAZY: dict[object, Callable[..., object]] = {
     np.linalg.cholesky: _cholesky,
     np.linalg.inv: linalg.inv,
     np.linalg.lstsq: _lstsq,

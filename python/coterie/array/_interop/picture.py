@@ -6,18 +6,16 @@ import math
 import sys
 from html import escape
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coterie.array._core import chunking
-
-if TYPE_CHECKING:
-    from coterie.array._core.base import Array
+from coterie.array._core.types import Chunks, DType
 
 # The greatest number of chunk boundaries to draw along an axis: more could not be told apart.
 _LINES = 40
 
 
-def _amount(size: Any) -> str:
+def _amount(size: float) -> str:
     if math.isnan(size):
         return "unknown"
     for unit in ("B", "KiB", "MiB", "GiB"):
@@ -27,9 +25,10 @@ def _amount(size: Any) -> str:
     return f"{size:.2f} TiB"
 
 
-def svg(array: Array, size: int = 200) -> str:
+def svg(chunks: Chunks, size: int = 200) -> str:
     """Return an SVG image of the chunks along the last two axes."""
-    shape, chunks = array.shape[-2:], array.chunks[-2:]
+    chunks = chunks[-2:]
+    shape = tuple(map(sum, chunks))
     if not shape or any(math.isnan(length) or not length for length in shape):
         return ""
     if len(shape) == 1:
@@ -53,20 +52,10 @@ def svg(array: Array, size: int = 200) -> str:
     )
 
 
+#: The options of Dask's `visualize`, which are accepted and ignored.
 DASK_OPTIONS = frozenset(
-    {
-        "cmap",
-        "collapse_outputs",
-        "color",
-        "engine",
-        "maxval",
-        "node_attr",
-        "optimize_graph",
-        "rankdir",
-        "size",
-        "verbose",
-    }
-)
+    {"cmap", "collapse_outputs", "color", "engine", "maxval", "node_attr", "optimize_graph", "rankdir", "size", "verbose"}
+)  # fmt: skip
 
 
 def drawn(passes: str, filename: str | None, kind: str | None) -> Any:
@@ -77,36 +66,36 @@ def drawn(passes: str, filename: str | None, kind: str | None) -> Any:
         raise ValueError(
             f"images can be written as svg, not as {kind or ending}; choose a name like 'passes.svg'"
         )
-    lines, width, high = passes.splitlines(), 0, 26
+    lines, width, row_height = passes.splitlines(), 0, 26
     parts = []
     for row, line in enumerate(lines):
-        top = 1 + row * 2 * high
+        top = 1 + row * 2 * row_height
         width = max(width, 8 * len(line) + 20)
         if row:
             parts.append(
-                f'<path d="M30 {top - high}v{high - 2}m-4 -6l4 6l4 -6" fill="none" stroke="#8a5a1f"/>'
+                f'<path d="M30 {top - row_height}v{row_height - 2}m-4 -6l4 6l4 -6" fill="none" stroke="#8a5a1f"/>'
             )
         parts.append(
-            f'<rect x="1" y="{top}" width="{8 * len(line) + 16}" height="{high}" rx="4" fill="#f2d9b8"/>'
+            f'<rect x="1" y="{top}" width="{8 * len(line) + 16}" height="{row_height}" rx="4" fill="#f2d9b8"/>'
             f'<text x="9" y="{top + 18}" font-family="monospace" font-size="13">{escape(line)}</text>'
         )
-    image = f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{2 * high * len(lines)}">{"".join(parts)}</svg>'
+    image = f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{2 * row_height * len(lines)}">{"".join(parts)}</svg>'
     if path is not None:
         path.with_suffix(".svg").write_text(image)
     # IPython is not imported for this: where it can show an image, it is loaded already.
-    shown = sys.modules.get("IPython.display")
-    return image if shown is None else shown.SVG(image)
+    display = sys.modules.get("IPython.display")
+    return image if display is None else display.SVG(image)
 
 
-def html(array: Array) -> str:
-    """Return a table of the array's properties, beside the drawing of its chunks."""
-    largest = math.prod(array.chunksize) * array.itemsize
+def html(chunks: Chunks, dtype: DType) -> str:
+    """Return a table of an array's properties, beside the drawing of its chunks."""
+    shape, largest = tuple(map(sum, chunks)), tuple(map(max, chunks))
     rows = [
         ("", "array", "chunk"),
-        ("bytes", _amount(array.nbytes), _amount(largest)),
-        ("shape", str(array.shape), str(array.chunksize)),
-        ("count", "1", str(array.npartitions)),
-        ("type", str(array.dtype), ""),
+        ("bytes", _amount(math.prod(shape) * dtype.itemsize), _amount(math.prod(largest) * dtype.itemsize)),
+        ("shape", str(shape), str(largest)),
+        ("count", "1", str(math.prod(map(len, chunks)))),
+        ("type", str(dtype), ""),
     ]
     cells = "".join(f"<tr>{''.join(f'<td>{escape(cell)}</td>' for cell in row)}</tr>" for row in rows)
-    return f"<table><tr><td><table>{cells}</table></td><td>{svg(array)}</td></tr></table>"
+    return f"<table><tr><td><table>{cells}</table></td><td>{svg(chunks)}</td></tr></table>"

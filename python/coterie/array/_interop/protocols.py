@@ -4,14 +4,21 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from coterie.array._core import calls, running
-from coterie.array._core.base import Array, is_unresolved, map_arrays
+from coterie.array._core.base import Array, assign, is_unresolved, map_arrays
 from coterie.array._core.dispatch import IMPLEMENTATIONS, dispatch
+from coterie.array._core.threads import this_thread
+from coterie.array._core.types import (
+    ArrayLike,
+    Casting,
+    DTypeLike,
+    NDArray,
+)
 from coterie.array._interop import dask, numpy_linalg
 from coterie.array._interop.signatures import signature
 from coterie.array._routines import creation, elementwise, gufuncs, indexing, products, reductions
@@ -19,7 +26,7 @@ from coterie.array._routines.arguments import write
 
 # ── Ufuncs ───────────────────────────────────────────────────────────────────────────────────────────────────────────
 
-_REDUCTIONS: dict[tuple[str, str], Callable[..., Any]] = {
+_REDUCTIONS: dict[tuple[str, str], Callable[..., object]] = {
     ("add", "reduce"): reductions.sum,
     ("multiply", "reduce"): reductions.prod,
     ("maximum", "reduce"): reductions.max,
@@ -31,12 +38,13 @@ _REDUCTIONS: dict[tuple[str, str], Callable[..., Any]] = {
 }
 
 
-def ufunc(ufunc: np.ufunc, method: str, inputs: tuple[Any, ...], settings: dict[str, Any]) -> Any:
+def ufunc(ufunc: np.ufunc, method: str, inputs: tuple[Any, ...], settings: dict[str, Any]) -> object:
     """Call a method of a NumPy ufunc on chunked arrays, as `__array_ufunc__` has to."""
     if not all(map(elementwise.is_operand, inputs)):
         return NotImplemented
     if method == "at":
-        return _change(ufunc.at, inputs, settings)
+        _change(ufunc.at, inputs, settings)
+        return None
     if method in ("__call__", "outer"):
         return _call(ufunc, method, *inputs, **settings)
     return _reduce(ufunc, method, *inputs, **settings)
@@ -45,15 +53,15 @@ def ufunc(ufunc: np.ufunc, method: str, inputs: tuple[Any, ...], settings: dict[
 def _call(
     ufunc: np.ufunc,
     method: str,
-    *inputs: Any,
-    out: Any = None,
-    where: Any = True,
-    dtype: Any = None,
-    casting: Any = "same_kind",
-    order: Any = "K",  # noqa: ARG001 - the order in memory cannot be seen
+    *inputs: ArrayLike,
+    out: object = None,
+    where: ArrayLike = True,
+    dtype: DTypeLike | None = None,
+    casting: Casting = "same_kind",
+    order: str = "K",  # noqa: ARG001 - the order in memory cannot be seen
     subok: bool = True,  # noqa: ARG001 - there are no subclasses
     **settings: Any,
-) -> Any:
+) -> object:
     if dtype is not None or casting != "same_kind":
         inputs = _converted(ufunc, inputs, dtype, casting)
     if method == "outer":
@@ -69,13 +77,15 @@ def _call(
         raise TypeError(f"{ufunc.__name__}() got an unexpected keyword argument {min(settings)!r}")
     else:
         outputs = elementwise.apply(ufunc, *inputs)
-    results: tuple[Any, ...] = outputs if ufunc.nout > 1 else (outputs,)
+    results: tuple[Array, ...] = outputs if ufunc.nout > 1 else (outputs,)
     targets = out if isinstance(out, tuple) else (out,) * len(results)
-    results = tuple(_put(one, target, where, casting) for one, target in zip(results, targets, strict=True))
-    return results if ufunc.nout > 1 else results[0]
+    written = tuple(_put(one, target, where, casting) for one, target in zip(results, targets, strict=True))
+    return written if ufunc.nout > 1 else written[0]
 
 
-def _converted(ufunc: np.ufunc, inputs: tuple[Any, ...], dtype: Any, casting: Any) -> tuple[Any, ...]:
+def _converted(
+    ufunc: np.ufunc, inputs: Sequence[ArrayLike], dtype: DTypeLike | None, casting: Casting
+) -> tuple[Array, ...]:
     """Convert the inputs to the types with which a ufunc computes a result of type `dtype`."""
     arrays = [one if isinstance(one, (int, float, complex)) else elementwise.asarray(one) for one in inputs]
     kinds = [one.dtype if isinstance(one, Array) else type(one) for one in arrays]
@@ -89,7 +99,7 @@ def _converted(ufunc: np.ufunc, inputs: tuple[Any, ...], dtype: Any, casting: An
     )
 
 
-def _put(result: Array, target: Any, where: Any = True, casting: Any = "same_kind") -> Any:
+def _put(result: Array, target: Any, where: ArrayLike = True, casting: Casting = "same_kind") -> object:
     """Write a result to `target`, where a mask selects it.
 
     Without a target, NumPy leaves the other elements undefined; here they are zeros.
@@ -105,7 +115,9 @@ def _put(result: Array, target: Any, where: Any = True, casting: Any = "same_kin
     return result if target is None else write(target, result, casting, stretches=True)
 
 
-def _reduce(ufunc: np.ufunc, method: str, array: Any, *args: Any, out: Any = None, **settings: Any) -> Any:
+def _reduce(
+    ufunc: np.ufunc, method: str, array: ArrayLike, *args: object, out: Any = None, **settings: Any
+) -> object:
     """Call `reduce`, `accumulate` or `reduceat`."""
     target = out[0] if isinstance(out, tuple) else out
     x = elementwise.asarray(array)
@@ -121,7 +133,9 @@ def _reduce(ufunc: np.ufunc, method: str, array: Any, *args: Any, out: Any = Non
     return result if target is None else write(target, result, "unsafe")
 
 
-def _reduce_by_numpy(call: Any, x: Array, args: tuple[Any, ...], where: Any = True, **settings: Any) -> Array:
+def _reduce_by_numpy(
+    call: Callable[..., NDArray], x: Array, args: tuple[Any, ...], where: ArrayLike = True, **settings: Any
+) -> Array:
     axes = reductions.axes_of(settings["axis"], x.ndim)
     method = call.__name__
     if method == "reduce":
@@ -134,7 +148,7 @@ def _reduce_by_numpy(call: Any, x: Array, args: tuple[Any, ...], where: Any = Tr
     dtype = call(np.ones((1,) * x.ndim, x.dtype), *([0] for _ in args), **settings).dtype
     masks = [] if where is True else [elementwise.asarray(where)]
 
-    def reduce(block: Any, *masks: Any) -> Any:
+    def reduce(block: NDArray, *masks: NDArray) -> NDArray:
         return call(block, *args, **settings, **({"where": masks[0]} if masks else {}))
 
     return calls.whole(reduce, method, [x, *masks], chunks, dtype)
@@ -153,26 +167,26 @@ _ABOUT_TYPES = frozenset({np.can_cast, np.common_type, np.iscomplexobj, np.isrea
 _HINTS = frozenset({"order", "overwrite_input", "subok"})
 
 
-def _size(a: Any, axis: Any = None) -> Any:
+def _size(a: Array, axis: int | None = None) -> object:
     return a.size if axis is None else a.shape[axis]
 
 
-def _take(a: Any, indices: Any, axis: Any = None) -> Array:
+def _take(a: ArrayLike, indices: ArrayLike, axis: int | None = None) -> Array:
     # In dask, take() has another default: the first axis.
     a = elementwise.asarray(a)
     return indexing.take(a.ravel(), indices) if axis is None else indexing.take(a, indices, axis)
 
 
-def _copyto(dst: Any, src: Any, casting: Any = "same_kind", where: Any = True) -> None:
+def _copyto(dst: object, src: ArrayLike, casting: Casting = "same_kind", where: ArrayLike = True) -> None:
     _put(elementwise.asarray(src), dst, where, casting)
 
 
-def _copy(a: Any, order: Any = "K", subok: bool = False) -> Array:  # noqa: ARG001 - NumPy's own
+def _copy(a: ArrayLike, order: str = "K", subok: bool = False) -> Array:  # noqa: ARG001 - NumPy's own
     return elementwise.asarray(a).copy()
 
 
 # Functions that this package lacks, or has with another meaning.
-_OWN: dict[Any, Callable[..., Any]] = {
+_OWN: dict[object, Callable[..., Any]] = {
     np.amax: reductions.max,
     np.amin: reductions.min,
     np.copy: _copy,
@@ -184,8 +198,11 @@ _OWN: dict[Any, Callable[..., Any]] = {
 
 
 def function(
-    function: Callable[..., Any], types: Iterable[type], args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> Any:
+    function: Callable[..., object],
+    types: Iterable[type],
+    args: Sequence[object],
+    kwargs: Mapping[str, object],
+) -> object:
     """Call a NumPy function on chunked arrays, as `__array_function__` has to.
 
     If this package has a function of the same name with the same arguments, it is called. Otherwise all
@@ -197,15 +214,16 @@ def function(
         return function(*dask.as_dask(args), **dask.as_dask(kwargs)) if is_dask else NotImplemented
     given = signature(function).bind(*args, **kwargs)
     if function in _CHANGING:
-        return _change(function, given.args, given.kwargs)
+        _change(function, given.args, given.kwargs)
+        return None
     if function in _ABOUT_TYPES:
         # Empty arrays stand in for the real ones, so nothing is computed.
         return function(*map_arrays(lambda array: np.empty(0, array.dtype), args), **kwargs)
     # `out` is handled here, so that it works for all functions, also for those that NumPy computes.
     out = given.arguments.pop("out", None)
-    # One of our functions has passed a chunked parameter on to NumPy's, with a block. To answer with that function
-    # of ours again would never end.
-    is_passed_on = calls.this_thread.is_computing and not running._inside.deep
+    # One of our functions has passed a chunked parameter on to NumPy's, with a block. Calling our function
+    # again would recurse forever.
+    is_passed_on = this_thread.is_computing and not this_thread.deep
     ours = None if is_passed_on else _OWN.get(function) or IMPLEMENTATIONS.get(function)
     call = None if ours is None else _translated(given, ours)
     result = NotImplemented if call is None else call()
@@ -218,14 +236,14 @@ def function(
     return write(out, elementwise.asarray(result), "unsafe" if is_reduction else "same_kind")
 
 
-def _translated(given: inspect.BoundArguments, ours: Callable[..., Any]) -> Callable[..., Any] | None:
+def _translated(given: inspect.BoundArguments, ours: Callable[..., object]) -> Callable[[], Any] | None:
     """Return the call of our function with the arguments of NumPy's; None if ours lacks one of them.
 
     Both functions may have the same arguments in another order, or with other defaults.
     """
     known = signature(ours).parameters
-    args: list[Any] = []
-    named: dict[str, Any] = {}
+    args: list[object] = []
+    named: dict[str, object] = {}
     for name, one in given.signature.parameters.items():
         value = given.arguments.get(name, one.default)
         if one.kind is one.VAR_POSITIONAL:
@@ -239,7 +257,7 @@ def _translated(given: inspect.BoundArguments, ours: Callable[..., Any]) -> Call
             else:
                 args.append(value)
         # NumPy's defaults are passed on, too, where ours differ.
-        elif value is not np._NoValue and value is not known.get(name, one).default:
+        elif value is not np._NoValue and value is not known.get(name, one).default:  # noqa: SLF001 - NumPy's marker for a missing argument
             named[name] = value
     if not any(one.kind is one.VAR_KEYWORD for one in known.values()):
         if named.keys() - known.keys() - _HINTS:
@@ -248,10 +266,10 @@ def _translated(given: inspect.BoundArguments, ours: Callable[..., Any]) -> Call
     return functools.partial(ours, *args, **named)
 
 
-def _computed(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-    """Call a NumPy function on computed arrays. It must not change them: what it writes would be lost."""
+def _computed(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
+    """Call a NumPy function on computed arrays. It must not change them, because the changes would be lost."""
 
-    def compute(arrays: list[Array]) -> tuple[Any, ...]:
+    def compute(arrays: list[Array]) -> tuple[object, ...]:
         results = running.compute(*arrays)
         for one in results:
             if isinstance(one, np.ndarray):
@@ -270,20 +288,20 @@ def _computed(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[
         ) from error
 
 
-def _writeable(result: Any) -> Any:
+def _writeable(result: Any) -> object:
     # The result may be a view of an argument, which was made read-only for the call.
     if isinstance(result, np.ndarray) and not result.flags.writeable:
         return result.copy()
     return type(result)(map(_writeable, result)) if type(result) in (list, tuple) else result
 
 
-def _change(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+def _change(function: Callable[..., object], args: Sequence[Any], kwargs: Mapping[str, object]) -> None:
     """Let a NumPy function change its first argument, which may be a chunked array."""
     target, *others = args
     # The function works on a copy, so the target stays as it was if it raises an error.
     changed = np.array(target)
     _computed(functools.partial(function, changed), tuple(others), kwargs)
     if isinstance(target, Array):
-        target._change(creation.from_array(changed, target.chunks))
+        assign(target, creation.from_array(changed, target.chunks))
     else:
         target[...] = changed

@@ -6,7 +6,6 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
-from typing import Any
 
 _COMPILED: dict[str, Callable[..., None]] = {
     "bincount": lambda x, /, weights=None, minlength=0: None,
@@ -41,7 +40,7 @@ _COMPILED: dict[str, Callable[..., None]] = {
 
 
 @functools.cache
-def signature(function: Callable[..., Any]) -> inspect.Signature:
+def signature(function: Callable[..., object]) -> inspect.Signature:
     """Return the signature of one of NumPy's functions, or of ours."""
     try:
         return inspect.signature(function)

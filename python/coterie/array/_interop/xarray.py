@@ -18,6 +18,13 @@ from xarray.namedarray.parallelcompat import ChunkManagerEntrypoint
 import coterie.array as da
 from coterie.array import core
 from coterie.array._core import calls, chunking
+from coterie.array._core.types import (
+    AxisLike,
+    Chunks,
+    ChunksLike,
+    DTypeLike,
+    NDArray,
+)
 from coterie.array._core.unresolved import AwaitsLengths, promise
 from coterie.array._interop import dask, xarray_hooks
 from coterie.array._routines import scans
@@ -28,7 +35,7 @@ from coterie.array.reductions import cumreduction
 class _Functions(ModuleType):
     """`coterie.array` as xarray sees it."""
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> object:
         return getattr(da, name)
 
     getmaskarray = staticmethod(da.ma.getmaskarray)
@@ -36,23 +43,23 @@ class _Functions(ModuleType):
     sliding_window_view = staticmethod(da.lib.stride_tricks.sliding_window_view)
 
     def apply_along_axis(
-        self, func1d: Callable[..., Any], axis: int, arr: da.Array, *args: Any, **settings: Any
-    ) -> Any:
+        self, func1d: Callable[..., object], axis: int, arr: da.Array, *args: Any, **settings: Any
+    ) -> da.Array:
         """As :func:`coterie.array.apply_along_axis`, but `polyfit` solves for many lines at a time."""
         if getattr(func1d, "__name__", None) != "_nanpolyfit_1d" or axis != 0 or arr.ndim != 2:
             return da.apply_along_axis(func1d, axis, arr, *args, **settings)
         fit = functools.partial(_fitted, func1d, rcond=settings.get("rcond"))
         terms = da.asarray(args[0])
         chunks = (terms.shape[1] + 1,), arr.chunks[1]
-        letters: list[list[Any]] = [[None, "line"], [None, None]]
+        letters: list[list[str | None]] = [[None, "line"], [None, None]]
         return calls.in_pieces(fit, "polyfit", [arr, terms], letters, [None, "line"], chunks, float)
 
-    def isnan(self, x: da.Array, dtype: Any = bool) -> da.Array:
-        """As Dask's function, whose `dtype` converts the result: `ffill` with a limit counts so."""
+    def isnan(self, x: da.Array, dtype: DTypeLike = bool) -> da.Array:
+        """As Dask's function, whose `dtype` converts the result: `ffill` with a limit uses that to count."""
         return da.isnan(x).astype(dtype)
 
 
-def _date_field(access: Callable[..., Any], dates: da.Array, name: str, **settings: Any) -> da.Array:
+def _date_field(access: Callable[..., object], dates: da.Array, name: str, **settings: Any) -> da.Array:
     """Return a field of xarray's `.dt`. It promises integers, but they are floats if a date is missing."""
     if name == "isocalendar":
         settings["chunks"] = (3,), *dates.chunks  # xarray takes all chunks to be as long as the longest
@@ -60,7 +67,7 @@ def _date_field(access: Callable[..., Any], dates: da.Array, name: str, **settin
     if promised.dtype.kind != "i":
         return promised
 
-    def field(values: Any) -> da.Array:
+    def field(values: list[NDArray]) -> da.Array:
         known = da.from_array(np.asarray(values[0]), dates.chunks)
         dtype = float if np.isnat(known).any() else promised.dtype
         return da.map_blocks(access, known, name, **{**settings, "dtype": dtype})
@@ -68,7 +75,7 @@ def _date_field(access: Callable[..., Any], dates: da.Array, name: str, **settin
     return promise(AwaitsLengths(field, [], {}, values=[dates]), promised.chunks, promised.dtype)
 
 
-def _fitted(fit_line: Callable[..., Any], lines: Any, terms: Any, rcond: Any) -> Any:
+def _fitted(fit_line: Callable[..., object], lines: NDArray, terms: NDArray, rcond: float | None) -> NDArray:
     """Return the coefficients of each column with its residual below them, as xarray's `fit_line` does for one."""
     fits = np.full((terms.shape[1] + 1, lines.shape[1]), np.nan)
     is_complete = np.isfinite(lines).all(axis=0)
@@ -98,7 +105,7 @@ def _warn_without_dask() -> None:
 
 
 class ChunkManager(ChunkManagerEntrypoint[Any]):
-    """What xarray calls for objects whose elements are in a :class:`coterie.array.Array`."""
+    """The functions that xarray calls for objects whose elements are in a :class:`coterie.array.Array`."""
 
     def __init__(self) -> None:
         self.array_cls = da.Array
@@ -108,7 +115,7 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
         """The module with the functions for these arrays."""
         return _Functions(da.__name__)
 
-    def chunks(self, data: da.Array) -> Any:
+    def chunks(self, data: da.Array) -> Chunks:
         return data.chunks
 
     def normalize_chunks(self, chunks: Any, *args: Any, **settings: Any) -> Any:
@@ -117,32 +124,36 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
     def get_auto_chunk_size(self) -> int:
         return chunking.auto_size()
 
-    def from_array(self, data: Any, chunks: Any, **settings: Any) -> da.Array:
+    def from_array(self, data: Any, chunks: ChunksLike, **settings: Any) -> da.Array:
         _warn_without_dask()
         xarray_hooks.install()
         if dask.is_array_class(type(data)):
             return da.from_dask(data).rechunk(chunks)
         return da.from_array(data, chunks, **settings)
 
-    def compute(self, *data: Any, **settings: Any) -> tuple[Any, ...]:
-        return da.compute(*_ours(data), **settings)
+    def compute(self, *data: object, **settings: Any) -> tuple[Any, ...]:
+        return da.compute(*map(dask.ours, data), **settings)
 
-    def persist(self, *data: Any, **settings: Any) -> tuple[Any, ...]:
-        return da.persist(*_ours(data), **settings)
+    def persist(self, *data: object, **settings: Any) -> tuple[Any, ...]:
+        return da.persist(*map(dask.ours, data), **settings)
 
-    def apply_gufunc(self, func: Callable[..., Any], signature: str, *args: Any, **settings: Any) -> Any:
-        return da.apply_gufunc(func, signature, *_ours(args), **settings)
+    def apply_gufunc(
+        self, func: Callable[..., object], signature: str, *args: object, **settings: Any
+    ) -> Any:
+        return da.apply_gufunc(func, signature, *map(dask.ours, args), **settings)
 
-    def map_blocks(self, func: Callable[..., Any], *args: Any, **settings: Any) -> da.Array:
+    def map_blocks(self, func: Callable[..., object], *args: Any, **settings: Any) -> da.Array:
         if getattr(func, "__name__", None) == "_access_through_series":
             return _date_field(func, *args, **settings)
-        return da.map_blocks(func, *_ours(args), **settings)
+        return da.map_blocks(func, *map(dask.ours, args), **settings)
 
-    def blockwise(self, func: Callable[..., Any], out_ind: Any, *args: Any, **settings: Any) -> da.Array:
-        return da.blockwise(func, out_ind, *_ours(args), **settings)
+    def blockwise(
+        self, func: Callable[..., object], out_ind: Any, *args: object, **settings: Any
+    ) -> da.Array:
+        return da.blockwise(func, out_ind, *map(dask.ours, args), **settings)
 
-    def unify_chunks(self, *args: Any, **settings: Any) -> Any:
-        return core.unify_chunks(*_ours(args), **settings)
+    def unify_chunks(self, *args: object, **settings: Any) -> Any:
+        return core.unify_chunks(*map(dask.ours, args), **settings)
 
     def shuffle(self, x: da.Array, indexer: list[list[int]], axis: int, chunks: Any) -> da.Array:
         return da.shuffle(x, indexer, axis, chunks or "auto")
@@ -150,11 +161,11 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
     def reduction(
         self,
         arr: da.Array,
-        func: Callable[..., Any],
-        combine_func: Callable[..., Any] | None = None,
-        aggregate_func: Callable[..., Any] | None = None,
-        axis: Any = None,
-        dtype: Any = None,
+        func: Callable[..., object],
+        combine_func: Callable[..., object] | None = None,
+        aggregate_func: Callable[..., object] | None = None,
+        axis: AxisLike | None = None,
+        dtype: DTypeLike | None = None,
         keepdims: bool = False,
     ) -> da.Array:
         return da.reduction(
@@ -163,13 +174,13 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
 
     def scan(
         self,
-        func: Callable[..., Any],
-        binop: Callable[..., Any],
+        func: Callable[..., object],
+        binop: Callable[..., object],
         ident: float,
         arr: da.Array,
         axis: int | None = None,
-        dtype: Any = None,
-        **hints: Any,
+        dtype: DTypeLike | None = None,
+        **hints: object,
     ) -> da.Array:
         # Blelloch's method, which `ffill` asks for, promises that `binop` is associative.
         if hints.get("method") == "blelloch" and axis is not None and scans.is_for(arr):
@@ -178,8 +189,8 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
         return cumreduction(func, binop, ident, arr, axis, dtype or arr.dtype)
 
     def store(self, sources: Any, targets: Any, **settings: Any) -> Any:
-        settings.pop("flush", None)  # nothing is kept back here
-        sources = [sources] if (is_single := isinstance(sources, da.Array)) else _ours(sources)
+        settings.pop("flush", None)  # nothing is buffered here
+        sources = [sources] if (is_single := isinstance(sources, da.Array)) else list(map(dask.ours, sources))
         targets = [targets] if is_single else targets
         written = da.store(sources, targets, **settings)
         if settings.get("compute", True):
@@ -187,8 +198,3 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
         from coterie.array._interop import lazy_writes  # noqa: PLC0415 - it imports Dask, as xarray does now
 
         return lazy_writes.delayed(written, targets)
-
-
-def _ours(things: Any) -> list[Any]:
-    """Convert the arrays of Dask among arguments."""
-    return [da.from_dask(one) if dask.is_array_class(type(one)) else one for one in things]

@@ -1,4 +1,4 @@
-"""What xarray's chunk manager interface has no place for.
+"""Workarounds for the cases that xarray's chunk manager interface does not cover.
 
 To xarray, these arrays are always collections of Dask. The functions of xarray that would then mistreat them are
 wrapped, and each wrapper changes a call only if it has one of these arrays. docs/array-compatibility.md lists them.
@@ -45,18 +45,19 @@ def _install() -> None:
         import_module("dask")  # xarray looks for lazy arrays only once Dask is loaded
     xarray = sys.modules["xarray"]
     release = tuple(map(int, re.findall(r"\d+", xarray.__version__)[:2]))
-    wrappers: dict[str, _Function] = {}
-    wrappers["xarray.namedarray.parallelcompat:get_chunked_array_type"] = _chunk_manager
-    wrappers["xarray.compat.array_api_compat:get_array_namespace"] = _namespace
-    wrappers["xarray.ufuncs:_walk_array_namespaces"] = _collect_namespaces
-    wrappers["xarray.core.indexing:as_indexable"] = _indexable
-    wrappers["xarray.core.indexing:NdArrayLikeIndexingAdapter._vindex_get"] = _select_points
-    wrappers["xarray:Variable._validate_indexers"] = _check_indexers
-    wrappers["xarray.core.variable:_broadcast_compat_data"] = _operands
-    wrappers["xarray.computation.apply_ufunc:apply_variable_ufunc"] = _apply_ufunc
-    wrappers["xarray.core.groupby:GroupBy._flox_reduce"] = _reduce_groups
-    wrappers[f"{xarray.save_mfdataset.__module__}:to_netcdf"] = _write
-    wrappers["xarray:save_mfdataset"] = _with_engine
+    wrappers: dict[str, _Function] = {
+        "xarray.namedarray.parallelcompat:get_chunked_array_type": _chunk_manager,
+        "xarray.compat.array_api_compat:get_array_namespace": _namespace,
+        "xarray.ufuncs:_walk_array_namespaces": _collect_namespaces,
+        "xarray.core.indexing:as_indexable": _indexable,
+        "xarray.core.indexing:NdArrayLikeIndexingAdapter._vindex_get": _select_points,
+        "xarray:Variable._validate_indexers": _check_indexers,
+        "xarray.core.variable:_broadcast_compat_data": _operands,
+        "xarray.computation.apply_ufunc:apply_variable_ufunc": _apply_ufunc,
+        "xarray.core.groupby:GroupBy._flox_reduce": _reduce_groups,
+        f"{xarray.save_mfdataset.__module__}:to_netcdf": _write,
+        "xarray:save_mfdataset": _with_engine,
+    }
     for kind in ("DataArray", "Dataset", "DataTree"):
         wrappers[f"xarray:{kind}.to_netcdf"] = wrappers[f"xarray:{kind}.to_zarr"] = _write
     if release < (2026, 12):
@@ -81,12 +82,12 @@ def _install() -> None:
 @functools.cache
 def _wrap(path: str, wrapper: _Function, is_imported_elsewhere: bool = True) -> None:
     """Replace the function or method at ``module:name`` by a wrapper, which gets the original as its first argument."""
-    place, name = re.split(r"[:.](?=\w+$)", path)
-    owners = [pkgutil.resolve_name(place)]
+    owner_path, name = re.split(r"[:.](?=\w+$)", path)
+    owners = [pkgutil.resolve_name(owner_path)]
     original = getattr(owners[0], name)
 
     @functools.wraps(original)
-    def wrapped(*args: Any, **settings: Any) -> Any:
+    def wrapped(*args: object, **settings: object) -> object:
         return wrapper(original, *args, **settings)
 
     if is_imported_elsewhere:
@@ -96,8 +97,8 @@ def _wrap(path: str, wrapper: _Function, is_imported_elsewhere: bool = True) -> 
         setattr(owner, name, wrapped)
 
 
-def _chunk_manager(choose: _Function, /, *arrays: Any) -> Any:
-    """Choose the manager of the largest chunked array. Dask's claims ours, too, and xarray refuses two claims."""
+def _chunk_manager(choose: _Function, /, *arrays: Any) -> object:
+    """Choose the manager of the largest chunked array. Dask's manager also accepts ours, and xarray refuses two matches."""
     chunked = [one for one in arrays if isinstance(one, Array) or dask.is_array_class(type(one))]
     largest = max(
         chunked, key=lambda one: (one.size if one.size >= 0 else np.inf, isinstance(one, Array)), default=None
@@ -107,31 +108,31 @@ def _chunk_manager(choose: _Function, /, *arrays: Any) -> Any:
     return choose(*[one for one in arrays if not isinstance(one, Array)])
 
 
-def _namespace(choose: _Function, /, *arrays: Any) -> Any:
+def _namespace(choose: _Function, /, *arrays: object) -> object:
     """Make xarray call NumPy's functions, as for Dask's arrays: the array API standard has too few."""
     return choose(*[one for one in arrays if not isinstance(one, Array)])
 
 
-def _collect_namespaces(collect: _Function, /, thing: Any, namespaces: Any) -> Any:
+def _collect_namespaces(collect: _Function, /, thing: object, namespaces: object) -> object:
     """Do the same for `xarray.ufuncs`."""
     return namespaces if isinstance(thing, Array) else collect(thing, namespaces)
 
 
-def _indexable(adapt: _Function, /, array: Any) -> Any:
+def _indexable(adapt: _Function, /, array: object) -> object:
     """Index by NumPy's rules. With Dask's, xarray would take ``x[[0, 1], [2, 3]]`` for an outer selection."""
     if isinstance(array, Array):
         return sys.modules["xarray.core.indexing"].NdArrayLikeIndexingAdapter(array)
     return adapt(array)
 
 
-def _select_points(select: _Function, /, adapter: Any, indexer: Any) -> Any:
+def _select_points(select: _Function, /, adapter: Any, indexer: Any) -> object:
     """Allow the lazy indices of `idxmax` and `idxmin`, which xarray passes only to Dask's arrays."""
     if isinstance(adapter.array, Array) and any(isinstance(one, Array) for one in indexer.tuple):
         return adapter.array.vindex[indexer.tuple]
     return select(adapter, indexer)
 
 
-def _check_indexers(check: _Function, /, variable: Any, key: Sequence[Any]) -> Any:
+def _check_indexers(check: _Function, /, variable: object, key: Sequence[Any]) -> object:
     """Load a lazy mask, which xarray would refuse: the shape of the selection depends on it."""
     for one in key:
         if isinstance(getattr(one, "_data", None), Array) and one.dtype == bool and one.ndim == 1:
@@ -139,27 +140,27 @@ def _check_indexers(check: _Function, /, variable: Any, key: Sequence[Any]) -> A
     return check(variable, key)
 
 
-def _of_one_kind(operands: Sequence[Any]) -> Any:
+def _of_one_kind(operands: Sequence[object]) -> Sequence[object]:
     """Leave an operation to Dask if it has one of Dask's arrays, such as the result of `xarray.map_blocks`."""
     if any(dask.is_array_class(type(one)) for one in operands):
         return tuple(dask.to_dask_array(one) if isinstance(one, Array) else one for one in operands)
     return operands
 
 
-def _operands(broadcast: _Function, /, *variables: Any) -> Any:
+def _operands(broadcast: _Function, /, *variables: object) -> object:
     return _of_one_kind(broadcast(*variables))
 
 
-def _apply_ufunc(apply: _Function, function: _Function, /, *args: Any, **settings: Any) -> Any:
+def _apply_ufunc(apply: _Function, function: _Function, /, *args: object, **settings: object) -> object:
     has_ours = any(isinstance(getattr(one, "_data", one), Array) for one in args)
     if not has_ours or settings.get("dask") != "allowed":
         return apply(function, *args, **settings)
     return apply(lambda *operands: function(*_of_one_kind(operands)), *args, **settings)
 
 
-def _reduce_groups(reduce: _Function, groups: Any, /, **arguments: Any) -> Any:
+def _reduce_groups(reduce: _Function, groups: Any, /, **arguments: object) -> object:
     """Take over flox's part of a reduction, unless the call has options for flox."""
-    chunked = [one._data for one in _variables(groups._original_obj) if one.chunks is not None]
+    chunked = [one._data for one in _variables(groups._original_obj) if one.chunks is not None]  # noqa: SLF001 - xarray's
     is_ours = [isinstance(one, Array) for one in chunked]
     if chunked and all(is_ours) and arguments["func"] == "median" and arguments.get("method") == "blockwise":
         del arguments["method"]  # xarray's default, with which it would sort the elements first
@@ -174,7 +175,9 @@ def _reduce_groups(reduce: _Function, groups: Any, /, **arguments: Any) -> Any:
     return context.run(reduce, groups, **arguments)
 
 
-def _windows(view: _Function, /, array: Any, window_shape: Any, axis: Any = None, **settings: Any) -> Any:
+def _windows(
+    view: _Function, /, array: object, window_shape: Any, axis: Any = None, **settings: Any
+) -> object:
     """Keep an earlier xarray from calling Dask's `sliding_window_view`, which fails on these arrays."""
     if not isinstance(array, Array):
         return view(array, window_shape, axis, **settings)
@@ -182,7 +185,7 @@ def _windows(view: _Function, /, array: Any, window_shape: Any, axis: Any = None
     return np.lib.stride_tricks.sliding_window_view(array, window_shape, axis, **settings)
 
 
-def _loaded(function: _Function, /, array: Any, *args: Any, **settings: Any) -> Any:
+def _loaded(function: _Function, /, array: object, *args: object, **settings: object) -> object:
     """Keep an earlier xarray from passing the array to Dask, which fails in `ffill` and misreads missing dates."""
     if isinstance(array, Array):
         message = (
@@ -193,7 +196,7 @@ def _loaded(function: _Function, /, array: Any, *args: Any, **settings: Any) -> 
     return function(array, *args, **settings)
 
 
-def _write(write: _Function, /, *args: Any, **settings: Any) -> Any:
+def _write(write: _Function, /, *args: object, **settings: object) -> object:
     """Refuse to replace a source. xarray empties the target before it calls a chunk manager."""
     call = inspect.signature(write).bind(*args, **settings)
     call.apply_defaults()
@@ -205,11 +208,11 @@ def _write(write: _Function, /, *args: Any, **settings: Any) -> Any:
         options = given.get("kwargs", given).get("storage_options")
         for variable in _variables(data):
             # Unlike `data`, `_data` does not load a variable that has no chunks.
-            locations.refuse_to_replace(variable._data, target, group, options)
+            locations.refuse_to_replace(variable._data, target, group, options)  # noqa: SLF001 - xarray's
     return _with_engine(write, *args, **settings)
 
 
-def _with_engine(write: _Function, /, *args: Any, **settings: Any) -> Any:
+def _with_engine(write: _Function, /, *args: object, **settings: object) -> object:
     """Let the `compute` of a lazy write take `engine=`."""
     result = write(*args, **settings)
     if hasattr(result, "__dask_graph__"):
@@ -218,7 +221,7 @@ def _with_engine(write: _Function, /, *args: Any, **settings: Any) -> Any:
 
 
 def _variables(data: Any) -> list[Any]:
-    # An instance would also answer with a variable or an attribute of that name.
+    # The class is tested, because an instance also exposes its variables and attributes by name.
     if hasattr(type(data), "variable"):
         return [data.variable, *data.coords.variables.values()]
     parts = data.subtree if hasattr(type(data), "subtree") else [data]

@@ -4,25 +4,30 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from typing import Any
 
-from coterie.array._core.base import Array
+from coterie.array._core.base import Array, known_shape
+from coterie.array._core.types import (
+    ArrayLike,
+    ChunksLike,
+)
 from coterie.array._io import locations, storing
 from coterie.array._routines import creation
 
 __all__ = ["from_zarr", "to_hdf5", "to_zarr"]
 
 
-def _name(url: Any) -> Any:
+def _name(url: object) -> Any:
     return os.fspath(url) if isinstance(url, os.PathLike) else url
 
 
 def from_zarr(
-    url: Any,
+    url: object,
     component: str | None = None,
-    storage_options: Any = None,
-    chunks: Any = None,
-    name: Any = None,  # noqa: ARG001 - dask's own
+    storage_options: dict[str, Any] | None = None,
+    chunks: ChunksLike | None = None,
+    name: object = None,  # noqa: ARG001 - dask's own
     inline_array: bool = False,  # noqa: ARG001 - dask's own
     **kwargs: Any,
 ) -> Array:
@@ -52,20 +57,25 @@ def from_zarr(
     import zarr  # noqa: PLC0415 - only these functions need it
 
     if not isinstance(url, zarr.Array):
-        settings = {"mode": "r", "path": component, "storage_options": storage_options, **kwargs}
+        settings: dict[str, Any] = {
+            "mode": "r",
+            "path": component,
+            "storage_options": storage_options,
+            **kwargs,
+        }
         url = zarr.open_array(_name(url), **settings)
     elif kwargs or component is not None:
         raise ValueError(f"{min(kwargs, default='component')}= is for opening an array, but this one is open")
-    known = getattr(url, "shards", None) or url.chunks
-    return creation.from_array(url, known if chunks is None else chunks)
+    stored = getattr(url, "shards", None) or url.chunks
+    return creation.from_array(url, stored if chunks is None else chunks)
 
 
 def to_zarr(
-    arr: Any,
-    url: Any,
+    arr: ArrayLike,
+    url: object,
     component: str | None = None,
-    storage_options: Any = None,
-    region: Any = None,
+    storage_options: dict[str, Any] | None = None,
+    region: object = None,
     compute: bool = True,
     return_stored: bool = False,
     mode: str = "a",
@@ -104,7 +114,7 @@ def to_zarr(
     import zarr  # noqa: PLC0415 - only these functions need it
 
     arr = creation.asarray(arr)
-    shape = arr._known()
+    shape = known_shape(arr)
     settings = {
         name: kwargs.pop(name)
         for name in ("engine", "scheduler", "progress", "memory_limit")
@@ -140,7 +150,9 @@ def to_zarr(
     )
 
 
-def to_hdf5(filename: Any, *args: Any, chunks: Any = True, **kwargs: Any) -> None:
+def to_hdf5(
+    filename: object, *args: Any, chunks: bool | Sequence[int] | None = True, **kwargs: object
+) -> None:
     """Write arrays to an HDF5 file: ``to_hdf5(name, path, x)`` or ``to_hdf5(name, {path: x, …})``.
 
     Parameters
@@ -172,7 +184,7 @@ def to_hdf5(filename: Any, *args: Any, chunks: Any = True, **kwargs: Any) -> Non
         targets = [
             file.require_dataset(
                 path,
-                x._known(),
+                known_shape(x),
                 x.dtype,
                 # h5py refuses chunks for a scalar, and chunks of length 0.
                 chunks=(x.chunksize if x.ndim and x.size else None) if chunks is True else chunks,

@@ -1,4 +1,4 @@
-"""Where sources and targets are stored, so that a write does not destroy what it has yet to read.
+"""Where sources and targets are stored, so that a write does not destroy data that it has yet to read.
 
 A location is the same for each spelling of a name: a relative path, a symbolic link, a URL.
 """
@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import os
 import posixpath
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
-from coterie._coterie import array_steps
 from coterie.array._core.base import Array
 from coterie.array._core.calls import node
+from coterie.array._core.expressions import functions_in, operations_of
+from coterie.array._core.stored import inner_store, is_from, unwrapped
 from coterie.array._core.unresolved import resolved_inputs
 
 _LOCAL = "LocalFileSystem"
@@ -36,7 +37,7 @@ class _Location(NamedTuple):
         return os.path.realpath(self.path)
 
     def is_within(self, outer: _Location) -> bool:
-        """Whether deleting `outer` makes this location unreadable; it may hold just a link on the way here."""
+        """Whether deleting `outer` makes this location unreadable; it may contain only a link that leads here."""
         paths = (
             [Path(self.path).absolute(), Path(self.path).resolve()]
             if self.space == _LOCAL
@@ -48,16 +49,18 @@ class _Location(NamedTuple):
         return outer.identity() in around
 
 
-def identity(thing: Any) -> Hashable:
-    """Return what all objects for the same stored elements have in common."""
-    inner = _unwrapped(thing)
-    if _library(inner) == "h5py" and hasattr(inner, "id"):
+def identity(thing: object) -> Hashable:
+    """Return a key that is equal for all objects that refer to the same stored elements."""
+    inner = unwrapped(thing)
+    if is_from(inner, "h5py") and hasattr(inner, "id"):
         return inner.id
     location, variable = _located(inner)
     return id(inner) if location is None else (location.identity(), variable)
 
 
-def refuse_to_replace(x: Any, store: Any, inner: str | None, storage_options: Any = None) -> None:
+def refuse_to_replace(
+    x: object, store: object, inner: str | None, storage_options: Mapping[str, object] | None = None
+) -> None:
     """Raise an error if an array reads from a file, a Zarr store or a part of one that is about to be deleted."""
     if store is None or not _reads_from(x, store, inner, storage_options):
         return
@@ -67,16 +70,18 @@ def refuse_to_replace(x: Any, store: Any, inner: str | None, storage_options: An
     )
 
 
-def _reads_from(x: Any, store: Any, inner: str | None, storage_options: Any) -> bool:
+def _reads_from(
+    x: object, store: object, inner: str | None, storage_options: Mapping[str, object] | None
+) -> bool:
     """Whether an array reads from a file, a directory or a Zarr store; `inner` is a path in the latter."""
-    stored = [location for source in _sources(x) if (location := _located(_unwrapped(source))[0])]
+    stored = [location for source in _sources(x) if (location := _located(unwrapped(source))[0])]
     if not stored:
         return False
     outer = _of_store(store, storage_options).joined(inner)
     return any(location.is_within(outer) for location in stored)
 
 
-def _sources(x: Any) -> Iterator[Any]:
+def _sources(x: object) -> Iterator[object]:
     """Yield the objects that an array reads through `from_array`, also by way of Dask."""
     stack, seen = [x] if isinstance(x, Array) else _within_dask(x), {}
     while stack:
@@ -84,14 +89,9 @@ def _sources(x: Any) -> Iterator[Any]:
         if id(array) in seen:
             continue
         seen[id(array)] = array
-        for name, parts in array_steps([node(one) for one in resolved_inputs(array)])[0]:
-            function = parts[0] if name == "call" else None
-            source = (
-                cast("Any", function).reader.source
-                if hasattr(function, "reader")
-                else getattr(function, "dask_array", None)
-            )
-            if source is not None and _library(source) == "dask":
+        for function in functions_in(operations_of(*map(node, resolved_inputs(array)))):
+            source: Any = function.dask_array if function.reader is None else function.reader.source
+            if is_from(source, "dask"):
                 stack += _within_dask(source)
                 # Its own sources are layers of a single value.
                 layers = [one for one in source.dask.layers.values() if _array_of(one) is None]
@@ -100,42 +100,25 @@ def _sources(x: Any) -> Iterator[Any]:
                 yield source
 
 
-def _within_dask(x: Any) -> list[Array]:
+def _within_dask(x: object) -> list[Array]:
     """Return the arrays of this package that an array of Dask is computed from; none for anything else."""
-    layers = getattr(getattr(x, "dask", None), "layers", {}) if _library(x) == "dask" else {}
+    layers = getattr(getattr(x, "dask", None), "layers", {}) if is_from(x, "dask") else {}
     return [array for layer in layers.values() if (array := _array_of(layer)) is not None]
 
 
-def _array_of(layer: Any) -> Array | None:
+def _array_of(layer: object) -> Array | None:
     array = getattr(getattr(layer, "mapping", None), "array", None)
     return array if isinstance(array, Array) else None
 
 
-def _library(thing: Any) -> str:
-    return type(thing).__module__.partition(".")[0]
-
-
-def _unwrapped(thing: Any) -> Any:
-    """Return the array below xarray's layers of indexing and decoding."""
-    while _library(thing) == "xarray":
-        if type(thing).__module__ == "xarray.backends.zarr":
-            return thing.get_array()
-        below = getattr(thing, "array", None)
-        if below is None:
-            break
-        thing = below
-    return thing
-
-
 def _located(array: Any) -> tuple[_Location | None, str | None]:
     """Return the location of a Zarr array, or that of a netCDF file and the path of the variable in it."""
-    library = _library(array)
-    if library == "zarr" and hasattr(array, "store"):
+    if is_from(array, "zarr") and hasattr(array, "store"):
         return _of_store(array.store).joined(array.path), None
-    if library == "netCDF4" and hasattr(array, "group"):
+    if is_from(array, "netCDF4") and hasattr(array, "group"):
         group = array.group()
         return _Location(_LOCAL, group.filepath()), posixpath.join(group.path, array.name)
-    if library == "xarray" and hasattr(array, "datastore") and hasattr(array, "variable_name"):
+    if is_from(array, "xarray") and hasattr(array, "datastore") and hasattr(array, "variable_name"):
         store = array.datastore
         # SciPy's backend leaves the name to its file manager.
         names = [getattr(store, "_filename", None), *getattr(getattr(store, "_manager", None), "_args", ())]
@@ -145,18 +128,16 @@ def _located(array: Any) -> tuple[_Location | None, str | None]:
     return None, None
 
 
-def _of_store(store: Any, storage_options: Any = None) -> _Location:
+def _of_store(store: object, storage_options: Mapping[str, object] | None = None) -> _Location:
     """Return the location of anything that zarr takes as a store."""
     if isinstance(store, (str, os.PathLike)):
         return _of_name(str(store if hasattr(store, "protocol") else os.fspath(store)), storage_options)
     if hasattr(store, "store") and hasattr(store, "path"):  # a StorePath
         return _of_store(store.store).joined(store.path)
-    return _of_object(store)
+    return _of_object(inner_store(store))
 
 
 def _of_object(store: Any) -> _Location:
-    if hasattr(store, "_store") and _library(store) == "zarr":  # a wrapper, such as for logging
-        return _of_store(store._store)
     path = getattr(store, "root", None) or getattr(store, "path", None)
     if hasattr(store, "fs"):
         return _of_file_system(store.fs, path or "")
@@ -168,7 +149,7 @@ def _of_object(store: Any) -> _Location:
     return _Location(id(getattr(store, "_store_dict", store)), "")
 
 
-def _of_name(name: str, storage_options: Any) -> _Location:
+def _of_name(name: str, storage_options: Mapping[str, object] | None) -> _Location:
     if "://" not in name and "::" not in name:
         return _Location(_LOCAL, os.path.expanduser(name))  # noqa: PTH111 - never raises
     import fsspec  # type: ignore[import-untyped]  # noqa: PLC0415 - zarr needs it, too, for a URL
@@ -179,8 +160,10 @@ def _of_name(name: str, storage_options: Any) -> _Location:
 def _of_file_system(system: Any, path: str) -> _Location:
     # Wrappers add a cache, a prefix or coroutines.
     while True:
-        own = object.__getattribute__(system, "__dict__")  # to `vars`, a cache gives that of what it wraps
+        own = object.__getattribute__(
+            system, "__dict__"
+        )  # `vars` of a cache returns that of the wrapped system
         if (inner := own.get("sync_fs") or own.get("fs")) is None:
             break
-        system, path = inner, system._join(path) if type(system).__name__ == "DirFileSystem" else path
-    return _Location(type(system).__name__, system._strip_protocol(path))
+        system, path = inner, system._join(path) if type(system).__name__ == "DirFileSystem" else path  # noqa: SLF001 - private in fsspec
+    return _Location(type(system).__name__, system._strip_protocol(path))  # noqa: SLF001 - the same

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import pickle
-from typing import Any
 
 import numpy as np
 
-from coterie._coterie import ArrayNode, array_steps
+from coterie._coterie import ArrayNode
 from coterie.array._core import portable
-from coterie.array._core.base import Array, new_array
-from coterie.array._core.cluster import programs
+from coterie.array._core.base import Array, new_array, state_of
+from coterie.array._core.cluster.programs import Program, Sent, distinct
+from coterie.array._core.expressions import Call, Memory, last_operation, operations_of
 from coterie.array._core.sources import Reader
-from coterie.array._core.stored import _is_from, is_remote
-from coterie.array._io import locations
+from coterie.array._core.stored import is_from, is_remote, unwrapped
 
 
 def expression(x: Array) -> bytes | None:
@@ -21,21 +20,22 @@ def expression(x: Array) -> bytes | None:
 
     That is so if only this process can compute it, or if it reads NumPy arrays that are much larger than itself.
     """
-    if x._node is not None and x._node.is_memory and programs.distinct(_elements(x._node)).size == x.size:
-        return None  # it is computed already, and later releases can load its elements
+    if _is_computed(x):
+        return None  # later releases can load its elements
     room = max(1 << 20, 4 * x.nbytes) if x.nbytes >= 0 else np.inf  # the size may be nan
 
-    def reduced(thing: Any) -> Any:
+    def reduced(thing: object) -> tuple[object, ...] | None:
         nonlocal room
         if isinstance(thing, Array):
-            return new_array, (thing._node, thing.chunks, thing.dtype, thing._unresolved)
+            state = state_of(thing)
+            return new_array, (state.node, thing.chunks, thing.dtype, state.unresolved)
         if isinstance(thing, ArrayNode):
-            return _node, ([_step(*step) for step in array_steps([thing])[0]],)
+            return _node, (_program(thing),)
         if isinstance(thing, np.ndarray) and (room := room - thing.nbytes) < 0:
             raise pickle.PicklingError
         # Another process would find a Zarr store in memory empty, and read fill values.
-        source = locations._unwrapped(thing.source) if isinstance(thing, Reader) else None
-        if _is_from(source, "zarr") and not (portable.is_shared_store(source) or is_remote(source)):
+        source = unwrapped(thing.source) if isinstance(thing, Reader) else None
+        if is_from(source, "zarr") and not (portable.is_shared_store(source) or is_remote(source)):
             raise pickle.PicklingError
         return None
 
@@ -45,21 +45,27 @@ def expression(x: Array) -> bytes | None:
         return None
 
 
-def _elements(memory: ArrayNode) -> np.ndarray[Any, Any]:
-    return np.asarray(array_steps([memory])[0][0][1][0])
+def _is_computed(x: Array) -> bool:
+    """Whether all elements of an array are in memory, without broadcasting."""
+    node = state_of(x).node
+    operation = last_operation(node) if node is not None and node.is_memory else None
+    return isinstance(operation, Memory) and distinct(np.asarray(operation.elements)).size == x.size
 
 
-def _step(name: str, args: tuple[Any, ...]) -> tuple[str, tuple[Any, ...]]:
-    if name == "memory":
-        elements = np.asarray(args[0])
-        return "sent", (programs.distinct(elements), list(elements.shape))
-    if name == "call" and hasattr(args[0], "stays_here"):
-        raise pickle.PicklingError
-    return name, args
+def _program(node: ArrayNode) -> Program:
+    program = Program()
+    for slot, operation in enumerate(operations_of(node)):
+        if isinstance(operation, Call) and operation.function.stays_here:
+            raise pickle.PicklingError
+        if isinstance(operation, Memory):
+            elements = np.asarray(operation.elements)
+            program.add(slot, slot, Sent(distinct(elements), list(elements.shape)))
+        else:
+            program.add(slot, slot, operation)
+        program.results = [slot]
+    return program
 
 
-def _node(steps: list[tuple[str, tuple[Any, ...]]]) -> ArrayNode:
-    nodes: list[ArrayNode] = []
-    for name, args in steps:
-        nodes.append(programs.BUILD[name](nodes, *args))
-    return nodes[-1]
+def _node(program: Program) -> ArrayNode:
+    (node,), _ = program.build()
+    return node

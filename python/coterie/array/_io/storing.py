@@ -4,25 +4,30 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import pickle
 import threading
-from collections.abc import Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from itertools import pairwise
 from numbers import Integral
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 
-from coterie._coterie import array_steps
 from coterie.array._core import chunking, running
 from coterie.array._core.base import Array
 from coterie.array._core.calls import node
+from coterie.array._core.expressions import Block, Call, Map, Memory, Operation, inputs_of, operations_of
 from coterie.array._core.homes import Home
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.portable import Portable, is_shared_store
 from coterie.array._core.sources import holding
 from coterie.array._core.stored import lock_of
+from coterie.array._core.types import (
+    DType,
+    NDArray,
+)
 from coterie.array._core.unresolved import AwaitsElements, Part, promise, resolved_inputs
 from coterie.array._io import locations
 from coterie.array._routines import creation, shapes
@@ -30,14 +35,17 @@ from coterie.array._routines.blocks import call_blocks
 
 __all__ = ["from_npy_stack", "store", "to_npy_stack"]
 
+# The indices that are written along each axis of a target. An int is an axis that the source lacks.
+_Region: TypeAlias = list[int | range | NDArray]
+
 _shared_chunks = threading.RLock()
 
 
 def store(
-    sources: Any,
+    sources: Array | Iterable[Array],
     targets: Any,
-    lock: Any = True,
-    regions: Any = None,
+    lock: object = True,
+    regions: object = None,
     compute: bool = True,
     return_stored: bool = False,
     **settings: Any,
@@ -45,7 +53,8 @@ def store(
     """Write arrays chunk by chunk to targets that support assignment: HDF5, Zarr, memory maps.
 
     If an array reads from a target, and not just the elements that it replaces, all arrays are computed before
-    anything is written: into temporary files if they are large.
+    anything is written: into temporary files if they are large. Not every such overlap can be detected: see
+    "Overwriting a source" in the manual's page on array compatibility.
 
     Parameters
     ----------
@@ -61,20 +70,9 @@ def store(
         Whether to write now. Otherwise lazy arrays are returned, and the targets are written when these are
         computed.
     return_stored : bool, default False
-        Whether to return arrays that read what was written.
+        Whether to return arrays that read the written elements from the targets.
     **settings
         Settings of :func:`coterie.array.compute`.
-
-    Notes
-    -----
-    If each element or chunk of a target is read only to compute its own replacement, as in
-    ``store(x * 2, source)``, the array is written chunk by chunk.
-
-    An overlap is detected for NumPy arrays that share memory. It is also detected for the same Zarr array,
-    HDF5 dataset or netCDF variable under any path, link or URL, even if xarray opened it. For other types,
-    the source and the target must be the same object. Reads inside your own functions or Dask tasks, the
-    source of an array of objects, and a file that is memory-mapped twice are not detected. Call `persist`
-    first in those cases.
 
     Examples
     --------
@@ -101,19 +99,28 @@ def store(
 
     # Chunks are written in any order, so one could be read after another one has overwritten it.
     is_unsafe = _overwrites_input(sources, targets, each_region)
-    # A cluster repeats the tasks of a dead worker, which would then read what they have written.
-    marks = {"stays_here": is_unsafe is not None, "home": None if compute else _home(settings)}
+    # A cluster repeats the tasks of a dead worker, which would then read their own output.
+    stays_here, home = is_unsafe is not None, None if compute else _home(settings)
 
     def writing(arrays: Sequence[Array]) -> tuple[Array, ...]:
         reads = return_stored and not compute
         # Another write of the same computation may have the rest of a stored chunk, and only a lock keeps both.
         is_alone = compute and len(arrays) == 1
         return tuple(
-            _written(array, target, part, held, reads, not is_alone and _cuts_a_chunk(target, part), marks)
+            _written(
+                array,
+                target,
+                part,
+                held,
+                reads,
+                not is_alone and _cuts_a_chunk(target, part),
+                stays_here,
+                home,
+            )
             for array, target, part in zip(arrays, targets, parts, strict=True)
         )
 
-    def in_two_steps() -> tuple[Any, ...]:
+    def in_two_steps() -> tuple[object, ...]:
         kept = running.load(copies, "the array is written over its own source", **settings)
         return running.compute(*writing(kept), **settings)
 
@@ -132,25 +139,21 @@ def store(
     return written[0] if len(written) == 1 else written
 
 
-def _home(settings: dict[str, Any]) -> Home | None:
+def _home(settings: Mapping[str, object]) -> Home | None:
     """Return the cluster that settings name, on which a lazy write is then computed."""
     named = settings.get("engine"), settings.get("scheduler")
     engine = None if all(one is None for one in named) else running.engine_for([], *named)
     return None if engine is None or engine.is_local else Home(engine)
 
 
-def _overwrites_input(sources: list[Array], targets: list[Any], regions: list[Any]) -> bool | None:
+def _overwrites_input(sources: list[Array], targets: list[object], regions: list[object]) -> bool | None:
     """Whether elements of a target may be read after they were written; None if no target is read at all."""
     answer = None
     kinds = {_storage(target) for target in targets}
     for number, source in enumerate(sources):
         for array in resolved_inputs(source):
-            steps = array_steps([node(array)])[0]
-            for slot, (name, parts) in enumerate(steps):
-                # An expression reads from memory, or from a source that from_array() has noted on its
-                # function.
-                read = np.asarray(parts[0]) if name == "memory" else None
-                read = parts[0].reader.source if name == "call" and hasattr(parts[0], "reader") else read
+            steps = operations_of(node(array))
+            for slot, read in enumerate(map(_source_of, steps)):
                 if read is None or _storage(read) not in kinds:
                     continue
                 for at, target in enumerate(targets):
@@ -167,58 +170,59 @@ def _overwrites_input(sources: list[Array], targets: list[Any], regions: list[An
     return answer
 
 
-def _storage(thing: Any) -> Any:
-    """Return what two objects with the same elements have in common; all memory counts as one."""
+def _source_of(operation: Operation) -> object:
+    """Return the NumPy array, file or other object that an operation reads, or None."""
+    if isinstance(operation, Call) and (reader := operation.function.reader) is not None:
+        return reader.source
+    return np.asarray(operation.elements) if isinstance(operation, Memory) else None
+
+
+def _storage(thing: object) -> Hashable:
+    """Return a key that is equal for two objects with the same elements; all memory counts as one."""
     return "memory" if isinstance(thing, np.ndarray) else locations.identity(thing)
 
 
-def _overlaps(read: Any, target: Any) -> bool:
+def _overlaps(read: object, target: object) -> bool:
     if isinstance(read, np.ndarray) and isinstance(target, np.ndarray):
         # This compares only the bounds. A false alarm costs a temporary copy, but never a wrong result.
         return bool(np.may_share_memory(read, target))
     return bool(_storage(read) == _storage(target))
 
 
-def _layout(thing: Any) -> Any:
+def _layout(thing: object) -> object:
     return (thing.ctypes.data, thing.shape, thing.strides) if isinstance(thing, np.ndarray) else None
 
 
-def _stays(steps: Sequence[tuple[str, Any]], first: int, shape: tuple[int, ...]) -> bool:
+def _stays(steps: Sequence[Operation], first: int, shape: tuple[int, ...]) -> bool:
     """Whether each element of one step is needed only for the same position, or chunk, of the last step."""
     # Each step comes after its inputs, so one pass finds all that depend on the first one.
     needing = {first}
-    for slot, (name, parts) in enumerate(steps):
-        if name == "map":
-            inputs, stays = parts[1], tuple(parts[2]) == shape
-        elif name == "call":
-            inputs = [one for one, _ in parts[2]]
-            stays = tuple(parts[3]) == shape and all(
-                len(spans) == len(shape)
-                and all(
-                    span in (axis, (axis, list(pairwise(cut)))) or (span is None and len(cut) == 2)
-                    for axis, (span, cut) in enumerate(zip(spans, parts[5], strict=True))
-                )
-                for one, spans in parts[2]
-                if one in needing
+    for slot, step in enumerate(steps):
+        if needing.isdisjoint(inputs_of(step)):
+            continue
+        if not isinstance(step, (Map, Call)) or tuple(step.shape) != shape:
+            return False
+        if isinstance(step, Call) and not all(
+            len(spans) == len(shape)
+            and all(
+                span in (axis, (axis, list(pairwise(cut)))) or (span is None and len(cut) == 2)
+                for axis, (span, cut) in enumerate(zip(spans, step.cuts, strict=True))
             )
-        elif name == "assemble":
-            inputs, stays = [one for _, one in parts[0]], False
-        else:
-            inputs, stays = [parts[0]] if name in ("view", "reshape", "fold", "scan") else [], False
-        if needing.intersection(inputs):
-            if not stays:
-                return False
-            needing.add(slot)
+            for one, spans in step.inputs
+            if one in needing
+        ):
+            return False
+        needing.add(slot)
     return True
 
 
-def _region(source: Array, target: Any, region: Any) -> list[Any]:
+def _region(source: Array, target: object, region: Any) -> _Region:
     """Return the indices of the target to write to: a range or an array for each axis of the source."""
     shape = getattr(target, "shape", None)
     whole = (slice(None),) * source.ndim if region is None else region
     parts = list(whole) if isinstance(whole, tuple) else [whole]
     if shape is None:
-        # This target does not tell how long it is. What is written there is as long as the source.
+        # The target has no shape, so the region is taken to be as large as the source.
         lengths = iter(source.shape)
         if any(
             isinstance(one, slice) and min(one.start or 0, one.stop or 0, one.step or 1) < 0 for one in parts
@@ -254,7 +258,9 @@ def _unlimited(target: Any) -> list[int]:
     return [0] if getattr(target, "isrec", False) else []  # SciPy's
 
 
-def _grown(shape: Any, unlimited: list[int], parts: list[Any], written: tuple[int, ...]) -> tuple[int, ...]:
+def _grown(
+    shape: Sequence[int], unlimited: list[int], parts: list[Any], written: tuple[int, ...]
+) -> tuple[int, ...]:
     """Return a shape whose unlimited axes end where the writing does, unless indices count from their end."""
     grown, lengths = list(shape), iter(written)
     for axis, part in enumerate(parts):
@@ -268,18 +274,16 @@ def _grown(shape: Any, unlimited: list[int], parts: list[Any], written: tuple[in
     return tuple(grown)
 
 
-def _indices(part: Any, length: int) -> Any:
+def _indices(part: Any, length: int) -> int | range | NDArray:
     if isinstance(part, slice):
         return range(*part.indices(length))
     return range(length)[part] if isinstance(part, Integral) else np.arange(length)[part]
 
 
-def _by_stored_chunks(source: Array, target: Any, region: list[Any]) -> Array:
-    """Divide an array so that each chunk of the target has a single writer: two could lose what the other one wrote."""
-    stored = getattr(target, "shards", None) or getattr(target, "chunks", None)
-    if not isinstance(stored, tuple) or not all(
-        isinstance(size, Integral) and int(size) > 0 for size in stored
-    ):
+def _by_stored_chunks(source: Array, target: object, region: _Region) -> Array:
+    """Divide an array so that each chunk of the target has a single writer: two could overwrite each other's elements."""
+    stored = chunking.stored_chunks(target)
+    if stored is None or not all(isinstance(size, Integral) and int(size) > 0 for size in stored):
         return source
     written = [
         (indices, size) for indices, size in zip(region, stored, strict=True) if not isinstance(indices, int)
@@ -299,15 +303,15 @@ def _by_stored_chunks(source: Array, target: Any, region: list[Any]) -> Array:
 
 
 class _Writer:
-    """Writes the chunks of an array to a target. With `reads` it returns what the target has then."""
+    """Writes the chunks of an array to a target. With `reads`, it reads each chunk back and returns it."""
 
     def __init__(
-        self, target: Any, lock: Any, region: list[Any], cuts: list[list[int]], dtype: Any, reads: bool
+        self, target: Any, lock: object, region: _Region, cuts: list[list[int]], dtype: DType, reads: bool
     ) -> None:
         self._target, self._lock, self._region = target, lock, region
         self._cuts, self._dtype, self._reads = cuts, dtype, reads
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> tuple[object, ...]:
         return _Writer, (
             Portable(self._target),
             Portable(self._lock),
@@ -317,7 +321,7 @@ class _Writer:
             self._reads,
         )
 
-    def __call__(self, block: tuple[int, ...], blocks: list[Any]) -> Any:
+    def __call__(self, block: Block, blocks: list[NDArray]) -> object:
         target = self._target
         spans = iter(
             [slice(cut[index], cut[index + 1]) for cut, index in zip(self._cuts, block, strict=True)]
@@ -333,7 +337,14 @@ class _Writer:
 
 
 def _written(
-    source: Array, target: Any, region: list[Any], lock: Any, reads: bool, shares: bool, marks: dict[str, Any]
+    source: Array,
+    target: object,
+    region: _Region,
+    lock: object,
+    reads: bool,
+    shares: bool,
+    stays_here: bool,
+    home: Home | None,
 ) -> Array:
     # Any other target would silently get the elements under the mask.
     if is_masked(source) and not isinstance(target, np.ma.MaskedArray) and not _knows_masks(target):
@@ -346,20 +357,22 @@ def _written(
     chunks = source.chunks if reads else [(1,) * len(parts) for parts in source.chunks]
     dtype = getattr(target, "dtype", source.dtype) if reads else np.dtype(bool)
     function = functools.partial(_alone, write) if shares else write
-    if shares or not is_shared_store(target):  # a worker would write to its own copy of any other target
-        marks = marks | {"stays_here": True}
-    return call_blocks(function, "store", [(source, letters)], letters, chunks, dtype, **marks)
+    # A worker would write to its own copy of any target that is not a shared store.
+    stays_here = stays_here or shares or not is_shared_store(target)
+    return call_blocks(
+        function, "store", [(source, letters)], letters, chunks, dtype, stays_here=stays_here, home=home
+    )
 
 
-def _alone(write: _Writer, block: tuple[int, ...], blocks: list[Any]) -> Any:
+def _alone(write: _Writer, block: Block, blocks: list[NDArray]) -> object:
     with _shared_chunks:
         return write(block, blocks)
 
 
-def _cuts_a_chunk(target: Any, region: list[Any]) -> bool:
+def _cuts_a_chunk(target: Any, region: _Region) -> bool:
     """Whether a region of a Zarr array may have only a part of a stored chunk."""
-    stored: Any = getattr(target, "shards", None) or getattr(target, "chunks", None)
-    if not type(target).__module__.startswith("zarr") or not isinstance(stored, tuple):
+    stored = chunking.stored_chunks(target)
+    if not type(target).__module__.startswith("zarr") or stored is None:
         return False
     ranges = [range(one, one + 1) if isinstance(one, int) else one for one in region]
     return any(
@@ -372,7 +385,7 @@ def _cuts_a_chunk(target: Any, region: list[Any]) -> bool:
     )
 
 
-def _check_fit(text: Any, dtype: Any) -> None:
+def _check_fit(text: NDArray, dtype: Any) -> None:
     kind = getattr(dtype, "kind", "")
     if kind in ("S", "U") and not np.array_equal(text.astype(dtype), text.astype(kind)):
         raise ValueError(
@@ -381,12 +394,12 @@ def _check_fit(text: Any, dtype: Any) -> None:
         )
 
 
-def _knows_masks(target: Any) -> bool:
+def _knows_masks(target: object) -> bool:
     """Whether a target writes its own missing value for masked elements, as variables of netCDF files do."""
     return type(target).__module__.startswith("netCDF4")
 
 
-def _slice(indices: Any) -> Any:
+def _slice(indices: range | NDArray) -> slice | NDArray:
     if not isinstance(indices, range):
         return indices
     # After its last element, a range with a negative step may stop at -1, which would count from the end.
@@ -394,7 +407,7 @@ def _slice(indices: Any) -> Any:
     return slice(indices.start, stop, None if indices.step == 1 else indices.step)
 
 
-def to_npy_stack(dirname: Any, x: Array, axis: int = 0) -> None:
+def to_npy_stack(dirname: str | os.PathLike[str], x: Array, axis: int = 0) -> None:
     """Write an array as a directory of ``.npy`` files, one for each chunk along an axis. Dask can read it, too.
 
     >>> import tempfile
@@ -411,7 +424,7 @@ def to_npy_stack(dirname: Any, x: Array, axis: int = 0) -> None:
         pickle.dump({"chunks": x.chunks, "dtype": x.dtype, "axis": axis}, file)
     letters = tuple(range(x.ndim))
 
-    def write(block: tuple[int, ...], blocks: list[Any]) -> Any:
+    def write(block: Block, blocks: list[NDArray]) -> object:
         # The array may be read from this stack, whose files stay mapped when others take their names.
         with (unfinished := directory / f"{block[axis]}.npy.new").open("wb") as file:
             np.save(file, blocks[0])
@@ -424,7 +437,7 @@ def to_npy_stack(dirname: Any, x: Array, axis: int = 0) -> None:
     ).compute()
 
 
-def from_npy_stack(dirname: Any, mmap_mode: Any = "r") -> Array:
+def from_npy_stack(dirname: str | os.PathLike[str], mmap_mode: Any = "r") -> Array:
     """Read a directory that :func:`to_npy_stack` or dask has written. Files are mapped into memory.
 
     >>> da.from_npy_stack("there-is-none")
@@ -433,7 +446,7 @@ def from_npy_stack(dirname: Any, mmap_mode: Any = "r") -> Array:
     """
     directory = Path(dirname)
     with (directory / "info").open("rb") as file:
-        info = _Facts(file).load()
+        info = _InfoUnpickler(file).load()
     chunks, axis, dtype = info["chunks"], info["axis"], info["dtype"]
     parts = [
         creation.from_array(
@@ -445,10 +458,10 @@ def from_npy_stack(dirname: Any, mmap_mode: Any = "r") -> Array:
     return shapes.concatenate(parts, axis) if parts else creation.from_array(np.empty((0,), dtype))
 
 
-class _Facts(pickle.Unpickler):
+class _InfoUnpickler(pickle.Unpickler):
     """Unpickles the description of a stack: numbers, text and a dtype, but nothing that could run code."""
 
-    def find_class(self, module: str, name: str) -> Any:
+    def find_class(self, module: str, name: str) -> object:
         if (module.split(".", maxsplit=1)[0], name) in (("numpy", "dtype"), ("numpy", "scalar")):
             return super().find_class(module, name)
         raise pickle.UnpicklingError(f"the description of a stack must not contain {module}.{name}")

@@ -6,25 +6,41 @@ import functools
 import math
 import operator
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, SupportsIndex
 
 import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, running, tracing
-from coterie.array._core.base import Array, from_node, is_unresolved, map_arrays
+from coterie.array._core.base import Array, from_node, is_unresolved, known_shape, map_arrays
 from coterie.array._core.calls import node
+from coterie.array._core.expressions import Block, BlockSpan, Region
+from coterie.array._core.homes import Home
 from coterie.array._core.masks import MASKED, has_mask, is_masked, with_mask
 from coterie.array._core.selection import selection_of
-from coterie.array._core.sources import takes
+from coterie.array._core.sources import exact, takes
+from coterie.array._core.threads import inside
+from coterie.array._core.types import (
+    ArrayLike,
+    Chunks,
+    DType,
+    DTypeLike,
+    NDArray,
+    Shape,
+)
 from coterie.array._core.unresolved import AwaitsBlocks, promise
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.masking import data_of, make, mask_of
 
 __all__ = ["apply_along_axis", "apply_over_axes", "blockwise", "map_blocks"]
+
+#: A name for each axis. Axes with the same letter correspond.
+Letters = Sequence[Hashable]
+#: The arguments of a function on blocks: an `Array` or `Blocks` with its letters, or any other value with None.
+Pairs = Sequence[tuple[Any, Letters | None]]
 
 
 @dataclass(frozen=True)
@@ -35,7 +51,7 @@ class Blocks:
     ranges: tuple[tuple[tuple[int, int], ...], ...]  # the start and end of each block, for each axis
 
     @property
-    def chunks(self) -> chunking.Chunks:
+    def chunks(self) -> Chunks:
         """The lengths of the blocks."""
         return tuple(tuple(end - start for start, end in parts) for parts in self.ranges)
 
@@ -50,14 +66,14 @@ class Blocks:
         return len(self.ranges)
 
     @property
-    def dtype(self) -> np.dtype[Any]:
+    def dtype(self) -> DType:
         """The type of the elements."""
         return self.array.dtype
 
 
 def infer(
-    function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any], name: str
-) -> np.dtype[Any]:
+    function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object], name: str
+) -> DType:
     """Find out the dtype of a function's result by calling it with arrays of one element."""
     try:
         result = trial(function, args, kwargs)
@@ -69,7 +85,7 @@ def infer(
     return promised(getattr(result, "dtype", type(result)), [result])
 
 
-def promised(dtype: Any, things: Sequence[Any]) -> np.dtype[Any]:
+def promised(dtype: DTypeLike | None, things: Sequence[object]) -> DType:
     """Return the dtype of a function's blocks: if one of `things` is masked, these are records with a mask."""
     if not _any_has_mask(things):
         return np.dtype(dtype)
@@ -77,15 +93,15 @@ def promised(dtype: Any, things: Sequence[Any]) -> np.dtype[Any]:
     return with_mask(dtype)
 
 
-def _any_has_mask(things: Sequence[Any]) -> bool:
+def _any_has_mask(things: Sequence[object]) -> bool:
     held = [one.array if isinstance(one, Blocks) else one for one in things]
     return any(map(has_mask, held))
 
 
-def trial(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+def trial(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
     """Call a function with arrays of one element."""
 
-    def small(array: Any) -> np.ndarray[Any, Any]:
+    def small(array: Array | Blocks) -> NDArray:
         sample = np.zeros((1,) * array.ndim, array.dtype)
         # Only with masked arguments does the trial show whether the function returns masks.
         return np.ma.MaskedArray(sample, False) if _any_has_mask([array]) else sample
@@ -97,23 +113,23 @@ def trial(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, A
         return function(*plain, **named)
 
 
-def name_of(function: Any) -> str:
+def name_of(function: object) -> str:
     return str(getattr(function, "__name__", type(function).__name__)).strip("<>")
 
 
 def blockwise(
-    func: Callable[..., Any],
-    out_ind: Any,
+    func: Callable[..., object],
+    out_ind: Letters,
     *args: Any,
-    name: Any = None,  # noqa: ARG001 - dask's own
-    token: Any = None,  # noqa: ARG001 - dask's own
-    dtype: Any = None,
-    adjust_chunks: dict[Any, Any] | None = None,
-    new_axes: dict[Any, Any] | None = None,
+    name: object = None,  # noqa: ARG001 - dask's own
+    token: object = None,  # noqa: ARG001 - dask's own
+    dtype: DTypeLike | None = None,
+    adjust_chunks: Mapping[Any, object] | None = None,
+    new_axes: Mapping[Any, object] | None = None,
     align_arrays: bool = True,
     concatenate: bool | None = None,
     meta: Any = None,
-    **kwargs: Any,
+    **kwargs: object,
 ) -> Array:
     """Call a function on the chunks of several arrays that correspond; letters say which axes do.
 
@@ -172,9 +188,9 @@ def blockwise(
     )
 
 
-def lengths_of(pairs: Sequence[tuple[Any, Any]], align: bool) -> dict[Any, tuple[Any, ...]]:
+def lengths_of(pairs: Pairs, align: bool) -> dict[Hashable, Shape]:
     """Return for each letter the chunks that fit all arrays, or without `align` those of one array."""
-    met: dict[Any, list[tuple[Any, ...]]] = {}
+    met: dict[Hashable, list[Shape]] = {}
     for array, letters in pairs:
         if letters is not None:
             if len(letters) != array.ndim:
@@ -194,7 +210,7 @@ def lengths_of(pairs: Sequence[tuple[Any, Any]], align: bool) -> dict[Any, tuple
     return {letter: max(candidates, key=len) for letter, candidates in met.items()}
 
 
-def aligned(array: Array, letters: Any, lengths: dict[Any, tuple[Any, ...]]) -> Array:
+def aligned(array: Array, letters: Letters | None, lengths: Mapping[Hashable, Shape]) -> Array:
     """Return an array with the chunks of its letters; an argument without letters is returned unchanged."""
     if letters is None:
         return array
@@ -202,7 +218,7 @@ def aligned(array: Array, letters: Any, lengths: dict[Any, tuple[Any, ...]]) -> 
     return array.rechunk(tuple(parts if sum(parts) == 1 else lengths[letter] for letter, parts in axes))
 
 
-def _adjusted(parts: tuple[Any, ...], change: Any) -> tuple[Any, ...]:
+def _adjusted(parts: Shape, change: object) -> Shape:
     if change is None:
         return parts
     if callable(change):
@@ -217,28 +233,39 @@ def _adjusted(parts: tuple[Any, ...], change: Any) -> tuple[Any, ...]:
 
 
 def call_blocks(
-    function: Callable[..., Any],
+    function: Callable[..., object],
     name: str,
-    pairs: Sequence[tuple[Any, Any]],
-    out_ind: Sequence[Any],
-    chunks: Sequence[tuple[Any, ...]],
-    dtype: np.dtype[Any],
+    pairs: Pairs,
+    out_ind: Letters,
+    chunks: Sequence[Shape],
+    dtype: DType,
     as_lists: bool = False,
-    kwargs: dict[str, Any] | None = None,
-    users: Any = None,
-    **marks: Any,
+    kwargs: Mapping[str, object] | None = None,
+    *,
+    traced: object = None,
+    stays_here: bool = False,
+    home: Home | None = None,
 ) -> Array:
     """Return an array that a function computes block by block: ``function(block, blocks, **kwargs)``.
 
-    An argument without letters is passed unchanged to each call, and so is what `kwargs` has. Arrays in them are
-    passed whole, as NumPy arrays. If `function` does no more than call `users`, that is the user's function, which may
-    become a loop of the engine. `marks` that are true become attributes of the engine's function, for a cluster's plan.
+    The arguments without letters and the `kwargs` are passed unchanged to each call. Arrays in them are passed whole,
+    as NumPy arrays. If `function` only calls a user's function, pass that as `traced`: it may become a loop of the
+    engine. `stays_here` and `home` are the fields of `BlockFunction`.
     """
+    call_with = functools.partial(
+        call_blocks,
+        name=name,
+        out_ind=out_ind,
+        chunks=chunks,
+        as_lists=as_lists,
+        stays_here=stays_here,
+        home=home,
+    )
     # The engine knows no masks. They travel as arrays of their own on the way in, and as a field of records
     # on the way out, so that the function still runs only once for each block.
     if dtype.names == MASKED or _any_has_mask([arg for arg, letters in pairs if letters is not None]):
         on_parts, parts, record = _without_masks(function, pairs, dtype)
-        result = call_blocks(on_parts, name, parts, out_ind, chunks, record, as_lists, kwargs, **marks)
+        result = call_with(on_parts, pairs=parts, dtype=record, kwargs=kwargs)
         return make(result["data"], result["mask"]) if dtype.names == MASKED else result
     if any(letters is not None and is_unresolved(array) for array, letters in pairs):
         # Copies, as assignments to the caller's arrays must not change the result.
@@ -247,10 +274,10 @@ def call_blocks(
         )
         pairs = [(array, letters) for array, (_, letters) in zip(held, pairs, strict=True)]
         compute = functools.partial(
-            _after_inputs, function, name, pairs, out_ind, chunks, dtype, as_lists, settings, **marks
+            _after_inputs, function, pairs, functools.partial(call_with, dtype=dtype, kwargs=settings)
         )
         return promise(AwaitsBlocks(compute), chunks, dtype)
-    inputs: list[tuple[ArrayNode, list[Any]]] = []
+    inputs: list[tuple[ArrayNode, Sequence[BlockSpan]]] = []
     dtypes = [array.dtype for array, letters in pairs if letters is not None]
     for array, letters in pairs:
         if letters is not None:
@@ -276,57 +303,60 @@ def call_blocks(
     inputs += [(node(array), [None] * array.ndim) for array in whole]
     dtypes += [array.dtype for array in whole]
 
-    def call(block: tuple[int, ...], blocks: list[np.ndarray[Any, Any]]) -> Any:
+    def call(block: Block, blocks: Sequence[NDArray | Array]) -> object:
         remaining = iter(blocks)
         others, named = map_arrays(lambda one: blocks[one.position], plain, _Input)
         given = [
             other if cuts is None else _listed(next(remaining), cuts)
             for cuts, other in zip(lists, others, strict=True)
         ]
-        # The other CPUs have blocks of their own, so what the function computes itself gets no threads.
-        with running.inside(deep=True):
+        # The other CPUs have blocks of their own, so a computation inside the function gets no threads.
+        with inside(deep=True):
             return function(block, given, **named)
 
     # The engine has to know the size of the result in bytes before it calls the function.
     is_unknown = any(math.isnan(length) for parts in chunks for length in parts)
     if is_unknown or dtype.hasobject or calls.is_open(dtype):
-        return _collected(call, name, dtypes, inputs, chunks, dtype, bool(marks.get("stays_here")))
+        return _collected(call, name, dtypes, inputs, chunks, dtype, stays_here)
 
-    def checked(block: tuple[int, ...], region: Any, blocks: list[np.ndarray[Any, Any]]) -> Any:
+    def checked(block: Block, region: Region, blocks: list[NDArray]) -> NDArray:
         shape = tuple(end - start for start, end in region)
-        return calls.exact(fitting(call(block, blocks), shape, name), dtype, name)
+        return exact(fitting(call(block, blocks), shape, name), dtype, name)
 
-    adapted: Callable[..., Any] = calls.wrap(checked, name, dtypes, dtype)
+    adapted = calls.wrap(checked, name, dtypes, dtype)
     others = [*(arg for arg, letters in pairs if letters is None), *(kwargs or {}).values()]
     # A trace is reused for all blocks of a kind, which is right only if no other argument can change
     # meanwhile.
-    is_traced = tracing.is_traceable(users) and all(map(tracing.is_plain, others))
+    is_traced = tracing.is_traceable(traced) and all(map(tracing.is_plain, others))
     if is_traced:
-        adapted = tracing.Traced(users, call, adapted, dtypes, chunks, dtype)
+        adapted = tracing.Traced(traced, call, adapted, dtypes, chunks, dtype)
     # A user's function may change its blocks, so it must not get the memory of a source. A traced one may
     # borrow it: `Traced` copies the blocks if it has to call the function after all.
     cuts = [chunking.cuts(parts) for parts in chunks]
-    vars(adapted).update({mark: value for mark, value in marks.items() if value})
+    adapted.stays_here, adapted.home = stays_here, home
     expression = ArrayNode.call(
         adapted, name, inputs, [cut[-1] for cut in cuts], dtype.str, cuts, elastic=False, borrows=is_traced
     )
     return from_node(expression, list(chunks), dtype)
 
 
-def _copied(thing: Any) -> Any:
+def _copied(thing: object) -> object:
     return replace(thing, array=thing.array.copy()) if isinstance(thing, Blocks) else thing
 
 
 def _after_inputs(
-    function: Callable[..., Any], name: str, pairs: Sequence[tuple[Any, Any]], *others: Any, **marks: Any
-) -> tuple[np.ndarray[Any, Any], Any]:
-    """Call a function on blocks of inputs that the engine cannot represent: of unknown length, or of objects."""
+    function: Callable[..., object], pairs: Pairs, call_with: Callable[..., Array]
+) -> tuple[NDArray, Chunks]:
+    """Call a function on blocks of inputs that the engine cannot represent: of unknown length, or of objects.
+
+    `call_with` is `call_blocks` with all arguments but the function and the pairs.
+    """
     known = list(pairs)
-    objects: dict[int, np.ndarray[Any, Any]] = {}
+    objects: dict[int, NDArray] = {}
     for position, (array, letters) in enumerate(pairs):
         if letters is None or not is_unresolved(array):
             continue
-        # count() stores what it finds in the array, and a later computation has to count again.
+        # count() stores the lengths in the array, and a later computation has to count again.
         counted = array.copy()
         if selection_of(array):
             running.count(counted)
@@ -343,7 +373,7 @@ def _after_inputs(
                 counted = from_node(ArrayNode.memory(whole), parts, whole.dtype)
         known[position] = counted, letters
 
-    def call(block: tuple[int, ...], blocks: list[Any], /, **named: Any) -> Any:
+    def call(block: Block, blocks: list[object], /, **named: object) -> object:
         given = [
             _deep(functools.partial(_taken, objects[position]), one) if position in objects else one
             for position, one in enumerate(blocks)
@@ -351,25 +381,25 @@ def _after_inputs(
         return function(block, given, **named)
 
     # All inputs are arrays of the engine by now, so this call takes the ordinary path.
-    result = call_blocks(call, name, known, *others, **marks)
+    result = call_with(call, pairs=known)
     running.count(result)
     return np.asarray(result), result.chunks
 
 
-def _taken(objects: np.ndarray[Any, Any], indices: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
+def _taken(objects: NDArray, indices: NDArray) -> NDArray:
     """Return the objects at some indices; a single one as an array, too."""
     return objects[indices.reshape(-1)].reshape(indices.shape)
 
 
-def _completed(parts: tuple[Any, ...], length: int) -> tuple[int, ...]:
-    """Return chunks for a length that is known now; those of unknown length share what the others leave."""
+def _completed(parts: Shape, length: int) -> tuple[int, ...]:
+    """Return chunks for a length that is known now; those of unknown length share the remainder."""
     unknown = sum(math.isnan(part) for part in parts)
     left = length - sum(part for part in parts if not math.isnan(part))
     shares = iter([left // max(unknown, 1) + (index < left % max(unknown, 1)) for index in range(unknown)])
     return tuple(next(shares) if math.isnan(part) else part for part in parts)
 
 
-def _span(array: Array | Blocks, axis: int, letter: Any, out_ind: Sequence[Any]) -> Any:
+def _span(array: Array | Blocks, axis: int, letter: Hashable, out_ind: Letters) -> BlockSpan:
     """Return which part of an axis each block of the result gets; None stands for the whole axis."""
     # A single chunk goes to all blocks along its axis: that is how arrays are broadcast.
     if letter not in out_ind or len(array.chunks[axis]) == 1:
@@ -378,15 +408,15 @@ def _span(array: Array | Blocks, axis: int, letter: Any, out_ind: Sequence[Any])
     return list(out_ind).index(letter), list(ranges)
 
 
-# What a function on blocks can say about its results.
+# The advice in the error for a block of the wrong shape.
 REMEDY = (
     "chunks= says how large blocks are when a function changes that, and drop_axis= and new_axis= which axes it "
     "removes and adds"
 )
 
 
-def fitting(block: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY) -> np.ndarray[Any, Any]:
-    """Return what a function gave for a block in its promised shape, which may differ by axes of length one."""
+def fitting(block: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY) -> NDArray:
+    """Return a function's result for a block in its promised shape, which may differ by axes of length one."""
     # A traced function returns a lazy array, which must not be computed.
     block = block if isinstance(block, Array) else np.asanyarray(block)
     if block.shape == shape:
@@ -405,39 +435,39 @@ class _Input:
     position: int
 
 
-def _list_cuts(array: Array, letters: Any, out_ind: Any) -> list[tuple[int, list[int]]]:
+def _list_cuts(array: Array, letters: Letters, out_ind: Letters) -> list[tuple[int, list[int]]]:
     """Return the axes that the result lacks, the last one first, each with the bounds between its chunks."""
     axes = [axis for axis, letter in enumerate(letters) if letter not in out_ind]
     return [(axis, chunking.cuts(array.chunks[axis])[1:-1]) for axis in reversed(axes)]
 
 
-def _listed(block: np.ndarray[Any, Any], cuts: list[tuple[int, list[int]]]) -> Any:
+def _listed(block: object, cuts: list[tuple[int, list[int]]]) -> object:
     """Split a block along the axes that the result lacks: there dask passes nested lists of blocks."""
     for axis, bounds in cuts:
         block = _deep(functools.partial(np.split, indices_or_sections=bounds, axis=axis), block)
     return block
 
 
-def _deep(cut: Callable[..., Any], block: Any) -> Any:
+def _deep(cut: Callable[..., object], block: object) -> object:
     return [_deep(cut, one) for one in block] if isinstance(block, list) else cut(block)
 
 
 def _collected(
-    call: Callable[..., Any],
+    call: Callable[..., object],
     name: str,
-    dtypes: Sequence[np.dtype[Any]],
-    inputs: Any,
-    chunks: Sequence[tuple[Any, ...]],
-    dtype: np.dtype[Any],
+    dtypes: Sequence[DType],
+    inputs: Sequence[tuple[ArrayNode, Sequence[BlockSpan]]],
+    chunks: Sequence[Shape],
+    dtype: DType,
     stays_here: bool,
 ) -> Array:
     """Return an array whose blocks are joined when all are computed: their shapes or sizes are not known before."""
     blocks = tuple(map(len, chunks))
 
-    def compute() -> tuple[np.ndarray[Any, Any], Any]:
+    def compute() -> tuple[NDArray, Chunks | int]:
         results = np.empty(blocks, object)
 
-        def keep(block: tuple[int, ...], _region: Any, given: Any) -> Any:
+        def keep(block: Block, _region: Region, given: list[NDArray]) -> NDArray:
             results[block] = np.asarray(call(block, given))
             # The engine only runs the calls on its threads here. It gets a dummy element for each block.
             return np.zeros((1,) * len(block), bool)
@@ -447,23 +477,23 @@ def _collected(
         made = ArrayNode.call(adapted, name, inputs, list(blocks), "|b1", cuts, elastic=False, borrows=False)
         dummies = from_node(made, [(1,) * count for count in blocks], bool)
         if stays_here or (engine := running.engine_for([dummies])) is None:
-            vars(adapted)["stays_here"] = True
+            adapted.stays_here = True
             dummies.compute()
         else:
             from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - most compute here
 
             for block, result in cluster.each_block(call, name, inputs, dtypes, blocks, engine):
                 results[block] = result
-        joined = cast("np.ndarray[Any, Any]", np.block(results.tolist()))
+        joined: NDArray = np.block(results.tolist())
         # Only text of a promised width is checked, since astype() would cut it without an error.
         if dtype.kind not in "SU" or calls.is_open(dtype):
             return joined.astype(dtype, copy=False), _chunks_of(results)
-        return calls.exact(joined, dtype, name), _chunks_of(results)
+        return exact(joined, dtype, name), _chunks_of(results)
 
     return promise(AwaitsBlocks(compute), chunks, dtype)
 
 
-def _chunks_of(blocks: np.ndarray[Any, Any]) -> Any:
+def _chunks_of(blocks: NDArray) -> Chunks | int:
     """Return the chunks of joined blocks; -1, for a single chunk, if they do not have the promised number of axes."""
     if any(block.ndim != blocks.ndim for block in blocks.flat):
         return -1
@@ -472,21 +502,22 @@ def _chunks_of(blocks: np.ndarray[Any, Any]) -> Any:
 
 
 def map_blocks(
-    func: Callable[..., Any],
+    func: Callable[..., object],
     *args: Any,
-    name: Any = None,  # noqa: ARG001 - dask's own
-    token: Any = None,  # noqa: ARG001 - dask's own
-    dtype: Any = None,
-    chunks: Any = None,
-    drop_axis: Any = None,
-    new_axis: Any = None,
+    name: object = None,  # noqa: ARG001 - dask's own
+    token: object = None,  # noqa: ARG001 - dask's own
+    dtype: DTypeLike | None = None,
+    chunks: Sequence[object] | None = None,
+    drop_axis: ArrayLike | None = None,
+    new_axis: ArrayLike | None = None,
     enforce_ndim: bool = False,
     meta: Any = None,
-    **kwargs: Any,
+    **kwargs: object,
 ) -> Array:
     """Call a function on each chunk.
 
-    A function that only combines its arguments by common operations of NumPy's becomes a loop of the engine.
+    The function is called once for each chunk that is needed. If it only combines its arguments with common NumPy
+    operations, it becomes a loop of the engine instead. The manual's page on arrays has the details.
 
     Parameters
     ----------
@@ -511,22 +542,6 @@ def map_blocks(
     **kwargs : object
         Other arguments of the function. Chunked arrays in them, and in lists among `args`, are passed whole.
 
-    Notes
-    -----
-    The function is called once for each chunk that is needed, even if several passes read its result, and for
-    no other chunk.
-
-    The exception is a function that only combines its arguments with common NumPy operations, such as a
-    stencil. The engine calls it with lazy arrays, once for each kind of chunk, and fuses it into a loop. The
-    results are the same, but there are no warnings about undefined values. A function is not fused if it asks
-    for a value (``float(block.max())``, or an ``if`` on elements), modifies an array in place, or reads an
-    outside list, array or counter.
-
-    With a `dtype` of ``str``, ``"U"`` or ``"S"``, the result is as wide as its longest string. All chunks are
-    then kept in memory, and ``x.dtype`` shows the width only after `persist` or `compute_chunk_sizes`. The
-    same applies to ``"M8"`` and ``"m8"`` without a unit. Functions on masked arrays need an explicit width. A
-    string that exceeds an explicit width raises an error, whereas dask.array may truncate it.
-
     Examples
     --------
     >>> da.arange(6, chunks=3).map_blocks(lambda block: block - block.mean()).compute()
@@ -542,7 +557,7 @@ def map_blocks(
     return Plan(func, *args, enforce_ndim=enforce_ndim, **settings, **kwargs).array()
 
 
-def _fetched(arguments: Any) -> Any:
+def _fetched(arguments: object) -> Any:
     """Replace Dask's delayed objects and futures among arguments by their values, which Dask would pass."""
     delayed = getattr(sys.modules.get("dask.delayed"), "Delayed", None)
     future = getattr(sys.modules.get("distributed"), "Future", None)
@@ -552,7 +567,7 @@ def _fetched(arguments: Any) -> Any:
 
 
 class _Chunked(NamedTuple):
-    chunks: chunking.Chunks
+    chunks: Chunks
 
 
 class Plan:
@@ -563,15 +578,15 @@ class Plan:
         func: Callable[..., Any],
         /,
         *args: Any,
-        name: Any = None,  # noqa: ARG002 - dask's own
-        token: Any = None,  # noqa: ARG002 - dask's own
-        dtype: Any = None,
-        chunks: Any = None,
-        drop_axis: Any = None,
-        new_axis: Any = None,
+        name: object = None,  # noqa: ARG002 - dask's own
+        token: object = None,  # noqa: ARG002 - dask's own
+        dtype: DTypeLike | None = None,
+        chunks: Sequence[object] | None = None,
+        drop_axis: ArrayLike | None = None,
+        new_axis: ArrayLike | None = None,
         enforce_ndim: bool = False,
         meta: Any = None,
-        **kwargs: Any,
+        **kwargs: object,
     ) -> None:
         if not callable(func):
             raise TypeError(
@@ -595,7 +610,7 @@ class Plan:
         )
         dropped, made = _axes(drop_axis), _axes(new_axis)
         if any(not -ndim <= axis < ndim for axis in dropped):
-            raise ValueError(f"drop_axis={drop_axis} is out of range for {ndim} axes")
+            raise ValueError(f"drop_axis={drop_axis!s} is out of range for {ndim} axes")
         kept = [axis for axis in range(ndim) if axis not in [one % ndim for one in dropped]]
         self.letters: list[int] = [ndim - 1 - axis for axis in kept]
         lengths = lengths_of(self.pairs, align=False)
@@ -617,20 +632,22 @@ class Plan:
             _adjusted(lengths[letter], change) for letter, change in zip(self.letters, given, strict=True)
         ]
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
         # Pickling would compute the arrays, of which `call` needs only the chunks.
         pairs = [(None if letters is None else _Chunked(arg.chunks), letters) for arg, letters in self.pairs]
         return vars(self) | {"pairs": pairs, "kwargs": {}}
 
-    def _added(self, args: Any, kwargs: dict[str, Any], made: list[int], kept: int) -> dict[int, int]:
+    def _added(
+        self, args: Sequence[object], kwargs: Mapping[str, object], made: list[int], kept: int
+    ) -> dict[int, int]:
         """Return how long the new axes are in a trial."""
         try:
             shape = np.shape(trial(self.func, args, {**self._extra, **kwargs}))
-        except Exception:  # noqa: BLE001 - a function may not like arrays of one element; the length is 1 then
+        except Exception:  # noqa: BLE001 - a function may fail on arrays of one element; the length is 1 then
             return {}
         return {axis: shape[axis] for axis in made} if len(shape) == kept + len(made) else {}
 
-    def call(self, block: tuple[int, ...], blocks: list[Any], /, **kwargs: Any) -> Any:
+    def call(self, block: Block, blocks: Sequence[object], /, **kwargs: object) -> Any:
         """Call the function for a block, with its position if the function asks for that."""
         if "block_id" in self._extra:
             kwargs["block_id"] = block
@@ -643,10 +660,10 @@ class Plan:
             )
         return result
 
-    def _info(self, block: tuple[int, ...]) -> dict[Any, Any]:
-        """Return dask's `block_info`: where a block lies in each argument, and under None in the result."""
+    def _info(self, block: Block) -> dict[int | None, dict[str, object]]:
+        """Return dask's `block_info`: a block's position in each argument, and under the key None in the result."""
         location = dict(zip(self.letters, block, strict=True))
-        info: dict[Any, Any] = {}
+        info: dict[int | None, dict[str, object]] = {}
         for position, (array, letters) in enumerate(self.pairs):
             if letters is None:
                 continue
@@ -660,7 +677,7 @@ class Plan:
         info[None] = {**_position(self.chunks, block), "chunk-shape": shape, "dtype": self.dtype}
         return info
 
-    def array(self, call: Callable[..., Any] | None = None) -> Array:
+    def array(self, call: Callable[..., object] | None = None) -> Array:
         """Return the array that the calls give; `call` may do more with their results."""
         return call_blocks(
             call or self.call,
@@ -672,20 +689,20 @@ class Plan:
             kwargs=self.kwargs,
             # A function that is told its position may compute something else for each block, so it is not
             # traced.
-            users=None if self._extra or self.enforce_ndim else self.func,
+            traced=None if self._extra or self.enforce_ndim else self.func,
         )
 
 
-def _parts(length: Any) -> tuple[Any, ...]:
+def _parts(length: object) -> Shape:
     return tuple(length) if isinstance(length, (tuple, list)) else (length,)
 
 
-def _axes(given: Any) -> list[int]:
+def _axes(given: ArrayLike | None) -> list[int]:
     return [] if given is None else [int(axis) for axis in np.atleast_1d(given)]
 
 
-def _position(chunks: Sequence[tuple[Any, ...]], block: Sequence[int]) -> dict[str, Any]:
-    """Return the entries of `block_info` that say where a block lies in an array with these chunks."""
+def _position(chunks: Sequence[Shape], block: Sequence[int]) -> dict[str, object]:
+    """Return the entries of `block_info` for the position of a block in an array with these chunks."""
     cuts = map(chunking.cuts, chunks)
     return {
         "shape": tuple(map(sum, chunks)),
@@ -699,13 +716,13 @@ def _position(chunks: Sequence[tuple[Any, ...]], block: Sequence[int]) -> dict[s
 
 
 def apply_along_axis(
-    func1d: Callable[..., Any],
+    func1d: Callable[..., object],
     axis: int,
-    arr: Any,
-    *args: Any,
-    dtype: Any = None,
-    shape: Any = None,
-    **kwargs: Any,
+    arr: ArrayLike,
+    *args: object,
+    dtype: DTypeLike | None = None,
+    shape: Iterable[SupportsIndex | float] | None = None,
+    **kwargs: object,
 ) -> Array:
     """Call a function on each one-dimensional slice along an axis, as :func:`numpy.apply_along_axis` does.
 
@@ -713,7 +730,7 @@ def apply_along_axis(
     array([4, 1])
     """
     arr = elementwise.asarray(arr)
-    arr._known()
+    known_shape(arr)
     axis = shapes._axis(axis, arr.ndim)
     if dtype is None or shape is None:
         # The line has its full length, as the shape of the result may depend on it.
@@ -721,11 +738,11 @@ def apply_along_axis(
         dtype = probe.dtype if dtype is None else dtype
         shape = probe.shape if shape is None else shape
     new = [(length,) for length in shape]
-    pairs: list[tuple[Any, Any]] = [(arr, tuple(range(arr.ndim)))]
+    pairs: list[tuple[object, Letters | None]] = [(arr, tuple(range(arr.ndim)))]
     letters = [*range(axis), *(("new", number) for number in range(len(new))), *range(axis + 1, arr.ndim)]
     chunks = [*arr.chunks[:axis], *new, *arr.chunks[axis + 1 :]]
 
-    def call(_block: Any, blocks: list[Any], /, **named: Any) -> Any:
+    def call(_block: Block, blocks: list[Any], /, **named: Any) -> object:
         return library.apply_along_axis(func1d, axis, *blocks, **named)
 
     library = np.ma if is_masked(arr) else np
@@ -733,7 +750,7 @@ def apply_along_axis(
     return call_blocks(call, name_of(func1d), pairs, letters, chunks, promised(dtype, [arr]), kwargs=kwargs)
 
 
-def apply_over_axes(func: Callable[..., Any], a: Any, axes: Any) -> Array:
+def apply_over_axes(func: Callable[..., Any], a: ArrayLike, axes: ArrayLike) -> Array:
     """Apply a reducing function along one axis after the other, as :func:`numpy.apply_over_axes` does.
 
     >>> da.apply_over_axes(da.sum, da.ones((2, 3)), [0, 1]).compute()
@@ -752,15 +769,15 @@ def apply_over_axes(func: Callable[..., Any], a: Any, axes: Any) -> Array:
 
 
 def _without_masks(
-    function: Callable[..., Any], pairs: Sequence[tuple[Any, Any]], dtype: np.dtype[Any]
-) -> tuple[Callable[..., Any], list[tuple[Any, Any]], np.dtype[Any]]:
+    function: Callable[..., Any], pairs: Pairs, dtype: DType
+) -> tuple[Callable[..., object], list[tuple[object, Letters | None]], DType]:
     """Return the function, the inputs and the dtype without masks that stand for a call on chunks with masks.
 
     Chunks of the elements and of the mask are joined for the function, and its results are records of both.
     """
     returns_mask = dtype.names == MASKED
     record = np.dtype([("data", dtype[0]), ("mask", bool)]) if returns_mask else dtype
-    inputs: list[tuple[Any, Any]] = []
+    inputs: list[tuple[object, Letters | None]] = []
     joint: list[bool] = []
     for one, letters in pairs:
         held = one.array if isinstance(one, Blocks) else one
@@ -768,7 +785,7 @@ def _without_masks(
         parts = [data_of(held), mask_of(held)] if joint[-1] else [held]
         inputs += [(replace(one, array=part) if isinstance(one, Blocks) else part, letters) for part in parts]
 
-    def call(block: tuple[int, ...], blocks: list[Any], /, **named: Any) -> Any:
+    def call(block: Block, blocks: list[object], /, **named: object) -> object:
         given = iter(blocks)
         result = function(
             block, [_joined(next(given), next(given)) if both else next(given) for both in joint], **named
@@ -782,7 +799,7 @@ def _without_masks(
     return call, inputs, record
 
 
-def _joined(data: Any, mask: Any) -> Any:
+def _joined(data: Any, mask: Any) -> object:
     if isinstance(data, list):
         return list(map(_joined, data, mask))
     # The function may change the mask, and NumPy would not copy it.

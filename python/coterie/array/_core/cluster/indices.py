@@ -5,13 +5,16 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
-from typing import Any
 
 import numpy as np
 
-Elements = np.ndarray[Any, Any]
+from coterie.array._core.expressions import ViewAxis
+from coterie.array._core.types import (
+    NDArray,
+)
+
 #: Distinct indices in ascending order; at least one.
-Indices = range | Elements
+Indices = range | NDArray
 #: The elements at all combinations of these indices.
 Selection = tuple[Indices, ...]
 
@@ -31,12 +34,12 @@ def volume(selection: Selection) -> int:
     return math.prod(map(len, selection))
 
 
-def listed(indices: Indices) -> Elements:
+def listed(indices: Indices) -> NDArray:
     """Return indices as an array."""
     return np.arange(indices.start, indices.stop, indices.step) if isinstance(indices, range) else indices
 
 
-def compact(indices: Elements) -> Indices:
+def compact(indices: NDArray) -> Indices:
     """Return a range instead of indices that are evenly spaced."""
     first, last = int(indices[0]), int(indices[-1])
     step = int(indices[1]) - first if len(indices) > 1 else 1
@@ -52,12 +55,12 @@ def moved(indices: Indices, start: int, step: int = 1) -> Indices:
 
 
 def between(indices: Indices, start: int, end: int) -> tuple[int, int]:
-    """Return the positions at which the indices from `start` to `end` begin and end."""
+    """Return the first and the end position of the indices that are at least `start` and below `end`."""
     return bisect_left(indices, start), bisect_left(indices, end)
 
 
 def union(one: Indices, other: Indices) -> Indices:
-    """Return indices that include both. A range stays a range, and so may have more."""
+    """Return indices that include both. If one is a range, so is the result, which may have further indices."""
     if not isinstance(one, range) and not isinstance(other, range):
         return one if one is other else compact(np.union1d(one, other))
     first, last = int(min(one[0], other[0])), int(max(one[-1], other[-1]))
@@ -73,7 +76,7 @@ def joined(one: Selection, other: Selection) -> Selection:
 
 
 def positions(outer: Indices, inner: Indices) -> Indices:
-    """Return where indices are among others, which include them."""
+    """Return the positions of `inner` within `outer`, which includes it."""
     if not isinstance(outer, range):
         return compact(np.searchsorted(outer, listed(inner)))
     if not isinstance(inner, range):
@@ -112,7 +115,7 @@ def covering(ranges: Sequence[tuple[int, int]]) -> Indices:
     return compact(np.concatenate([np.arange(*run) for run in runs]))
 
 
-def take(array: Elements, selection: Selection) -> Elements:
+def take(array: NDArray, selection: Selection) -> NDArray:
     """Return a part of an array: a view, if ranges select it."""
     ranges = [
         slice(one.start, one.stop, one.step) if isinstance(one, range) else slice(None) for one in selection
@@ -124,7 +127,7 @@ def take(array: Elements, selection: Selection) -> Elements:
     return array
 
 
-def as_axis(axis: int, indices: Indices) -> tuple[Any, ...]:
+def as_axis(axis: int, indices: Indices) -> ViewAxis:
     """Return indices as an axis of `ArrayNode.view`."""
     if isinstance(indices, range):
         return axis, indices.start, indices.step

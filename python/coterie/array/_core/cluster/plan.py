@@ -1,7 +1,7 @@
 """Turning expressions into tasks.
 
-The steps are visited from the results back to the sources, so each knows which of its elements each task needs. Mostly the
-task computes them itself, fused with all else. A step gets tasks of its own, whose results others read, only where
+The steps are visited from the results back to the sources, so each knows which of its elements each task needs. Usually the
+task computes them itself, fused with its other steps. A step gets tasks of its own, whose results others read, only where
 fusing would repeat costly work or leave it to one worker.
 """
 
@@ -11,30 +11,34 @@ import collections
 import functools
 import math
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from itertools import product
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
 from coterie._engine.graph import Shared, Source, Task
-from coterie._engine.tasks import Parcel
+from coterie._engine.tasks import Parcel, size_of
 from coterie._pool.functions import Dumper, Main
-from coterie.array._core import ranks
+from coterie.array._core import quantiles
 from coterie.array._core.cluster import indices as ix, programs, steps
 from coterie.array._core.cluster.indices import Selection
-from coterie.array._core.cluster.pieces import Job, Request, Writer, computed, with_reduced
+from coterie.array._core.cluster.pieces import Job, Request, Writer, computed, selecting, with_reduced
+from coterie.array._core.cluster.programs import Finish, Gathered, Sent, StateSlice
 from coterie.array._core.cluster.steps import Grid, Step, Steps
+from coterie.array._core.expressions import Block, BlockFunction, Call, Fold, Map, Memory, Ranks, Scan
+from coterie.array._core.homes import Persisted
 
-# The most pieces that a task of a shuffle reads, and that one merges in a reduction.
+# The most pieces that one task reads in a shuffle, or merges in a reduction.
 FAN = 32
-# A piece with fewer bytes is sent whole to each task that needs some of it. Functions travel in each task up to this sum.
+# A piece with fewer bytes is sent whole to each task that needs some of it. A function is copied into
+# each task if all copies together are no larger.
 SMALL = 1 << 18
 # The bytes that a worker may be expected to hold. Beyond them a source is read again instead of kept.
 _HELD = 2 << 30
 # The most parts of one step that a task computes, on average.
 _PARTS = 16
-# What merging needs beside the reduction itself.
+# For some reductions, a second reduction that is needed to merge their pieces.
 _ALSO = {"deviations": "sum", "where_minimum": "minimum", "where_maximum": "maximum"}
 
 
@@ -56,18 +60,18 @@ class Plan:
     def __init__(self, expressions: Steps) -> None:
         self._steps = expressions
         self._requests: dict[Step, list[Request]] = collections.defaultdict(list)
-        self._reductions: dict[Any, Job] = {}
+        self._reductions: dict[Hashable, Job] = {}
         self._dump = Dumper(Main())
         #: The bytes that each task gets from others, or returns.
-        self.held = collections.Counter[Any]()
+        self.held = collections.Counter[Source]()
 
     def task(
         self,
         name: str,
         parts: Sequence[tuple[Step, Selection]],
-        finish: Callable[[list[Any]], Any] | None = None,
+        finish: Finish | None = None,
     ) -> Task:
-        """Return a task whose value is a list with the elements of each part, or what `finish` makes of that."""
+        """Return a task whose value is a list with the elements of each part, passed through `finish` if given."""
         job = Job(name, finish)
         for step, selection in parts:
             job.output(self._ask(step, job, selection))
@@ -80,41 +84,49 @@ class Plan:
             if step not in self._requests:
                 continue
             requests = _joined(step, self._requests.pop(step))
-            if hasattr(step.function, "handles"):
-                self._read_persisted(step, requests)
-            elif hasattr(step.function, "has_passes"):
-                self._rank(step, step.inputs[0].inputs[0], requests)
-            elif hasattr(step.function, "ranks") and steps.count(step.inputs[0].grid) > 1:
-                self._rank(step, step.inputs[0], requests)
-            elif step.merges:
-                self._serve(step, requests, step.grid, functools.partial(self._reduce, step))
-            else:
-                if self._is_stage(step, requests):
-                    requests = self._stage(step, self._shuffled(step, requests), step.grid, step.name)
-                writer = Writer(step, self._ask, self._pickled(step, len(requests)))
-                for request in requests:
-                    writer.write(request)
+            match step.operation:
+                case Call(BlockFunction(home=Persisted() as persisted)):
+                    self._read_persisted(step, persisted, requests)
+                case Call(BlockFunction(ranks=Ranks() as ranks, has_passes=True)):
+                    self._rank(step, ranks, step.inputs[0].inputs[0], requests)
+                case Call(BlockFunction(ranks=Ranks() as ranks)) if steps.count(step.inputs[0].grid) > 1:
+                    self._rank(step, ranks, step.inputs[0], requests)
+                case Fold() as fold if step.merges:
+                    self._serve(step, requests, step.grid, functools.partial(self._reduce, step, fold))
+                case _:
+                    self._write(step, requests)
+
+    def _write(self, step: Step, requests: list[Request]) -> None:
+        """Write the instructions of a step: into the tasks that request it, or into tasks of its own."""
+        if self._is_stage(step, requests):
+            requests = self._stage(step, self._shuffled(step, requests), step.grid, step.name)
+        writer = Writer(step, self._ask)
+        if isinstance(call := step.operation, Call):
+            pickled = self._pickled(step, call, len(requests))
+            for request in requests:
+                writer.write_call(call, pickled, request)
+        else:
+            for request in requests:
+                writer.write(request)
 
     def _ask(self, step: Step, job: Job, selection: Selection) -> int:
         if not ix.volume(selection):
             shape = ix.lengths(selection)
-            return job.write(step, "sent", np.empty(shape, step.dtype), shape)
+            return job.write(step, Sent(np.empty(shape, step.dtype), shape))
         request = Request(job, selection, job.slot())
         self._requests[step].append(request)
         return request.slot
 
-    def _pickled(self, step: Step, tasks: int) -> Any:
+    def _pickled(self, step: Step, call: Call, tasks: int) -> Parcel | Shared:
         """Return the function of a call as it goes into each task, or as an input of all."""
-        if step.function is None:
-            return None
-        _warn_of_large_blocks(step)
+        _warn_of_large_blocks(step, call)
         try:
-            # Unlike `packed`, this names what the function holds if it fails.
-            parcel: Parcel = self._dump.function((step.function, step.name, step.cuts))[0], []
+            # Unlike that of `packed`, this error names the object that cannot be pickled.
+            parcel: Parcel = self._dump.function((call.function, step.name, call.cuts))[0], []
         except Exception as error:
             raise UnsentError(step.name) from error
-        size = len(parcel[0]) + sum(map(len, parcel[1]))
-        # Dask sends a few tasks to the worker that has their input, and so all to the same one.
+        size = size_of(parcel)
+        # With few tasks, Dask would run all of them on the worker that has their shared input.
         return (
             parcel
             if size * tasks <= SMALL or (size <= SMALL and tasks <= 2 * self._steps.workers)
@@ -128,7 +140,7 @@ class Plan:
         largest = math.prod(max(np.diff(cuts).tolist()) for cuts in step.grid)
         most = max(ix.volume(request.selection) for request in requests)
         if (
-            step.kind != "memory"
+            not isinstance(step.operation, Memory)
             and most > 2 * largest
             and most / step.size * self._steps.pieces(step.stored) > 3
         ):
@@ -136,19 +148,19 @@ class Plan:
         return len(requests) > 1 and self._repeats(step, requests)
 
     def _repeats(self, step: Step, requests: list[Request]) -> bool:
-        """Whether tasks would repeat costly work if each computed what it requests."""
-        if step.kind == "blocks":
+        """Whether tasks would repeat costly work if each computed its own request."""
+        operation = step.operation
+        if isinstance(operation, Call) and not operation.is_elastic:
             # A function may draw random numbers or write, so each block has one call.
-            seen = np.zeros([len(cuts) - 1 for cuts in step.cuts], bool)
+            seen = np.zeros([len(cuts) - 1 for cuts in operation.cuts], bool)
             for request in requests:
-                numbers = np.ix_(*map(ix.listed, map(ix.blocks, step.cuts, request.selection)))
+                numbers = np.ix_(*map(ix.listed, map(ix.blocks, operation.cuts, request.selection)))
                 if seen[numbers].any():
                     return True
                 seen[numbers] = True
             return False
-        if step.kind not in ("source", "fold", "scan", "memory") or (
-            step.kind == "memory" and step.stored < SMALL / 64
-        ):
+        is_large_memory = isinstance(operation, Memory) and step.stored >= SMALL / 64
+        if not (step.is_source or isinstance(operation, (Fold, Scan)) or is_large_memory):
             return False
         done = [computed(step, request.selection) for request in requests]
         hull = math.prod(
@@ -160,11 +172,11 @@ class Plan:
         return repeats > (1.25 if fits else 3.5)
 
     def _stage(self, step: Step, requests: list[Request], grid: Grid, name: str) -> list[Request]:
-        """Serve requests from new tasks, one for each piece that is needed. Return what these tasks request."""
+        """Serve requests from new tasks, one for each piece that is needed. Return the requests of these tasks."""
         own: list[Request] = []
 
-        def piece(_: Any, selection: Selection) -> _Piece:
-            job = Job(f"read {name}" if step.kind == "source" and name == step.name else name)
+        def piece(_: Block, selection: Selection) -> _Piece:
+            job = Job(f"read {name}" if step.is_source and name == step.name else name)
             own.append(Request(job, selection, job.slot()))
             return _Piece(job.task, job.output(own[-1].slot), selection)
 
@@ -172,24 +184,22 @@ class Plan:
         return own
 
     def _serve(
-        self, step: Step, requests: list[Request], grid: Grid, piece: Callable[[Any, Selection], _Piece]
+        self, step: Step, requests: list[Request], grid: Grid, piece: Callable[[Block, Selection], _Piece]
     ) -> None:
         """Serve requests from pieces. `piece` gets the position of one in the grid, and its elements that are needed."""
-        uses: dict[tuple[int, ...], list[tuple[list[Any], Job, list[int], Selection]]] = {}
+        uses: dict[Block, list[tuple[Gathered, Job, list[int], Selection]]] = {}
         for job, selection, slot in requests:
-            parts: list[Any] = []
-            job.write(step, "gathered", parts, ix.lengths(selection), slot=slot)
+            # Its parts are added below, when the pieces are known.
+            job.write(step, gathered := Gathered([], ix.lengths(selection)), slot)
             for overlap in product(*map(_overlaps, grid, selection)):
                 position, origin, inner = zip(*overlap, strict=True) if overlap else ((), (), ())
-                uses.setdefault(position, []).append((parts, job, list(origin), inner))
+                uses.setdefault(position, []).append((gathered, job, list(origin), inner))
         for position, users in uses.items():
-            needed = users[0][3]
-            for user in users[1:]:
-                needed = ix.joined(needed, user[3])
+            needed = functools.reduce(ix.joined, [inner for _, _, _, inner in users])
             source, number, held = piece(position, needed)
             self.held[source] += ix.volume(held) * step.itemsize
             is_large = ix.volume(held) * step.itemsize > SMALL
-            for parts, job, start, inner in users:
+            for (parts, _), job, start, inner in users:
                 self.held[job.task] += ix.volume(inner) * step.itemsize
                 if is_large and 2 * ix.volume(inner) < ix.volume(held):
                     # This runs where the piece is, so that only the part travels.
@@ -223,41 +233,42 @@ class Plan:
             narrow = [one for one, count in zip(requests, counts, strict=True) if count <= FAN]
             requests = narrow + self._stage(step, wide, grid, "rechunk")
 
-    def _read_persisted(self, step: Step, requests: list[Request]) -> None:
-        def piece(position: tuple[int, ...], _: Selection) -> _Piece:
-            box = tuple(
-                range(cuts[one], cuts[one + 1]) for cuts, one in zip(step.grid, position, strict=True)
-            )
-            return _Piece(step.function.handles[position], 0, box)
+    def _read_persisted(self, step: Step, persisted: Persisted, requests: list[Request]) -> None:
+        def piece(position: Block, _: Selection) -> _Piece:
+            return _Piece(persisted.pieces[position], 0, steps.box_at(step.grid, position))
 
         self._serve(step, self._shuffled(step, requests), step.grid, piece)
 
-    def _rank(self, step: Step, values: Step, requests: list[Request]) -> None:
-        name, wanted = step.name, step.function.ranks
-        pieces = [self.task(values.name, [(values, box)], ranks.numbers) for box in steps.boxes(values.grid)]
+    def _rank(self, step: Step, ranks: Ranks, values: Step, requests: list[Request]) -> None:
+        name = step.name
+        pieces = [
+            self.task(values.name, [(values, box)], quantiles.numbers) for box in steps.boxes(values.grid)
+        ]
         # With this share, the sample and the elements between two bounds are about equally many.
         share = min(5 / values.size ** (1 / 3), 1)
-        samples = [Task(f"{name} sample", ranks.draw, one, share, seed) for seed, one in enumerate(pieces)]
-        bounds = Task(f"{name} bounds", ranks.find_bounds, samples, wanted)
-        near = [Task(f"{name} count", ranks.count_near, piece, bounds) for piece in pieces]
-        task = Task(name, ranks.statistic, near, bounds, wanted, step.shape, step.dtype)
-        self._serve(step, requests, step.grid, lambda *_: _Piece(task, 0, steps.whole(step)))
+        samples = [
+            Task(f"{name} sample", quantiles.draw, one, share, seed) for seed, one in enumerate(pieces)
+        ]
+        bounds = Task(f"{name} bounds", quantiles.find_bounds, samples, ranks)
+        near = [Task(f"{name} count", quantiles.count_near, piece, bounds) for piece in pieces]
+        task = Task(name, quantiles.statistic, near, bounds, ranks, step.shape, step.dtype)
+        self._serve(step, requests, step.grid, lambda *_: _Piece(task, 0, ix.everything(step.shape)))
 
-    def _reduce(self, step: Step, _position: Any, kept: Selection) -> _Piece:
+    def _reduce(self, step: Step, fold: Fold, _position: Block, kept: Selection) -> _Piece:
         """Return a piece of a reduction across pieces: each is reduced, and the results are merged in a tree."""
-        (values,), (_, name, reduced) = step.inputs, step.args
+        (values,), (_, name, reduced) = step.inputs, fold
         grid = [cuts if flag else [0, 1] for cuts, flag in zip(values.grid, reduced, strict=True)]
-        states: list[tuple[Task, tuple[slice, Any]]] = []
+        states: list[tuple[Task, StateSlice]] = []
         for box in steps.boxes(grid):
-            selection = with_reduced(step, kept, box)
+            selection = with_reduced(fold, kept, box)
             # Reductions that do not depend on each other share their tasks, and so read their input once.
             key = step.height, tuple(values.shape), tuple((int(one[0]), int(one[-1])) for one in selection)
             if key not in self._reductions:
                 self._reductions[key] = Job(step.name)
             job = self._reductions[key]
             first = len(job.program.results)
-            for slot, fold in self._folds(step, job, selection):
-                job.output(job.write(step, "fold", slot, fold, reduced))
+            for slot, reduction in self._folds(step, name, job, selection):
+                job.output(job.write(step, Fold(slot, reduction, reduced)))
             states.append(
                 (job.task, (slice(first, len(job.program.results)), (selection, values.shape, reduced)))
             )
@@ -277,15 +288,15 @@ class Plan:
             states = [(task, (slice(None), None)) for task in merged]
         return _Piece(states[0][0], 0, kept)
 
-    def _folds(self, step: Step, job: Job, selection: Selection) -> list[tuple[int, str]]:
+    def _folds(self, step: Step, name: str, job: Job, selection: Selection) -> list[tuple[int, str]]:
         """Return the input and the name of each reduction that makes up the state of a piece."""
-        (values,), name, shape = step.inputs, step.args[1], ix.lengths(selection)
+        (values,), shape = step.inputs, ix.lengths(selection)
         slot = self._ask(values, job, selection)
         if name != "skip_deviations":
             return [(slot, one) for one in (name, _ALSO.get(name)) if one]
-        is_number = job.write(step, "map", "equal", [slot, slot], shape, "|b1")
-        zero = job.write(step, "sent", np.zeros((), values.dtype), shape)
-        numbers = job.write(step, "map", "where", [is_number, slot, zero], shape, values.dtype)
+        is_number = job.write(step, Map("equal", [slot, slot], shape, "|b1"))
+        zero = job.write(step, Sent(np.zeros((), values.dtype), shape))
+        numbers = job.write(step, Map("where", [is_number, slot, zero], shape, values.dtype))
         return [(slot, name), (numbers, "sum"), (is_number, "sum")]
 
 
@@ -316,19 +327,18 @@ def _joined(step: Step, requests: list[Request]) -> list[Request]:
             joined.append(Request(job, selection, job.slot()) if len(members) > 1 else members[0])
             for member in members if len(members) > 1 else ():
                 # This instruction runs after those of the step, which are written later.
-                axes = [ix.as_axis(*one) for one in enumerate(ix.within(selection, member.selection))]
-                view = joined[-1].slot, ix.lengths(member.selection), axes
-                job.program.instructions.append((step.number + 0.5, member.slot, "view", view))
+                view = selecting(joined[-1].slot, ix.within(selection, member.selection))
+                job.program.add(step.number + 0.5, member.slot, view)
     return joined
 
 
-def _warn_of_large_blocks(step: Step) -> None:
-    if step.kind != "blocks":
+def _warn_of_large_blocks(step: Step, call: Call) -> None:
+    if call.is_elastic:
         return
     size = 0
-    for source, spans in zip(step.inputs, step.spans, strict=True):
-        divided = {span[0] if isinstance(span, tuple) else span for span in spans} - {None}
-        size += source.size * source.itemsize // math.prod(len(step.cuts[axis]) - 1 for axis in divided)
+    for source, (_, spans) in zip(step.inputs, call.inputs, strict=True):
+        divided = {span[0] if isinstance(span, tuple) else span for span in spans if span is not None}
+        size += source.size * source.itemsize // math.prod(len(call.cuts[axis]) - 1 for axis in divided)
     if size > _HELD:
         message = f"{step.name} cannot be divided among the workers of a cluster: a single one needs {size / 1e9:.1f} GB for it"
         warnings.warn(message, RuntimeWarning, stacklevel=1)

@@ -1,21 +1,27 @@
-"""What runs on workers: a task's program rebuilds an expression for its piece, and the engine computes that."""
+"""The code that runs on workers: a task's program rebuilds an expression for its piece, and the engine computes that."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import operator
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, NamedTuple, get_args
 
 import numpy as np
 
-from coterie._coterie import ArrayNode, array_compute
-from coterie._engine.tasks import opened
-from coterie.array._core import portable
-from coterie.array._core.cluster.indices import Elements, Selection, listed, take
+from coterie._coterie import ArrayBlock, ArrayNode, array_compute
+from coterie._engine.tasks import Parcel, opened
+from coterie.array._core import expressions, portable, stored
+from coterie.array._core.cluster.indices import Selection, listed, take
+from coterie.array._core.expressions import Block, BlockFunction, Call, Operation, Region, RemoteRead, Span
+from coterie.array._core.types import (
+    NDArray,
+)
 
-# The threads for reading from an object store, which mostly wait.
-REMOTE_THREADS = 16
+#: Turns the results of a program into the value of its task.
+Finish = Callable[[list[NDArray]], object]
+
 _JOIN: dict[str, np.ufunc] = {
     "sum": np.add,
     "product": np.multiply,
@@ -26,156 +32,161 @@ _JOIN: dict[str, np.ufunc] = {
 }
 
 
+class Sent(NamedTuple):
+    """Elements that travel in the program, and are broadcast to a shape."""
+
+    elements: NDArray
+    shape: list[int]
+
+
+class Gathered(NamedTuple):
+    """An array made of the results of other tasks."""
+
+    #: For each part: its origin, the number of the task's input, the position in that list, and the selection.
+    parts: list[tuple[list[int], int, int, Selection]]
+    shape: list[int]
+
+
+class Elastic(NamedTuple):
+    """A call of an elementwise function, or without inputs a source."""
+
+    #: The pickle of the call's function, name and cuts, or its number among the task's inputs.
+    pickled: Parcel | int
+    inputs: list[int]
+    shape: list[int]
+    dtype: str
+
+
+class Blocks(NamedTuple):
+    """A call of a function for the blocks with some numbers."""
+
+    pickled: Parcel | int
+    inputs: list[tuple[int, list[Span]]]
+    numbers: Selection
+    dtype: str
+    borrows: bool
+
+
+Instruction = Operation | Sent | Gathered | Elastic | Blocks
+_INSTRUCTIONS: dict[str, Callable[..., Instruction]] = {kind.__name__: kind for kind in get_args(Instruction)}
+
+
 class Program:
-    """The instructions of a task: each has the number of its step, the slot for its result, a name and arguments."""
+    """The instructions of a task, and the slots of its results."""
 
     def __init__(self) -> None:
-        self.instructions: list[tuple[float, int, str, tuple[Any, ...]]] = []
+        # Named tuples are slow to pickle, so each instruction is stored as its class name and its fields.
+        self._instructions: list[tuple[float, int, str, tuple[object, ...]]] = []
         self.results: list[int] = []
 
+    def add(self, order: float, slot: int, instruction: Instruction) -> None:
+        """Add an instruction whose result goes to a slot. Those of equal `order` run in the order of their addition."""
+        self._instructions.append((order, slot, type(instruction).__name__, tuple(instruction)))
 
-def run(program: Program, inputs: list[Any], finish: Callable[[list[Elements]], Any] | None) -> Any:
-    """Compute the results of a program from the values of other tasks; return them, or what `finish` makes of them."""
-    nodes: dict[Any, Any] = {"inputs": inputs}
+    def build(self, inputs: Sequence[Any] = ()) -> tuple[list[ArrayNode], bool]:
+        """Return the expression of each result, and whether any of them reads from an object store."""
+        nodes: dict[int, ArrayNode] = {}
+        is_remote = False
+        for _, slot, name, fields in sorted(self._instructions, key=operator.itemgetter(0)):
+            match instruction := _INSTRUCTIONS[name](*fields):
+                case Sent(elements, shape):
+                    nodes[slot] = _memory(elements).broadcast(shape)
+                case Gathered():
+                    nodes[slot] = _gathered(instruction, inputs)
+                case Elastic(pickled) | Blocks(pickled):
+                    function, label, cuts = opened(inputs[pickled] if isinstance(pickled, int) else pickled)
+                    is_remote |= isinstance(function, RemoteRead)
+                    nodes[slot] = expressions.build(_call(instruction, function, label, cuts), nodes)
+                case _:
+                    nodes[slot] = expressions.build(instruction, nodes)
+        return [nodes[slot] for slot in self.results], is_remote
+
+
+def run(program: Program, inputs: list[object], finish: Finish | None) -> object:
+    """Compute a program from the values of other tasks. Return its results, passed through `finish` if given."""
     with contextlib.ExitStack() as files:
         with portable.closed_by(files):
-            for _, slot, name, args in sorted(program.instructions, key=lambda instruction: instruction[0]):
-                nodes[slot] = BUILD[name](nodes, *args)
+            nodes, is_remote = program.build(inputs)
         # The other CPUs have tasks of their own. Only reads from an object store get threads.
-        threads = int("is_remote" in nodes)
-        blocks = array_compute(
-            [nodes[slot] for slot in program.results], threads, remote_threads=REMOTE_THREADS
-        )
+        blocks = array_compute(nodes, int(is_remote), remote_threads=stored.REMOTE_THREADS)
     arrays = list(map(np.asarray, blocks))
     return arrays if finish is None else finish(arrays)
 
 
-def part(value: list[Elements], position: int, selection: Selection) -> list[Elements]:
+def part(value: list[NDArray], position: int, selection: Selection) -> list[NDArray]:
     """Return a part of a task's result. It is a copy, so that the whole can be freed."""
     return [np.array(take(value[position], selection), order="C")]
 
 
-def distinct(array: Elements) -> Elements:
-    """Return an array without the elements that it only repeats, as one that is broadcast does."""
+def distinct(array: NDArray) -> NDArray:
+    """Return an array with length 1 along its broadcast axes."""
     return array[(*(slice(None) if stride else slice(1) for stride in array.strides), ...)]
 
 
-def total(name: str, axis: int, _block: Any, _region: Any, blocks: list[Any]) -> Elements:
+def total(
+    name: str, axis: int, _block: Block, _region: Region, blocks: Sequence[ArrayBlock | NDArray]
+) -> NDArray:
     """Return the sum or the product of a block along an axis."""
     with np.errstate(all="ignore"):
         return np.asarray(_JOIN[name].reduce(np.asarray(blocks[0]), axis, keepdims=True))
 
 
-def _memory(array: Any) -> ArrayNode:
+def _memory(array: NDArray) -> ArrayNode:
     # The engine's loops need aligned elements, which a received buffer may not have.
     return ArrayNode.memory(np.require(array, requirements="A"))
 
 
-def _mapped(nodes: Any, name: str, inputs: list[int], shape: list[int], dtype: str) -> Any:
-    operands = [nodes[slot] for slot in inputs]
-    if name == "cast":
-        return operands[0].cast(dtype)
-    if name == "where":
-        mask, yes, no = operands
-        return ArrayNode.select(mask, yes, no, shape)
-    return ArrayNode.map(name, operands, shape)
-
-
-def _viewed(nodes: Any, slot: int, shape: list[int], axes: list[Any]) -> Any:
-    known = [
-        (axis[0], np.require(axis[1], np.int64, "A")) if isinstance(axis, tuple) and len(axis) == 2 else axis
-        for axis in axes
-    ]
-    return nodes[slot].view(shape, known)
-
-
-def _gathered(nodes: Any, parts: list[tuple[list[int], int, int, Selection]], shape: list[int]) -> ArrayNode:
+def _gathered(instruction: Gathered, inputs: Sequence[list[NDArray]]) -> ArrayNode:
     pieces = [
-        (origin, _memory(take(nodes["inputs"][number][position], selection)))
-        for origin, number, position, selection in parts
+        (origin, _memory(take(inputs[number][position], selection)))
+        for origin, number, position, selection in instruction.parts
     ]
-    return pieces[0][1] if len(pieces) == 1 else ArrayNode.assemble(pieces, shape)
+    return pieces[0][1] if len(pieces) == 1 else ArrayNode.assemble(pieces, instruction.shape)
 
 
-def _unpickled(nodes: Any, pickled: Any) -> Any:
-    """Return a call's function, name and cuts, which stand in the program or are among the task's inputs."""
-    return opened(nodes["inputs"][pickled] if isinstance(pickled, int) else pickled)
-
-
-def _source(nodes: Any, pickled: Any, shape: list[int], dtype: str) -> ArrayNode:
-    function, name, cuts = _unpickled(nodes, pickled)
-    if hasattr(function, "is_remote"):
-        nodes["is_remote"] = True
-    return ArrayNode.call(function, name, [], shape, dtype, cuts, elastic=True, borrows=True)
-
-
-def _elementwise(nodes: Any, pickled: Any, slots: list[int], shape: list[int], dtype: str) -> ArrayNode:
-    function, name, _ = _unpickled(nodes, pickled)
-    inputs = [(nodes[slot], list(range(len(shape)))) for slot in slots]
-    cuts = [[0, length] for length in shape]
-    return ArrayNode.call(function, name, inputs, shape, dtype, cuts, elastic=True, borrows=True)
-
-
-def _blocks(
-    nodes: Any, pickled: Any, inputs: list[Any], numbers: Selection, dtype: str, borrows: bool
-) -> ArrayNode:
-    function, name, all_cuts = _unpickled(nodes, pickled)
-    cuts = [
+def _call(instruction: Elastic | Blocks, function: BlockFunction, name: str, cuts: list[list[int]]) -> Call:
+    """Return the call for a part of an array; `cuts` are the bounds of the whole array's blocks."""
+    if isinstance(instruction, Elastic):
+        _, slots, shape, dtype = instruction
+        inputs = [(slot, list[Span](range(len(shape)))) for slot in slots]
+        cuts = [[0, length] for length in shape] if slots else cuts
+        return Call(function, name, inputs, shape, dtype, cuts, is_elastic=True, borrows=True)
+    _, inputs, numbers, dtype, borrows = instruction
+    own_cuts = [
         [0, *np.cumsum([old[number + 1] - old[number] for number in chosen]).tolist()]
-        for old, chosen in zip(all_cuts, numbers, strict=True)
+        for old, chosen in zip(cuts, numbers, strict=True)
     ]
-    given = [(nodes[slot], spans) for slot, spans in inputs]
-    some = _SomeBlocks(function, numbers, all_cuts)
-    return ArrayNode.call(some, name, given, [one[-1] for one in cuts], dtype, cuts, borrows=borrows)
+    some, shape = _SomeBlocks(function, numbers, cuts), [one[-1] for one in own_cuts]
+    return Call(some, name, inputs, shape, dtype, own_cuts, is_elastic=False, borrows=borrows)
 
 
-class _SomeBlocks:
+class _SomeBlocks(BlockFunction):
     """Calls a function for some blocks of its array, with their numbers and regions in the whole array."""
 
-    def __init__(self, function: Any, numbers: Selection, cuts: list[list[int]]) -> None:
+    def __init__(self, function: BlockFunction, numbers: Selection, cuts: list[list[int]]) -> None:
+        super().__init__(function.call)
         self._function, self._numbers, self._cuts = function, numbers, cuts
-        if hasattr(function, "trace"):
+        if hasattr(function, "trace"):  # the engine tests whether this method exists
             self.trace = lambda block, *shapes: function.trace(self._block(block), *shapes)
 
-    def _block(self, block: tuple[int, ...]) -> tuple[int, ...]:
+    def _block(self, block: Block) -> Block:
         return tuple(int(numbers[one]) for numbers, one in zip(self._numbers, block, strict=True))
 
-    def __call__(self, block: tuple[int, ...], _region: Any, blocks: list[Any]) -> Any:
+    def __call__(self, block: Block, _region: Region, blocks: list[ArrayBlock]) -> NDArray | ArrayNode:
         block = self._block(block)
         region = tuple((cuts[one], cuts[one + 1]) for cuts, one in zip(self._cuts, block, strict=True))
         return self._function(block, region, blocks)
 
 
-#: The constructor for each name of an instruction. The first ten also rebuild what `array_steps` returns.
-BUILD: dict[str, Callable[..., Any]] = {
-    "memory": lambda _, array: ArrayNode.memory(array),
-    "count": lambda _, shape: ArrayNode.count(shape),
-    "drawn": lambda _, *args: ArrayNode.drawn(*args),
-    "map": _mapped,
-    "view": _viewed,
-    "reshape": lambda nodes, slot, shape: nodes[slot].reshape(shape),
-    "assemble": lambda nodes, parts, shape: ArrayNode.assemble(
-        [(origin, nodes[slot]) for origin, slot in parts], shape
-    ),
-    "fold": lambda nodes, slot, name, reduced: nodes[slot].fold(name, reduced),
-    "scan": lambda nodes, slot, name, axis: nodes[slot].scan(name, axis),
-    "call": lambda nodes, function, name, inputs, *args: ArrayNode.call(
-        function, name, [(nodes[slot], spans) for slot, spans in inputs], *args
-    ),
-    "sent": lambda _, array, shape: _memory(array).broadcast(shape),
-    "gathered": _gathered,
-    "source": _source,
-    "elementwise": _elementwise,
-    "blocks": _blocks,
-}
+# Reductions across pieces. A piece's state is its own result, and the other values that merging needs.
 
-
-# Reductions across pieces. A piece's state is its own result, and what else is needed to merge it with others.
+#: A slice of a task's value that holds a state, with the arguments for `state` unless it was merged before.
+StateSlice = tuple[slice, tuple[Selection, list[int], list[bool]] | None]
 
 
 def state(
-    name: str, arrays: list[Elements], selection: Selection, shape: list[int], reduced: list[bool]
-) -> list[Elements]:
+    name: str, arrays: list[NDArray], selection: Selection, shape: list[int], reduced: list[bool]
+) -> list[NDArray]:
     """Return the state of a piece from the results of its reductions."""
     axes = [axis for axis in range(len(shape)) if reduced[axis]]
     if name == "deviations":
@@ -183,15 +194,15 @@ def state(
     if name.startswith("where"):
         # An index counts the reduced axes of the piece in C order, and has to count those of the array.
         inner = np.unravel_index(arrays[0].ravel(), [len(selection[axis]) for axis in axes])
-        index: Any = 0
+        index: int | NDArray = 0
         for axis, one in zip(axes, inner, strict=True):
             index = index * shape[axis] + selection[axis][0] + listed(one)
         return [np.reshape(index, arrays[0].shape), arrays[1]]
     return arrays
 
 
-def merge(name: str, values: list[list[Elements]], parts: Sequence[tuple[slice, Any]]) -> list[Elements]:
-    """Merge states. Each is a slice of a value, with the arguments for `state` unless it was merged before."""
+def merge(name: str, values: list[list[NDArray]], parts: Sequence[StateSlice]) -> list[NDArray]:
+    """Merge the states in the values of several tasks."""
     states = (
         value[where] if piece is None else state(name, value[where], *piece)
         for value, (where, piece) in zip(values, parts, strict=True)
@@ -200,7 +211,7 @@ def merge(name: str, values: list[list[Elements]], parts: Sequence[tuple[slice, 
         return list(map(np.asarray, functools.reduce(functools.partial(_merged, name), states)))
 
 
-def _merged(name: str, one: list[Elements], other: list[Elements]) -> list[Elements]:
+def _merged(name: str, one: list[NDArray], other: list[NDArray]) -> list[NDArray]:
     if name.endswith("deviations"):
         # Chan, Golub, LeVeque: Updating formulae and a pairwise algorithm for computing sample variances (1979).
         (squares, total, count), (more_squares, more_total, more_count) = one, other

@@ -5,28 +5,48 @@ from __future__ import annotations
 import functools
 import math
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from itertools import product
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from coterie._coterie import ArrayNode, array_compute, array_steps
+from coterie._coterie import ArrayBlock, ArrayNode, array_compute
 from coterie._engine import choice
 from coterie._engine.graph import Engine, Handle, Source, Task
 from coterie._pool.progress import Watcher
-from coterie.array._core import calls, chunking
-from coterie.array._core.base import Array
+from coterie.array._core import chunking
 from coterie.array._core.cluster import indices as ix, programs, steps
-from coterie.array._core.cluster.indices import Elements, Selection
+from coterie.array._core.cluster.indices import Selection
 from coterie.array._core.cluster.plan import Plan, UnsentError
+from coterie.array._core.cluster.programs import Finish
 from coterie.array._core.cluster.steps import Step, Steps
-from coterie.array._core.homes import Home
+from coterie.array._core.expressions import (
+    Block,
+    BlockFunction,
+    BlockSpan,
+    Call,
+    Memory,
+    Operation,
+    Region,
+    build,
+    flattened,
+    functions_in,
+)
+from coterie.array._core.homes import Persisted
+from coterie.array._core.types import (
+    Chunks,
+    DType,
+    NDArray,
+)
 from coterie.exceptions import ConfigError
+
+if TYPE_CHECKING:
+    from distributed import Future
 
 #: An expression whose arrays all have fewer elements is computed in this process, unless it has functions to send.
 FEW = 1 << 18
-#: More bytes than these come to this process only after a warning, unless they are the result.
+#: Fetching more bytes than this causes a warning, unless they are the result.
 PULLED = 1 << 26
 # The number of workers for which work is divided if the cluster is not known.
 _ANY_SIZE = 8
@@ -34,45 +54,41 @@ _ANY_SIZE = 8
 _TASKS_PER_WORKER, _JOINED = 32, 32
 
 
-class Persisted(Home):
-    """The source of an array whose pieces are on a cluster. Called in this process, it fetches them."""
-
-    def __init__(self, engine: Engine, grid: steps.Grid, handles: Sequence[Source], dtype: str) -> None:
-        super().__init__(engine)
-        self._grid, self._dtype = grid, dtype
-        self.handles = dict(zip(product(*(range(len(cuts) - 1) for cuts in grid)), handles, strict=True))
-
-    def node(self) -> ArrayNode:
-        """Return the expression that reads the pieces."""
-        shape = [cuts[-1] for cuts in self._grid]
-        return ArrayNode.call(self, "persisted", [], shape, self._dtype, self._grid, True, True)
-
-    def __call__(self, _block: Any, region: Sequence[tuple[int, int]], _inputs: Any) -> Elements:
-        wanted = tuple(range(*ends) for ends in region)
-        result = np.empty(ix.lengths(wanted), self._dtype)
-        for position in product(*map(ix.blocks, self._grid, wanted)):
-            box = tuple(
-                range(cuts[one], cuts[one + 1]) for cuts, one in zip(self._grid, position, strict=True)
-            )
-            both = tuple(
-                range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(box, wanted, strict=True)
-            )
-            part = Task("split", programs.part, self.handles[position], 0, ix.within(box, both))
-            ix.take(result, ix.within(wanted, both))[...] = self.engine.run([part])[0][0]
-        return result
-
-    def __reduce__(self) -> Any:
-        raise TypeError("an array that was persisted on a cluster cannot be pickled; compute it first")
+def _persisted(
+    engine: Engine, grid: steps.Grid, sources: Sequence[Source], dtype: str, futures: Sequence[Future] = ()
+) -> ArrayNode:
+    """Return the expression that reads pieces on a cluster. If this process computes it, it fetches them."""
+    positions = product(*(range(len(cuts) - 1) for cuts in grid))
+    home = Persisted(engine, dict(zip(positions, sources, strict=True)), futures)
+    function = BlockFunction(functools.partial(_fetch_region, home, grid, dtype), home=home)
+    shape = [cuts[-1] for cuts in grid]
+    return ArrayNode.call(function, "persisted", [], shape, dtype, grid, elastic=True, borrows=True)
 
 
-def compute(nodes: Sequence[ArrayNode], engine: Engine, progress: bool | Watcher = False) -> list[Any]:
+def _fetch_region(
+    home: Persisted, grid: steps.Grid, dtype: str, _block: Block, region: Region, _inputs: object
+) -> NDArray:
+    wanted = tuple(range(*ends) for ends in region)
+    result = np.empty(ix.lengths(wanted), dtype)
+    for position in product(*map(ix.blocks, grid, wanted)):
+        box = steps.box_at(grid, position)
+        both = tuple(
+            range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(box, wanted, strict=True)
+        )
+        part = Task("split", programs.part, home.pieces[position], 0, ix.within(box, both))
+        ix.take(result, ix.within(wanted, both))[...] = home.engine.run([part])[0][0]
+    return result
+
+
+def compute(
+    nodes: Sequence[ArrayNode], engine: Engine, progress: bool | Watcher = False
+) -> Sequence[ArrayBlock | NDArray]:
     """Compute expressions together, and return their elements."""
     recorded, results = _recorded(nodes, engine)
-    if any(name == "call" and hasattr(args[0], "stays_here") for name, args in recorded):
+    if any(one.stays_here for one in functions_in(recorded)):
         return _partly_here(recorded, results, engine, progress)
-    parsed = steps.parsed(recorded)[0]
-    is_small = all(step.size < FEW for step in parsed)
-    if is_small and not any(step.function for step in parsed):
+    is_small = all(step.size < FEW for step in steps.parsed(recorded)[0])
+    if is_small and not functions_in(recorded):
         return array_compute(nodes, 0)
     try:
         started = _start(recorded, results, engine, progress)
@@ -86,54 +102,54 @@ def compute(nodes: Sequence[ArrayNode], engine: Engine, progress: bool | Watcher
 def persist(nodes: Sequence[ArrayNode], engine: Engine, progress: bool | Watcher = False) -> list[ArrayNode]:
     """Compute expressions together, and return expressions that read the results on the workers."""
     recorded, results = _recorded(nodes, engine)
-    if any(name == "call" and hasattr(args[0], "stays_here") for name, args in recorded):
+    if any(one.stays_here for one in functions_in(recorded)):
         return [
             ArrayNode.memory(np.asarray(one)) for one in _partly_here(recorded, results, engine, progress)
         ]
     return [
-        Persisted(engine, step.grid, handles, step.dtype).node()
+        _persisted(engine, step.grid, handles, step.dtype)
         if step.size
         else ArrayNode.memory(np.empty(step.shape, step.dtype))
         for step, handles in _start(recorded, results, engine, progress)
     ]
 
 
-def of_futures(futures: Sequence[Any], grid: steps.Grid, dtype: np.dtype[Any], check: Any) -> ArrayNode:
-    """Return the expression that reads a piece from each future of Dask. `check` gets its value and its shape."""
+# Takes a future's value and its promised shape, and returns the elements.
+_Check = Callable[[object, tuple[int, ...]], NDArray]
+
+
+def of_futures(futures: Sequence[Future], grid: steps.Grid, dtype: DType, check: _Check) -> ArrayNode:
+    """Return the expression that reads a piece from each future of Dask."""
     engine, kind = choice.opened(futures[0].client), ArrayNode.memory(np.empty(0, dtype)).kind
     pieces = [
         Task("persisted", _as_piece, Handle(engine, future), check, tuple(ix.lengths(box)), kind)
         for future, box in zip(futures, steps.boxes(grid), strict=True)
     ]
-    source = Persisted(engine, grid, pieces, kind)
-    source.futures = futures
-    return source.node()
+    return _persisted(engine, grid, pieces, kind, futures)
 
 
-def _as_piece(value: Any, check: Any, shape: tuple[int, ...], kind: str) -> list[Elements]:
+def _as_piece(value: object, check: _Check, shape: tuple[int, ...], kind: str) -> list[NDArray]:
     return [np.asarray(check(value, shape)).view(kind)]
 
 
 def chunk_tasks(
-    arrays: Sequence[Array], name: Callable[[Array], str], *, may_write: bool
-) -> dict[Any, Task] | None:
-    """Return a task for each of Dask's keys of arrays; None if that needs work in this process.
+    nodes: Sequence[ArrayNode], arrays: Sequence[tuple[str, Chunks, DType]], *, may_write: bool
+) -> dict[Hashable, Task] | None:
+    """Return a task for each of Dask's keys; None if that needs work in this process.
 
-    With `may_write`, the workers can write to every target.
+    `arrays` has the name, the chunks and the dtype for each expression. With `may_write`, the workers can write to
+    every target.
     """
-    if any(array._node is None for array in arrays):
-        return None
-    recorded, results = array_steps([calls.node(array) for array in arrays])
-    marks = ["is_nested"] if may_write else ["is_nested", "stays_here"]
-    if any(kind == "call" and hasattr(args[0], mark) for kind, args in recorded for mark in marks):
+    recorded, results = flattened(nodes)
+    if any(one.is_nested or (one.stays_here and not may_write) for one in functions_in(recorded)):
         return None
     expressions = Steps(recorded, results, _ANY_SIZE)
-    plan, made = Plan(expressions), {}
-    for array, step in zip(arrays, expressions.results, strict=True):
-        finish = functools.partial(_as_chunk, array.dtype)
-        boxes = steps.boxes([chunking.cuts(parts) for parts in array.chunks])
-        for block, box in zip(np.ndindex(array.numblocks), boxes, strict=True):
-            made[name(array), *block] = plan.task(step.name, [(step, box)], finish)
+    plan, made = Plan(expressions), dict[Hashable, Task]()
+    for (name, chunks, dtype), step in zip(arrays, expressions.results, strict=True):
+        finish = functools.partial(_as_chunk, dtype)
+        boxes = steps.boxes([chunking.cuts(parts) for parts in chunks])
+        for block, box in zip(np.ndindex(*map(len, chunks)), boxes, strict=True):
+            made[name, *block] = plan.task(step.name, [(step, box)], finish)
     try:
         plan.finish()
     except UnsentError:
@@ -141,7 +157,7 @@ def chunk_tasks(
     return made
 
 
-def _as_chunk(dtype: np.dtype[Any], arrays: list[Elements]) -> Elements:
+def _as_chunk(dtype: DType, arrays: list[NDArray]) -> NDArray:
     return arrays[0].view(dtype)
 
 
@@ -149,7 +165,7 @@ def tasks(
     nodes: Sequence[ArrayNode],
     engine: Engine,
     name: str,
-    parts: Sequence[tuple[Sequence[Selection], Callable[[list[Elements]], Any] | None]],
+    parts: Sequence[tuple[Sequence[Selection], Finish | None]],
 ) -> list[Task]:
     """Return a task for each part: a selection of each expression, and a function for the list of their elements."""
     expressions = Steps(*_recorded(nodes, engine), engine.size)
@@ -162,14 +178,14 @@ def tasks(
 
 
 def each_block(
-    function: Callable[..., Any],
+    function: Callable[[Block, list[NDArray]], object],
     name: str,
-    inputs: Sequence[tuple[ArrayNode, list[Any]]],
-    dtypes: Sequence[np.dtype[Any]],
+    inputs: Sequence[tuple[ArrayNode, Sequence[BlockSpan]]],
+    dtypes: Sequence[DType],
     counts: Sequence[int],
     engine: Engine,
-) -> list[tuple[tuple[int, ...], Any]]:
-    """Call a function for each block on the workers, and return its results, whose sizes nobody knows before."""
+) -> list[tuple[Block, NDArray]]:
+    """Call a function for each block on the workers, and return its results, whose sizes are not known in advance."""
     nodes = [one for one, _ in inputs]
     shapes = [step.shape for step in Steps(*_recorded(nodes, engine), 1).results]
     blocks = list(product(*map(range, counts)))
@@ -190,8 +206,11 @@ def each_block(
 
 
 def _on_block(
-    function: Any, block: tuple[int, ...], dtypes: Sequence[np.dtype[Any]], arrays: list[Elements]
-) -> Any:
+    function: Callable[[Block, list[NDArray]], object],
+    block: Block,
+    dtypes: Sequence[DType],
+    arrays: list[NDArray],
+) -> NDArray:
     return np.asarray(
         function(block, [array.view(dtype) for array, dtype in zip(arrays, dtypes, strict=True)])
     )
@@ -204,18 +223,15 @@ def warn_of_pull(size: float, reason: str, engine: Engine) -> None:
         warnings.warn(message, RuntimeWarning, stacklevel=1)
 
 
-def _recorded(nodes: Sequence[ArrayNode], engine: Engine) -> tuple[list[tuple[str, Any]], list[int]]:
-    """Return the steps of expressions. Computations within them are done now, since workers cannot start any."""
-    recorded, results = array_steps(nodes)
-    for slot, (name, args) in enumerate(recorded):
-        if name == "call" and hasattr(args[0], "is_nested"):
-            shape = args[3]
-            size = math.prod(shape) * np.dtype(args[4]).itemsize
+def _recorded(nodes: Sequence[ArrayNode], engine: Engine) -> tuple[list[Operation], list[int]]:
+    """Return the result of `flattened`. Nested computations are done now, since workers cannot start any."""
+    recorded, results = flattened(nodes)
+    for slot, call in enumerate(recorded):
+        if isinstance(call, Call) and call.function.is_nested:
+            size = math.prod(call.shape) * np.dtype(call.dtype).itemsize
             warn_of_pull(size, "an array is made from others of unknown length", engine)
-            recorded[slot] = (
-                "memory",
-                (args[0]((0,) * len(shape), tuple((0, length) for length in shape), []),),
-            )
+            region = tuple((0, length) for length in call.shape)
+            recorded[slot] = Memory(np.asarray(call.function((0,) * len(region), region, [])))
     return recorded, results
 
 
@@ -234,11 +250,11 @@ class _UnpicklableError(ConfigError, TypeError):
 
 
 def _start(
-    recorded: Sequence[tuple[str, Any]], results: Sequence[int], engine: Engine, progress: bool | Watcher
+    recorded: Sequence[Operation], results: Sequence[int], engine: Engine, progress: bool | Watcher
 ) -> list[tuple[Step, list[Handle]]]:
     """Compute the pieces of each result, and leave them on the workers.
 
-    If each worker has many tasks, and they only reduce or store what they read, each takes several pieces at once.
+    If each worker has many tasks, and they only reduce or store their input, each takes several pieces at once.
     """
     usual = Steps(recorded, results, engine.size)
     most = max((step.work for step in usual.all), default=0) / usual.workers / _TASKS_PER_WORKER
@@ -264,7 +280,7 @@ def _planned(expressions: Steps, limit: float) -> list[tuple[Step, list[Task]]]:
     return made if max(plan.held.values(), default=0) <= limit else []
 
 
-def _fetched(engine: Engine, step: Step, handles: list[Handle]) -> Elements:
+def _fetched(engine: Engine, step: Step, handles: list[Handle]) -> NDArray:
     result = np.empty(step.shape, step.dtype)
     boxes = list(steps.boxes(step.grid))
     # A few pieces at a time, so that this process needs little more memory than the result.
@@ -277,19 +293,18 @@ def _fetched(engine: Engine, step: Step, handles: list[Handle]) -> Elements:
 
 
 def _partly_here(
-    recorded: Sequence[tuple[str, Any]], results: Sequence[int], engine: Engine, progress: bool | Watcher
-) -> list[Any]:
+    recorded: Sequence[Operation], results: Sequence[int], engine: Engine, progress: bool | Watcher
+) -> list[ArrayBlock]:
     """Compute expressions with functions that only this process can call, such as writes to an open HDF5 file.
 
-    The workers compute all that comes before them, and this process fetches that piece by piece.
+    The workers compute the inputs of these functions, and this process fetches them piece by piece.
     """
     parsed, nodes = steps.parsed(recorded)
     inputs = [[one.number for one in step.inputs] for step in parsed]
     is_here: list[bool] = []
-    for (name, args), slots in zip(recorded, inputs, strict=True):
-        is_here.append(
-            (name == "call" and hasattr(args[0], "stays_here")) or any(is_here[one] for one in slots)
-        )
+    for operation, slots in zip(recorded, inputs, strict=True):
+        stays_here = isinstance(operation, Call) and operation.function.stays_here
+        is_here.append(stays_here or any(is_here[one] for one in slots))
     needed = {*results, *(one for slots, here in zip(inputs, is_here, strict=True) if here for one in slots)}
     border = [slot for slot in sorted(needed) if not is_here[slot] and not nodes[slot].is_memory]
     if (
@@ -305,7 +320,7 @@ def _partly_here(
         kept = [nodes[slot] for slot in border]
     for slot, one in zip(border, kept, strict=True):
         nodes[slot] = one
-    for slot, (name, args) in enumerate(recorded):
+    for slot, operation in enumerate(recorded):
         if is_here[slot]:
-            nodes[slot] = programs.BUILD[name](nodes, *args)
+            nodes[slot] = build(operation, nodes)
     return array_compute([nodes[slot] for slot in results], 0)
