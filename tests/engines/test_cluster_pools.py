@@ -6,7 +6,6 @@ import gc
 import multiprocessing
 import os
 import random
-import subprocess
 import sys
 import threading
 import time
@@ -22,6 +21,7 @@ import joblib
 import numpy as np
 import pytest
 from cluster_servers import DaskServer, meet
+from programs import output_of
 from waiting import eventually, is_running
 
 import coterie
@@ -33,7 +33,7 @@ from coterie._engine.graph import Task
 pytestmark = [pytest.mark.filterwarnings("ignore"), pytest.mark.timeout(120)]
 
 _LOCAL = {"host": "127.0.0.1", "protocol": "tcp", "dashboard_address": None, "processes": False}
-_LOCAL["scheduler_kwargs"] = {"dashboard_address": "127.0.0.1:0"}  # else it takes the port 8787
+_LOCAL["scheduler_kwargs"] = {"dashboard_address": "127.0.0.1:0"}  # otherwise it takes port 8787
 factor = 1
 
 
@@ -102,8 +102,7 @@ def test_a_script_has_its_own_modules_and_each_pool_its_own_globals(
             "class Box:\n    def __init__(self, value): self.value = value\n"
             f"def total(boxes): return {function}(box.value for box in boxes)"
         )
-        command = [sys.executable, "-B", tmp_path / "script.py", cluster_address]
-        assert subprocess.check_output(command, text=True, timeout=100).splitlines()[-1] == expected
+        assert output_of("-B", tmp_path / "script.py", cluster_address).splitlines()[-1] == expected
 
 
 def test_pools_do_not_share_the_globals_of_an_imported_module(threaded: Any) -> None:
@@ -215,8 +214,7 @@ def test_a_cluster_that_was_started_here_ends_when_nothing_refers_to_it() -> Non
 
 def test_ray_address_names_the_cluster(ray_address: str) -> None:
     program = "import coterie, os\nwith coterie.Pool(engine='ray') as pool: print(pool.apply(os.getcwd))"
-    environment = os.environ | {"RAY_ADDRESS": ray_address}
-    there = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True, timeout=100)
+    there = output_of("-c", program, env={"RAY_ADDRESS": ray_address})
     assert [Path(there.splitlines()[-1])] == open_engine(ray_address).run([Task("where", Path.cwd)])
 
 

@@ -30,7 +30,7 @@ VALUES = np.random.default_rng(0).random((600, 500))
 @pytest.fixture(scope="module")
 def client():
     settings = {"host": "127.0.0.1", "dashboard_address": None, "resources": {"slot": 1}}
-    settings["scheduler_kwargs"] = {"dashboard_address": "127.0.0.1:0"}  # else it takes the port 8787
+    settings["scheduler_kwargs"] = {"dashboard_address": "127.0.0.1:0"}  # otherwise it takes port 8787
     with distributed.Client(n_workers=2, threads_per_worker=1, **settings) as client:
         yield client
 
@@ -103,7 +103,7 @@ def test_futures_are_read_where_they_are(client) -> None:
         da.from_delayed(futures[0], (2, 4), float).compute()
 
 
-def test_a_client_says_what_it_cannot_send(client) -> None:
+def test_a_client_warns_of_work_that_it_cannot_send(client) -> None:
     x = da.from_array(VALUES, 100)
     with pytest.warns(RuntimeWarning, match="engine="):
         assert len(client.compute(x[x > 0.5]).result()) == (VALUES > 0.5).sum()

@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
-import sys
 from pathlib import Path
 from unittest import mock
 
 import pytest
+from programs import output_of
 
 import coterie
 from coterie._engine import local_ray
@@ -46,7 +45,7 @@ def test_mocked_ray_head_gets_loopback_and_no_tpus_and_no_api_server(start, monk
         seen["resources"] = parameters.resources
         seen["reports"] = os.environ["RAY_USAGE_STATS_ENABLED"]
         seen["other hosts"] = [os.environ[name] for name in ADDRESS_VARIABLES if os.environ.get(name)]
-        # What a head starts, with everything but the start of the API server replaced.
+        # The start of a head, with everything but the start of the API server replaced.
         stand_in = mock.Mock(_gcs_address=None, _gcs_client=None)
         stand_in.start_api_server = type(head).start_api_server.__get__(stand_in)
         type(head).start_head_processes(stand_in)
@@ -106,8 +105,7 @@ with coterie.Pool(1, engine="ray") as pool:
 
 
 def test_a_real_ray_has_sockets_on_loopback_only_and_keeps_the_home_directory(tmp_path: Path) -> None:
-    environment = os.environ | {"HOME": str(tmp_path)}
-    output = subprocess.check_output([sys.executable, "-c", PROGRAM], env=environment, timeout=110)
+    output = output_of("-c", PROGRAM, env={"HOME": str(tmp_path)}, timeout=110)
     report = json.loads(output.splitlines()[-1])
     assert report["home"] == str(tmp_path)
     assert {entry.name for entry in tmp_path.iterdir()} <= {".ray"}  # Ray keeps its access token there

@@ -329,7 +329,7 @@ WORDS = {
 
 
 class File:
-    """Anything that is read part by part, as variables of HDF5, Zarr and netCDF files are. It notes what is read."""
+    """Anything that is read part by part, as variables of HDF5, Zarr and netCDF files are. It records each read."""
 
     reads: ClassVar[list] = []
 

@@ -61,7 +61,7 @@ class Step(NamedTuple):
 
 
 class Draw:
-    """Draws what stands in braces in the tables, such that NumPy mostly allows it."""
+    """Draws values for the placeholders in the tables, most of which NumPy accepts."""
 
     def __init__(self, rng: random.Random, values: dict[str, _Array], target: str) -> None:
         self._rng, self._values, self._new = rng, values, target
@@ -279,7 +279,7 @@ class MismatchError(Exception):
     def __init__(self, message: str, steps: Sequence[Step], shown: str = "") -> None:
         super().__init__(message)
         self.steps, self.shown = list(steps), shown
-        # What stays the same while the program gets shorter.
+        # This stays the same while the program is shortened.
         self.kind = re.sub(r"\W|\d|_|inf|nan|True|False", "", message.partition(" at ")[0])[:30]
 
 
@@ -507,8 +507,8 @@ WAYS = [
 ]
 if "CHAINS_ENGINE" in os.environ:  # the address of a cluster, or empty for tasks in this process
     WAYS = ["engine=cluster()"]
-# The CPU seconds and the bytes that a program may take. A process that takes more is ended, or one that
-# waits for ever.
+# The CPU seconds and the bytes that a program may take. A process is killed if it takes more, or if it
+# hangs.
 SECONDS = 90
 MEMORY = 8 << 30
 LIMIT = f"import signal; signal.setitimer(signal.ITIMER_PROF, {SECONDS}); signal.alarm({5 * SECONDS})"
@@ -517,7 +517,7 @@ Judge = Callable[[Sequence[Step], str], MismatchError | None]
 
 
 class Found(NamedTuple):
-    """A fault with its program, and the operations that it needs."""
+    """A failure with its program, and the operations that it needs."""
 
     seed: int
     message: str
@@ -529,7 +529,7 @@ class Found(NamedTuple):
 
 
 def search(first: int, count: int, report: Callable[[Found], Any], workers: int = 2) -> Counter[str]:
-    """Run random programs and report faults; return how often each operation was used.
+    """Run random programs and report failures; return how often each operation was used.
 
     Processes of their own run them, so that a program that crashes or hangs is reported, too.
     """
@@ -562,9 +562,9 @@ def search(first: int, count: int, report: Callable[[Found], Any], workers: int 
     return uses
 
 
-def _found(seed: int, fault: MismatchError) -> Found:
-    operations = [step.entry for step in fault.steps]
-    return Found(seed, str(fault), written(fault.steps, fault.shown), operations)
+def _found(seed: int, failure: MismatchError) -> Found:
+    operations = [step.entry for step in failure.steps]
+    return Found(seed, str(failure), written(failure.steps, failure.shown), operations)
 
 
 def _shrink_end(code: int, steps: Sequence[Step], way: str) -> MismatchError:
@@ -574,12 +574,12 @@ def _shrink_end(code: int, steps: Sequence[Step], way: str) -> MismatchError:
     def judge(steps: Sequence[Step], way: str) -> MismatchError | None:
         return ends_process(steps, way) if time.monotonic() < end else None
 
-    fault = MismatchError(signal.strsignal(-code) or "", steps)
-    return shrink(judge(steps, way) or fault, way, judge)
+    failure = MismatchError(signal.strsignal(-code) or "", steps)
+    return shrink(judge(steps, way) or failure, way, judge)
 
 
 def ends_process(steps: Sequence[Step], way: str) -> MismatchError | None:
-    """Run steps in a new process; return a fault if that does not end by itself."""
+    """Run steps in a new process; return a failure if that does not end by itself."""
     shown = ", ".join(f"{step.target.replace('v', 'x')}.compute({way})" for step in steps)
     command = [sys.executable, "-c", f"{LIMIT}\n{written(steps, shown)}"]
     done = subprocess.run(command, capture_output=True, check=False)
@@ -589,19 +589,19 @@ def ends_process(steps: Sequence[Step], way: str) -> MismatchError | None:
 
 
 def main(journal: str, first: str, end: str, step: str) -> None:
-    """Run programs; print each fault at once, and at the end how often each operation was used."""
+    """Run programs; print each failure at once, and at the end how often each operation was used."""
     written_to = os.open(journal, os.O_WRONLY)
     resource.setrlimit(resource.RLIMIT_AS, (MEMORY, MEMORY))
     uses: Counter[str] = Counter()
     for seed in range(int(first), int(end), int(step)):
         exec(LIMIT)
-        if fault := draw(seed, uses, written_to):
-            print(json.dumps(_found(seed, fault)), flush=True)  # noqa: T201 - for the process that searches
+        if failure := draw(seed, uses, written_to):
+            print(json.dumps(_found(seed, failure)), flush=True)  # noqa: T201 - for the process that searches
     print(json.dumps(uses))  # noqa: T201
 
 
 def draw(seed: int, uses: Counter[str], journal: int) -> MismatchError | None:
-    """Draw a program and run it; return what is wrong with it."""
+    """Draw a program and run it; return its failure, if any."""
     rng = random.Random(seed)
 
     def note(steps: Sequence[Step]) -> None:
@@ -626,32 +626,32 @@ def draw(seed: int, uses: Counter[str], journal: int) -> MismatchError | None:
                 program.add(step)
                 uses[entry] += 1
         program.compare(way)
-    except MismatchError as fault:
-        return shrink(fault, way, judge)
+    except MismatchError as failure:
+        return shrink(failure, way, judge)
     return None
 
 
 def replay(steps: Sequence[Step], way: str) -> MismatchError | None:
-    """Run steps again; return what is wrong with them."""
+    """Run steps again; return their failure, if any."""
     program = Program()
     try:
         for step in steps:
             program.add(step)
         program.compare(way)
-    except MismatchError as fault:
-        return fault
+    except MismatchError as failure:
+        return failure
     except (LeftOutError, NameError):
         return None
     return None
 
 
-def shrink(fault: MismatchError, way: str, judge: Judge) -> MismatchError:
+def shrink(failure: MismatchError, way: str, judge: Judge) -> MismatchError:
     """Leave out steps as long as the program fails."""
-    for steps in _shorter(fault.steps):
+    for steps in _shorter(failure.steps):
         mismatch = judge(steps, way)
-        if mismatch and mismatch.kind == fault.kind:
+        if mismatch and mismatch.kind == failure.kind:
             return shrink(mismatch, way, judge)
-    return fault
+    return failure
 
 
 def _shorter(steps: Sequence[Step]) -> Iterator[list[Step]]:

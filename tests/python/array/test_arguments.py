@@ -108,7 +108,7 @@ np.maximum.accumulate(a, out=y) ; np.copyto(dst=y, src=b) ; np.sort(a, 0).shape
 @pytest.mark.slow
 @pytest.mark.parametrize("row", [row.strip() for row in re.split(r"[;\n]", WRITTEN) if row.strip()])
 @pytest.mark.parametrize("kind", ["f8", "i8"])
-def test_numpys_functions_write_what_they_write_into_arrays_or_refuse(row: str, kind: str) -> None:
+def test_numpy_functions_that_write_in_place_do_the_same_or_raise(row: str, kind: str) -> None:
     wanted, actual = names(np), names(da)
     start = wanted["a"].astype(kind)
     wanted["y"], actual["y"] = start.copy(), da.from_array(start.copy(), chunks=(4, 3))
@@ -309,7 +309,7 @@ def test_regions_are_those_of_numpy(region: Any) -> None:
         da.store(x, target, regions=slice(-2, None))
 
 
-def test_a_region_may_be_a_list_and_a_lock_need_not_be_a_context() -> None:
+def test_a_region_may_be_a_list_and_a_lock_need_not_be_a_context_manager() -> None:
     class Lock:
         taken = released = 0
 
@@ -336,7 +336,7 @@ def test_bytes_are_seen_as_another_type_along_the_last_or_the_first_axis() -> No
 @pytest.mark.skipif(platform.machine() != "x86_64", reason="NumPy's results depend on the CPU")
 @pytest.mark.parametrize("to", ["i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8"])
 @pytest.mark.parametrize("of", ["f4", "f8"])
-def test_floats_that_an_integer_type_lacks_wrap_as_in_numpy(of: str, to: str) -> None:
+def test_floats_out_of_an_integer_types_range_wrap_as_in_numpy(of: str, to: str) -> None:
     floats = np.array(
         [-5.0, -0.5, 255.9, 300.0, -7e4, 3e9, -3e9, 1e10, 2.0**63, -1e19, np.nan, np.inf] * 9, of
     )
@@ -358,7 +358,7 @@ def test_an_assignment_changes_no_other_array(row: str) -> None:
     assert x.astype(float, copy=False) is x
 
 
-def test_an_assignment_does_not_reach_a_function_on_blocks_of_unknown_length() -> None:
+def test_a_later_assignment_does_not_affect_a_function_on_blocks_of_unknown_length() -> None:
     x = da.unique(da.arange(5, chunks=2))
     doubled = x.map_blocks(lambda block: block * 2, dtype=int)
     x[0] = 9
@@ -456,7 +456,7 @@ def test_the_kind_of_sorting_the_triangle_and_the_old_mask_can_be_chosen() -> No
     .replace("\n", ";")
     .split(";"),
 )
-def test_bad_values_are_refused_even_if_good_ones_have_no_effect(call: str) -> None:
+def test_invalid_values_of_ignored_arguments_are_refused(call: str) -> None:
     with pytest.raises(ValueError, match=re.findall(r"(\w+)=", call)[0]):
         eval(call.strip(), {"da": da, "np": np, "x": da.arange(4)})
 

@@ -1,4 +1,4 @@
-"""What chunked arrays promise beyond NumPy's results: chunks, functions, files, memory, threads."""
+"""The guarantees of chunked arrays beyond NumPy's results: chunks, functions, files, memory, threads."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from typing import Any
 import dask.array as dask
 import numpy as np
 import pytest
+from programs import output_of
 
 import coterie.array as da
 
@@ -51,7 +52,7 @@ def both(array: Any, chunks: Any) -> tuple[Any, da.Array]:
     return dask.from_array(array, chunks=chunks), da.from_array(array, chunks=chunks)
 
 
-def test_functions_on_blocks_are_told_what_dask_tells_them() -> None:
+def test_block_id_and_block_info_are_those_of_dask() -> None:
     reported: dict[Any, Any] = {dask: {}, da: {}}
     a, b = np.arange(30.0).reshape(5, 6), np.arange(6.0)
     for xp in (dask, da):
@@ -125,7 +126,7 @@ def test_overlaps_are_those_of_dask(boundary: Any, depth: Any) -> None:
     np.testing.assert_allclose(ours.map_overlap(smooth, depth=depth, boundary=boundary, dtype=float), wanted)
 
 
-def test_functions_by_letters() -> None:
+def test_blockwise_matches_axes_by_their_letters() -> None:
     theirs, ours = both(np.arange(24.0).reshape(4, 6), (2, 3))
     for xp, x in ((dask, theirs), (da, ours)):
         product = xp.blockwise(np.dot, "ik", x, "ij", x.T, "jk", concatenate=True, dtype=float)
@@ -140,7 +141,7 @@ def test_functions_by_letters() -> None:
         da.blockwise(np.add, "ik", ours, "ij")
 
 
-def test_generalized_functions() -> None:
+def test_generalized_ufuncs_follow_their_signatures() -> None:
     x = da.from_array(np.arange(24.0).reshape(2, 3, 4), chunks=(1, 3, 2))
     mean, deviation = da.apply_gufunc(
         lambda a: (a.mean(-1), a.std(-1)), "(i)->(),()", x, output_dtypes=(float, float)
@@ -169,7 +170,7 @@ class Recorded:
         return self.array[key]
 
 
-def test_only_what_is_needed_is_read_from_a_file() -> None:
+def test_only_needed_chunks_are_read_from_a_file() -> None:
     file = Recorded(np.arange(10_000.0).reshape(100, 100), (10, 100))
     x = da.from_array(file, chunks=(10, 100), lock=True)
     assert x[5, 7].compute() == 507
@@ -199,7 +200,7 @@ def test_arrays_are_written_chunk_by_chunk(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_random_numbers_depend_on_the_seed_and_the_place() -> None:
+def test_random_numbers_depend_on_the_seed_and_the_index() -> None:
     def draw(chunks: Any) -> Any:
         rng = da.random.default_rng(4)
         return (
@@ -258,7 +259,7 @@ def test_assignment_is_numpys() -> None:
         x[0, :2] = [1, 2, 3]
 
 
-def test_what_cannot_be_is_refused_when_it_is_built() -> None:
+def test_an_invalid_expression_is_refused_when_it_is_built() -> None:
     x = da.ones((2, 3))
     for wrong, error, message in [
         (lambda: x + da.ones(4), ValueError, r"shapes \(2,3\) \(4,\)"),
@@ -281,7 +282,7 @@ def test_what_cannot_be_is_refused_when_it_is_built() -> None:
             wrong()
 
 
-def test_what_a_mask_leaves_is_counted_when_somebody_asks() -> None:
+def test_the_length_of_a_selection_is_computed_on_request() -> None:
     a = np.random.default_rng(0).random(1000)
     x = da.from_array(a, chunks=100)
     left = x[x > 0.5]
@@ -295,7 +296,7 @@ def test_what_a_mask_leaves_is_counted_when_somebody_asks() -> None:
         x[x > 2].max().compute()
 
 
-def test_what_the_engine_does_not_know_is_done_by_numpy() -> None:
+def test_numpy_computes_operations_that_the_engine_lacks() -> None:
     dates = np.arange("2026-01-01", "2026-03-01", dtype="M8[D]")
     x = da.from_array(dates, chunks=10)
     assert x.max().compute() == dates.max()
@@ -311,7 +312,7 @@ def test_what_the_engine_does_not_know_is_done_by_numpy() -> None:
     assert records[::-1].compute()["b"].tolist() == [4.0, 2.0]
 
 
-def test_results_are_the_callers_own() -> None:
+def test_results_share_no_memory_with_their_sources() -> None:
     a = np.arange(5.0)
     x = da.from_array(a)
     actual = x.compute()
@@ -323,7 +324,7 @@ def test_results_are_the_callers_own() -> None:
 
 
 @pytest.mark.slow
-def test_a_limit_of_memory_is_kept() -> None:
+def test_the_memory_limit_is_enforced() -> None:
     x = da.ones((20_000, 20_000), chunks=1000)
     with pytest.raises(
         MemoryError,
@@ -338,10 +339,7 @@ results = da.compute(((x - x.mean(axis=0)) / x.std(axis=0)).max(), (x + x.T).sum
 blocks = x.rechunk((12_000, 100)).map_blocks(np.sort, axis=0, dtype=float).sum().compute(memory_limit="50 MiB")
 print((resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before) >> 10)
 """
-    done = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=100
-    )
-    assert int(done.stdout) < 150, "MiB for 1.1 GB of data"
+    assert int(output_of("-c", program)) < 150, "MiB for 1.1 GB of data"
 
 
 @pytest.mark.slow
@@ -375,7 +373,7 @@ _LARGE: dict[str, Callable[[Any], Any]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", _LARGE)
-def test_new_shapes_and_running_sums_of_large_sources_need_little_memory(name: str) -> None:
+def test_reshapes_and_cumulative_sums_of_large_sources_need_little_memory(name: str) -> None:
     source = _Numbers()
     function, whole, x = _LARGE[name], source[(slice(None),)], da.from_array(source, chunks=1 << 18)
     np.testing.assert_array_equal(function(x).compute(memory_limit="32 MiB"), function(whole))
@@ -438,12 +436,12 @@ def test_long_expressions_are_no_deeper_than_short_ones() -> None:
     assert x.sum().compute() == 200_000
 
 
-def test_a_function_may_compute_too() -> None:
+def test_a_function_on_blocks_may_compute_arrays_itself() -> None:
     x = da.arange(10, chunks=2)
     assert x.map_blocks(lambda block: da.from_array(block).cumsum().compute(), dtype=int).compute()[-1] == 17
 
 
-def test_it_prints_itself() -> None:
+def test_an_array_has_a_readable_representation() -> None:
     x = da.ones((30, 40), chunks=10)
     assert repr(x) == "coterie.array<shape=(30, 40), dtype=float64, chunksize=(10, 10)>"
     assert x._repr_html_().count("<line") == 9
@@ -453,13 +451,12 @@ def test_it_prints_itself() -> None:
 
 
 @pytest.mark.slow
-def test_numpy_is_loaded_by_who_wants_arrays() -> None:
+def test_numpy_is_imported_only_for_arrays() -> None:
     program = "import sys, coterie; coterie.Pool; assert 'numpy' not in sys.modules; coterie.array; print('numpy' in sys.modules)"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert done.stdout == "True\n"
+    assert output_of("-c", program) == "True\n"
 
 
-def test_it_can_be_copied_and_sent_to_other_processes() -> None:
+def test_an_array_can_be_copied_and_sent_to_other_processes() -> None:
     x = da.arange(6, chunks=2) * 2
     for other in (copy.copy(x), copy.deepcopy(x), pickle.loads(pickle.dumps(x))):
         assert other.chunks == x.chunks
@@ -469,7 +466,7 @@ def test_it_can_be_copied_and_sent_to_other_processes() -> None:
 
 
 @pytest.mark.slow
-def test_progress_is_told() -> None:
+def test_progress_is_reported() -> None:
     reported: list[Any] = []
     da.random.default_rng(0).normal(size=(4000, 4000), chunks=1000).sum().compute(
         progress=lambda *done: reported.append(done)

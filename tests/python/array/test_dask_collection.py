@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import functools
 import io
-import os
 import pickle
-import subprocess
-import sys
 import threading
 from pathlib import Path
 from typing import Any
@@ -20,6 +17,7 @@ import pytest
 import zarr
 from dask.callbacks import Callback
 from dask.diagnostics.progress import ProgressBar
+from programs import output_of
 
 import coterie.array as da
 from coterie.array._core import running
@@ -30,13 +28,6 @@ A = np.random.default_rng(0).random((6, 6))
 
 def refuse(*_: Any) -> None:
     raise AssertionError("something was computed")
-
-
-def run(program: str, **environment: str) -> str:
-    command = [sys.executable, "-c", program]
-    return subprocess.run(
-        command, env=os.environ | environment, stdout=subprocess.PIPE, text=True, check=True
-    ).stdout
 
 
 @pytest.mark.parametrize(
@@ -80,7 +71,7 @@ def test_map_blocks_divides_an_array_of_dask_too() -> None:
         assert result.compute().tolist() == [1, 2, 7, 8]
 
 
-def test_an_array_passes_for_one_of_dask_and_for_itself() -> None:
+def test_an_array_is_an_instance_of_dasks_class_and_of_its_own() -> None:
     x = da.from_array(A, 3)
     assert isinstance(x, theirs.Array)
     assert type(x) is type(da.from_dask(x)) is da.Array
@@ -134,7 +125,9 @@ def test_a_small_pickle_of_a_large_array_is_computed_in_another_process(tmp_path
     x = da.from_zarr(stored).map_blocks(lambda block: block - 1) + da.full(stored.shape, 2)
     assert (tmp_path / "x").write_bytes(pickle.dumps(x)) < 50_000
     assert (
-        run(f"import pickle; print(pickle.load(open({str(tmp_path / 'x')!r}, 'rb'))[3, 4].compute())")
+        output_of(
+            "-c", f"import pickle; print(pickle.load(open({str(tmp_path / 'x')!r}, 'rb'))[3, 4].compute())"
+        )
         == "3.0\n"
     )
 
@@ -214,13 +207,13 @@ def test_the_progress_bar_of_dask_runs_once_and_other_callbacks_get_no_tasks() -
 @pytest.mark.slow
 def test_dask_is_imported_only_for_its_settings_and_for_xarray() -> None:
     start = "import sys, coterie.array as da; x = da.ones(1000); x.compute(); "
-    assert run(start + "print(x.chunksize)", DASK_ARRAY__CHUNK_SIZE="800B") == "(100,)\n"
+    assert output_of("-c", start + "print(x.chunksize)", env={"DASK_ARRAY__CHUNK_SIZE": "800B"}) == "(100,)\n"
     program = """
 import xarray as xr
 data = xr.DataArray(da.arange(8.0, chunks=2))
 print(float(xr.map_blocks(lambda block: block - block.mean(), data).max()))
 """
-    assert run(start + program) == "0.5\n"
+    assert output_of("-c", start + program) == "0.5\n"
 
 
 def test_explain_folds_passes_that_are_alike() -> None:

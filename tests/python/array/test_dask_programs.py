@@ -1,4 +1,4 @@
-"""What programs for dask.array and for the array API standard rely on, beyond the results of NumPy's functions."""
+"""The behavior that programs for dask.array and for the array API standard rely on, beyond the results of NumPy's functions."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def test_masks_come_from_dask_and_are_compared() -> None:
         da.assert_eq(x, masked.data)
 
 
-def test_what_was_stored_has_the_chunks_of_its_source() -> None:
+def test_a_stored_array_has_the_chunks_of_its_source() -> None:
     x = da.from_array(A, 3)
     assert da.store(x, np.empty_like(A), return_stored=True).chunks == x.chunks
 
@@ -164,7 +164,7 @@ def test_the_namespace_of_the_standard_has_the_meanings_of_the_standard() -> Non
     assert not hasattr(xp, "unknown")
 
 
-def test_the_sine_of_zero_has_its_sign() -> None:
+def test_sine_keeps_the_sign_of_zero() -> None:
     assert np.signbit(da.sin(da.asarray([0.0, -0.0])).compute()).tolist() == [False, True]
 
 

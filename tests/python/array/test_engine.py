@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import signal
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -12,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from programs import output_of, run_python
 
 import coterie.array as da
 
@@ -180,7 +179,7 @@ def test_a_file_is_read_only_where_elements_are_needed(pick: Callable[[Any], Any
 
 
 @pytest.mark.parametrize("whole", [False, True], ids=["on blocks", "on the whole array"])
-def test_ctrl_c_answers_at_once_though_a_function_goes_on(whole: bool) -> None:
+def test_ctrl_c_returns_at_once_while_a_function_keeps_running(whole: bool) -> None:
     began, released, ended = threading.Event(), threading.Event(), threading.Event()
 
     def slow(block: Any) -> Any:
@@ -204,7 +203,7 @@ def test_ctrl_c_answers_at_once_though_a_function_goes_on(whole: bool) -> None:
 
 
 @pytest.mark.slow
-def test_a_program_can_end_while_an_interrupted_function_goes_on() -> None:
+def test_a_program_can_exit_while_an_interrupted_function_is_running() -> None:
     program = """
 import signal, threading, time
 import coterie.array as da
@@ -220,7 +219,7 @@ try:
 except KeyboardInterrupt:
     print("interrupted")
 """
-    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    ended = run_python("-c", program)
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "interrupted\n", "")
 
 
@@ -252,7 +251,7 @@ def test_ctrl_c_ends_a_long_chain_of_short_functions() -> None:
     ],
     ids=["map_blocks", "map_overlap", "concatenate"],
 )
-def test_a_thousand_functions_and_joins_in_a_row_do_not_end_the_process(step: Callable[[Any], Any]) -> None:
+def test_a_thousand_functions_and_joins_in_a_row_do_not_crash_the_process(step: Callable[[Any], Any]) -> None:
     x = da.zeros(20, chunks=10)
     for _ in range(1000):
         x = step(x)
@@ -335,7 +334,7 @@ go_on.set()
 
 @pytest.mark.slow
 def test_a_forked_child_ends_without_waiting_for_the_functions_of_its_parent() -> None:
-    assert subprocess.check_output([sys.executable, "-W", "ignore", "-c", FORKING], text=True) == "0\n"
+    assert output_of("-W", "ignore", "-c", FORKING) == "0\n"
 
 
 @pytest.mark.parametrize("dtype", ["u1", "i1", "u8"])

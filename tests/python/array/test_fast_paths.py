@@ -78,7 +78,7 @@ def test_least_squares_in_single_precision_keep_all_columns(dtype: str) -> None:
 
 
 @pytest.mark.parametrize("dtype", NUMBERS)
-def test_factorizations(dtype: str) -> None:
+def test_factorizations_match_numpy(dtype: str) -> None:
     values = drawn(dtype, (300, 5))
     assert_same(lambda xp, x: abs(xp.linalg.qr(x)[0]), values, is_exact=False)
     assert_same(lambda xp, x: abs(xp.linalg.qr(x)[1]), values, is_exact=False)
@@ -87,7 +87,7 @@ def test_factorizations(dtype: str) -> None:
 
 
 @pytest.mark.parametrize("dtype", REALS)
-def test_histograms(dtype: str) -> None:
+def test_histograms_match_numpy(dtype: str) -> None:
     limits = [
         None,
         (3, 3),
@@ -105,7 +105,7 @@ def test_histograms(dtype: str) -> None:
 
 
 @pytest.mark.parametrize("dtype", [*NUMBERS, "M8[s]", "m8[s]", "U4"])
-def test_sorting(dtype: str) -> None:
+def test_sorting_matches_numpy(dtype: str) -> None:
     values = drawn(dtype, (1100, 2), is_wide=True)
     assert_same(lambda xp, x: xp.sort(x, axis=0), values)
     assert_same(lambda xp, x: xp.sort(x.ravel()), values)
@@ -113,7 +113,7 @@ def test_sorting(dtype: str) -> None:
 
 
 @pytest.mark.parametrize("dtype", [*REALS, "m8[s]"])
-def test_quantiles(dtype: str) -> None:
+def test_quantiles_match_numpy(dtype: str) -> None:
     methods = itertools.cycle(ranking.METHODS)
     for is_wide, axis in itertools.product((False, True), (None, 0)):
         values = drawn(dtype, (400, 3), is_wide=is_wide)
@@ -132,7 +132,7 @@ def test_quantiles(dtype: str) -> None:
 
 
 @pytest.mark.parametrize("dtype", NUMBERS)
-def test_fourier_transforms(dtype: str) -> None:
+def test_fourier_transforms_match_numpy(dtype: str) -> None:
     values = drawn(dtype, (70, 9))
     for name, n, norm in [
         ("fft", None, None),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import collections
-import subprocess
 import sys
 import threading
 import time
@@ -15,6 +14,7 @@ import pandas as pd
 import pytest
 import xarray as xr
 import zarr
+from programs import output_of
 from waiting import TIMEOUT
 
 import coterie
@@ -285,7 +285,7 @@ def test_netcdf_files_are_read_under_the_lock_and_unpacked_outside_of_it(weather
         "(y := da.ones((2_400_000, 40))).T @ y",
     ],
 )
-def test_memory_follows_the_chunks_of_many_files(expression):
+def test_memory_use_for_many_files_depends_on_the_chunk_size(expression):
     program = f"""
 import numpy as np, coterie.array as da
 
@@ -302,7 +302,7 @@ before = peak()
 ({expression}).compute(threads=2)
 print(peak() - before)
 """
-    assert int(subprocess.check_output([sys.executable, "-c", program])) < 100  # of 768 MB
+    assert int(output_of("-c", program)) < 100  # of 768 MB
 
 
 @pytest.mark.slow
@@ -326,5 +326,5 @@ def test_running_sums_in_blocks_are_right_however_the_axis_is_divided(chunks):
     assert da.from_array(small).cumsum(0).sum().compute(memory_limit=100_000) == small.cumsum(0).sum()
 
 
-def test_quantiles_without_nan_of_no_integers_are_nan():
+def test_nanquantile_of_an_empty_integer_array_is_nan():
     assert np.isnan(da.nanquantile(np.zeros((0, 2), int), 0.3, axis=0, method="lower").compute()).all()

@@ -28,7 +28,7 @@ from coterie.array.lib import stride_tricks
 
 # The engine reshapes in blocks only beyond 2**20 elements.
 CHUNK, SIZES = 1 << 16, (17 << 16, 34 << 16)
-ADDED = 4 * (SIZES[1] - SIZES[0])  # the bytes that the larger source has more
+ADDED = 4 * (SIZES[1] - SIZES[0])  # the difference between the sizes of the two sources, in bytes
 ELEMENTS = np.random.default_rng(0).uniform(0.1, 0.9, CHUNK).astype("f4")
 
 # Each line has names, and the arguments for each of them or an expression with `f`. The arrays are read from a source:
@@ -300,7 +300,7 @@ def measured(table: list[tuple[str, str]]) -> Any:
 
 
 @measured([*cases(STREAMING), ("ufuncs", "")])
-def test_memory_follows_the_chunks(name: str, arguments: str) -> None:
+def test_memory_use_depends_on_the_chunk_size(name: str, arguments: str) -> None:
     small, large = (measure(name, arguments, size, "24 MiB") for size in SIZES)
     assert large.planned - small.planned < ADDED / 3
     assert large.traced - small.traced < ADDED / 3

@@ -94,7 +94,7 @@ def test_dates_and_durations_are_reduced(kind: str) -> None:
     assert da.groupby_reduce(x, [0, 0, 1, 1], "count")[0].compute().tolist() == [2, 1]
 
 
-def test_what_cannot_be_reduced_in_groups_is_refused() -> None:
+def test_invalid_grouped_reductions_are_refused() -> None:
     for x, name in [(np.zeros(2, "M8[D]"), "sum"), (["a", "b"], "max"), ([1j, 2j], "min")]:
         with pytest.raises(TypeError, match="astype"):
             da.groupby_reduce(x, [0, 0], name)

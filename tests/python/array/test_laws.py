@@ -56,9 +56,9 @@ ELSEWHERE = """
 def test_random_programs_give_what_numpy_gives() -> None:
     mismatches = []
 
-    def report(fault: Any) -> None:
-        mismatches.append(fault)
-        sys.stdout.write(f"\n{fault}")
+    def report(failure: Any) -> None:
+        mismatches.append(failure)
+        sys.stdout.write(f"\n{failure}")
 
     # A long search begins elsewhere each time.
     first, count = (int(time.time()) * 1000, PROGRAMS) if PROGRAMS else (0, 2000)
@@ -77,20 +77,20 @@ def test_no_public_operation_is_missing_from_the_programs() -> None:
 
 
 @pytest.mark.slow
-def test_a_planted_fault_is_found_and_its_program_has_only_the_steps_that_it_needs(
+def test_a_planted_bug_is_found_and_its_program_has_only_the_steps_that_it_needs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     flip = da.flip
     monkeypatch.setattr(da, "flip", lambda x, axis=None: flip(x, axis) * 1.5)
     journal = os.open(os.devnull, os.O_WRONLY)
-    faults = (array_programs.draw(seed, Counter(), journal) for seed in range(1000))
-    steps = next(fault.steps for fault in faults if fault and "da.flip(" in fault.steps[-1].ours)
+    failures = (array_programs.draw(seed, Counter(), journal) for seed in range(1000))
+    steps = next(failure.steps for failure in failures if failure and "da.flip(" in failure.steps[-1].ours)
     assert len(steps) <= 3
     os.close(journal)
 
 
 @pytest.mark.slow
-def test_a_program_that_ends_its_process_is_found() -> None:
+def test_a_program_that_crashes_its_process_is_found() -> None:
     crash = "v0 = da.ones(3).map_blocks(lambda block: __import__('os').abort(), dtype=float)"
-    fault = array_programs.ends_process([array_programs.Step("v0", crash, "v0 = np.ones(3)", "")], "")
-    assert str(fault) == "Aborted"
+    failure = array_programs.ends_process([array_programs.Step("v0", crash, "v0 = np.ones(3)", "")], "")
+    assert str(failure) == "Aborted"

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 from typing import Any
 
 import numpy as np
 import pytest
+from programs import output_of
 
 import coterie.array as da
 from coterie.array import linalg
@@ -142,7 +140,7 @@ def test_factors_of_a_tall_matrix_are_accurate_at_any_condition(
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf])
-def test_an_element_that_is_not_finite_spoils_the_columns_of_r_that_it_does_in_numpy(
+def test_a_non_finite_element_affects_the_same_columns_of_r_as_in_numpy(
     value: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(linalg, "_PIECE", 1024)
@@ -171,9 +169,7 @@ def test_a_long_wide_matrix_is_factorized_piece_by_piece(monkeypatch: pytest.Mon
 @pytest.mark.slow
 def test_the_stack_of_a_thread_suffices_for_the_parallel_routines_of_openblas() -> None:
     program = "import coterie.array as da; da.linalg.inv(da.eye(500)).compute()"
-    subprocess.run(
-        [sys.executable, "-c", program], check=True, env={**os.environ, "OPENBLAS_NUM_THREADS": "2"}
-    )
+    output_of("-c", program, env={"OPENBLAS_NUM_THREADS": "2"})
 
 
 def test_lazy_results_of_numpys_linalg_convert_as_numpys_own() -> None:

@@ -50,7 +50,7 @@ def arrays(is_ours: bool) -> dict[str, Any]:
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("row", [one.strip() for one in SAME.replace("\n", ";").split(";") if one.strip()])
-def test_it_is_what_numpy_gives(row: str) -> None:
+def test_an_expression_matches_numpy(row: str) -> None:
     wanted, actual = (eval(row, arrays(is_ours)) for is_ours in (False, True))
     actual = actual.compute() if isinstance(actual, da.Array) else actual
     same(actual, wanted)

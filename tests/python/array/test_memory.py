@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
+from programs import output_of
 
 import coterie.array as da
 from coterie.array._core import calls
@@ -61,18 +60,15 @@ for work in json.loads(sys.argv[1]):
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="the system does not tell the memory")
 def test_no_operation_needs_much_more_than_its_memory_limit() -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, json.dumps(WORK)], capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    peaks = dict(map(json.loads, done.stdout.splitlines()))
+    output = output_of("-c", PROGRAM, json.dumps(WORK), timeout=600)
+    peaks = dict(map(json.loads, output.splitlines()))
     assert list(peaks) == WORK
     # NumPy's functions and the allocator need some memory of their own. The whole array has 152 MiB.
     assert {work: peak for work, peak in peaks.items() if peak > 60} == {}
 
 
 @pytest.mark.slow
-def test_a_result_that_does_not_fit_is_refused_and_an_intermediate_one_lies_in_a_file(
+def test_a_result_that_does_not_fit_is_refused_and_an_intermediate_one_is_spilled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     x = da.random.default_rng(1).normal(size=1_000_000, chunks=100_000)

@@ -42,7 +42,7 @@ fix(a * 3) ; i0(a) ; sinc(a) ; isreal(c) ; iscomplex(c) ; isneginf(1 / (a * 0)) 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:divide by zero")
 @pytest.mark.parametrize("row", [one.strip() for one in SAME.replace("\n", ";").split(";") if one.strip()])
-def test_it_is_what_numpy_gives(row: str) -> None:
+def test_an_expression_matches_numpy(row: str) -> None:
     arrays = {"a": A, "s": S, "v": V, "c": C}
     wanted = eval(f"np.{row}", {"np": np, "A": A, **arrays})
     ours = {name: da.from_array(one, chunks=4) for name, one in arrays.items()}
@@ -318,7 +318,7 @@ def test_a_computation_is_drawn_as_its_passes(tmp_path: Path) -> None:
         x.visualize("passes.png")
 
 
-def test_programs_that_know_dasks_insides_get_an_answer() -> None:
+def test_dasks_private_attributes_are_available() -> None:
     x = da.ones((4, 4), chunks=2) > 0
     x._meta = x._meta.astype(bool)
     with pytest.raises(TypeError, match="astype"):

@@ -102,7 +102,7 @@ def arrays(xp: Any, chunks: Any = (5, 4)) -> dict[str, Any]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row", ROWS)
-def test_it_is_what_numpy_gives(row: str) -> None:
+def test_an_expression_matches_numpy(row: str) -> None:
     with warnings.catch_warnings(), np.errstate(all="ignore"):
         warnings.simplefilter("ignore")
         wanted = np.asarray(eval(row, arrays(np)))

@@ -340,7 +340,7 @@ def test_ranges_of_unknown_lengths_promise_no_length(part: slice) -> None:
     np.testing.assert_array_equal(x.compute(), values)
 
 
-def test_an_ellipsis_between_index_arrays_also_orders_what_is_assigned() -> None:
+def test_an_ellipsis_between_index_arrays_also_orders_the_axes_of_an_assigned_value() -> None:
     values = np.arange(24.0).reshape(4, 2, 3)
     x = da.from_array(values.copy())
     for key in ((slice(None), 1, ..., [0]), ([0, 1], ..., slice(None), 2), (0, ..., [1, 0], slice(None))):
@@ -350,7 +350,7 @@ def test_an_ellipsis_between_index_arrays_also_orders_what_is_assigned() -> None
 
 
 @pytest.mark.parametrize("lines", [(), (0,), (0, 0), (3, 0), (1, 0)])
-def test_nothing_may_be_assigned_to_an_empty_selection(lines: tuple[int, ...]) -> None:
+def test_an_empty_value_may_be_assigned_to_an_empty_selection(lines: tuple[int, ...]) -> None:
     for key in ([], ([],), ([], ...)):
         x = da.ones(5, chunks=2)
         x[key] = np.zeros(lines)
@@ -367,7 +367,7 @@ def test_a_length_is_known_although_that_of_another_axis_is_not() -> None:
     assert [row.compute().tolist() for row in joined] == [[1, 1], [1, 1]]
 
 
-def test_what_has_a_known_shape_again_is_an_array_like_others() -> None:
+def test_a_result_whose_shape_is_known_again_is_an_ordinary_array() -> None:
     x = da.arange(-5.0, 5, chunks=3)
     y = da.nanquantile(x[x > 0], [0.25, 0.5], axis=0)
     actual = y.map_overlap(lambda block: np.roll(block, 1), depth=1, boundary="periodic")

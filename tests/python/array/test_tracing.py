@@ -50,7 +50,7 @@ def traced(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
 
 
 def by_blocks(function: Callable[[Any], Any], a: Any, chunks: tuple[int, int]) -> Any:
-    """What a function gives for the chunks of an array."""
+    """Return the results of a function for the chunks of an array."""
     rows, columns = ([*range(0, length, size), length] for length, size in zip(a.shape, chunks, strict=True))
     return np.block([[function(a[i:j, k:m].copy()) for k, m in pairwise(columns)] for i, j in pairwise(rows)])
 
@@ -156,7 +156,7 @@ def test_random_filters_give_the_same_in_the_engine() -> None:
         )
         read = rng.choice([*READ])
         actual = READ[read](x.map_overlap(eval(f"lambda b: {text}", names), **settings))
-        names["open"] = open  # what the engine does not know keeps it from computing the function itself
+        names["open"] = open  # an operation that the engine lacks prevents tracing
         wanted = READ[read](x.map_overlap(eval(f"lambda b: ({text}) if open else 0", names), **settings))
         np.testing.assert_allclose(
             actual.compute(),
@@ -219,7 +219,7 @@ def sorting(block: Any) -> Any:
     [changing, in_place, into_another, branching, converting, reading_a_list, drawing, sorting],
     ids=lambda function: function.__name__,
 )
-def test_a_function_that_does_more_runs_as_it_was_written(function: Any, traced: list[bool]) -> None:
+def test_an_untraceable_function_is_called_for_each_block(function: Any, traced: list[bool]) -> None:
     a = np.random.default_rng(3).normal(size=(12, 8))
     before = a.copy()
     actual = da.from_array(a, (5, 8)).map_blocks(function, dtype=float).compute()
@@ -251,7 +251,7 @@ def test_a_block_that_a_function_returns_is_not_the_callers_memory() -> None:
         assert a.sum() == 16
 
 
-def test_what_a_function_promised_wrongly_is_refused_as_before(traced: list[bool]) -> None:
+def test_a_wrong_shape_or_dtype_is_refused_for_traceable_functions_too(traced: list[bool]) -> None:
     x = da.ones((4, 4), chunks=2)
     with pytest.raises(TypeError, match="not those of the promised dtype"):
         x.map_blocks(lambda block: block / 4, dtype=int).compute()

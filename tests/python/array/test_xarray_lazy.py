@@ -1,4 +1,4 @@
-"""What xarray and flox keep lazy only for Dask's arrays is lazy here, too, and has Dask's results."""
+"""Operations that xarray and flox keep lazy only for Dask's arrays are lazy here, too, and have Dask's results."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ t.rolling(time=4, center=True).max() ; t.rolling(time=30, min_periods=2).std() ;
 t.ffill("time") ; t.bfill("lat") ; t.ffill("time", limit=2) ; t.bfill("time", limit=30) ; t.chunk(time=-1).interpolate_na("time", limit=1)
 """),
 )
-def test_what_bottleneck_computes_is_lazy(program: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_operations_with_bottleneck_are_lazy(program: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert all(isinstance(one, da.Array) for one in holds(compared(program, monkeypatch)))
 
 
@@ -253,11 +253,13 @@ def test_an_xarray_that_was_not_tested_gets_a_warning(monkeypatch: pytest.Monkey
         xarray_hooks._install.__wrapped__()
 
 
-def test_a_data_set_shows_whose_arrays_it_has() -> None:
+def test_the_repr_of_a_data_set_names_coterie() -> None:
     assert "coterie.array<chunksize=(25, 4, 8)>" in repr(chunked("coterie"))
 
 
-def test_without_dask_a_warning_says_what_is_not_lazy(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_dask_a_warning_names_the_operations_that_are_not_lazy(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     manager._warn_without_dask.cache_clear()
     monkeypatch.setattr(importlib.util, "find_spec", lambda _: None)
     with pytest.warns(UserWarning, match="map_blocks.*pip install"):
@@ -291,7 +293,7 @@ def test_linear_algebra_of_numpy_is_lazy_and_keeps_its_meaning(
         np.testing.assert_allclose(signed(one.compute()), signed(other), atol=1e-10)
 
 
-def test_linear_algebra_keeps_what_only_numpy_does() -> None:
+def test_linear_algebra_falls_back_to_numpy_for_unsupported_arguments() -> None:
     a = da.from_array(TALL, 3)
     assert isinstance(np.linalg.lstsq(a, a[:, 0], rcond=0.5)[0], np.ndarray)
     assert f"{np.linalg.norm(a):.3f}" == f"{np.linalg.norm(TALL):.3f}"

@@ -1,4 +1,4 @@
-"""What the tests with xarray share."""
+"""Shared data and helpers of the tests with xarray."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def chunked(kind: str) -> xr.Dataset:
 
 
 def holds(actual: Any) -> list[Any]:
-    """What holds the elements of each variable that is not a coordinate."""
+    """Return the holder of the elements of each variable that is not a coordinate."""
     return (
         [one.data for one in actual.data_vars.values()] if isinstance(actual, xr.Dataset) else [actual.data]
     )
