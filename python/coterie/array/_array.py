@@ -18,13 +18,7 @@ from coterie.array._core import base, chunking, earlier, running
 from coterie.array._core.earlier import also_accepts
 from coterie.array._core.masks import has_mask, is_masked
 from coterie.array._core.resolver import boxed
-from coterie.array._core.types import (
-    ArrayLike,
-    ChunksLike,
-    DTypeLike,
-    NDArray,
-    Shape,
-)
+from coterie.array._core.types import ArrayLike, ChunksLike, DTypeLike, NDArray, Shape
 from coterie.array._interop import dask, picture, protocols, xarray_hooks
 from coterie.array._interop.dask import from_graph as _from_graph
 from coterie.array._io import files, storing

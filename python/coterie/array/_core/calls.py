@@ -18,22 +18,16 @@ from coterie.array._core.expressions import (
     Ranks,
     Region,
     RemoteRead,
-    Span,
     View,
     last_operation,
 )
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.sources import Reader
 from coterie.array._core.threads import inside, this_thread
-from coterie.array._core.types import (
-    Chunks,
-    DType,
-    DTypeLike,
-    NDArray,
-)
+from coterie.array._core.types import Chunks, DType, DTypeLike, NDArray, Span
 from coterie.exceptions import InternalError
 
-__all__ = ["Block", "Ranks", "Region"]  # imported names that the routines take from here
+__all__ = ["Ranks", "Region"]  # imported names that the routines take from here
 
 #: Computes a block of a result from its number, its region, and the blocks of its inputs.
 OnBlocks = Callable[[Block, Region, list[NDArray]], object]
@@ -70,12 +64,7 @@ def check_width(dtype: DType, name: str) -> None:
         raise TypeError(f"{name} needs the width of its text; say dtype='{dtype.kind}20', for example")
 
 
-def wrap(
-    function: OnBlocks,
-    name: str,
-    inputs: Sequence[DType],
-    dtype: DType,
-) -> BlockFunction:
+def wrap(function: OnBlocks, name: str, inputs: Sequence[DType], dtype: DType) -> BlockFunction:
     """Wrap a function for the engine: it gets NumPy arrays, and its result is given the promised shape and dtype."""
     check_width(dtype, name)
 
@@ -103,7 +92,8 @@ def reading(reader: Reader, chunks: Chunks) -> ArrayNode:
 
     name, dtype = stored.name_of(reader.source), reader.dtype
     kind = RemoteRead if stored.is_remote(reader.source) else BlockFunction
-    function = kind(wrap(read, name, [], dtype).call, reader=reader)
+    function = kind(wrap(read, name, [], dtype).call)
+    function.reader = reader
     cuts = stored.read_cuts(reader.source, chunks, dtype.itemsize)
     return ArrayNode.call(
         function, name, [], list(map(sum, chunks)), dtype.str, cuts, elastic=True, borrows=True
@@ -131,11 +121,7 @@ def on_blocks(
 
 
 def elementwise(
-    function: Callable[..., object],
-    name: str,
-    arrays: Sequence[Array],
-    shape: Sequence[int],
-    dtype: DType,
+    function: Callable[..., object], name: str, arrays: Sequence[Array], shape: Sequence[int], dtype: DType
 ) -> ArrayNode:
     """Return an expression that calls an elementwise function.
 

@@ -42,10 +42,7 @@ def cuts(chunks: Iterable[int]) -> list[int]:
 
 
 def normalize(
-    chunks: Any,
-    shape: Sequence[int],
-    dtype: DType | None = None,
-    previous: Chunks | None = None,
+    chunks: Any, shape: Sequence[int], dtype: DType | None = None, previous: Chunks | None = None
 ) -> Chunks:
     """Return the lengths of all chunks that `chunks` describes, in any notation of dask.array."""
     if not shape:

@@ -9,7 +9,10 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from importlib import import_module
 from numbers import Integral
-from typing import Any, NamedTuple
+from typing import Any
+
+# The positions of the functions in an active callback of Dask.
+_START, _START_STATE, _PRETASK, _POSTTASK, _FINISH = range(5)
 
 
 def get(name: str) -> Any:
@@ -37,22 +40,11 @@ def _import_if_configured() -> None:
             import_module("dask")
 
 
-class _Hooks(NamedTuple):
-    """An active callback of Dask. Each field is a function, or None."""
-
-    start: object
-    start_state: object
-    pretask: object
-    posttask: object
-    finish: object
-
-
 @contextlib.contextmanager
 def progress_bars() -> Iterator[Callable[[int, int | None], None] | None]:
     """Run Dask's active progress bars; yield a function that takes the per cent done, or None without a bar."""
     callbacks = sys.modules.get("dask.callbacks")
-    active = map(_Hooks._make, getattr(getattr(callbacks, "Callback", None), "active", ()))
-    bars = list(filter(_is_bar, active))
+    bars = [one for one in getattr(getattr(callbacks, "Callback", None), "active", ()) if _is_bar(one)]
     if callbacks is None or not bars:
         yield None
         return
@@ -64,28 +56,28 @@ def progress_bars() -> Iterator[Callable[[int, int | None], None] | None]:
         "running": (),
     }
 
-    def call(name: str, *args: object) -> None:
+    def call(position: int, *args: object) -> None:
         for bar in bars:
-            if (hook := getattr(bar, name)) is not None:
+            if (hook := bar[position]) is not None:
                 hook(*args)
 
     def advance(done: int, _total: int | None) -> None:
         for task in range(len(state["finished"]), done):
-            call("pretask", task, {}, state)
+            call(_PRETASK, task, {}, state)
             state.update(finished=range(task + 1), ready=range(task + 1, 100))
-            call("posttask", task, None, {}, state, 0)
+            call(_POSTTASK, task, None, {}, state, 0)
 
     # As in Dask, computations within this one do not start the bars again.
     with callbacks.local_callbacks():
-        call("start", {})
-        call("start_state", {}, state)
+        call(_START, {})
+        call(_START_STATE, {}, state)
         try:
             yield advance
         finally:
-            call("finish", {}, state, bool(state["ready"]))
+            call(_FINISH, {}, state, bool(state["ready"]))
 
 
-def _is_bar(hooks: _Hooks) -> bool:
+def _is_bar(hooks: Sequence[object]) -> bool:
     """Whether a callback only shows progress. Others, such as caches and profilers, need real tasks."""
-    kinds = type(getattr(hooks.finish, "__self__", None)).__mro__
+    kinds = type(getattr(hooks[_FINISH], "__self__", None)).__mro__
     return any(kind.__name__ in ("ProgressBar", "TqdmCallback") for kind in kinds)

@@ -1,12 +1,12 @@
 """The engine's expressions as lists of operations, for code that inspects, divides or pickles them.
 
-Each operation refers to its inputs by their slots: their positions in the list.
+Each operation refers to its inputs by their slots: their positions in the list. Its method `build` takes the
+expression in each slot, and returns its own.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass
 from typing import Any, NamedTuple, get_args
 
 import numpy as np
@@ -14,21 +14,19 @@ import numpy as np
 from coterie._coterie import ArrayBlock, ArrayNode, array_steps
 from coterie.array._core.homes import Home
 from coterie.array._core.sources import Reader
-from coterie.array._core.types import NDArray
+from coterie.array._core.types import NDArray, Span, ViewAxis
 from coterie.exceptions import InternalError
 
 #: The number of a block along each axis.
 Block = tuple[int, ...]
 #: The start and the end of a block along each axis.
 Region = tuple[tuple[int, int], ...]
-#: The part of an input's axis that each block of a call needs: all of it (None), or ``(axis, ranges)`` with a range
-#: for each block along an axis of the result.
+#: A `Span` that is the whole axis, or that has explicit ranges.
 BlockSpan = tuple[int, Sequence[tuple[int, int]]] | None
-#: The same, or an axis of the result: each block then needs its own range along that axis.
-Span = BlockSpan | int
-#: How a view reads an axis of its input: at one `index`, or along an axis of the view by ``(axis, start, step)``
-#: or by ``(axis, indices)``.
-ViewAxis = int | tuple[int, int, int] | tuple[int, Sequence[int] | NDArray]
+#: The engine returns the indices of a view as a list.
+ListedAxis = ViewAxis | tuple[int, list[int]]
+# The expression in each slot.
+_Nodes = Sequence[ArrayNode] | Mapping[int, ArrayNode]
 
 
 class Ranks(NamedTuple):
@@ -40,26 +38,26 @@ class Ranks(NamedTuple):
     result: Callable[[int, Any], object]
 
 
-@dataclass(eq=False)
 class BlockFunction:
     """A Python function that the engine calls for blocks, with the facts that planners need about it."""
 
-    call: Callable[[Block, Region, Sequence[ArrayBlock | NDArray]], NDArray | ArrayNode]
-    _: KW_ONLY
     #: Whether only this process can call it, for example because it writes to an open file.
-    stays_here: bool = False
+    stays_here = False
     #: Whether it starts a computation of its own, which a worker of a cluster cannot do.
-    is_nested: bool = False
+    is_nested = False
     #: The statistic of its input that it returns. A cluster can divide such a call.
     ranks: Ranks | None = None
     #: Whether it is the last step of `ranks.in_two_passes`.
-    has_passes: bool = False
+    has_passes = False
     #: The reader of the file or other object that its elements come from.
     reader: Reader | None = None
     #: The Dask array that it computes as a whole.
     dask_array: object = None
     #: The cluster that its array belongs to.
     home: Home | None = None
+
+    def __init__(self, call: Callable[[Block, Region, Sequence[ArrayBlock | NDArray]], NDArray]) -> None:
+        self.call = call
 
     def __call__(self, block: Block, region: Region, blocks: list[ArrayBlock]) -> NDArray | ArrayNode:
         return self.call(block, region, blocks)
@@ -76,11 +74,17 @@ class Memory(NamedTuple):
 
     elements: ArrayBlock | NDArray
 
+    def build(self, _: _Nodes) -> ArrayNode:
+        return ArrayNode.memory(self.elements)
+
 
 class Count(NamedTuple):
     """The index of each element in C order."""
 
     shape: list[int]
+
+    def build(self, _: _Nodes) -> ArrayNode:
+        return ArrayNode.count(self.shape)
 
 
 class Drawn(NamedTuple):
@@ -91,6 +95,9 @@ class Drawn(NamedTuple):
     bound: int
     state: tuple[int, int]
 
+    def build(self, _: _Nodes) -> ArrayNode:
+        return ArrayNode.drawn(*self)
+
 
 class Map(NamedTuple):
     """An elementwise loop of the engine."""
@@ -100,13 +107,25 @@ class Map(NamedTuple):
     shape: list[int]
     dtype: str
 
+    def build(self, nodes: _Nodes) -> ArrayNode:
+        operands = [nodes[slot] for slot in self.inputs]
+        if self.name == "cast":
+            return _supported(operands[0].cast(self.dtype))
+        if self.name == "where":
+            mask, yes, no = operands
+            return _supported(ArrayNode.select(mask, yes, no, self.shape))
+        return _supported(ArrayNode.map(self.name, operands, self.shape))
+
 
 class View(NamedTuple):
     """A selection, transposition or broadcast. `axes` has an entry for each axis of the source."""
 
     source: int
     shape: list[int]
-    axes: Sequence[ViewAxis]
+    axes: Sequence[ListedAxis]
+
+    def build(self, nodes: _Nodes) -> ArrayNode:
+        return nodes[self.source].view(self.shape, list(map(with_index_array, self.axes)))
 
 
 class Reshape(NamedTuple):
@@ -115,12 +134,18 @@ class Reshape(NamedTuple):
     source: int
     shape: list[int]
 
+    def build(self, nodes: _Nodes) -> ArrayNode:
+        return nodes[self.source].reshape(self.shape)
+
 
 class Assemble(NamedTuple):
     """An array made of parts, each with its origin and its slot. Later parts cover earlier ones."""
 
     parts: list[tuple[list[int], int]]
     shape: list[int]
+
+    def build(self, nodes: _Nodes) -> ArrayNode:
+        return ArrayNode.assemble([(origin, nodes[slot]) for origin, slot in self.parts], self.shape)
 
 
 class Fold(NamedTuple):
@@ -130,6 +155,9 @@ class Fold(NamedTuple):
     name: str
     reduced: list[bool]
 
+    def build(self, nodes: _Nodes) -> ArrayNode:
+        return _supported(nodes[self.source].fold(self.name, self.reduced))
+
 
 class Scan(NamedTuple):
     """A cumulative sum or product."""
@@ -137,6 +165,9 @@ class Scan(NamedTuple):
     source: int
     name: str
     axis: int
+
+    def build(self, nodes: _Nodes) -> ArrayNode:
+        return _supported(nodes[self.source].scan(self.name, self.axis))
 
 
 class Call(NamedTuple):
@@ -153,6 +184,11 @@ class Call(NamedTuple):
     is_elastic: bool
     #: Whether the function neither changes nor keeps its inputs.
     borrows: bool
+
+    def build(self, nodes: _Nodes) -> ArrayNode:
+        function, name, inputs, shape, dtype, cuts, is_elastic, borrows = self
+        given = [(nodes[slot], spans) for slot, spans in inputs]
+        return ArrayNode.call(function, name, given, shape, dtype, cuts, is_elastic, borrows)
 
 
 Operation = Memory | Count | Drawn | Map | View | Reshape | Assemble | Fold | Scan | Call
@@ -188,10 +224,10 @@ def functions_in(operations: Sequence[Operation]) -> list[BlockFunction]:
 def inputs_of(operation: Operation) -> list[int]:
     """Return the slots of an operation's inputs."""
     match operation:
-        case Memory() | Count() | Drawn():
-            return []
         case Map():
             return operation.inputs
+        case Memory() | Count() | Drawn():
+            return []
         case Call():
             return [slot for slot, _ in operation.inputs]
         case Assemble():
@@ -200,44 +236,15 @@ def inputs_of(operation: Operation) -> list[int]:
             return [operation.source]
 
 
-def build(operation: Operation, nodes: Sequence[ArrayNode] | Mapping[int, ArrayNode]) -> ArrayNode:  # noqa: C901, PLR0912 - a case for each operation
-    """Return the expression for an operation; `nodes` has the expression in each slot."""
-    node: ArrayNode | None
-    match operation:
-        case Memory(elements):
-            node = ArrayNode.memory(elements)
-        case Count(shape):
-            node = ArrayNode.count(shape)
-        case Drawn(shape, law, bound, state):
-            node = ArrayNode.drawn(shape, law, bound, state)
-        case Map("cast", [source], _, dtype):
-            node = nodes[source].cast(dtype)
-        case Map("where", [mask, yes, no], shape):
-            node = ArrayNode.select(nodes[mask], nodes[yes], nodes[no], shape)
-        case Map(name, slots, shape):
-            node = ArrayNode.map(name, [nodes[slot] for slot in slots], shape)
-        case View(source, shape, axes):
-            node = nodes[source].view(shape, list(map(with_index_array, axes)))
-        case Reshape(source, shape):
-            node = nodes[source].reshape(shape)
-        case Assemble(parts, shape):
-            node = ArrayNode.assemble([(origin, nodes[slot]) for origin, slot in parts], shape)
-        case Fold(source, name, reduced):
-            node = nodes[source].fold(name, reduced)
-        case Scan(source, name, axis):
-            node = nodes[source].scan(name, axis)
-        case Call(function, name, inputs, shape, dtype, cuts, is_elastic, borrows):
-            given = [(nodes[slot], spans) for slot, spans in inputs]
-            node = ArrayNode.call(function, name, given, shape, dtype, cuts, is_elastic, borrows)
+def _supported(node: ArrayNode | None) -> ArrayNode:
     if node is None:
-        raise InternalError(f"the engine cannot rebuild an operation of its own: {operation}")
+        raise InternalError("the engine cannot rebuild an operation of its own")
     return node
 
 
-def with_index_array(axis: ViewAxis) -> ViewAxis:
+def with_index_array(axis: ListedAxis) -> ViewAxis:
     """Return the axis of a view with its indices, if it has any, as the aligned array that the engine takes."""
-    match axis:
-        case (along, indices):
-            return along, np.require(indices, np.int64, "A")
-        case _:
-            return axis
+    if isinstance(axis, int) or len(axis) == 3:
+        return axis
+    along, indices = axis
+    return along, np.require(indices, np.int64, "A")

@@ -15,9 +15,7 @@ import numpy as np
 from coterie._coterie import ArrayNode
 from coterie.array._core import running
 from coterie.array._core.base import Array, arrays_in, from_node, is_unresolved, map_arrays
-from coterie.array._core.types import (
-    DType,
-)
+from coterie.array._core.types import DType
 from coterie.array._core.unresolved import Part, Unresolved, promise
 
 # Lengths that stand for an unknown one. With 0, x[:10] shows that its length depends on that of x, and with 1,

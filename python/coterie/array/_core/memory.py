@@ -9,11 +9,7 @@ from coterie.array._core import chunking
 from coterie.array._core.base import Array, from_node, new_array
 from coterie.array._core.masks import Masked
 from coterie.array._core.resolver import Resolver
-from coterie.array._core.types import (
-    Chunks,
-    ChunksLike,
-    NDArray,
-)
+from coterie.array._core.types import Chunks, ChunksLike, NDArray
 from coterie.array._core.unresolved import Unresolved, promise
 
 

@@ -21,11 +21,7 @@ from coterie.array._core.quantiles import (
     numbers,
     statistic,
 )
-from coterie.array._core.types import (
-    Chunks,
-    DTypeLike,
-    NDArray,
-)
+from coterie.array._core.types import Chunks, DTypeLike, NDArray
 
 
 def in_two_passes(

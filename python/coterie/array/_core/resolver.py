@@ -11,10 +11,7 @@ import numpy as np
 
 from coterie._base.sizes import parse_bytes
 from coterie.array._core.base import Array, arrays_in, map_arrays, state_of
-from coterie.array._core.types import (
-    ChunksLike,
-    NDArray,
-)
+from coterie.array._core.types import ChunksLike, NDArray
 
 
 class Unresolved:

@@ -21,14 +21,7 @@ from coterie._engine import choice
 from coterie._pool import cpus, progress as bars
 from coterie._pool.progress import Watcher
 from coterie.array._core import calls, dask_settings, homes, threads as _context
-from coterie.array._core.base import (
-    Array,
-    assign,
-    from_node,
-    is_unresolved,
-    map_arrays,
-    with_chunks,
-)
+from coterie.array._core.base import Array, assign, from_node, is_unresolved, map_arrays, with_chunks
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import functions_in, operations_of
 from coterie.array._core.masks import Masked, is_masked, parts_of
@@ -37,9 +30,7 @@ from coterie.array._core.resolver import Resolver, unresolved_of
 from coterie.array._core.selection import Filtered
 from coterie.array._core.stored import REMOTE_THREADS
 from coterie.array._core.threads import refuse_in_trace, this_thread
-from coterie.array._core.types import (
-    NDArray,
-)
+from coterie.array._core.types import NDArray
 from coterie.array._core.unresolved import Unresolved, promise, resolved_inputs
 from coterie.exceptions import ConfigError
 

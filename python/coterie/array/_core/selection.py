@@ -22,11 +22,7 @@ from coterie.array._core.base import (
 )
 from coterie.array._core.calls import node
 from coterie.array._core.resolver import Resolver
-from coterie.array._core.types import (
-    Chunks,
-    NDArray,
-    Shape,
-)
+from coterie.array._core.types import Chunks, NDArray, Shape
 from coterie.array._core.unresolved import Unresolved
 
 

@@ -15,10 +15,7 @@ import numpy as np
 
 from coterie.array._core.portable import Portable
 from coterie.array._core.stored import library_lock, lock_of, with_lock
-from coterie.array._core.types import (
-    DType,
-    NDArray,
-)
+from coterie.array._core.types import DType, NDArray
 
 # The value for a missing element, for each kind of dtype that has one.
 _MISSING = {"f": np.nan, "c": np.nan, "M": "NaT", "m": "NaT", "S": b"", "U": ""}

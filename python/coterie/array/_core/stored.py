@@ -11,9 +11,7 @@ from numbers import Integral
 from typing import Any
 
 from coterie.array._core import chunking
-from coterie.array._core.types import (
-    Chunks,
-)
+from coterie.array._core.types import Chunks
 
 # The libraries behind HDF5 and netCDF files are not thread-safe, not even for two files. h5py has a lock of its own,
 # netCDF4 and PyTables have none, and all may use the same copy of the HDF5 library: so they all share this lock.

@@ -30,10 +30,7 @@ from coterie.array._core.expressions import (
     operations_of,
 )
 from coterie.array._core.threads import inside
-from coterie.array._core.types import (
-    DType,
-    NDArray,
-)
+from coterie.array._core.types import DType, NDArray
 
 # These instructions depend only on their operands, and have no side effects. The names are
 # those of several versions of Python. A function with any other instruction is not traced.
@@ -145,26 +142,19 @@ class Traced(BlockFunction):
         self,
         function: object,
         on_arrays: Callable[[Block, list[Array]], object],
-        as_written: BlockFunction,
+        as_written: Callable[[Block, Region, Sequence[ArrayBlock | NDArray]], NDArray],
         dtypes: Sequence[DType],
         chunks: Sequence[tuple[int, ...]],
         dtype: DType,
     ) -> None:
-        super().__init__(as_written.call)
+        super().__init__(as_written)
         self._function, self._on_arrays = function, on_arrays
         self._dtypes, self._chunks, self._dtype = dtypes, chunks, dtype
         self._known: dict[Hashable, _Trace | None] = {}
         self._read: list[object] = []
 
     def __reduce__(self) -> tuple[object, ...]:  # the expressions stay here
-        given = (
-            self._function,
-            self._on_arrays,
-            BlockFunction(self.call),
-            self._dtypes,
-            self._chunks,
-            self._dtype,
-        )
+        given = (self._function, self._on_arrays, self.call, self._dtypes, self._chunks, self._dtype)
         return Traced, given
 
     def __call__(self, block: Block, region: Region, blocks: list[ArrayBlock]) -> NDArray | ArrayNode:
@@ -209,16 +199,14 @@ class Traced(BlockFunction):
             return None
         if not isinstance(result, Array) or (result.shape, result.dtype) != (shape, self._dtype):
             return None
-        if (expression := state_of(result).node) is None or len(
-            operations := operations_of(expression)
-        ) > _STEPS:
+        if (expression := state_of(result).node) is None:
             return None
+        operations = operations_of(expression)
         # Without a loop, the result would be the memory of a block. And if the engine has to call NumPy anyway, one
         # call of the whole function is faster.
         has_loop = any(isinstance(one, (Map, Fold)) for one in operations)
-        if not has_loop or any(one is not _PLACEHOLDER for one in functions_in(operations)):
-            return None
-        return expression, inputs
+        has_call = any(one is not _PLACEHOLDER for one in functions_in(operations))
+        return (expression, inputs) if has_loop and not has_call and len(operations) <= _STEPS else None
 
 
 def _unreachable(*_: object) -> NoReturn:

@@ -12,12 +12,7 @@ import numpy as np
 
 from coterie.array._core.base import Array, arrays_in, new_array
 from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
-from coterie.array._core.types import (
-    ChunksLike,
-    DTypeLike,
-    NDArray,
-    Shape,
-)
+from coterie.array._core.types import ChunksLike, DTypeLike, NDArray, Shape
 
 __all__ = ["Unresolved"]  # an imported name that the routines take from here
 

@@ -19,7 +19,7 @@ import weakref
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from importlib import import_module
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, SupportsIndex, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
@@ -33,12 +33,7 @@ from coterie.array._core.masks import is_masked, parts_of
 from coterie.array._core.resolver import boxed
 from coterie.array._core.sources import exact
 from coterie.array._core.threads import inside, this_thread
-from coterie.array._core.types import (
-    DType,
-    DTypeLike,
-    NDArray,
-    Shape,
-)
+from coterie.array._core.types import DType, DTypeLike, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsElements, promise
 from coterie.array._interop import dask_tasks
 from coterie.array._routines import creation
@@ -168,7 +163,7 @@ def _unmasked(x: Any) -> object:
 
 def from_delayed(
     value: Any,
-    shape: Sequence[SupportsIndex | float],
+    shape: Sequence[Any],
     dtype: DTypeLike | None = None,
     meta: Any = None,
     name: object = None,  # noqa: ARG001 - dask's own
@@ -200,8 +195,7 @@ def from_delayed(
         # An object without `compute` is a future.
         return value.compute(scheduler=dask_tasks.ALONE) if hasattr(value, "compute") else value.result()
 
-    lengths: Shape = tuple(shape)
-    chunks = [(length,) for length in lengths]
+    chunks = [(length,) for length in shape]
     if not isinstance(meta, np.ma.MaskedArray) and (held := _on_cluster([value], chunks, kind)) is not None:
         return held
     # The only input is the number of the running computation, under which shared tasks keep their results.
@@ -210,7 +204,7 @@ def from_delayed(
         return call_blocks(call, "from_delayed", inputs, range(len(shape)), chunks, kind)
 
     def first(block: Block, blocks: list[NDArray], /) -> NDArray:
-        return np.expand_dims(fitting(call(block, blocks), lengths, "from_delayed"), 0)
+        return np.expand_dims(fitting(call(block, blocks), tuple(shape), "from_delayed"), 0)
 
     # The engine computes an array of one block before all else, and keeps it. As the first of two blocks, the object is
     # computed when it is needed, beside others, and is dropped afterwards. Nothing can ask for the second block.
@@ -242,10 +236,9 @@ def _shares_work(x: Array) -> bool:
             # A reduction is shared if it keeps fewer axes than `x` has, because then it is broadcast.
             case Fold(reduced=reduced) if x.ndim > reduced.count(False):
                 return True
-            case Call(function, inputs=inputs, cuts=cuts, is_elastic=False) if all(
-                len(one) == 2 for one in cuts
-            ):
-                if any(spans for _, spans in inputs) or function.dask_array is not None:
+            case Call(function=function, inputs=inputs, cuts=cuts, is_elastic=False):
+                is_large = any(spans for _, spans in inputs) or function.dask_array is not None
+                if is_large and all(len(one) == 2 for one in cuts):
                     return True
     return False
 
@@ -450,9 +443,8 @@ def _shares_reads(x: Array) -> bool:
     """Whether the chunks of an array overlap or cut through those that it reads, which would be read more than twice."""
     if (node := state_of(x).node) is None or (grid := node.grid()) is None:
         return False
-    spans = (
-        span for one in operations_of(node) if isinstance(one, Call) for _, own in one.inputs for span in own
-    )
+    inputs = (pair for one in operations_of(node) if isinstance(one, Call) for pair in one.inputs)
+    spans = (span for _, own in inputs for span in own)
     neighbors = (pair for span in spans if isinstance(span, tuple) for pair in pairwise(span[1]))
     if any(
         start < next_start < end or next_start < end < next_end
@@ -479,9 +471,8 @@ def token(x: Array) -> str:
     if state.token is None:
         recent = [other for reference in _named.copy() if (other := reference()) is not None]
         same = (one for one in recent if is_same(one, x) and (one.chunks, one.dtype) == (x.chunks, x.dtype))
-        state.token = (
-            next(filter(None, (state_of(one).token for one in same)), None) or f"coterie-{uuid.uuid4()}"
-        )
+        tokens = filter(None, (state_of(one).token for one in same))
+        state.token = next(tokens, None) or f"coterie-{uuid.uuid4()}"
         _named.append(weakref.ref(x))
     return state.token
 

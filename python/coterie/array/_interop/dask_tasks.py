@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import functools
 import secrets
 import threading
 import weakref
+from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Sequence
 from typing import Any
 
@@ -16,9 +16,7 @@ import numpy as np
 from coterie._coterie import ArrayNode
 from coterie.array._core.base import Array, from_node
 from coterie.array._core.expressions import BlockFunction
-from coterie.array._core.types import (
-    NDArray,
-)
+from coterie.array._core.types import NDArray
 
 # Dask's scheduler within one of our blocks: the other CPUs have blocks of their own.
 ALONE = "synchronous"
@@ -36,11 +34,9 @@ class _Needs:
         self.lock = threading.Lock()
         self.new: weakref.WeakSet[Source] = weakref.WeakSet()
         self.gone: list[_Inputs] = []  # the tasks of sources that no longer exist
-        self.counts: collections.Counter[Hashable] = collections.Counter()  # how many sources need each task
+        self.counts: Counter[Hashable] = Counter()  # how many sources need each task
         # For each task, the tasks that use its result; None stands for a source itself.
-        self.dependents: dict[Hashable, collections.Counter[Hashable]] = collections.defaultdict(
-            collections.Counter
-        )
+        self.dependents: dict[Hashable, Counter[Hashable]] = defaultdict(Counter)
 
     def shared(self, source: Source) -> dict[Hashable, int]:
         """Return the last tasks that a source shares with others, and how many sources need each."""
@@ -71,7 +67,7 @@ class _Needs:
                     del self.dependents[key]
 
 
-def _add(counts: collections.Counter[Hashable], key: Hashable, change: int) -> None:
+def _add(counts: Counter[Hashable], key: Hashable, change: int) -> None:
     counts[key] += change
     if not counts[key]:
         del counts[key]
@@ -100,11 +96,8 @@ def _begin(*_: object) -> NDArray:
 @functools.cache
 def computation() -> Array:
     """Return an array of one number that identifies the running computation. All sources have it as their input."""
-    return from_node(
-        ArrayNode.call(BlockFunction(_begin), "from_delayed", [], [], np.dtype(np.int64).str, []),
-        (),
-        np.int64,
-    )
+    node = ArrayNode.call(BlockFunction(_begin), "from_delayed", [], [], np.dtype(np.int64).str, [])
+    return from_node(node, (), np.int64)
 
 
 class Source:

@@ -19,10 +19,8 @@ from xarray.core import duck_array_ops
 
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array
-from coterie.array._core.expressions import Block, Region, Span
-from coterie.array._core.types import (
-    NDArray,
-)
+from coterie.array._core.expressions import Block, Region
+from coterie.array._core.types import NDArray, Span
 from coterie.array._routines import creation, shapes
 from coterie.array._routines.groups import group_runs
 

@@ -12,9 +12,7 @@ import numpy as np
 
 from coterie.array import linalg
 from coterie.array._core.base import Array, is_unresolved
-from coterie.array._core.types import (
-    ArrayLike,
-)
+from coterie.array._core.types import ArrayLike
 from coterie.array._routines import creation, elementwise
 
 

@@ -13,12 +13,7 @@ from coterie.array._core import calls, running
 from coterie.array._core.base import Array, assign, is_unresolved, map_arrays
 from coterie.array._core.dispatch import IMPLEMENTATIONS, dispatch
 from coterie.array._core.threads import this_thread
-from coterie.array._core.types import (
-    ArrayLike,
-    Casting,
-    DTypeLike,
-    NDArray,
-)
+from coterie.array._core.types import ArrayLike, Casting, DTypeLike, NDArray
 from coterie.array._interop import dask, numpy_linalg
 from coterie.array._interop.signatures import signature
 from coterie.array._routines import creation, elementwise, gufuncs, indexing, products, reductions

@@ -18,13 +18,7 @@ from xarray.namedarray.parallelcompat import ChunkManagerEntrypoint
 import coterie.array as da
 from coterie.array import core
 from coterie.array._core import calls, chunking
-from coterie.array._core.types import (
-    AxisLike,
-    Chunks,
-    ChunksLike,
-    DTypeLike,
-    NDArray,
-)
+from coterie.array._core.types import AxisLike, Chunks, ChunksLike, DTypeLike, NDArray
 from coterie.array._core.unresolved import AwaitsLengths, promise
 from coterie.array._interop import dask, xarray_hooks
 from coterie.array._routines import scans

@@ -8,10 +8,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from coterie.array._core.base import Array, known_shape
-from coterie.array._core.types import (
-    ArrayLike,
-    ChunksLike,
-)
+from coterie.array._core.types import ArrayLike, ChunksLike
 from coterie.array._io import locations, storing
 from coterie.array._routines import creation
 
@@ -25,7 +22,7 @@ def _name(url: object) -> Any:
 def from_zarr(
     url: object,
     component: str | None = None,
-    storage_options: dict[str, Any] | None = None,
+    storage_options: Any = None,
     chunks: ChunksLike | None = None,
     name: object = None,  # noqa: ARG001 - dask's own
     inline_array: bool = False,  # noqa: ARG001 - dask's own
@@ -57,12 +54,7 @@ def from_zarr(
     import zarr  # noqa: PLC0415 - only these functions need it
 
     if not isinstance(url, zarr.Array):
-        settings: dict[str, Any] = {
-            "mode": "r",
-            "path": component,
-            "storage_options": storage_options,
-            **kwargs,
-        }
+        settings = {"mode": "r", "path": component, "storage_options": storage_options, **kwargs}
         url = zarr.open_array(_name(url), **settings)
     elif kwargs or component is not None:
         raise ValueError(f"{min(kwargs, default='component')}= is for opening an array, but this one is open")

@@ -24,10 +24,7 @@ from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.portable import Portable, is_shared_store
 from coterie.array._core.sources import holding
 from coterie.array._core.stored import lock_of
-from coterie.array._core.types import (
-    DType,
-    NDArray,
-)
+from coterie.array._core.types import DType, NDArray
 from coterie.array._core.unresolved import AwaitsElements, Part, promise, resolved_inputs
 from coterie.array._io import locations
 from coterie.array._routines import creation, shapes
@@ -106,17 +103,9 @@ def store(
         reads = return_stored and not compute
         # Another write of the same computation may have the rest of a stored chunk, and only a lock keeps both.
         is_alone = compute and len(arrays) == 1
+        write = functools.partial(_written, lock=held, reads=reads, stays_here=stays_here, home=home)
         return tuple(
-            _written(
-                array,
-                target,
-                part,
-                held,
-                reads,
-                not is_alone and _cuts_a_chunk(target, part),
-                stays_here,
-                home,
-            )
+            write(array, target, part, shares=not is_alone and _cuts_a_chunk(target, part))
             for array, target, part in zip(arrays, targets, parts, strict=True)
         )
 

@@ -23,14 +23,7 @@ from coterie.array._core.masks import MASKED, has_mask, is_masked, with_mask
 from coterie.array._core.selection import selection_of
 from coterie.array._core.sources import exact, takes
 from coterie.array._core.threads import inside
-from coterie.array._core.types import (
-    ArrayLike,
-    Chunks,
-    DType,
-    DTypeLike,
-    NDArray,
-    Shape,
-)
+from coterie.array._core.types import ArrayLike, Chunks, DType, DTypeLike, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsBlocks, promise
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.masking import data_of, make, mask_of
@@ -329,7 +322,7 @@ def call_blocks(
     # meanwhile.
     is_traced = tracing.is_traceable(traced) and all(map(tracing.is_plain, others))
     if is_traced:
-        adapted = tracing.Traced(traced, call, adapted, dtypes, chunks, dtype)
+        adapted = tracing.Traced(traced, call, adapted.call, dtypes, chunks, dtype)
     # A user's function may change its blocks, so it must not get the memory of a source. A traced one may
     # borrow it: `Traced` copies the blocks if it has to call the function after all.
     cuts = [chunking.cuts(parts) for parts in chunks]

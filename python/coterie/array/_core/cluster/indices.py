@@ -8,10 +8,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from coterie.array._core.expressions import ViewAxis
-from coterie.array._core.types import (
-    NDArray,
-)
+from coterie.array._core.types import NDArray, ViewAxis
 
 #: Distinct indices in ascending order; at least one.
 Indices = range | NDArray

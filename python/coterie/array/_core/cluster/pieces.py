@@ -15,17 +15,8 @@ from coterie.array._core.cluster import indices as ix, programs
 from coterie.array._core.cluster.indices import Indices, Selection
 from coterie.array._core.cluster.programs import Blocks, Elastic, Finish, Instruction, Sent
 from coterie.array._core.cluster.steps import Step, groups
-from coterie.array._core.expressions import (
-    Assemble,
-    Call,
-    Fold,
-    Map,
-    Memory,
-    Reshape,
-    Scan,
-    View,
-    ViewAxis,
-)
+from coterie.array._core.expressions import Assemble, Call, Fold, Map, Memory, Reshape, Scan, View
+from coterie.array._core.types import ViewAxis
 
 
 class Job:

@@ -65,12 +65,7 @@ class Plan:
         #: The bytes that each task gets from others, or returns.
         self.held = collections.Counter[Source]()
 
-    def task(
-        self,
-        name: str,
-        parts: Sequence[tuple[Step, Selection]],
-        finish: Finish | None = None,
-    ) -> Task:
+    def task(self, name: str, parts: Sequence[tuple[Step, Selection]], finish: Finish | None = None) -> Task:
         """Return a task whose value is a list with the elements of each part, passed through `finish` if given."""
         job = Job(name, finish)
         for step, selection in parts:
@@ -85,11 +80,13 @@ class Plan:
                 continue
             requests = _joined(step, self._requests.pop(step))
             match step.operation:
-                case Call(BlockFunction(home=Persisted() as persisted)):
+                case Call(function=BlockFunction(home=Persisted() as persisted)):
                     self._read_persisted(step, persisted, requests)
-                case Call(BlockFunction(ranks=Ranks() as ranks, has_passes=True)):
+                case Call(function=BlockFunction(ranks=Ranks() as ranks, has_passes=True)):
                     self._rank(step, ranks, step.inputs[0].inputs[0], requests)
-                case Call(BlockFunction(ranks=Ranks() as ranks)) if steps.count(step.inputs[0].grid) > 1:
+                case Call(function=BlockFunction(ranks=Ranks() as ranks)) if (
+                    steps.count(step.inputs[0].grid) > 1
+                ):
                     self._rank(step, ranks, step.inputs[0], requests)
                 case Fold() as fold if step.merges:
                     self._serve(step, requests, step.grid, functools.partial(self._reduce, step, fold))

@@ -12,12 +12,10 @@ import numpy as np
 
 from coterie._coterie import ArrayBlock, ArrayNode, array_compute
 from coterie._engine.tasks import Parcel, opened
-from coterie.array._core import expressions, portable, stored
+from coterie.array._core import portable, stored
 from coterie.array._core.cluster.indices import Selection, listed, take
-from coterie.array._core.expressions import Block, BlockFunction, Call, Operation, Region, RemoteRead, Span
-from coterie.array._core.types import (
-    NDArray,
-)
+from coterie.array._core.expressions import Block, BlockFunction, Call, Operation, Region, RemoteRead
+from coterie.array._core.types import NDArray, Span
 
 #: Turns the results of a program into the value of its task.
 Finish = Callable[[list[NDArray]], object]
@@ -96,9 +94,9 @@ class Program:
                 case Elastic(pickled) | Blocks(pickled):
                     function, label, cuts = opened(inputs[pickled] if isinstance(pickled, int) else pickled)
                     is_remote |= isinstance(function, RemoteRead)
-                    nodes[slot] = expressions.build(_call(instruction, function, label, cuts), nodes)
+                    nodes[slot] = _call(instruction, function, label, cuts).build(nodes)
                 case _:
-                    nodes[slot] = expressions.build(instruction, nodes)
+                    nodes[slot] = instruction.build(nodes)
         return [nodes[slot] for slot in self.results], is_remote
 
 

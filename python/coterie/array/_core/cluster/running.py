@@ -29,16 +29,11 @@ from coterie.array._core.expressions import (
     Memory,
     Operation,
     Region,
-    build,
     flattened,
     functions_in,
 )
 from coterie.array._core.homes import Persisted
-from coterie.array._core.types import (
-    Chunks,
-    DType,
-    NDArray,
-)
+from coterie.array._core.types import Chunks, DType, NDArray
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -60,7 +55,8 @@ def _persisted(
     """Return the expression that reads pieces on a cluster. If this process computes it, it fetches them."""
     positions = product(*(range(len(cuts) - 1) for cuts in grid))
     home = Persisted(engine, dict(zip(positions, sources, strict=True)), futures)
-    function = BlockFunction(functools.partial(_fetch_region, home, grid, dtype), home=home)
+    function = BlockFunction(functools.partial(_fetch_region, home, grid, dtype))
+    function.home = home
     shape = [cuts[-1] for cuts in grid]
     return ArrayNode.call(function, "persisted", [], shape, dtype, grid, elastic=True, borrows=True)
 
@@ -322,5 +318,5 @@ def _partly_here(
         nodes[slot] = one
     for slot, operation in enumerate(recorded):
         if is_here[slot]:
-            nodes[slot] = build(operation, nodes)
+            nodes[slot] = operation.build(nodes)
     return array_compute([nodes[slot] for slot in results], 0)

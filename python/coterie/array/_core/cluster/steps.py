@@ -25,19 +25,18 @@ from coterie.array._core.expressions import (
     Count,
     Drawn,
     Fold,
+    ListedAxis,
     Map,
     Memory,
     Operation,
     Reshape,
     Scan,
-    Span,
     View,
-    ViewAxis,
-    build,
     inputs_of,
     with_index_array,
 )
 from coterie.array._core.homes import Persisted
+from coterie.array._core.types import Span
 
 #: For each axis the start of each piece, and the end of the last one.
 Grid = list[list[int]]
@@ -48,6 +47,7 @@ PIECE, LEAST = 100_000_000, 8_000_000
 _PIECES_PER_WORKER = 4
 # Pieces are cut anew only if their number is wrong by this factor, since that makes data move.
 _TOLERANCE = 2.5
+_NAMES = {View: "view", Reshape: "reshape", Count: "arange", Drawn: "random", Assemble: "concatenate"}
 
 
 @dataclass(eq=False)
@@ -69,15 +69,8 @@ class Step:
     height: int = 0
     node: ArrayNode | None = None
 
-    @functools.cached_property
-    def size(self) -> int:
-        """The number of elements."""
-        return math.prod(self.shape)
-
-    @functools.cached_property
-    def itemsize(self) -> int:
-        """The bytes of an element."""
-        return np.dtype(self.dtype).itemsize
+    def __post_init__(self) -> None:
+        self.size, self.itemsize = math.prod(self.shape), np.dtype(self.dtype).itemsize
 
     @property
     def is_source(self) -> bool:
@@ -246,41 +239,36 @@ def parsed(operations: Sequence[Operation]) -> tuple[list[Step], list[ArrayNode]
     """Return the step and the expression for each operation."""
     steps: list[Step] = []
     nodes: list[ArrayNode] = []
-    for operation in operations:
-        nodes.append(node := build(operation, nodes))
+    for operation in map(_with_index_arrays, operations):
+        nodes.append(node := operation.build(nodes))
         inputs = [steps[slot] for slot in inputs_of(operation)]
-        name, shape = _name(operation, inputs), _shape(operation, inputs)
+        name, shape = _name_and_shape(operation, inputs)
+        # These names would say nothing on a dashboard.
+        name = inputs[0].name if name in ("view", "reshape", "cast") and inputs else name
         steps.append(Step(operation, inputs, shape, node.kind, name, len(steps), node=node))
-        if isinstance(operation, View):  # each task selects from the indices
-            steps[-1].operation = operation._replace(axes=list(map(with_index_array, operation.axes)))
     return steps, nodes
 
 
-def _name(operation: Operation, inputs: list[Step]) -> str:
-    match operation:
-        # These names would say nothing on a dashboard.
-        case View() | Reshape() | Map(name="cast") | Call(name="view" | "reshape" | "cast") if inputs:
-            return inputs[0].name
-        case Map() | Call() | Fold():
-            return operation.name
-        case Scan():
-            return f"cumulative {operation.name}"
-        case _:
-            return {Memory: "memory", Count: "arange", Drawn: "random", Assemble: "concatenate"}[
-                type(operation)
-            ]
+def _with_index_arrays(operation: Operation) -> Operation:
+    """Convert the indices of a view once, because each task selects from them."""
+    if isinstance(operation, View):
+        return View(operation.source, operation.shape, list(map(with_index_array, operation.axes)))
+    return operation
 
 
-def _shape(operation: Operation, inputs: list[Step]) -> list[int]:
+def _name_and_shape(operation: Operation, inputs: list[Step]) -> tuple[str, list[int]]:
     match operation:
-        case Memory(elements):
-            return list(np.asarray(elements).shape)
-        case Fold(reduced=reduced):
-            return [length for length, flag in zip(inputs[0].shape, reduced, strict=True) if not flag]
+        case Map() | Call():
+            return operation.name, operation.shape
+        case Memory():
+            return "memory", list(np.asarray(operation.elements).shape)
+        case Fold():
+            axes = zip(inputs[0].shape, operation.reduced, strict=True)
+            return operation.name, [length for length, is_reduced in axes if not is_reduced]
         case Scan():
-            return inputs[0].shape
+            return f"cumulative {operation.name}", inputs[0].shape
         case _:
-            return operation.shape
+            return _NAMES[type(operation)], operation.shape
 
 
 def _followed(step: Step, source: Step) -> Grid:
@@ -322,7 +310,7 @@ def _spanned(
     return along, [call.cuts[along][bisect_left(middles, cut)] for cut in cuts[1:-1]]
 
 
-def _viewed(axis: ViewAxis, cuts: list[int]) -> list[int]:
+def _viewed(axis: ListedAxis, cuts: list[int]) -> list[int]:
     """Return where an axis of a view passes from one piece of its input to another; nowhere if it jumps about."""
     match axis:
         case (_, indices):
