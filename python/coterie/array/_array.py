@@ -488,7 +488,7 @@ class Array(base.BaseArray):
     @also_accepts(earlier.astype)
     def astype(
         self,
-        dtype: DTypeLike | None,
+        dtype: Any,
         order: str = "K",  # noqa: ARG002 - NumPy's own; the order in memory cannot be seen
         casting: Any = "unsafe",
         subok: bool = True,  # noqa: ARG002 - NumPy's own

@@ -230,16 +230,17 @@ def _shares_work(x: Array) -> bool:
         masked = parts_of(x)
         return masked is None or _shares_work(masked.data) or _shares_work(masked.mask)
     for operation in operations_of(node):
-        match operation:
-            case Scan():
+        # A reduction is shared if it keeps fewer axes than `x` has, because then it is broadcast.
+        if isinstance(operation, Scan) or (
+            isinstance(operation, Fold) and x.ndim > operation.reduced.count(False)
+        ):
+            return True
+        if isinstance(operation, Call) and not operation.is_elastic:
+            is_large = (
+                any(spans for _, spans in operation.inputs) or operation.function.dask_array is not None
+            )
+            if is_large and all(len(cuts) == 2 for cuts in operation.cuts):
                 return True
-            # A reduction is shared if it keeps fewer axes than `x` has, because then it is broadcast.
-            case Fold(reduced=reduced) if x.ndim > reduced.count(False):
-                return True
-            case Call(function=function, inputs=inputs, cuts=cuts, is_elastic=False):
-                is_large = any(spans for _, spans in inputs) or function.dask_array is not None
-                if is_large and all(len(one) == 2 for one in cuts):
-                    return True
     return False
 
 
@@ -457,7 +458,7 @@ def _shares_reads(x: Array) -> bool:
     return pieces > 2 * math.prod(len(cuts) - 1 for cuts in grid)
 
 
-def tasks(x: Array) -> Mapping[Any, Any]:
+def tasks(x: Array) -> Any:
     """Return the graph of the tasks that compute the chunks."""
     return _Tasks(x).graph(token(x))
 

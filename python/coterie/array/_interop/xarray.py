@@ -168,8 +168,8 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
 
     def scan(
         self,
-        func: Callable[..., object],
-        binop: Callable[..., object],
+        func: Callable[..., NDArray],
+        binop: Callable[..., NDArray],
         ident: float,
         arr: da.Array,
         axis: int | None = None,

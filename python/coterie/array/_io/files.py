@@ -143,7 +143,7 @@ def to_zarr(
 
 
 def to_hdf5(
-    filename: object, *args: Any, chunks: bool | Sequence[int] | None = True, **kwargs: object
+    filename: object, *args: Any, chunks: int | Sequence[int] | None = True, **kwargs: object
 ) -> None:
     """Write arrays to an HDF5 file: ``to_hdf5(name, path, x)`` or ``to_hdf5(name, {path: x, …})``.
 

@@ -181,7 +181,7 @@ def blockwise(
     )
 
 
-def lengths_of(pairs: Pairs, align: bool) -> dict[Hashable, Shape]:
+def lengths_of(pairs: Pairs, align: bool) -> dict[Any, Shape]:
     """Return for each letter the chunks that fit all arrays, or without `align` those of one array."""
     met: dict[Hashable, list[Shape]] = {}
     for array, letters in pairs:
@@ -203,7 +203,7 @@ def lengths_of(pairs: Pairs, align: bool) -> dict[Hashable, Shape]:
     return {letter: max(candidates, key=len) for letter, candidates in met.items()}
 
 
-def aligned(array: Array, letters: Letters | None, lengths: Mapping[Hashable, Shape]) -> Array:
+def aligned(array: Array, letters: Letters | None, lengths: Mapping[Any, Shape]) -> Array:
     """Return an array with the chunks of its letters; an argument without letters is returned unchanged."""
     if letters is None:
         return array
