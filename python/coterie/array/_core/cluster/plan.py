@@ -310,6 +310,9 @@ def _joined(step: Step, requests: list[Request]) -> list[Request]:
         by_job.setdefault(request.job, []).append(request)
     joined = []
     for job, own in by_job.items():
+        if len(own) == 1:  # the usual case
+            joined += own
+            continue
         sets: list[tuple[Selection, list[Request]]] = []
         for request in own:
             for number, (selection, members) in enumerate(sets[:_PARTS]):
