@@ -6,10 +6,13 @@ import contextlib
 import functools
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from importlib import import_module
 from numbers import Integral
 from typing import Any
+
+# The positions of the functions in an active callback of Dask.
+_START, _START_STATE, _PRETASK, _POSTTASK, _FINISH = range(5)
 
 
 def get(name: str) -> Any:
@@ -17,7 +20,7 @@ def get(name: str) -> Any:
     _import_if_configured()
     config = sys.modules.get("dask.config")
     # Another thread may be in the middle of the import.
-    return getattr(config, "get", dict[str, Any]().get)(name, None)
+    return config.get(name, None) if config is not None and hasattr(config, "get") else None
 
 
 def num_workers() -> int | None:
@@ -38,38 +41,43 @@ def _import_if_configured() -> None:
 
 
 @contextlib.contextmanager
-def progress_bars() -> Iterator[Callable[[int, Any], None] | None]:
+def progress_bars() -> Iterator[Callable[[int, int | None], None] | None]:
     """Run Dask's active progress bars; yield a function that takes the per cent done, or None without a bar."""
-    callbacks: Any = sys.modules.get("dask.callbacks")
+    callbacks = sys.modules.get("dask.callbacks")
     bars = [one for one in getattr(getattr(callbacks, "Callback", None), "active", ()) if _is_bar(one)]
-    if not bars:
+    if callbacks is None or not bars:
         yield None
         return
     # The bars count tasks, so each per cent is one.
-    state: dict[str, Any] = {"finished": range(0), "ready": range(100), "waiting": (), "running": ()}
+    state: dict[str, Sequence[int]] = {
+        "finished": range(0),
+        "ready": range(100),
+        "waiting": (),
+        "running": (),
+    }
 
-    def call(position: int, *args: Any) -> None:
+    def call(position: int, *args: object) -> None:
         for bar in bars:
-            if bar[position] is not None:
-                bar[position](*args)
+            if (hook := bar[position]) is not None:
+                hook(*args)
 
-    def advance(done: int, _total: Any) -> None:
+    def advance(done: int, _total: int | None) -> None:
         for task in range(len(state["finished"]), done):
-            call(2, task, {}, state)
+            call(_PRETASK, task, {}, state)
             state.update(finished=range(task + 1), ready=range(task + 1, 100))
-            call(3, task, None, {}, state, 0)
+            call(_POSTTASK, task, None, {}, state, 0)
 
     # As in Dask, computations within this one do not start the bars again.
     with callbacks.local_callbacks():
-        call(0, {})
-        call(1, {}, state)
+        call(_START, {})
+        call(_START_STATE, {}, state)
         try:
             yield advance
         finally:
-            call(4, {}, state, bool(state["ready"]))
+            call(_FINISH, {}, state, bool(state["ready"]))
 
 
-def _is_bar(methods: tuple[Any, ...]) -> bool:
+def _is_bar(hooks: Sequence[object]) -> bool:
     """Whether a callback only shows progress. Others, such as caches and profilers, need real tasks."""
-    kinds = type(getattr(methods[4], "__self__", None)).__mro__
+    kinds = type(getattr(hooks[_FINISH], "__self__", None)).__mro__
     return any(kind.__name__ in ("ProgressBar", "TqdmCallback") for kind in kinds)

@@ -1,0 +1,250 @@
+"""The engine's expressions as lists of operations, for code that inspects, divides or pickles them.
+
+Each operation refers to its inputs by their slots: their positions in the list. Its method `build` takes the
+expression in each slot, and returns its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple, get_args
+
+import numpy as np
+
+from coterie._coterie import ArrayBlock, ArrayNode, array_steps
+from coterie.array._core.homes import Home
+from coterie.array._core.sources import Reader
+from coterie.array._core.types import NDArray, Span, ViewAxis
+from coterie.exceptions import InternalError
+
+#: The number of a block along each axis.
+Block = tuple[int, ...]
+#: The start and the end of a block along each axis.
+Region = tuple[tuple[int, int], ...]
+#: A `Span` that is the whole axis, or that has explicit ranges.
+BlockSpan = tuple[int, Sequence[tuple[int, int]]] | None
+#: The engine returns the indices of a view as a list.
+ListedAxis = ViewAxis | tuple[int, list[int]]
+# The expression in each slot.
+_Nodes = Sequence[ArrayNode] | Mapping[int, ArrayNode]
+
+
+class Ranks(NamedTuple):
+    """A statistic that follows from the elements with some ranks."""
+
+    #: Takes the number of elements that are not nan, and returns the ranks.
+    wanted: Callable[[int], list[int]]
+    #: Takes that number and the elements with those ranks, and returns the statistic.
+    result: Callable[[int, Any], object]
+
+
+class BlockFunction:
+    """A Python function that the engine calls for blocks, with the facts that planners need about it."""
+
+    #: Whether only this process can call it, for example because it writes to an open file.
+    stays_here = False
+    #: Whether it starts a computation of its own, which a worker of a cluster cannot do.
+    is_nested = False
+    #: The statistic of its input that it returns. A cluster can divide such a call.
+    ranks: Ranks | None = None
+    #: Whether it is the last step of `ranks.in_two_passes`.
+    has_passes = False
+    #: The reader of the file or other object that its elements come from.
+    reader: Reader | None = None
+    #: The Dask array that it computes as a whole.
+    dask_array: object = None
+    #: The cluster that its array belongs to.
+    home: Home | None = None
+
+    def __init__(self, call: Callable[[Block, Region, Sequence[ArrayBlock | NDArray]], NDArray]) -> None:
+        self.call = call
+
+    def __call__(self, block: Block, region: Region, blocks: list[ArrayBlock]) -> NDArray | ArrayNode:
+        return self.call(block, region, blocks)
+
+
+class RemoteRead(BlockFunction):
+    """Reads from an object store or a web server, so the engine gives it more threads."""
+
+    is_remote = True  # the engine tests only whether this attribute exists
+
+
+class Memory(NamedTuple):
+    """Elements in memory."""
+
+    elements: ArrayBlock | NDArray
+
+    def build(self, _: _Nodes) -> ArrayNode:
+        return ArrayNode.memory(self.elements)
+
+
+class Count(NamedTuple):
+    """The index of each element in C order."""
+
+    shape: list[int]
+
+    def build(self, _: _Nodes) -> ArrayNode:
+        return ArrayNode.count(self.shape)
+
+
+class Drawn(NamedTuple):
+    """Random numbers."""
+
+    shape: list[int]
+    law: str
+    bound: int
+    state: tuple[int, int]
+
+    def build(self, _: _Nodes) -> ArrayNode:
+        return ArrayNode.drawn(*self)
+
+
+class Map(NamedTuple):
+    """An elementwise loop of the engine."""
+
+    name: str
+    inputs: list[int]
+    shape: list[int]
+    dtype: str
+
+    def build(self, nodes: _Nodes) -> ArrayNode:
+        operands = [nodes[slot] for slot in self.inputs]
+        if self.name == "cast":
+            return _supported(operands[0].cast(self.dtype))
+        if self.name == "where":
+            mask, yes, no = operands
+            return _supported(ArrayNode.select(mask, yes, no, self.shape))
+        return _supported(ArrayNode.map(self.name, operands, self.shape))
+
+
+class View(NamedTuple):
+    """A selection, transposition or broadcast. `axes` has an entry for each axis of the source."""
+
+    source: int
+    shape: list[int]
+    axes: Sequence[ListedAxis]
+
+    def build(self, nodes: _Nodes) -> ArrayNode:
+        return nodes[self.source].view(self.shape, list(map(with_index_array, self.axes)))
+
+
+class Reshape(NamedTuple):
+    """The same elements in another shape."""
+
+    source: int
+    shape: list[int]
+
+    def build(self, nodes: _Nodes) -> ArrayNode:
+        return nodes[self.source].reshape(self.shape)
+
+
+class Assemble(NamedTuple):
+    """An array made of parts, each with its origin and its slot. Later parts cover earlier ones."""
+
+    parts: list[tuple[list[int], int]]
+    shape: list[int]
+
+    def build(self, nodes: _Nodes) -> ArrayNode:
+        return ArrayNode.assemble([(origin, nodes[slot]) for origin, slot in self.parts], self.shape)
+
+
+class Fold(NamedTuple):
+    """A reduction. `reduced` has a flag for each axis of the source."""
+
+    source: int
+    name: str
+    reduced: list[bool]
+
+    def build(self, nodes: _Nodes) -> ArrayNode:
+        return _supported(nodes[self.source].fold(self.name, self.reduced))
+
+
+class Scan(NamedTuple):
+    """A cumulative sum or product."""
+
+    source: int
+    name: str
+    axis: int
+
+    def build(self, nodes: _Nodes) -> ArrayNode:
+        return _supported(nodes[self.source].scan(self.name, self.axis))
+
+
+class Call(NamedTuple):
+    """A Python function on blocks. Each input has a slot, and a span for each of its axes."""
+
+    function: BlockFunction
+    name: str
+    inputs: list[tuple[int, list[Span]]]
+    shape: list[int]
+    dtype: str
+    #: The bounds of the blocks along each axis.
+    cuts: list[list[int]]
+    #: Whether the engine may choose other blocks: the function is elementwise, or has no input and reads a source.
+    is_elastic: bool
+    #: Whether the function neither changes nor keeps its inputs.
+    borrows: bool
+
+    def build(self, nodes: _Nodes) -> ArrayNode:
+        function, name, inputs, shape, dtype, cuts, is_elastic, borrows = self
+        given = [(nodes[slot], spans) for slot, spans in inputs]
+        return ArrayNode.call(function, name, given, shape, dtype, cuts, is_elastic, borrows)
+
+
+Operation = Memory | Count | Drawn | Map | View | Reshape | Assemble | Fold | Scan | Call
+
+# The class for each name that `array_steps` returns.
+_OPERATIONS: dict[str, Callable[..., Operation]] = {
+    kind.__name__.lower(): kind for kind in get_args(Operation)
+}
+
+
+def flattened(nodes: Sequence[ArrayNode]) -> tuple[list[Operation], list[int]]:
+    """Return the operations of expressions, each after its inputs, and the slot of each expression."""
+    steps, results = array_steps(nodes)
+    return [_OPERATIONS[name](*fields) for name, fields in steps], results
+
+
+def operations_of(*nodes: ArrayNode) -> list[Operation]:
+    """Return the operations of expressions, each after its inputs."""
+    return flattened(nodes)[0]
+
+
+def last_operation(node: ArrayNode) -> Operation:
+    """Return the operation that produces the result of an expression."""
+    name, fields = array_steps([node])[0][-1]
+    return _OPERATIONS[name](*fields)
+
+
+def functions_in(operations: Sequence[Operation]) -> list[BlockFunction]:
+    """Return the Python functions that operations call."""
+    return [one.function for one in operations if isinstance(one, Call)]
+
+
+def inputs_of(operation: Operation) -> list[int]:
+    """Return the slots of an operation's inputs."""
+    match operation:
+        case Map():
+            return operation.inputs
+        case Memory() | Count() | Drawn():
+            return []
+        case Call():
+            return [slot for slot, _ in operation.inputs]
+        case Assemble():
+            return [slot for _, slot in operation.parts]
+        case _:
+            return [operation.source]
+
+
+def _supported(node: ArrayNode | None) -> ArrayNode:
+    if node is None:
+        raise InternalError("the engine cannot rebuild an operation of its own")
+    return node
+
+
+def with_index_array(axis: ListedAxis) -> ViewAxis:
+    """Return the axis of a view with its indices, if it has any, as the aligned array that the engine takes."""
+    if isinstance(axis, int) or len(axis) == 3:
+        return axis
+    along, indices = axis
+    return along, np.require(indices, np.int64, "A")
