@@ -1,0 +1,43 @@
+"""Type aliases for the whole array package. Names that end in "Like" are arguments, before they are normalized."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Literal, SupportsIndex, TypeAlias
+
+import numpy as np
+
+if TYPE_CHECKING:
+    import numpy.typing as npt
+
+    # An argument that `asarray` converts. Our arrays and those of Dask, xarray, Zarr and h5py match through
+    # their method `__array__`. Unlike NumPy's alias, this one accepts lists of any Python objects.
+    ArrayLike: TypeAlias = npt.ArrayLike | Sequence[Any]
+    # An argument that `np.dtype` converts. Add `| None` where the dtype is optional.
+    DTypeLike: TypeAlias = npt.DTypeLike
+else:
+    # Importing `numpy.typing` would slow down the start, and `typing.get_type_hints` needs both names.
+    ArrayLike = DTypeLike = object
+
+# A NumPy array of any shape and dtype.
+NDArray: TypeAlias = np.ndarray[Any, Any]
+DType: TypeAlias = np.dtype[Any]
+
+# The lengths of an array's axes, or of the chunks along one axis. Each is an int, or nan while it is unknown.
+# With `int | float`, every caller would have to rule out nan. Use `tuple[int, ...]` for lengths that are known.
+Shape: TypeAlias = tuple[Any, ...]
+# The lengths of the chunks along each axis.
+Chunks: TypeAlias = tuple[Shape, ...]
+
+# One length, or one for each axis.
+ShapeLike: TypeAlias = SupportsIndex | Sequence[SupportsIndex]
+# One axis or several; negative numbers count from the last. Add `| None` where None means all axes.
+AxisLike: TypeAlias = SupportsIndex | Sequence[SupportsIndex]
+# The chunks along one axis: one length for all, "auto", a size such as "8 MiB", or each chunk's length.
+# -1 and None mean the whole axis.
+AxisChunksLike: TypeAlias = SupportsIndex | float | str | Iterable[SupportsIndex | float] | None
+# The argument `chunks=`: the same for all axes, an entry for each axis, or entries for some axes by number.
+ChunksLike: TypeAlias = SupportsIndex | float | str | Iterable[AxisChunksLike] | Mapping[int, AxisChunksLike]
+
+# NumPy's rules for which conversions between dtypes are allowed.
+Casting: TypeAlias = Literal["no", "equiv", "safe", "same_kind", "same_value", "unsafe"]
