@@ -16,8 +16,9 @@ from typing import Any
 import numpy as np
 
 from coterie._base.sizes import parse_bytes
-from coterie.array._array import Array  # noqa: F401 - `Array` is here as in dask, too
+from coterie.array._array import Array  # noqa: F401 - dask.array.core exports it, too
 from coterie.array._core import chunking
+from coterie.array._core.types import DTypeLike, NDArray
 from coterie.array._interop.dask import PerformanceWarning, from_delayed
 from coterie.array._io.storing import store
 from coterie.array._routines.blocks import aligned, blockwise, lengths_of, map_blocks
@@ -38,7 +39,7 @@ def normalize_chunks(
     chunks: Any,
     shape: Sequence[int] | None = None,
     limit: float | str | None = None,
-    dtype: Any = None,
+    dtype: DTypeLike | None = None,
     previous_chunks: Sequence[Any] | None = None,
 ) -> chunking.Chunks:
     """Return the lengths of all chunks that `chunks` describes, in any notation of dask.array.
@@ -46,13 +47,13 @@ def normalize_chunks(
     Parameters
     ----------
     chunks : int, str, tuple or dict
-        The chunks. Without `shape` they must be all lengths.
+        The chunks. Without `shape`, they must list the length of every chunk.
     limit : int or str, optional
         The size in bytes of chunks that are "auto"; 128 MiB by default.
     dtype : dtype, optional
         The type of the elements, which "auto" needs.
     previous_chunks : sequence, optional
-        Chunks that the array has already: those that are "auto" become multiples of them.
+        The array's current chunks. "auto" chunks become multiples of them.
 
     Examples
     --------
@@ -71,7 +72,7 @@ def normalize_chunks(
     return chunking.normalize(chunks, shape, None if dtype is None else np.dtype(dtype), previous)
 
 
-def concatenate3(arrays: Any) -> np.ndarray[Any, Any]:
+def concatenate3(arrays: Any) -> NDArray:
     """Join NumPy arrays in nested lists, one level for each axis, as :func:`numpy.block` does.
 
     >>> import numpy as np
@@ -82,7 +83,7 @@ def concatenate3(arrays: Any) -> np.ndarray[Any, Any]:
 
 
 def slices_from_chunks(chunks: chunking.Chunks) -> list[tuple[slice, ...]]:
-    """Return the part of an array that each chunk is, in C order.
+    """Return the slices that select each chunk, in C order.
 
     >>> da.core.slices_from_chunks(((2, 2), (3,)))
     [(slice(0, 2, None), slice(0, 3, None)), (slice(2, 4, None), slice(0, 3, None))]
@@ -91,8 +92,8 @@ def slices_from_chunks(chunks: chunking.Chunks) -> list[tuple[slice, ...]]:
     return list(itertools.product(*parts))
 
 
-def unify_chunks(*args: Any, warn: bool = True) -> tuple[dict[Any, tuple[int, ...]], list[Any]]:  # noqa: ARG001 - dask's own
-    """Divide arrays into chunks that correspond; letters say which axes do, as in :func:`blockwise`.
+def unify_chunks(*args: Any, warn: bool = True) -> tuple[dict[Any, tuple[int, ...]], list[Any]]:  # noqa: ARG001 - dask's parameter
+    """Rechunk arrays so that axes with the same letter have the same chunks, as in :func:`blockwise`.
 
     >>> chunks, (x, y) = da.core.unify_chunks(da.ones(5, chunks=3), "i", da.ones(5, chunks=4), "i")
     >>> chunks, y.chunks

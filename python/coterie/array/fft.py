@@ -1,7 +1,7 @@
-"""Fourier transforms, with the functions of :mod:`numpy.fft`: chunks may lie as they like.
+"""Fourier transforms, with the functions of :mod:`numpy.fft`. They work with any chunks.
 
-NumPy transforms whole lines of the array, as many at a time as fit into memory. A transform along several axes is
-one along each of them.
+NumPy transforms whole lines of the array, as many at a time as fit into memory. A transform along several axes
+runs along each axis in turn.
 
 Examples
 --------
@@ -13,7 +13,7 @@ array([0., 1., 2., 3., 4., 5., 6., 7.])
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -21,7 +21,9 @@ import numpy as np
 from coterie.array._core import calls
 from coterie.array._core.base import Array
 from coterie.array._core.dispatch import like
-from coterie.array._routines import creation, elementwise, reductions
+from coterie.array._core.types import ArrayLike, Axes, ChunksLike, DTypeLike, NDArray
+from coterie.array._routines import creation, elementwise
+from coterie.array._routines.arguments import axes_of
 from coterie.array._routines.shapes import roll
 
 __all__ = [
@@ -36,7 +38,7 @@ def __dir__() -> list[str]:
 
 # A spectrum of real numbers is symmetric, so these kinds of transforms return, or take, only half of a line.
 _TO_HALF, _FROM_HALF = ("rfft", "ihfft"), ("irfft", "hfft")
-# Shorter lines of real numbers are transformed as fast by the function for complex ones.
+# For shorter lines of real numbers, the complex transform is as fast as the real one.
 _LONG_LINE = 64
 
 
@@ -46,36 +48,35 @@ def _length(kind: str, points: int) -> int:
 
 
 def _lines(
-    function: Callable[..., Any],
+    function: Callable[..., NDArray],
     kind: str,
     a: Array,
     length: int | None,
     axis: int,
-    norm: Any,
-    dtype: Any = None,
+    norm: str | None,
+    dtype: DTypeLike | None = None,
 ) -> Array:
     """Transform lines along one axis, cut off or filled with zeros to `length`."""
     if length is None:
         length = a._known()[axis]
-        # Half a spectrum does not tell whether the line had an odd length. Like NumPy, this assumes an even
-        # one.
+        # Half a spectrum does not show whether the line had an odd length. Like NumPy, assume an even one.
         length = 2 * (length - 1) if kind in _FROM_HALF else length
     if length < 1:
         raise ValueError(f"Invalid number of FFT data points ({length}) specified.")
     # The functions of scipy.fftpack have no such argument.
-    more = {} if norm is None else {"norm": norm}
+    settings = {} if norm is None else {"norm": norm}
 
-    def transform(block: Any, n: int = length) -> Any:
+    def transform(block: NDArray, n: int = length) -> NDArray:
         if function is np.fft.fft and block.dtype.kind == "f" and n >= _LONG_LINE:
             return _of_reals(block, n, axis, norm)
-        return function(block, n=n, axis=axis, **more)
+        return function(block, n=n, axis=axis, **settings)
 
     if dtype is None:
         dtype = transform(np.ones((2,) * a.ndim, a.dtype), 2).dtype
     return calls.along(transform, kind, a, [axis], [_length(kind, length)], dtype)
 
 
-def _of_reals(block: Any, n: int, axis: int, norm: Any) -> Any:
+def _of_reals(block: NDArray, n: int, axis: int, norm: Any) -> NDArray:
     """Return the transform of real numbers in half of NumPy's time: its second half mirrors the first one."""
     half = np.moveaxis(np.fft.rfft(block, n, axis, norm), axis, -1)
     # The first element is the sum of a line. The two algorithms spread nan and infinity in different ways.
@@ -89,27 +90,30 @@ def _of_reals(block: Any, n: int, axis: int, norm: Any) -> Any:
 
 
 def _boxes(
-    function: Callable[..., Any],
+    function: Callable[..., NDArray],
     kind: str,
     a: Array,
-    s: Sequence[Any],
+    s: Sequence[int | None],
     axes: Sequence[int],
-    norm: Any,
-    dtype: Any,
+    norm: str | None,
+    dtype: DTypeLike | None,
 ) -> Array:
     """Transform along several axes by one call of a function for each block."""
     lengths = [a._known()[axis] if n is None else n for n, axis in zip(s, axes, strict=True)]
     if kind in _FROM_HALF and s[-1] is None:
         lengths[-1] = 2 * (lengths[-1] - 1)
-    more = {} if norm is None else {"norm": norm}
+    settings = {} if norm is None else {"norm": norm}
     if dtype is None:
-        dtype = function(np.ones((2,) * a.ndim, a.dtype), axes=axes, **more).dtype
+        dtype = function(np.ones((2,) * a.ndim, a.dtype), axes=axes, **settings).dtype
     new = [*lengths[:-1], _length(kind, lengths[-1])]
-    return calls.along(lambda block: function(block, lengths, axes, **more), kind, a, axes, new, dtype)
+    return calls.along(lambda block: function(block, lengths, axes, **settings), kind, a, axes, new, dtype)
 
 
 def fft_wrap(
-    fft_func: Callable[..., Any], kind: str | None = None, dtype: Any = None, allow_fftpack: bool = False
+    fft_func: Callable[..., Any],
+    kind: str | None = None,
+    dtype: DTypeLike | None = None,
+    allow_fftpack: bool = False,
 ) -> Callable[..., Array]:
     """Return the version for chunked arrays of a function with the arguments of one in :mod:`numpy.fft`.
 
@@ -120,7 +124,7 @@ def fft_wrap(
     kind : str, optional
         Which function of `numpy.fft` it resembles; by default that of its name.
     dtype : dtype, optional
-        The type of the results; by default a small transform tells it.
+        The type of the results; by default, a small trial transform determines it.
     allow_fftpack : bool, default False
         Whether the function may be from the outdated module `scipy.fftpack`, whose `rfft` returns something else.
 
@@ -136,40 +140,47 @@ def fft_wrap(
         raise ValueError(
             f"unknown kind of transform {kind!r}; it must be the name of a function of numpy.fft"
         )
-    home = inspect.getmodule(fft_func)
-    if home is not None and home.__name__.startswith("scipy.fftpack") and not allow_fftpack:
+    module = inspect.getmodule(fft_func)
+    if module is not None and module.__name__.startswith("scipy.fftpack") and not allow_fftpack:
         raise ValueError("scipy.fftpack is outdated; use scipy.fft, or pass allow_fftpack=True")
 
-    def line(a: Any, n: int | None = None, axis: int = -1, norm: Any = None) -> Array:
+    def line(a: ArrayLike, n: int | None = None, axis: int = -1, norm: str | None = None) -> Array:
         a = elementwise.asarray(a)
-        (along,) = reductions.axes_of(-1 if axis is None else axis, a.ndim)
+        (along,) = axes_of(-1 if axis is None else axis, a.ndim)
         return _lines(fft_func, one, a, n, along, norm, dtype)
 
-    def box(a: Any, s: Sequence[int] | None = None, axes: Any = None, norm: Any = None) -> Array:
+    def box(
+        a: ArrayLike,
+        s: Sequence[int] | None = None,
+        axes: Iterable[int] | None = None,
+        norm: str | None = None,
+    ) -> Array:
         a = elementwise.asarray(a)
         if axes is None:
             axes = range(-(2 if kind.endswith("2") else a.ndim if s is None else len(s)), 0)
-        all_axes = reductions.axes_of(tuple(axes), a.ndim)
+        all_axes = axes_of(tuple(axes), a.ndim)
         lengths: Sequence[int | None] = [None] * len(all_axes) if s is None else s
         if len(lengths) != len(all_axes):
             raise ValueError("Shape and axes have different lengths.")
         if not all_axes:
             return a.copy()
         lengths = [a._known()[along] if n == -1 else n for n, along in zip(lengths, all_axes, strict=True)]
-        if home is not np.fft:  # it may have no functions for single axes
+        if module is not np.fft:  # another module may have no functions for single axes
             return _boxes(fft_func, one, a, lengths, all_axes, norm, dtype)
         # As in NumPy, a real transform is along the last axis: the first step, or the last one on the way back.
         kinds = [one.replace("rfft", "fft")] * (len(all_axes) - 1) + [one]
         steps = list(zip(kinds, all_axes, lengths, strict=True))
         for name, along, length in steps if one == "irfft" else reversed(steps):
-            a = _lines(getattr(home, name), name, a, length, along, norm, dtype)
+            a = _lines(getattr(module, name), name, a, length, along, norm, dtype)
         return a
 
     transform = line if one == kind else box
     transform.__name__ = transform.__qualname__ = kind
-    transform.__doc__ = f"Do what :func:`numpy.fft.{kind}` does, later.\n\n>>> lazy = da.fft.{kind}(da.ones((4, 4), chunks=2))"
+    transform.__doc__ = (
+        f"Apply :func:`numpy.fft.{kind}` lazily.\n\n>>> lazy = da.fft.{kind}(da.ones((4, 4), chunks=2))"
+    )
     # Only NumPy's own functions are registered, so that a user's wrapper changes nothing for other code.
-    return like(fft_func)(transform) if home is np.fft else transform
+    return like(fft_func)(transform) if module is np.fft else transform
 
 
 fft = fft_wrap(np.fft.fft)
@@ -189,7 +200,12 @@ rfftn = fft_wrap(np.fft.rfftn)
 
 
 def fftfreq(
-    n: int, d: float = 1.0, chunks: Any = "auto", *, dtype: Any = None, device: str | None = None
+    n: int,
+    d: float = 1.0,
+    chunks: ChunksLike = "auto",
+    *,
+    dtype: DTypeLike | None = None,
+    device: str | None = None,
 ) -> Array:
     """Return the frequencies of a transform of `n` elements, as :func:`numpy.fft.fftfreq` does.
 
@@ -202,7 +218,12 @@ def fftfreq(
 
 
 def rfftfreq(
-    n: int, d: float = 1.0, chunks: Any = "auto", *, dtype: Any = None, device: str | None = None
+    n: int,
+    d: float = 1.0,
+    chunks: ChunksLike = "auto",
+    *,
+    dtype: DTypeLike | None = None,
+    device: str | None = None,
 ) -> Array:
     """Return the frequencies of a real transform of `n` elements, as :func:`numpy.fft.rfftfreq` does.
 
@@ -213,15 +234,15 @@ def rfftfreq(
     return elementwise.astype(frequencies, dtype or float)
 
 
-def _shifted(x: Any, axes: Any, sign: int) -> Array:
+def _shifted(x: ArrayLike, axes: Axes, sign: int) -> Array:
     x = elementwise.asarray(x)
-    shifted_axes = reductions.axes_of(axes, x.ndim)
+    shifted_axes = axes_of(axes, x.ndim)
     # For an odd length, the shift back is not the same as a second shift forward.
     return roll(x, [sign * (x._known()[one] // 2) for one in shifted_axes], shifted_axes)
 
 
 @like(np.fft.fftshift)
-def fftshift(x: Any, axes: Any = None) -> Array:
+def fftshift(x: ArrayLike, axes: Axes = None) -> Array:
     """Move the frequency zero to the middle, as :func:`numpy.fft.fftshift` does.
 
     >>> da.fft.fftshift(da.fft.fftfreq(4)).compute()
@@ -231,7 +252,7 @@ def fftshift(x: Any, axes: Any = None) -> Array:
 
 
 @like(np.fft.ifftshift)
-def ifftshift(x: Any, axes: Any = None) -> Array:
+def ifftshift(x: ArrayLike, axes: Axes = None) -> Array:
     """Undo :func:`fftshift`, as :func:`numpy.fft.ifftshift` does.
 
     >>> da.fft.ifftshift(da.fft.fftshift(da.arange(3))).compute()

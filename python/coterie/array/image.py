@@ -12,11 +12,11 @@ from __future__ import annotations
 import glob
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any
 
 import numpy as np
 
 from coterie.array._core.base import Array
+from coterie.array._core.types import NDArray
 from coterie.array._routines.blocks import call_blocks
 
 __all__ = ["imread"]
@@ -27,7 +27,9 @@ def __dir__() -> list[str]:
 
 
 def imread(
-    filename: str, imread: Callable[[str], Any] | None = None, preprocess: Callable[[Any], Any] | None = None
+    filename: str,
+    imread: Callable[[str], object] | None = None,
+    preprocess: Callable[[NDArray], object] | None = None,
 ) -> Array:
     """Return an array with an image in each chunk of its first axis. A file is read when it is needed.
 
@@ -54,14 +56,14 @@ def imread(
         raise ValueError(f"no files found for {filename!r}")
     read = import_module("skimage.io").imread if imread is None else imread  # the default needs scikit-image
 
-    def image(name: str) -> Any:
+    def image(name: str) -> NDArray:
         pixels = np.asarray(read(name))
         return pixels if preprocess is None else np.asarray(preprocess(pixels))
 
-    def call(block: tuple[int, ...], _blocks: Any, /) -> Any:
+    def call(block: tuple[int, ...], _blocks: object, /) -> NDArray:
         return image(names[block[0]])[None]
 
-    # The first image is read at once, since only it tells the shape and the dtype.
+    # The first image is read immediately, to find the shape and the dtype.
     first = image(names[0])
     chunks = [(1,) * len(names), *((length,) for length in first.shape)]
     return call_blocks(call, "imread", [], range(first.ndim + 1), chunks, first.dtype)

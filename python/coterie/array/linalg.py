@@ -1,9 +1,9 @@
-"""Linear algebra on chunked arrays: chunks may lie as they like.
+"""Linear algebra on chunked arrays. All functions work with any chunks.
 
 A matrix with many more rows than columns, or the other way round, is factorized piece by piece. `cholesky`, `lu`, `inv`,
-`solve` and `solve_triangular` let SciPy work in place on a large matrix, which lies in a temporary file if it exceeds the
-memory limit. Other matrices have to fit into memory. The functions that NumPy has, too, except for `lstsq`, also take
-arrays with a matrix in the last two axes.
+`solve` and `solve_triangular` let SciPy work in place on a large matrix, which is stored in a temporary file if it exceeds the
+memory limit. Other matrices have to fit into memory. Except for `lstsq`, the functions that NumPy also has accept
+stacks of matrices in the last two axes.
 
 Examples
 --------
@@ -20,7 +20,7 @@ import importlib.util
 import math
 from collections.abc import Callable, Sequence
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -28,7 +28,9 @@ from coterie.array import random
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, is_unresolved
 from coterie.array._core.dispatch import dispatch
+from coterie.array._core.types import ArrayLike, Axes, DTypeLike, NDArray
 from coterie.array._routines import elementwise, factors, reductions
+from coterie.array._routines.arguments import axes_of
 from coterie.array._routines.array_api import matrix_transpose, vecdot
 from coterie.array._routines.blocks import map_blocks
 from coterie.array._routines.creation import arange, eye, zeros
@@ -42,7 +44,7 @@ __all__ = [
     "solve_triangular", "svd", "svd_compressed", "svdvals", "tensordot", "trace", "tsqr", "vecdot", "vector_norm",
 ]  # fmt: skip
 
-
+_T = TypeVar("_T")
 # The number of elements in a piece of a tall matrix. It stays in the cache while it is factorized.
 _PIECE = 1 << 17
 
@@ -72,54 +74,54 @@ class _SlogdetResult(NamedTuple):
     logabsdet: Array
 
 
-def _matrix(a: Any, is_square: bool = False, several: bool = False) -> Array:
-    """Return a matrix of floats, or with `several` perhaps an array of matrices in its last two axes."""
+def _matrix(a: ArrayLike, is_square: bool = False, several: bool = False) -> Array:
+    """Convert a matrix to floats. With `several`, also accept a stack of matrices."""
     a = elementwise.asarray(a)
     if a.ndim < 2 or (a.ndim > 2 and not several) or (is_square and a._known()[-2] != a.shape[-1]):
         raise np.linalg.LinAlgError(
             f"a {'square ' * is_square}matrix is needed, not an array of shape {a.shape}"
         )
-    return elementwise.astype(a, float) if a.dtype.kind in "biu" else a
+    return elementwise.as_inexact(a)
 
 
 def _results(
-    function: Callable[..., Sequence[Any]],
+    function: Callable[..., Sequence[ArrayLike]],
     name: str,
     arrays: Sequence[Array],
     shapes: Sequence[tuple[int, ...]],
 ) -> list[Array]:
-    """Return what one call of a function on whole matrices gives: several arrays, all parts of one.
+    """Call a function once on whole matrices, and return its several results.
 
-    A single array may have many matrices, which are computed piece by piece. The shapes are those for one matrix.
+    A single input may be a stack of matrices, which is computed piece by piece. `shapes` are those for one matrix.
     """
     # A call of the engine has a single result. So all results are packed into one row and cut out again, and
     # the factorization runs once. They share a dtype, which is why callers take `.real` of some.
     sizes = [math.prod(shape) for shape in shapes]
     dtype = np.result_type(*(array.dtype for array in arrays))
-    ahead = arrays[0].shape[:-2]
+    batch = arrays[0].shape[:-2]
 
-    def call(*blocks: Any) -> Any:
+    def call(*blocks: NDArray) -> NDArray:
         parts = zip(function(*blocks), sizes, strict=True)
         return np.concatenate([np.reshape(one, (*blocks[0].shape[:-2], 1, size)) for one, size in parts], -1)
 
-    if ahead:
+    if batch:
         (many,) = arrays
         joined = calls.along(call, name, many, [many.ndim - 2, many.ndim - 1], [1, sum(sizes)], dtype)
     else:
         joined = calls.whole(call, name, arrays, ((1,), (sum(sizes),)), dtype)
     return [
-        joined[..., 0, start:end].reshape((*ahead, *shape))
+        joined[..., 0, start:end].reshape((*batch, *shape))
         for (start, end), shape in zip(pairwise(chunking.cuts(sizes)), shapes, strict=True)
     ]
 
 
 def _result(
-    function: Callable[..., Any], name: str, arrays: Sequence[Array], shape: tuple[int, ...]
+    function: Callable[..., ArrayLike], name: str, arrays: Sequence[Array], shape: tuple[int, ...]
 ) -> Array:
     return _results(lambda *blocks: [function(*blocks)], name, arrays, [shape])[0]
 
 
-def _without_threads(function: Callable[..., Any], a: Array) -> Callable[..., Any]:
+def _without_threads(function: Callable[..., _T], a: Array) -> Callable[..., _T]:
     """Keep a factorization from waking OpenBLAS's threads if the matrix is small: they would spin during the next pass."""
     return functools.partial(alone, function) if a.size <= _PIECE else function
 
@@ -129,41 +131,41 @@ def _is_large(a: Array) -> bool:
     return a.ndim == 2 and a.size > calls.PIECE and importlib.util.find_spec("scipy") is not None
 
 
-def _lapack(name: str, *matrices: Any, **settings: Any) -> list[Any]:
+def _lapack(name: str, *matrices: NDArray, **settings: object) -> list[NDArray]:
     """Call a routine of LAPACK's that overwrites matrices, and return its results."""
     import scipy.linalg  # type: ignore[import-untyped]  # noqa: PLC0415 - only some functions need SciPy
 
-    *outputs, problem = scipy.linalg.get_lapack_funcs(name, matrices)(*matrices, **settings)
-    if problem and name != "getrf":  # a singular matrix has these factors, too
+    *outputs, info = scipy.linalg.get_lapack_funcs(name, matrices)(*matrices, **settings)
+    if info and name != "getrf":  # a singular matrix still has LU factors
         raise np.linalg.LinAlgError(
             "Matrix is not positive definite" if name[:2] == "po" else "Singular matrix"
         )
     return outputs
 
 
-def _in_place(function: Callable[..., Any], name: str, *matrices: Array) -> Array:
-    """Return the last of some matrices after a function has overwritten it."""
+def _in_place(function: Callable[..., NDArray], name: str, *matrices: Array) -> Array:
+    """Call a function that overwrites its last matrix, and return that matrix."""
     # LAPACK has nothing below single precision.
     dtype = np.result_type(*(one.dtype for one in matrices), np.float32)
-    # LAPACK works in place only on columns that lie together in memory, which are the rows of the transpose.
-    turned = [elementwise.astype(one, dtype).T for one in matrices]
+    # LAPACK works in place only on contiguous columns, which are the rows of the transpose.
+    transposed = [elementwise.astype(one, dtype).T for one in matrices]
 
-    def call(*blocks: Any) -> Any:
+    def call(*blocks: NDArray) -> NDArray:
         return function(*(block.T for block in blocks)).T
 
-    return calls.whole(call, name, turned, turned[-1].chunks, dtype, overwrites=True).T
+    return calls.whole(call, name, transposed, transposed[-1].chunks, dtype, overwrites=True).T
 
 
-def _solved(routine: str, a: Array, b: Array, **settings: Any) -> Array:
+def _solved(routine: str, a: Array, b: Array, **settings: object) -> Array:
     """Solve a large system of equations in place."""
 
-    def find(a: Any, b: Any) -> Any:
+    def solve(a: NDArray, b: NDArray) -> NDArray:
         return _lapack(routine, a, b, overwrite_b=True, **settings)[-1]
 
-    return _in_place(find, routine, a, b) if b.ndim == 2 else _in_place(find, routine, a, b[:, None])[:, 0]
+    return _in_place(solve, routine, a, b) if b.ndim == 2 else _in_place(solve, routine, a, b[:, None])[:, 0]
 
 
-def qr(a: Any, *, mode: str = "reduced") -> _QRResult:
+def qr(a: ArrayLike, *, mode: str = "reduced") -> _QRResult:
     """Return an orthogonal and an upper triangular matrix with the product `a`, as :func:`numpy.linalg.qr` does.
 
     With ``mode="complete"`` the former is square, and has to fit into memory.
@@ -218,7 +220,7 @@ def _factors(a: Array) -> tuple[Callable[[Array | None], Array], Array]:
     return times, r
 
 
-def tsqr(data: Any, compute_svd: bool = False) -> Any:
+def tsqr(data: ArrayLike, compute_svd: bool = False) -> Any:
     """Return the QR factorization of a matrix, or with `compute_svd` its singular value decomposition.
 
     >>> q, r = da.linalg.tsqr(da.ones((100, 2), chunks=10))
@@ -228,7 +230,7 @@ def tsqr(data: Any, compute_svd: bool = False) -> Any:
     return svd(data, coerce_signs=False) if compute_svd else qr(data)
 
 
-def sfqr(data: Any, name: Any = None) -> tuple[Array, Array]:  # noqa: ARG001 - dask's own
+def sfqr(data: ArrayLike, name: object = None) -> tuple[Array, Array]:  # noqa: ARG001 - dask's parameter
     """Return the QR factorization of a matrix, as :func:`qr` does.
 
     >>> q, r = da.linalg.sfqr(da.ones((2, 100), chunks=10))
@@ -238,7 +240,7 @@ def sfqr(data: Any, name: Any = None) -> tuple[Array, Array]:  # noqa: ARG001 - 
     return qr(data)
 
 
-def svd(a: Any, coerce_signs: bool = True, full_matrices: bool = False) -> _SVDResult:
+def svd(a: ArrayLike, coerce_signs: bool = True, full_matrices: bool = False) -> _SVDResult:
     """Return the singular value decomposition of a matrix: ``u @ diag(s) @ v``.
 
     Parameters
@@ -272,8 +274,7 @@ def svd(a: Any, coerce_signs: bool = True, full_matrices: bool = False) -> _SVDR
         u, v = left.T, right.T
     else:
         times, r = _factors(a)
-        # A = QR has the singular values and right vectors of the small R, and Q turns R's left vectors into
-        # its own.
+        # A = QR has the singular values and right vectors of the small R. Its left vectors are Q times those of R.
         u, s, v = _results(
             _without_threads(decompose, r), "svd", [r], [(least, least), (least,), (least, columns)]
         )
@@ -288,7 +289,7 @@ def svd(a: Any, coerce_signs: bool = True, full_matrices: bool = False) -> _SVDR
 
 
 def svd_compressed(
-    a: Any,
+    a: ArrayLike,
     k: int,
     iterator: str = "power",
     n_power_iter: int = 0,
@@ -338,7 +339,7 @@ def svd_compressed(
     state = seed if hasattr(seed, "standard_normal") else random.default_rng(seed)
     space = matmul(a, state.standard_normal(size=(columns, size)).astype(a.real.dtype))
     for number in range(n_power_iter):
-        # After some products alone, rounding errors would hide all vectors but that of the greatest value.
+        # Without orthogonalization, rounding errors would soon hide all vectors but that of the greatest value.
         if iterator == "QR" or (number and number % 4 == 0):
             space = qr(kept(space))[0]
             space = qr(kept(matmul(a.conj().T, space)))[0]
@@ -350,7 +351,7 @@ def svd_compressed(
     return matmul(q, u[:, :k]), s[:k], v[:k]
 
 
-def lu(a: Any) -> tuple[Array, Array, Array]:
+def lu(a: ArrayLike) -> tuple[Array, Array, Array]:
     """Return a permutation, a lower and an upper triangular matrix with the product `a`, as :func:`scipy.linalg.lu` does.
 
     >>> p, l, u = da.linalg.lu(da.asarray([[1.0, 2.0], [2.0, 2.0]]))
@@ -361,7 +362,7 @@ def lu(a: Any) -> tuple[Array, Array, Array]:
     a = _matrix(a, is_square=True)
     size = len(a)
 
-    def factorize(block: Any) -> Any:
+    def factorize(block: NDArray) -> NDArray:
         block[:, :size], swaps = _lapack("getrf", block[:, :size], overwrite_a=True)
         # LAPACK returns the rows that it has exchanged, one after the other, and not the permutation.
         order = list(range(size))
@@ -370,14 +371,14 @@ def lu(a: Any) -> tuple[Array, Array, Array]:
         block[:, size] = order
         return block
 
-    # Both triangles take the place of the matrix, and the order of their rows that of a further column.
+    # Both triangles overwrite the matrix, and an extra column receives the order of the rows.
     packed = _in_place(factorize, "lu", concatenate([a, zeros((size, 1), a.dtype)], 1)) if size else a
     both, order = packed[:, :size].rechunk(a.chunks), packed[:, size:].real.T.reshape(size)
     p = (arange(size)[:, None] == order).astype(order.dtype).rechunk(a.chunks)
     return p, tril(both, -1) + eye(size, a.chunks, dtype=both.dtype), triu(both)
 
 
-def cholesky(a: Any, lower: bool = False) -> Array:
+def cholesky(a: ArrayLike, lower: bool = False) -> Array:
     """Return the Cholesky factor of a positive definite matrix: the upper one by default, as in dask.
 
     >>> da.linalg.cholesky(da.asarray([[4.0, 0.0], [0.0, 9.0]])).compute()
@@ -392,7 +393,7 @@ def cholesky(a: Any, lower: bool = False) -> Array:
     return factor if lower else matrix_transpose(factor).conj()
 
 
-def solve(a: Any, b: Any, sym_pos: Any = None, assume_a: str = "gen") -> Array:
+def solve(a: ArrayLike, b: ArrayLike, sym_pos: object = None, assume_a: str = "gen") -> Array:
     """Solve ``a @ x = b``. With ``assume_a="pos"`` the matrix is taken to be positive definite.
 
     >>> da.linalg.solve(da.eye(2) * 2, da.asarray([2.0, 4.0])).compute()
@@ -409,25 +410,25 @@ def solve(a: Any, b: Any, sym_pos: Any = None, assume_a: str = "gen") -> Array:
     return _each_system(functools.partial(scipy.linalg.solve, assume_a=assume_a), "solve", a, b)
 
 
-def _system(a: Any, b: Any) -> tuple[Array, Array]:
+def _system(a: ArrayLike, b: ArrayLike) -> tuple[Array, Array]:
     """Return the matrices and the right-hand sides of systems of equations; the latter may be a single vector."""
     a, b = _matrix(a, is_square=True, several=True), elementwise.asarray(b)
     if not b.ndim or b._known()[max(b.ndim - 2, 0)] != a.shape[-1]:
         raise ValueError(f"a right-hand side of shape {b.shape} does not fit a matrix of shape {a.shape}")
-    return a, elementwise.astype(b, float) if b.dtype.kind in "biu" else b
+    return a, elementwise.as_inexact(b)
 
 
-def _each_system(function: Callable[..., Any], name: str, a: Array, b: Array) -> Array:
+def _each_system(function: Callable[..., NDArray], name: str, a: Array, b: Array) -> Array:
     """Solve systems of equations, many of them piece by piece."""
     if b.ndim == 1:
         return _each_system(function, name, a, b[:, None])[..., 0]
-    ahead, size = np.broadcast_shapes(a.shape[:-2], b.shape[:-2]), a.shape[-1]
+    batch, size = np.broadcast_shapes(a.shape[:-2], b.shape[:-2]), a.shape[-1]
     # _results() cuts only a single array into pieces, so each matrix is joined with its right-hand side.
-    both = concatenate([elementwise.broadcast(one, (*ahead, *one.shape[-2:])) for one in (a, b)], -1)
+    both = concatenate([elementwise.broadcast(one, (*batch, *one.shape[-2:])) for one in (a, b)], -1)
     return _result(lambda both: function(both[..., :size], both[..., size:]), name, [both], b.shape[-2:])
 
 
-def solve_triangular(a: Any, b: Any, lower: bool = False) -> Array:
+def solve_triangular(a: ArrayLike, b: ArrayLike, lower: bool = False) -> Array:
     """Solve ``a @ x = b`` with an upper, or with `lower` a lower, triangular matrix.
 
     >>> da.linalg.solve_triangular(da.asarray([[1.0, 1.0], [0.0, 2.0]]), da.asarray([3.0, 4.0])).compute()
@@ -443,7 +444,7 @@ def solve_triangular(a: Any, b: Any, lower: bool = False) -> Array:
     )
 
 
-def inv(a: Any) -> Array:
+def inv(a: ArrayLike) -> Array:
     """Return the inverse of a matrix, as :func:`numpy.linalg.inv` does.
 
     >>> da.linalg.inv(da.eye(2) * 2).compute()
@@ -456,7 +457,7 @@ def inv(a: Any) -> Array:
     return _result(np.linalg.inv, "inv", [a], a.shape[-2:])
 
 
-def pinv(a: Any, *, rtol: Any = 1e-15) -> Array:
+def pinv(a: ArrayLike, *, rtol: ArrayLike | None = 1e-15) -> Array:
     """Return the pseudo-inverse of a matrix, as :func:`numpy.linalg.pinv` does.
 
     Singular values count as zero unless they are greater than the greatest times `rtol`; None is as in
@@ -472,13 +473,13 @@ def pinv(a: Any, *, rtol: Any = 1e-15) -> Array:
     return matmul(u, inverses[..., None] * v).mT.conj()
 
 
-def _is_significant(a: Array, values: Array, rtol: Any) -> Array:
+def _is_significant(a: Array, values: Array, rtol: ArrayLike | None) -> Array:
     """Whether each singular value of matrices is more than a rounding error."""
     rtol = max(a._known()[-2:]) * np.finfo(a.dtype).eps if rtol is None else rtol
     return values > values[..., :1] * elementwise.asarray(rtol)[..., None]
 
 
-def det(a: Any) -> Array:
+def det(a: ArrayLike) -> Array:
     """Return the determinant of a matrix, as :func:`numpy.linalg.det` does.
 
     >>> da.linalg.det(da.eye(3) * 2).round(6).compute()
@@ -487,7 +488,7 @@ def det(a: Any) -> Array:
     return _result(np.linalg.det, "det", [_matrix(a, is_square=True, several=True)], ())
 
 
-def slogdet(a: Any) -> _SlogdetResult:
+def slogdet(a: ArrayLike) -> _SlogdetResult:
     """Return the sign of the determinant and its logarithm, as :func:`numpy.linalg.slogdet` does.
 
     >>> sign, logarithm = da.linalg.slogdet(da.eye(3))
@@ -500,14 +501,14 @@ def slogdet(a: Any) -> _SlogdetResult:
     return _SlogdetResult(sign, logarithm.real)
 
 
-def _of_triangle(function: Callable[..., Any], triangle: str) -> Callable[..., Any]:
+def _of_triangle(function: Callable[..., _T], triangle: str) -> Callable[..., _T]:
     """Return a function of NumPy's that reads the lower or the upper triangle of symmetric matrices."""
     if triangle not in ("L", "U", "l", "u"):
         raise ValueError(f"UPLO must be 'L' or 'U', not {triangle!r}")
     return functools.partial(function, UPLO=triangle)
 
 
-def eigh(a: Any, UPLO: str = "L") -> _EighResult:  # noqa: N803 - NumPy's own name
+def eigh(a: ArrayLike, UPLO: str = "L") -> _EighResult:  # noqa: N803 - NumPy's own name
     """Return the eigenvalues and eigenvectors of a symmetric matrix, as :func:`numpy.linalg.eigh` does.
 
     >>> values, vectors = da.linalg.eigh(da.asarray([[2.0, 0.0], [0.0, 1.0]]))
@@ -519,7 +520,7 @@ def eigh(a: Any, UPLO: str = "L") -> _EighResult:  # noqa: N803 - NumPy's own na
     return _EighResult(values.real, vectors)
 
 
-def lstsq(a: Any, b: Any) -> tuple[Array, Array, Array, Array]:
+def lstsq(a: ArrayLike, b: ArrayLike) -> tuple[Array, Array, Array, Array]:
     """Return `x` with the least ``norm(b - a @ x)``, the squares of these norms, the rank and the singular values of `a`.
 
     The norms are returned for each matrix, as in dask, not only for those of full rank.
@@ -543,30 +544,31 @@ def lstsq(a: Any, b: Any) -> tuple[Array, Array, Array, Array]:
     # This is NumPy's default for `a`. For R, which has fewer rows, NumPy would choose a smaller one.
     limit = np.finfo(a.dtype).eps * max(rows, columns)
 
-    def find(r: Any, b: Any) -> Any:
+    def solve_small(r: NDArray, b: NDArray) -> list[ArrayLike]:
         x, _, rank, s = np.linalg.lstsq(r, b, rcond=limit)
-        return x, rank, s
+        return [x, rank, s]
 
     shapes = [(columns, *b.shape[1:]), (), (min(rows, columns),)]
-    x, rank, s = _results(find, "lstsq", [r, dot(q.conj().T, b)], shapes)
+    x, rank, s = _results(solve_small, "lstsq", [r, dot(q.conj().T, b)], shapes)
     x = x.rechunk((-1, *b.chunks[1:]))
     squares = (abs(b - dot(a, x)) ** 2).sum(axis=0, keepdims=b.ndim == 1)
     return x.astype(dtype), squares.astype(real), rank.real.astype(int), s.real.astype(real)
 
 
-def norm(x: Any, ord: Any = None, axis: Any = None, keepdims: bool = False) -> Array:  # noqa: A002 - NumPy's own name
+def norm(x: ArrayLike, ord: Any = None, axis: Axes = None, keepdims: bool = False) -> Array:  # noqa: A002 - NumPy's own name
     """Return a norm of vectors or matrices, as :func:`numpy.linalg.norm` does.
 
     >>> da.linalg.norm(da.asarray([3.0, 4.0])).compute()
     np.float64(5.0)
     """
-    x = elementwise.asarray(x)
-    x = elementwise.astype(x, float) if x.dtype.kind in "biu" else x
-    axes = reductions.axes_of(axis, x.ndim)
+    x = elementwise.as_inexact(elementwise.asarray(x))
+    axes = axes_of(axis, x.ndim)
     if axis is not None and len(axes) not in (1, 2):
         raise ValueError("Improper number of dimensions to norm.")
     if ord is None or (ord == "fro" and len(axes) == 2) or (ord == 2 and len(axes) == 1):
-        return elementwise.apply(np.sqrt, reductions.sum(reductions._squared(x), axes, keepdims=keepdims))
+        return elementwise.apply(
+            np.sqrt, reductions.sum(reductions.squared_magnitude(x), axes, keepdims=keepdims)
+        )
     if len(axes) == 1:
         if isinstance(ord, str):
             raise ValueError(f"Invalid norm order {ord!r} for vectors")
@@ -594,7 +596,7 @@ def norm(x: Any, ord: Any = None, axis: Any = None, keepdims: bool = False) -> A
 # ── Names of the array API standard ──────────────────────────────────────────────────────────────────────────────────
 
 
-def eigvalsh(a: Any, UPLO: str = "L") -> Array:  # noqa: N803 - NumPy's own name
+def eigvalsh(a: ArrayLike, UPLO: str = "L") -> Array:  # noqa: N803 - NumPy's own name
     """Return the eigenvalues of a symmetric matrix, as :func:`numpy.linalg.eigvalsh` does.
 
     >>> da.linalg.eigvalsh(da.asarray([[2.0, 0.0], [0.0, 1.0]])).compute()
@@ -604,7 +606,7 @@ def eigvalsh(a: Any, UPLO: str = "L") -> Array:  # noqa: N803 - NumPy's own name
     return _result(_of_triangle(np.linalg.eigvalsh, UPLO), "eigvalsh", [a], a.shape[-1:]).real
 
 
-def svdvals(a: Any) -> Array:
+def svdvals(a: ArrayLike) -> Array:
     """Return the singular values of a matrix.
 
     >>> da.linalg.svdvals(da.asarray([[3.0, 0.0], [0.0, 4.0]])).compute()
@@ -613,7 +615,7 @@ def svdvals(a: Any) -> Array:
     return svd(a)[1]
 
 
-def matrix_rank(a: Any, *, rtol: Any = None) -> Array:
+def matrix_rank(a: ArrayLike, *, rtol: ArrayLike | None = None) -> Array:
     """Return the number of singular values that are greater than the greatest times `rtol`.
 
     >>> da.linalg.matrix_rank(da.ones((3, 2))).compute()
@@ -623,7 +625,7 @@ def matrix_rank(a: Any, *, rtol: Any = None) -> Array:
     return _is_significant(a, svdvals(a), rtol).sum(axis=-1)
 
 
-def diagonal(x: Any, /, *, offset: int = 0) -> Array:
+def diagonal(x: ArrayLike, /, *, offset: int = 0) -> Array:
     """Return a diagonal of the last two axes, as :func:`numpy.linalg.diagonal` does.
 
     >>> da.linalg.diagonal(da.ones((5, 3, 4))).shape
@@ -632,7 +634,7 @@ def diagonal(x: Any, /, *, offset: int = 0) -> Array:
     return _diagonal(x, offset, -2, -1)
 
 
-def trace(x: Any, /, *, offset: int = 0, dtype: Any = None) -> Array:
+def trace(x: ArrayLike, /, *, offset: int = 0, dtype: DTypeLike | None = None) -> Array:
     """Return the sum of a diagonal of the last two axes, as :func:`numpy.linalg.trace` does.
 
     >>> da.linalg.trace(da.ones((5, 3, 4))).compute()
@@ -641,7 +643,7 @@ def trace(x: Any, /, *, offset: int = 0, dtype: Any = None) -> Array:
     return diagonal(x, offset=offset).sum(axis=-1, dtype=dtype)
 
 
-def matrix_power(x: Any, n: int, /) -> Array:
+def matrix_power(x: ArrayLike, n: int, /) -> Array:
     """Return a power of square matrices, as :func:`numpy.linalg.matrix_power` does.
 
     >>> da.linalg.matrix_power(da.asarray([[1, 1], [0, 1]]), 5).compute()
@@ -662,20 +664,20 @@ def matrix_power(x: Any, n: int, /) -> Array:
     return power.copy()
 
 
-def cross(x1: Any, x2: Any, /, *, axis: int = -1) -> Array:
+def cross(x1: ArrayLike, x2: ArrayLike, /, *, axis: int = -1) -> Array:
     """Return the cross products of vectors of three elements, as :func:`numpy.linalg.cross` does.
 
     >>> da.linalg.cross(da.asarray([1, 0, 0]), da.asarray([0, 1, 0])).compute()
     array([0, 0, 1])
     """
-    a, b = (moveaxis(elementwise.asarray(one), axis, -1) for one in (x1, x2))
+    a, b = (moveaxis(one, axis, -1) for one in (x1, x2))
     if a.shape[-1] != 3 or b.shape[-1] != 3:
         raise ValueError(f"the vectors must have three elements, not {a.shape[-1]} and {b.shape[-1]}")
     turns = [(1, 2), (2, 0), (0, 1)]
     return stack([a[..., i] * b[..., j] - a[..., j] * b[..., i] for i, j in turns], axis)
 
 
-def matrix_norm(x: Any, /, *, keepdims: bool = False, ord: Any = "fro") -> Array:  # noqa: A002 - its name
+def matrix_norm(x: ArrayLike, /, *, keepdims: bool = False, ord: float | str | None = "fro") -> Array:  # noqa: A002 - NumPy's own name
     """Return the norm of matrices, which are in the last two axes.
 
     >>> da.linalg.matrix_norm(da.ones((2, 2))).compute()
@@ -684,16 +686,23 @@ def matrix_norm(x: Any, /, *, keepdims: bool = False, ord: Any = "fro") -> Array
     return norm(x, ord, (-2, -1), keepdims)
 
 
-def vector_norm(x: Any, /, *, axis: Any = None, keepdims: bool = False, ord: Any = 2) -> Array:  # noqa: A002 - its name
+def vector_norm(
+    x: ArrayLike,
+    /,
+    *,
+    axis: Axes = None,
+    keepdims: bool = False,
+    ord: float | str | None = 2,  # noqa: A002 - NumPy's own name
+) -> Array:
     """Return the norm of vectors; by default that of all elements.
 
     >>> da.linalg.vector_norm(da.ones((2, 2))).compute()
     np.float64(2.0)
     """
     x = elementwise.asarray(x)
-    if axis is not None and np.ndim(axis) == 0:
+    if isinstance(axis, (int, np.integer)):
         return norm(x, ord, axis, keepdims)
-    axes = reductions.axes_of(axis, x.ndim)
+    axes = axes_of(axis, x.ndim)
     others = [one for one in range(x.ndim) if one not in axes]
     flat = x.transpose([*others, *axes])
     flat = flat.reshape([*flat.shape[: len(others)], math.prod(flat.shape[len(others) :])])

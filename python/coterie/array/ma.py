@@ -19,13 +19,16 @@ masked_array(data=[--, --, 2, 3, 4],
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 
 from coterie.array._core.base import Array
 from coterie.array._core.masks import is_masked
+from coterie.array._core.types import ArrayLike, Axes, ChunksLike, DType, DTypeLike, NDArray
 from coterie.array._routines import creation, elementwise, indexing, mask_rules, masking, reductions, shapes
+from coterie.array._routines.arguments import SplitEvery
 from coterie.array._routines.reductions import average
 
 __all__ = [
@@ -42,8 +45,8 @@ def __dir__() -> list[str]:
     return __all__
 
 
-def _fill_value(value: Any, dtype: np.dtype[Any]) -> Any:
-    """Return a fill value in the type of the elements; refuse one that the type lacks."""
+def _fill_value(value: Any, dtype: DType) -> object:
+    """Convert a fill value to the dtype of the elements; raise an error if that is not possible."""
     if value is None:
         return None
     if np.ndim(value):
@@ -62,12 +65,12 @@ def _is_alike(one: Array, other: Array) -> bool:
 
 
 def masked_array(
-    data: Any,
-    mask: Any = np.ma.nomask,
-    fill_value: Any = None,
+    data: object,
+    mask: ArrayLike = np.ma.nomask,
+    fill_value: object = None,
     *,
-    dtype: Any = None,
-    chunks: Any = None,
+    dtype: DTypeLike | None = None,
+    chunks: ChunksLike | None = None,
     keep_mask: bool = True,
 ) -> Array:
     """Return an array with a mask, as :class:`numpy.ma.MaskedArray` does.
@@ -93,14 +96,14 @@ def masked_array(
     return _with_mask(mask, data, fill_value)
 
 
-def _with_mask(condition: Any, x: Array, fill_value: Any = None) -> Array:
-    """Mask elements where a condition is true, or masked itself, besides those that are masked already."""
+def _with_mask(condition: ArrayLike, x: Array, fill_value: object = None) -> Array:
+    """Add to the mask of `x` the elements where a condition is true or masked."""
     mask = masking.mask_of(x) | masking.filled(elementwise.asarray(condition), True)
     value = _fill_value(fill_value, x.dtype)
     return masking.make(masking.data_of(x), mask, masking.fill_of(x, x.dtype) if value is None else value)
 
 
-def masked_where(condition: Any, a: Any) -> Array:
+def masked_where(condition: ArrayLike, a: ArrayLike) -> Array:
     """Mask elements where a condition is true, as :func:`numpy.ma.masked_where` does.
 
     >>> x = da.arange(4)
@@ -115,10 +118,10 @@ def masked_where(condition: Any, a: Any) -> Array:
     return _with_mask(elementwise.astype(condition, bool), a)
 
 
-def _comparing(ufunc: np.ufunc) -> Any:
+def _comparing(ufunc: np.ufunc) -> Callable[..., Array]:
     """Return the function that masks elements for which a comparison is true."""
 
-    def mask(x: Any, value: Any) -> Array:
+    def mask(x: ArrayLike, value: object) -> Array:
         x = elementwise.asarray(x)
         condition = elementwise.apply(ufunc, x, value)
         x = x if _is_alike(x, condition) else shapes.broadcast_arrays(x, condition)[0]
@@ -139,7 +142,7 @@ masked_less_equal = _comparing(np.less_equal)
 masked_not_equal = _comparing(np.not_equal)
 
 
-def masked_equal(a: Any, value: Any) -> Array:
+def masked_equal(a: ArrayLike, value: object) -> Array:
     """Mask elements that are equal to a value, which becomes the fill value, as :func:`numpy.ma.masked_equal` does.
 
     >>> da.ma.masked_equal(da.arange(3), 1).sum().compute()
@@ -155,7 +158,13 @@ def _single(value: Any) -> Any:
     return value
 
 
-def masked_values(x: Any, value: Any, rtol: float = 1e-5, atol: float = 1e-8, shrink: bool = True) -> Array:  # noqa: ARG001 - NumPy's own
+def masked_values(
+    x: ArrayLike,
+    value: object,
+    rtol: float = 1e-5,
+    atol: float = 1e-8,
+    shrink: bool = True,  # noqa: ARG001 - NumPy's parameter
+) -> Array:
     """Mask elements that are nearly equal to a value, as :func:`numpy.ma.masked_values` does.
 
     >>> da.ma.masked_values(da.asarray([0.1 + 0.2, 1.0]), 0.3).sum().compute()
@@ -168,8 +177,8 @@ def masked_values(x: Any, value: Any, rtol: float = 1e-5, atol: float = 1e-8, sh
     return _with_mask(condition, x, value)
 
 
-def masked_inside(x: Any, v1: Any, v2: Any) -> Array:
-    """Mask elements from one value to another one, as :func:`numpy.ma.masked_inside` does.
+def masked_inside(x: ArrayLike, v1: Any, v2: Any) -> Array:
+    """Mask elements inside a closed interval, as :func:`numpy.ma.masked_inside` does.
 
     >>> da.ma.masked_inside(da.arange(5), 1, 3).sum().compute()
     np.int64(4)
@@ -178,8 +187,8 @@ def masked_inside(x: Any, v1: Any, v2: Any) -> Array:
     return _with_mask((x >= min(v1, v2)) & (x <= max(v1, v2)), x)
 
 
-def masked_outside(x: Any, v1: Any, v2: Any) -> Array:
-    """Mask elements that are not from one value to another one, as :func:`numpy.ma.masked_outside` does.
+def masked_outside(x: ArrayLike, v1: Any, v2: Any) -> Array:
+    """Mask elements outside a closed interval, as :func:`numpy.ma.masked_outside` does.
 
     >>> da.ma.masked_outside(da.arange(5), 1, 3).sum().compute()
     np.int64(6)
@@ -188,7 +197,7 @@ def masked_outside(x: Any, v1: Any, v2: Any) -> Array:
     return _with_mask((x < min(v1, v2)) | (x > max(v1, v2)), x)
 
 
-def masked_invalid(a: Any) -> Array:
+def masked_invalid(a: ArrayLike) -> Array:
     """Mask nan and infinities, as :func:`numpy.ma.masked_invalid` does.
 
     >>> da.ma.masked_invalid(da.asarray([1.0, da.nan])).sum().compute()
@@ -198,7 +207,7 @@ def masked_invalid(a: Any) -> Array:
     return _with_mask(~elementwise.apply(np.isfinite, a), a)
 
 
-def fix_invalid(a: Any, fill_value: Any = None) -> Array:
+def fix_invalid(a: ArrayLike, fill_value: object = None) -> Array:
     """Mask nan and infinities, and replace them by the fill value, as :func:`numpy.ma.fix_invalid` does.
 
     >>> da.ma.getdata(da.ma.fix_invalid(da.asarray([1.0, da.nan]), fill_value=0)).compute()
@@ -211,15 +220,16 @@ def fix_invalid(a: Any, fill_value: Any = None) -> Array:
     return masking.make(fixed, masking.mask_of(a) | invalid, masking.fill_of(a, a.dtype))
 
 
-def _value_for(a: Array, value: Any = None) -> Any:
-    """Return what replaces masked elements: the given value, that of the array, or the usual one for its type."""
+def _value_for(a: Array, value: object = None) -> NDArray:
+    """Return the fill value to use: the given one, that of the array, or the default for its dtype."""
     value = masking.fill_of(a, a.dtype) if value is None else value
     if value is None:
-        return np.asarray(np.ma.default_fill_value(a.dtype)).astype(a.dtype)  # which short integers cut off
+        # As in NumPy, the default wraps around in small integer types.
+        return np.asarray(np.ma.default_fill_value(a.dtype)).astype(a.dtype)
     return np.asarray(value, a.dtype)
 
 
-def filled(a: Any, fill_value: Any = None) -> Array:
+def filled(a: ArrayLike, fill_value: object = None) -> Array:
     """Return an array without a mask, whose masked elements are replaced, as :func:`numpy.ma.filled` does.
 
     >>> da.ma.filled(da.ma.masked_equal(da.arange(3), 1), 9).compute()
@@ -229,7 +239,7 @@ def filled(a: Any, fill_value: Any = None) -> Array:
     return masking.filled(a, _value_for(a, fill_value)) if a.dtype.kind != "V" else a
 
 
-def getdata(a: Any) -> Array:
+def getdata(a: ArrayLike) -> Array:
     """Return the elements, also those under the mask, as :func:`numpy.ma.getdata` does.
 
     >>> da.ma.getdata(da.ma.masked_equal(da.arange(3), 1)).compute()
@@ -238,7 +248,7 @@ def getdata(a: Any) -> Array:
     return masking.data_of(elementwise.asarray(a))
 
 
-def getmaskarray(a: Any) -> Array:
+def getmaskarray(a: ArrayLike) -> Array:
     """Return whether each element is masked, as :func:`numpy.ma.getmaskarray` does.
 
     >>> da.ma.getmaskarray(da.ma.masked_equal(da.arange(3), 1)).compute()
@@ -247,7 +257,7 @@ def getmaskarray(a: Any) -> Array:
     return masking.mask_of(elementwise.asarray(a))
 
 
-def set_fill_value(a: Array, fill_value: Any) -> None:
+def set_fill_value(a: Array, fill_value: object) -> None:
     """Change the value that replaces masked elements by default, as :func:`numpy.ma.set_fill_value` does.
 
     >>> x = da.ma.masked_equal(da.arange(3), 1)
@@ -260,7 +270,7 @@ def set_fill_value(a: Array, fill_value: Any) -> None:
         a._change(masking.make(masking.data_of(a), masking.mask_of(a), value))
 
 
-def count(a: Any, axis: Any = None, keepdims: bool = False, split_every: Any = None) -> Array:
+def count(a: ArrayLike, axis: Axes = None, keepdims: bool = False, split_every: SplitEvery = None) -> Array:
     """Count the elements that are not masked along axes, as :func:`numpy.ma.count` does.
 
     >>> da.ma.count(da.ma.masked_equal(da.arange(3), 1)).compute()
@@ -269,7 +279,7 @@ def count(a: Any, axis: Any = None, keepdims: bool = False, split_every: Any = N
     return reductions.sum(~getmaskarray(a), axis=axis, keepdims=keepdims, split_every=split_every)
 
 
-def nonzero(a: Any) -> tuple[Array, ...]:
+def nonzero(a: ArrayLike) -> tuple[Array, ...]:
     """Return the indices of the elements that are neither zero nor masked, as :func:`numpy.ma.nonzero` does.
 
     >>> da.ma.nonzero(da.ma.masked_equal(da.arange(4), 1))[0].compute()
@@ -278,7 +288,7 @@ def nonzero(a: Any) -> tuple[Array, ...]:
     return indexing.nonzero(masking.filled(elementwise.asarray(a), 0))
 
 
-def where(condition: Any, x: Any = None, y: Any = None) -> Any:
+def where(condition: ArrayLike, x: object = None, y: object = None) -> Any:
     """Take elements and their masks from `x` or `y`, as :func:`numpy.ma.where` does.
 
     >>> x = da.arange(4)

@@ -10,15 +10,15 @@ Examples
 from __future__ import annotations
 
 from itertools import pairwise
-from typing import Any
 
 import numpy as np
 
 from coterie.array._core import chunking
 from coterie.array._core.base import Array
+from coterie.array._core.types import ArrayLike, NDArray
 from coterie.array._routines import elementwise
 from coterie.array._routines.indexing import take
-from coterie.array._routines.overlap import _borders, _removed, map_overlap
+from coterie.array._routines.overlap import borders_of, map_overlap
 
 __all__ = ["map_overlap", "overlap", "trim_internal", "trim_overlap"]
 
@@ -27,11 +27,11 @@ def __dir__() -> list[str]:
     return __all__
 
 
-def _same(block: Any) -> Any:
+def _same(block: NDArray) -> NDArray:
     return block.copy()
 
 
-def overlap(x: Any, depth: Any, boundary: Any, *, allow_rechunk: bool = True) -> Array:
+def overlap(x: ArrayLike, depth: object, boundary: object, *, allow_rechunk: bool = True) -> Array:
     """Extend each chunk by elements of its neighbours; :func:`map_overlap` describes the arguments.
 
     >>> da.overlap.overlap(da.arange(4, chunks=2), depth=1, boundary="none").compute()
@@ -43,17 +43,17 @@ def overlap(x: Any, depth: Any, boundary: Any, *, allow_rechunk: bool = True) ->
     )
 
 
-def trim_internal(x: Any, axes: Any, boundary: Any = None) -> Array:
-    """Remove from each chunk what :func:`overlap` has added.
+def trim_internal(x: ArrayLike, axes: object, boundary: object = None) -> Array:
+    """Remove the elements that :func:`overlap` added to each chunk.
 
     >>> x = da.overlap.overlap(da.arange(4, chunks=2), depth=1, boundary="none")
     >>> da.overlap.trim_internal(x, {0: 1}, "none").compute()
     array([0, 1, 2, 3])
     """
     trimmed = elementwise.asarray(x)
-    for axis, border in enumerate(_borders(axes, boundary, trimmed.ndim)):
+    for axis, border in enumerate(borders_of(axes, boundary, trimmed.ndim)):
         parts = trimmed.chunks[axis]
-        ends = [_removed(border, index, len(parts)) for index in range(len(parts))]
+        ends = [border.added(index, len(parts)) for index in range(len(parts))]
         kept = [
             np.arange(start + before, end - after)
             for (start, end), (before, after) in zip(pairwise(chunking.cuts(parts)), ends, strict=True)
@@ -63,8 +63,8 @@ def trim_internal(x: Any, axes: Any, boundary: Any = None) -> Array:
     return trimmed
 
 
-def trim_overlap(x: Any, depth: Any, boundary: Any = None) -> Array:
-    """Remove from each chunk what :func:`overlap` has added, as :func:`trim_internal` does.
+def trim_overlap(x: ArrayLike, depth: object, boundary: object = None) -> Array:
+    """Remove the elements that :func:`overlap` added to each chunk, as :func:`trim_internal` does.
 
     >>> x = da.overlap.overlap(da.arange(4, chunks=2), depth=1, boundary=9)
     >>> da.overlap.trim_overlap(x, 1, 9).compute()

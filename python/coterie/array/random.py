@@ -15,16 +15,19 @@ True
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from inspect import Parameter, Signature
 from numbers import Integral
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, earlier
 from coterie.array._core.base import Array, from_node
+from coterie.array._core.calls import Region
+from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
+from coterie.array._routines.arguments import as_shape, key_along
 from coterie.array._routines.elementwise import asarray, astype, broadcast
 
 __all__ = [
@@ -76,8 +79,8 @@ _PARAMETERS = {
     "weibull": "a",
     "zipf": "a",
 }
-# What else NumPy's methods take: the type of the elements, and a way to draw them.
-_MORE: dict[str, dict[str, Any]] = {
+# The further parameters of NumPy's methods, with their defaults.
+_OPTIONS: dict[str, dict[str, object]] = {
     "standard_exponential": {"dtype": np.float64, "method": "zig"},
     "standard_gamma": {"dtype": np.float64},
     "multivariate_hypergeometric": {"method": "marginals"},
@@ -88,14 +91,16 @@ _WHOLE = frozenset(
 )
 # The number of elements in a block that NumPy draws at a time.
 _BLOCK = 1 << 17
+# The shape to draw. With None, it is the broadcast shape of the parameters.
+_Size: TypeAlias = ShapeLike | None
 
 
-def _shape(size: Any, *parameters: Any) -> tuple[int, ...]:
+def _shape(size: _Size, *parameters: Any) -> tuple[int, ...]:
     """Return the shape to draw: `size`, or that to which the parameters are broadcast together."""
     shapes = [np.shape(one) for one in parameters]
     if size is None:
         return np.broadcast_shapes(*shapes)
-    shape = (int(size),) if isinstance(size, Integral) else tuple(map(int, size))
+    shape = tuple(map(int, as_shape(size)))
     if np.broadcast_shapes(shape, *shapes) != shape:
         raise ValueError(
             f"Output size {shape} is not compatible with broadcast dimensions of inputs {shapes}."
@@ -105,7 +110,7 @@ def _shape(size: Any, *parameters: Any) -> tuple[int, ...]:
 
 def _seed(given: Any) -> int:
     if isinstance(given, np.random.RandomState):
-        given = given._bit_generator
+        given = given._bit_generator  # noqa: SLF001 - NumPy has no public accessor
     if isinstance(given, (np.random.BitGenerator, np.random.Generator)):
         # Each use of the same generator gives other numbers.
         return int(np.random.default_rng(given).integers(2**64, dtype=np.uint64, endpoint=False))
@@ -133,14 +138,14 @@ class Generator:
         self._seed = _seed(seed)
         self._draws = iter(range(1 << 62))  # `itertools.count` cannot be pickled from Python 3.14 on
 
-    def _draw(self, law: str, size: Any, chunks: Any, bound: int = 0) -> Array:
+    def _draw(self, law: str, size: _Size, chunks: ChunksLike, bound: int = 0) -> Array:
         shape = _shape(size)
         # Each array gets a stream of its own when it is built, so computing it twice gives the same numbers.
         drawn = ArrayNode.random(list(shape), law, bound, self._seed, next(self._draws))
         kind = np.dtype(np.uint64 if law == "integers" else float)
         return from_node(drawn, chunking.normalize(chunks, shape, kind), kind)
 
-    def random(self, size: Any = None, dtype: Any = float, chunks: Any = "auto") -> Array:
+    def random(self, size: _Size = None, dtype: DTypeLike = float, chunks: ChunksLike = "auto") -> Array:
         """Draw floats from 0 to below 1."""
         if np.dtype(dtype) not in (np.float32, np.float64):
             raise TypeError(f"Unsupported dtype {np.dtype(dtype)!r} for random")
@@ -149,18 +154,24 @@ class Generator:
             return astype(self._draw("integers", size, chunks, 1 << 24), np.float32) * np.float32(2**-24)
         return self._draw("uniform", size, chunks)
 
-    def uniform(self, low: Any = 0.0, high: Any = 1.0, size: Any = None, chunks: Any = "auto") -> Array:
+    def uniform(
+        self, low: Any = 0.0, high: Any = 1.0, size: _Size = None, chunks: ChunksLike = "auto"
+    ) -> Array:
         """Draw floats from `low` to below `high`."""
         low, high = (one if np.ndim(one) == 0 else asarray(one) for one in (low, high))
         return self._draw("uniform", _shape(size, low, high), chunks) * (high - low) + low
 
-    def standard_normal(self, size: Any = None, dtype: Any = float, chunks: Any = "auto") -> Array:
+    def standard_normal(
+        self, size: _Size = None, dtype: DTypeLike = float, chunks: ChunksLike = "auto"
+    ) -> Array:
         """Draw from the normal distribution with mean 0 and standard deviation 1."""
         if np.dtype(dtype) not in (np.float32, np.float64):
             raise TypeError(f"Unsupported dtype {np.dtype(dtype)!r} for standard_normal")
         return astype(self._draw("normal", size, chunks), dtype)
 
-    def normal(self, loc: Any = 0.0, scale: Any = 1.0, size: Any = None, chunks: Any = "auto") -> Array:
+    def normal(
+        self, loc: Any = 0.0, scale: Any = 1.0, size: _Size = None, chunks: ChunksLike = "auto"
+    ) -> Array:
         """Draw from the normal distribution with mean `loc` and standard deviation `scale`."""
         if not isinstance(scale, Array) and np.any(np.less(scale, 0)):
             raise ValueError("scale < 0")
@@ -171,60 +182,66 @@ class Generator:
         self,
         low: Any,
         high: Any = None,
-        size: Any = None,
-        dtype: Any = np.int64,
+        size: _Size = None,
+        dtype: DTypeLike = np.int64,
         endpoint: bool = False,
-        chunks: Any = "auto",
+        chunks: ChunksLike = "auto",
     ) -> Array:
         """Draw integers from `low` to below `high`, or from 0 to below `low`."""
         low, high = (0, low) if high is None else (low, high)
-        dtype = np.dtype(dtype)
+        kind: DType = np.dtype(dtype)
         if np.ndim(low) or np.ndim(high):
-            more = {"dtype": dtype, "endpoint": endpoint}
-            return self._other("integers", (low, high), size, chunks, dtype, more)
+            options = {"dtype": kind, "endpoint": endpoint}
+            return self._other("integers", (low, high), size, chunks, kind, options)
         bound = int(high) - int(low) + int(endpoint)
         if bound <= 0:
             raise ValueError("low >= high")
-        limits = (0, 1) if dtype.kind == "b" else (np.iinfo(dtype).min, np.iinfo(dtype).max)
+        limits = (0, 1) if kind.kind == "b" else (np.iinfo(kind).min, np.iinfo(kind).max)
         if int(low) < limits[0] or int(low) + bound - 1 > limits[1]:
-            raise ValueError(f"low or high is out of bounds for {dtype}")
+            raise ValueError(f"low or high is out of bounds for {kind}")
         if bound > 2**63:
             raise ValueError(f"the range has {bound} integers; at most 2**63 are supported")
         drawn = self._draw("integers", size, chunks, bound)
-        if dtype.kind == "b":
+        if kind.kind == "b":
             return astype(drawn + np.uint64(low), bool)
         # The offset from `low` may not fit a signed dtype, but it wraps around, and the sum wraps back.
-        return astype(drawn, dtype) + dtype.type(low)
+        return astype(drawn, kind) + kind.type(low)
 
     @earlier.also_accepts(earlier.choice)
     def choice(
         self,
         a: Any,
-        size: Any = None,
+        size: _Size = None,
         replace: bool = True,
-        p: Any = None,
+        p: ArrayLike | None = None,
         axis: int = 0,
         shuffle: bool = True,
-        chunks: Any = "auto",
+        chunks: ChunksLike = "auto",
     ) -> Array:
         """Draw random elements of `a`, or of ``range(a)``."""
         shape = _shape(size)
-        known = None if isinstance(a, Integral) else asarray(a)
-        if known is not None and not known.ndim:
+        array = None if isinstance(a, Integral) else asarray(a)
+        if array is not None and not array.ndim:
             raise ValueError("a must be a sequence or an integer, not a single value")
-        length = int(a) if known is None else known._known()[axis]
+        length = int(a) if array is None else array._known()[axis]
         if length <= 0 < min(shape, default=1):
             raise ValueError("a must be a positive integer unless no samples are taken")
         if replace and p is None:
             indices = self.integers(0, max(length, 1), size, chunks=chunks)
         else:
             indices = self._drawn_indices(length, shape, replace, p, shuffle, chunks)
-        return indices if known is None else known[(slice(None),) * (axis % known.ndim) + (indices,)]
+        return indices if array is None else array[key_along(axis % array.ndim, indices)]
 
     def _drawn_indices(
-        self, length: int, shape: tuple[int, ...], replace: bool, p: Any, shuffle: bool, chunks: Any
+        self,
+        length: int,
+        shape: tuple[int, ...],
+        replace: bool,
+        p: ArrayLike | None,
+        shuffle: bool,
+        chunks: ChunksLike,
     ) -> Array:
-        """Draw indices for :meth:`choice` that NumPy has to draw together."""
+        """Draw the indices for :meth:`choice` in one NumPy call, as they are weighted or must differ."""
         # The number is taken now and not in `pick`, so that each computation of the array draws the same.
         draw, count = next(self._draws), math.prod(shape)
         if not replace and count > length:
@@ -233,9 +250,10 @@ class Generator:
         if weights and weights[0].shape != (length,):
             raise ValueError("a and p must have same size")
         if weights and not isinstance(p, Array):
-            self._numpy((), draw).choice(length, 0, replace=replace, p=p)  # which checks them
+            # This raises NumPy's errors for the weights now.
+            self._numpy((), draw).choice(length, 0, replace=replace, p=np.asarray(p))
 
-        def pick(weights: Any = None) -> Any:
+        def pick(weights: NDArray | None = None) -> NDArray:
             indices = self._numpy((), draw).choice(length, count, replace=replace, p=weights, shuffle=shuffle)
             return indices.reshape(shape)
 
@@ -244,9 +262,9 @@ class Generator:
 
     def permutation(self, x: Any, axis: int = 0) -> Array:
         """Return the elements of `x`, or of ``range(x)``, in random order along an axis."""
-        known = None if isinstance(x, Integral) else asarray(x)
-        order = self._numpy(()).permutation(int(x) if known is None else known._known()[axis])
-        return asarray(order) if known is None else known[(slice(None),) * (axis % known.ndim) + (order,)]
+        array = None if isinstance(x, Integral) else asarray(x)
+        order = self._numpy(()).permutation(int(x) if array is None else array._known()[axis])
+        return asarray(order) if array is None else array[key_along(axis % array.ndim, order)]
 
     def _numpy(self, block: tuple[int, ...], draw: int | None = None) -> np.random.Generator:
         number = next(self._draws) if draw is None else draw
@@ -254,7 +272,13 @@ class Generator:
         return np.random.default_rng(np.random.SeedSequence((self._seed, number), spawn_key=block))
 
     def _other(
-        self, name: str, parameters: tuple[Any, ...], size: Any, chunks: Any, dtype: Any, more: dict[str, Any]
+        self,
+        name: str,
+        parameters: tuple[Any, ...],
+        size: _Size,
+        chunks: ChunksLike,
+        dtype: DTypeLike,
+        options: Mapping[str, object],
     ) -> Array:
         """Draw from a distribution with NumPy, in blocks that depend only on the shape."""
         inner: tuple[int, ...] = ()
@@ -269,9 +293,8 @@ class Generator:
             shape = _shape(size, *parameters)
         if not arrays:
             # This raises NumPy's errors for the parameters now, and not when the array is computed.
-            getattr(np.random.default_rng(0), name)(*parameters, size=1, **more)
-        # The blocks follow from the shape alone. If they were the chunks, other chunks would give other
-        # numbers.
+            getattr(np.random.default_rng(0), name)(*parameters, size=1, **options)
+        # The blocks depend only on the shape, so the numbers do not depend on the chunks.
         cuts: list[list[int]] = []
         left = max(math.prod(shape) // _BLOCK, 1)
         for length in shape:
@@ -280,11 +303,11 @@ class Generator:
             left = -(-left // pieces)
         draw = next(self._draws)
 
-        def fill(block: tuple[int, ...], region: calls.Region, blocks: list[Any]) -> Any:
+        def fill(block: tuple[int, ...], region: Region, blocks: list[NDArray]) -> NDArray:
             lengths = [end - start for start, end in region[: len(shape)]]
             remaining = iter(blocks)
             given = [next(remaining) if isinstance(one, Array) else one for one in parameters]
-            return getattr(self._numpy(block, draw), name)(*given, size=lengths, **more)
+            return getattr(self._numpy(block, draw), name)(*given, size=lengths, **options)
 
         cuts += [[0, length] for length in inner]
         inputs = [(broadcast(array, shape), list(range(len(shape)))) for array in arrays]
@@ -298,23 +321,23 @@ class Generator:
 
 def _distribution(name: str, text: str) -> Callable[..., Array]:
     parts = [part.partition("=") for part in text.split()]
-    defaults: dict[str, Any] = {one: float(value) if value else Parameter.empty for one, _, value in parts}
+    defaults: dict[str, object] = {one: float(value) if value else Parameter.empty for one, _, value in parts}
     count = len(defaults)
-    defaults |= {"size": None, "chunks": "auto", **_MORE.get(name, {})}
+    defaults |= {"size": None, "chunks": "auto", **_OPTIONS.get(name, {})}
     signature = Signature(
         [Parameter(one, Parameter.POSITIONAL_OR_KEYWORD, default=value) for one, value in defaults.items()]
     )
 
-    def draw(self: Generator, *args: Any, **named: Any) -> Array:
+    def draw(self: Generator, *args: object, **named: object) -> Array:
         try:
             given = signature.bind(*args, **named)
         except TypeError as error:
             raise TypeError(f"{name}(): {error}") from None
         given.apply_defaults()
         size, chunks, *others = list(given.arguments.values())[count:]
-        more = dict(zip(_MORE.get(name, {}), others, strict=True))
-        dtype = more.get("dtype", np.int64 if name in _WHOLE or name.startswith("multi") else np.float64)
-        return self._other(name, given.args[:count], size, chunks, dtype, more)
+        options = dict(zip(_OPTIONS.get(name, {}), others, strict=True))
+        dtype = options.get("dtype", np.int64 if name in _WHOLE or name.startswith("multi") else np.float64)
+        return self._other(name, given.args[:count], size, chunks, dtype, options)
 
     draw.__name__ = name
     draw.__qualname__ = f"Generator.{name}"
@@ -337,27 +360,29 @@ class RandomState(Generator):
     (3,)
     """
 
-    def random_sample(self, size: Any = None, chunks: Any = "auto") -> Array:
+    def random_sample(self, size: _Size = None, chunks: ChunksLike = "auto") -> Array:
         """Draw floats from 0 to below 1."""
         return self.random(size, chunks=chunks)
 
     def randint(
         self,
-        low: Any,
-        high: Any = None,
-        size: Any = None,
-        chunks: Any = "auto",
-        dtype: Any = int,
+        low: ArrayLike,
+        high: ArrayLike | None = None,
+        size: _Size = None,
+        chunks: ChunksLike = "auto",
+        dtype: DTypeLike = int,
     ) -> Array:
         """Draw integers from `low` to below `high`, or from 0 to below `low`."""
         return self.integers(low, high, size, dtype, chunks=chunks)
 
-    def random_integers(self, low: Any, high: Any = None, size: Any = None, chunks: Any = "auto") -> Array:
+    def random_integers(
+        self, low: ArrayLike, high: ArrayLike | None = None, size: _Size = None, chunks: ChunksLike = "auto"
+    ) -> Array:
         """Draw integers from `low` to `high`, or from 1 to `low`."""
         low, high = (1, low) if high is None else (low, high)
         return self.integers(low, high, size, endpoint=True, chunks=chunks)
 
-    def tomaxint(self, size: Any = None, chunks: Any = "auto") -> Array:
+    def tomaxint(self, size: _Size = None, chunks: ChunksLike = "auto") -> Array:
         """Draw integers from 0 to 2⁶³ − 1."""
         return self.integers(0, 2**63 - 1, size, endpoint=True, chunks=chunks)
 
@@ -386,7 +411,7 @@ def seed(seed: Any = None) -> None:
     _shared.seed(seed)
 
 
-def random(size: Any = None, chunks: Any = "auto") -> Array:
+def random(size: _Size = None, chunks: ChunksLike = "auto") -> Array:
     """Draw floats from 0 to below 1.
 
     >>> da.random.random((2, 3)).shape
@@ -398,7 +423,9 @@ def random(size: Any = None, chunks: Any = "auto") -> Array:
 random_sample = random
 
 
-def uniform(low: Any = 0.0, high: Any = 1.0, size: Any = None, chunks: Any = "auto") -> Array:
+def uniform(
+    low: ArrayLike = 0.0, high: ArrayLike = 1.0, size: _Size = None, chunks: ChunksLike = "auto"
+) -> Array:
     """Draw floats from `low` to below `high`.
 
     >>> bool((da.random.uniform(5, 6, size=10) >= 5).all())
@@ -407,7 +434,9 @@ def uniform(low: Any = 0.0, high: Any = 1.0, size: Any = None, chunks: Any = "au
     return _shared.uniform(low, high, size, chunks)
 
 
-def normal(loc: Any = 0.0, scale: Any = 1.0, size: Any = None, chunks: Any = "auto") -> Array:
+def normal(
+    loc: ArrayLike = 0.0, scale: ArrayLike = 1.0, size: _Size = None, chunks: ChunksLike = "auto"
+) -> Array:
     """Draw from the normal distribution.
 
     >>> da.random.normal(0, 1, size=10, chunks=5).numblocks
@@ -416,7 +445,7 @@ def normal(loc: Any = 0.0, scale: Any = 1.0, size: Any = None, chunks: Any = "au
     return _shared.normal(loc, scale, size, chunks)
 
 
-def standard_normal(size: Any = None, chunks: Any = "auto") -> Array:
+def standard_normal(size: _Size = None, chunks: ChunksLike = "auto") -> Array:
     """Draw from the normal distribution with mean 0 and standard deviation 1.
 
     >>> da.random.standard_normal(10).dtype
@@ -425,7 +454,13 @@ def standard_normal(size: Any = None, chunks: Any = "auto") -> Array:
     return _shared.standard_normal(size, chunks=chunks)
 
 
-def randint(low: Any, high: Any = None, size: Any = None, chunks: Any = "auto", dtype: Any = int) -> Array:
+def randint(
+    low: ArrayLike,
+    high: ArrayLike | None = None,
+    size: _Size = None,
+    chunks: ChunksLike = "auto",
+    dtype: DTypeLike = int,
+) -> Array:
     """Draw integers from `low` to below `high`, or from 0 to below `low`.
 
     >>> bool((da.random.randint(3, size=10) < 3).all())
@@ -434,7 +469,13 @@ def randint(low: Any, high: Any = None, size: Any = None, chunks: Any = "auto", 
     return _shared.randint(low, high, size, chunks, dtype)
 
 
-def choice(a: Any, size: Any = None, replace: bool = True, p: Any = None, chunks: Any = "auto") -> Array:
+def choice(
+    a: ArrayLike,
+    size: _Size = None,
+    replace: bool = True,
+    p: ArrayLike | None = None,
+    chunks: ChunksLike = "auto",
+) -> Array:
     """Draw random elements of `a`, or of ``range(a)``.
 
     >>> da.random.choice([5, 5], size=3).compute()
@@ -443,7 +484,7 @@ def choice(a: Any, size: Any = None, replace: bool = True, p: Any = None, chunks
     return _shared.choice(a, size, replace, p, chunks=chunks)
 
 
-def permutation(x: Any) -> Array:
+def permutation(x: ArrayLike) -> Array:
     """Return the elements of `x`, or of ``range(x)``, in random order.
 
     >>> sorted(da.random.permutation(3).compute().tolist())
@@ -454,7 +495,7 @@ def permutation(x: Any) -> Array:
 
 if not TYPE_CHECKING:
 
-    def __getattr__(name: str) -> Any:
+    def __getattr__(name: str) -> Callable[..., Array]:
         """Return the function that draws from one of the other distributions."""
         if name in _PARAMETERS or name in ("random_integers", "integers"):
             return getattr(_shared, name)

@@ -1,4 +1,4 @@
-"""Reductions by your own functions: what programs import from `dask.array.reductions`.
+"""Reductions with your own functions, as in `dask.array.reductions`.
 
 Examples
 --------
@@ -18,9 +18,10 @@ import numpy as np
 from coterie.array._core import calls
 from coterie.array._core.base import Array
 from coterie.array._core.sources import takes
-from coterie.array._routines.arguments import write
-from coterie.array._routines.elementwise import asarray
-from coterie.array._routines.reductions import axes_of, reduction
+from coterie.array._core.types import ArrayLike, DTypeLike
+from coterie.array._routines.arguments import Out, write
+from coterie.array._routines.reductions import reduction
+from coterie.array._routines.shapes import with_axis
 
 __all__ = ["cumreduction", "reduction"]
 
@@ -31,14 +32,14 @@ def __dir__() -> list[str]:
 
 def cumreduction(
     func: Callable[..., Any],
-    binop: Any,  # noqa: ARG001 - how dask combines chunks
-    ident: Any,  # noqa: ARG001 - the same
-    x: Any,
+    binop: object,  # noqa: ARG001 - dask's parameter
+    ident: object,  # noqa: ARG001 - dask's parameter
+    x: ArrayLike,
     axis: int | None = None,
-    dtype: Any = None,
-    out: Any = None,
-    method: str = "sequential",  # noqa: ARG001 - the same
-    preop: Any = None,  # noqa: ARG001 - the same
+    dtype: DTypeLike | None = None,
+    out: Out = None,
+    method: str = "sequential",  # noqa: ARG001 - dask's parameter
+    preop: object = None,  # noqa: ARG001 - dask's parameter
 ) -> Array:
     """Apply a cumulative function along an axis, or to the flattened array: ``func(lines, axis=axis)``.
 
@@ -49,10 +50,7 @@ def cumreduction(
     >>> da.reductions.cumreduction(np.cumsum, np.add, 0, da.ones(3, chunks=2)).compute()
     array([1., 2., 3.])
     """
-    x = asarray(x)
-    if axis is None:
-        x, axis = x.ravel(), 0
-    (one,) = axes_of(axis, x.ndim)
+    x, one = with_axis(x, axis)
     is_typed = takes(func, "dtype") or isinstance(getattr(func, "__self__", None), np.ufunc)
     settings = {"axis": one, "dtype": dtype} if is_typed and dtype is not None else {"axis": one}
     if dtype is None:

@@ -1,6 +1,6 @@
 """Statistical tests and moments, with the meaning that :mod:`scipy.stats` gives them. They need SciPy.
 
-All follow from sums, so the arrays are read piece by piece. With ``nan_policy="omit"`` elements that are nan are left
+All statistics are computed from sums, so the arrays are read piece by piece. With ``nan_policy="omit"`` elements that are nan are left
 out, and with ``"raise"`` they are an error. `alternative` is ``"two-sided"``, ``"less"`` or ``"greater"``.
 
 Examples
@@ -13,7 +13,7 @@ TestResult(statistic=np.float64(0.0), pvalue=np.float64(1.0))
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,7 +23,9 @@ from coterie.array._core import running
 from coterie.array._core.base import Array, is_unresolved
 from coterie.array._core.dispatch import dispatch
 from coterie.array._core.masks import unmasked
+from coterie.array._core.types import ArrayLike, Axes, DType
 from coterie.array._routines import elementwise, reductions
+from coterie.array._routines.arguments import axes_of
 from coterie.array._routines.elementwise import asarray, where
 from coterie.array._routines.shapes import broadcast_arrays, stack
 
@@ -56,13 +58,13 @@ class TestResult(NamedTuple):
 class _Sample:
     """The observations along an axis. Their statistics keep that axis, and have double precision."""
 
-    def __init__(self, a: Any, axis: Any, nan_policy: str, keepdims: bool) -> None:
+    def __init__(self, a: ArrayLike, axis: Axes, nan_policy: str, keepdims: bool) -> None:
         if nan_policy not in ("propagate", "omit", "raise"):
             raise ValueError(f"nan_policy must be 'propagate', 'omit' or 'raise', not {nan_policy!r}")
         a = unmasked(asarray(a))
-        self.dtype: Any = a.dtype if a.dtype.kind == "f" else np.dtype(float)
+        self.dtype: DType = a.dtype if a.dtype.kind == "f" else np.dtype(float)
         # Axes count from the end, so that they stay the same when a result is broadcast.
-        self.axes = tuple(one - a.ndim for one in reductions.axes_of(axis, a.ndim))
+        self.axes = tuple(one - a.ndim for one in axes_of(axis, a.ndim))
         self._keepdims = keepdims
         self.x = a.astype(float, casting="same_kind")
         if nan_policy == "raise":
@@ -72,58 +74,58 @@ class _Sample:
         self.count = self.sum(np.ones_like(self.x))
         self.mean = self.sum(self.x) / self.count
 
-    def sum(self, terms: Any) -> Any:
+    def sum(self, terms: ArrayLike) -> Array:
         return reductions.sum(terms, self.axes, keepdims=True, where=self._kept)
 
-    def moment(self, order: int, center: Any = None) -> Any:
+    def moment(self, order: int, center: ArrayLike | None = None) -> Array:
         return self.sum((self.x - (self.mean if center is None else center)) ** order) / self.count
 
-    def standardized(self, order: int) -> Any:
+    def standardized(self, order: int) -> Array:
         """Return a moment in units of the standard deviation; nan if that is no more than a rounding error."""
         spread = self.moment(2)
         is_constant = spread <= (np.finfo(self.dtype).eps * self.mean) ** 2
         return where(is_constant, np.nan, self.moment(order) / spread ** (order / 2))
 
-    def result(self, statistic: Any, *others: _Sample) -> Array:
+    def result(self, statistic: Array, *others: _Sample) -> Array:
         """Give a statistic the dtype and the axes that the caller expects."""
         statistic = statistic.astype(np.result_type(self.dtype, *(one.dtype for one in others)))
         return statistic if self._keepdims else statistic.squeeze(self.axes)
 
-    def test(self, statistic: Any, pvalue: Any, *others: _Sample) -> TestResult:
+    def test(self, statistic: Array, pvalue: Array, *others: _Sample) -> TestResult:
         return TestResult(self.result(statistic, *others), self.result(pvalue, *others))
 
 
 def _checked(x: Array, good: Array, message: str) -> Array:
-    return dispatch(_checked, x, good, message) if is_unresolved(x) else reductions._checked(x, good, message)
+    return dispatch(_checked, x, good, message) if is_unresolved(x) else reductions.checked(x, good, message)
 
 
-def _samples(arrays: Any, axis: Any, nan_policy: str, keepdims: bool) -> list[_Sample]:
+def _samples(samples: Sequence[ArrayLike], axis: Axes, nan_policy: str, keepdims: bool) -> list[_Sample]:
     """Return samples of any sizes, whose other axes are broadcast."""
-    arrays = [asarray(one) for one in arrays]
+    arrays = [asarray(one) for one in samples]
     ndim = max(one.ndim for one in arrays)
     return [_Sample(one[(None,) * (ndim - one.ndim)], axis, nan_policy, keepdims) for one in arrays]
 
 
-def _pvalue(statistic: Any, below: Callable[[Any], Any], alternative: str) -> Any:
-    """Return the probability of a statistic with a symmetric distribution, whose cumulative function is `below`."""
+def _pvalue(statistic: Array, cdf: Callable[[Array], Array], alternative: str) -> Array:
+    """Return the probability of a statistic whose distribution is symmetric and has the function `cdf`."""
     if alternative not in ("two-sided", "less", "greater"):
         raise ValueError(f"alternative must be 'two-sided', 'less' or 'greater', not {alternative!r}")
     if alternative == "two-sided":
-        return 2 * below(-abs(statistic))
-    return below(statistic if alternative == "less" else -statistic)
+        return 2 * cdf(-abs(statistic))
+    return cdf(statistic if alternative == "less" else -statistic)
 
 
 # ── Moments ──────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
 def moment(
-    a: Any,
-    moment: Any = None,
-    axis: Any = 0,
+    a: ArrayLike,
+    moment: ArrayLike | None = None,
+    axis: Axes = 0,
     nan_policy: str = "propagate",
     *,
-    order: Any = None,
-    center: Any = None,
+    order: ArrayLike | None = None,
+    center: ArrayLike | None = None,
     keepdims: bool = False,
 ) -> Array:
     """Return the central moment of an order, or of several, as :func:`scipy.stats.moment` does.
@@ -148,7 +150,7 @@ def moment(
 
 
 def skew(
-    a: Any, axis: Any = 0, bias: bool = True, nan_policy: str = "propagate", *, keepdims: bool = False
+    a: ArrayLike, axis: Axes = 0, bias: bool = True, nan_policy: str = "propagate", *, keepdims: bool = False
 ) -> Array:
     """Return the skewness, as :func:`scipy.stats.skew` does.
 
@@ -161,15 +163,15 @@ def skew(
 
 
 def kurtosis(
-    a: Any,
-    axis: Any = 0,
+    a: ArrayLike,
+    axis: Axes = 0,
     fisher: bool = True,
     bias: bool = True,
     nan_policy: str = "propagate",
     *,
     keepdims: bool = False,
 ) -> Array:
-    """Return the kurtosis, with `fisher` less that of a normal distribution, as :func:`scipy.stats.kurtosis` does.
+    """Return the kurtosis, or with `fisher` the excess kurtosis, as :func:`scipy.stats.kurtosis` does.
 
     >>> da.stats.kurtosis(da.arange(5.0)).compute()
     np.float64(-1.3)
@@ -185,7 +187,7 @@ def kurtosis(
 # D'Agostino, Belanger, D'Agostino: A suggestion for using powerful and informative tests of normality (1990).
 
 
-def _skew_score(sample: _Sample) -> Any:
+def _skew_score(sample: _Sample) -> Array:
     # As in SciPy, the test needs at least 8 observations.
     n = where(sample.count < 8, np.nan, sample.count)
     y = sample.standardized(3) * ((n + 1) * (n + 3) / (6 * (n - 2))) ** 0.5
@@ -195,7 +197,7 @@ def _skew_score(sample: _Sample) -> Any:
     return np.arcsinh(y * ((w - 1) / 2) ** 0.5) / (np.log(w) / 2) ** 0.5
 
 
-def _kurtosis_score(sample: _Sample) -> Any:
+def _kurtosis_score(sample: _Sample) -> Array:
     # As in SciPy, the test needs at least 5 observations.
     n = where(sample.count < 5, np.nan, sample.count)
     variance = 24 * n * (n - 2) * (n - 3) / ((n + 1) ** 2 * (n + 3) * (n + 5))
@@ -211,8 +213,8 @@ def _kurtosis_score(sample: _Sample) -> Any:
 
 
 def skewtest(
-    a: Any,
-    axis: Any = 0,
+    a: ArrayLike,
+    axis: Axes = 0,
     nan_policy: str = "propagate",
     alternative: str = "two-sided",
     *,
@@ -229,8 +231,8 @@ def skewtest(
 
 
 def kurtosistest(
-    a: Any,
-    axis: Any = 0,
+    a: ArrayLike,
+    axis: Axes = 0,
     nan_policy: str = "propagate",
     alternative: str = "two-sided",
     *,
@@ -246,7 +248,9 @@ def kurtosistest(
     return sample.test(score, _pvalue(score, special.ndtr, alternative))
 
 
-def normaltest(a: Any, axis: Any = 0, nan_policy: str = "propagate", *, keepdims: bool = False) -> TestResult:
+def normaltest(
+    a: ArrayLike, axis: Axes = 0, nan_policy: str = "propagate", *, keepdims: bool = False
+) -> TestResult:
     """Test whether a sample is from a normal distribution, as :func:`scipy.stats.normaltest` does.
 
     >>> (da.stats.normaltest(da.arange(30.0) ** 4).pvalue < 0.01).compute()
@@ -261,9 +265,9 @@ def normaltest(a: Any, axis: Any = 0, nan_policy: str = "propagate", *, keepdims
 
 
 def ttest_1samp(
-    a: Any,
-    popmean: Any,
-    axis: Any = 0,
+    a: ArrayLike,
+    popmean: ArrayLike,
+    axis: Axes = 0,
     nan_policy: str = "propagate",
     alternative: str = "two-sided",
     *,
@@ -279,15 +283,15 @@ def ttest_1samp(
         raise ValueError(
             f"popmean must have the length 1 along the axis {axis}, not the shape {expected.shape}"
         )
-    free = sample.count - 1
-    t = (sample.mean - expected) / (sample.moment(2) / free) ** 0.5
-    return sample.test(t, _pvalue(t, functools.partial(special.stdtr, free), alternative))
+    degrees = sample.count - 1
+    t = (sample.mean - expected) / (sample.moment(2) / degrees) ** 0.5
+    return sample.test(t, _pvalue(t, functools.partial(special.stdtr, degrees), alternative))
 
 
 def ttest_rel(
-    a: Any,
-    b: Any,
-    axis: Any = 0,
+    a: ArrayLike,
+    b: ArrayLike,
+    axis: Axes = 0,
     nan_policy: str = "propagate",
     alternative: str = "two-sided",
     *,
@@ -307,9 +311,9 @@ def ttest_rel(
 
 
 def ttest_ind(
-    a: Any,
-    b: Any,
-    axis: Any = 0,
+    a: ArrayLike,
+    b: ArrayLike,
+    axis: Axes = 0,
     equal_var: bool = True,
     nan_policy: str = "propagate",
     *,
@@ -323,22 +327,22 @@ def ttest_ind(
     """
     one, other = both = _samples([a, b], axis, nan_policy, keepdims)
     if equal_var:
-        free = one.count + other.count - 2
+        degrees = one.count + other.count - 2
         variance = (
-            sum(each.moment(2) * each.count for each in both) / free * (1 / one.count + 1 / other.count)
+            sum(each.moment(2) * each.count for each in both) / degrees * (1 / one.count + 1 / other.count)
         )
     else:
         parts = [each.moment(2) / (each.count - 1) for each in both]
         variance = sum(parts)
         # The Welch–Satterthwaite equation gives the degrees of freedom.
-        free = variance**2 / (parts[0] ** 2 / (one.count - 1) + parts[1] ** 2 / (other.count - 1))
-        free = where(variance == 0, 1, free)  # then any number gives the same probability
+        degrees = variance**2 / (parts[0] ** 2 / (one.count - 1) + parts[1] ** 2 / (other.count - 1))
+        degrees = where(variance == 0, 1, degrees)  # then any number gives the same probability
     t = (one.mean - other.mean) / variance**0.5
-    return one.test(t, _pvalue(t, functools.partial(special.stdtr, free), alternative), other)
+    return one.test(t, _pvalue(t, functools.partial(special.stdtr, degrees), alternative), other)
 
 
 def f_oneway(
-    *samples: Any, axis: Any = 0, nan_policy: str = "propagate", keepdims: bool = False
+    *samples: ArrayLike, axis: Axes = 0, nan_policy: str = "propagate", keepdims: bool = False
 ) -> TestResult:
     """Test whether several samples have the same mean, as :func:`scipy.stats.f_oneway` does.
 
@@ -351,7 +355,8 @@ def f_oneway(
     count = sum(one.count for one in groups)
     mean = sum(one.mean * one.count for one in groups) / count
     between = sum((one.mean - mean) ** 2 * one.count for one in groups) / (len(groups) - 1)
-    f = between / (sum(one.moment(2) * one.count for one in groups) / (count - len(groups)))
+    within = sum(one.moment(2) * one.count for one in groups) / (count - len(groups))
+    f = asarray(between / within)
     return groups[0].test(f, special.fdtrc(len(groups) - 1.0, count - len(groups), f), *groups)
 
 
@@ -364,10 +369,10 @@ _POWERS = {
 
 
 def power_divergence(
-    f_obs: Any,
-    f_exp: Any = None,
-    ddof: Any = 0,
-    axis: Any = 0,
+    f_obs: ArrayLike,
+    f_exp: ArrayLike | None = None,
+    ddof: ArrayLike = 0,
+    axis: Axes = 0,
     lambda_: Any = None,
     *,
     keepdims: bool = False,
@@ -399,7 +404,12 @@ def power_divergence(
 
 
 def chisquare(
-    f_obs: Any, f_exp: Any = None, ddof: Any = 0, axis: Any = 0, *, keepdims: bool = False
+    f_obs: ArrayLike,
+    f_exp: ArrayLike | None = None,
+    ddof: ArrayLike = 0,
+    axis: Axes = 0,
+    *,
+    keepdims: bool = False,
 ) -> TestResult:
     """Test whether frequencies are the expected ones: :func:`power_divergence` with Pearson's statistic.
 

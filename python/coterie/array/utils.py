@@ -26,14 +26,14 @@ def assert_eq(
     a: Any,
     b: Any,
     check_shape: bool = True,
-    check_graph: bool = True,  # noqa: ARG001 - dask's own
+    check_graph: bool = True,  # noqa: ARG001 - dask's parameter
     check_meta: bool = True,
-    check_chunks: bool = True,  # noqa: ARG001 - dask's own: chunks are checked when arrays are created
+    check_chunks: bool = True,  # noqa: ARG001 - dask's parameter; chunks are checked when arrays are created
     check_ndim: bool = True,
-    check_type: bool = True,  # noqa: ARG001 - dask's own: results are always NumPy's
+    check_type: bool = True,  # noqa: ARG001 - dask's parameter; results are always NumPy's
     check_dtype: bool = True,
     equal_nan: bool = True,
-    scheduler: Any = "sync",
+    scheduler: object = "sync",
     **tolerance: Any,
 ) -> bool:
     """Raise an AssertionError unless two arrays, lazy or not, are nearly equal; `tolerance` has `rtol` and `atol`.

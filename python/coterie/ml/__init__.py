@@ -6,26 +6,9 @@ the rows block by block on all CPUs, and reads each file once per pass.
 
 This package needs scikit-learn, which the ``ml`` extra installs.
 
-Notes
------
-With chunked arrays, `engine` or `memory_limit`, an unsupported argument raises `ValueError`. A parameter that
-a later scikit-learn adds must keep its default. Otherwise, unsupported arguments and sparse matrices are
-handled by scikit-learn's own `fit`.
-
-`fit` reads files in whole chunks. If the labels are another column of the same file, they are read together
-with the data. Rows that take at most half of `memory_limit` (by default, half of the free memory) are read
-once and kept until `fit` returns. Larger data is read once per pass, and only the sums of each block are
-kept. `StandardScaler` never keeps the rows. Rows that :func:`train_test_split` has shuffled are read in file
-order.
-
-`predict`, `transform` and similar methods return a lazy array for a chunked array. That array uses the model
-as it was when you called the method. After ``set_output(transform="pandas")``, `transform` loads all rows
-into a data frame. `score` accepts the same data as `fit` and reads it once, using the model's `engine` or
-`memory_limit`. `fit`, `partial_fit` and `score` also accept an xarray `DataArray` that holds a chunked array.
-
-`engine` can be a cluster address or a :class:`coterie.Pool`. A pool is not pickled with the model. Estimators
-also follow :func:`coterie.use_engine` and persisted data. On a cluster, the coefficients are bit-for-bit the
-same as on one machine if all machines have the same kind of CPU.
+`predict`, `transform` and similar methods return a lazy array for a chunked array. With chunked arrays, `engine` or
+`memory_limit`, an unsupported argument raises `ValueError`. The manual's page on machine learning lists the
+restrictions, and says when data is kept in memory.
 
 Examples
 --------

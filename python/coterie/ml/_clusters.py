@@ -3,21 +3,24 @@
 # ruff: noqa: N803, N806 - X is scikit-learn's name for the samples
 from __future__ import annotations
 
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 from sklearn import cluster  # type: ignore[import-untyped]
 from sklearn.utils import check_random_state  # type: ignore[import-untyped]
 
 from coterie.array import Array, random
-from coterie.ml._estimator import OnChunks
-from coterie.ml._moments import joined, spread
+from coterie.array._core.types import NDArray
+from coterie.ml._estimator import OnChunks, is_chunked
+from coterie.ml._moments import Moments, spread
 from coterie.ml._rows import Rows
 
 __all__ = ["KMeans"]
 
-# Bytes of rows on which the first centers are found.
+# The size in bytes of the sample from which the initial centers are found.
 _SAMPLE = 1 << 23
+# The sampled rows and their weights, if any, and the moments of all rows.
+_Sample = tuple[tuple[NDArray, ...], Moments]
 
 
 class KMeans(
@@ -61,47 +64,45 @@ class KMeans(
         if is_plain or self._does_not_support(X, algorithm=("lloyd",), verbose=(0,)):
             return super().fit(X, y, sample_weight)  # type: ignore[no-any-return]
         X, _, sample_weight = self._checked(X, None, sample_weight)
-        # However wide the rows are, the sample has about a hundred for each cluster at least.
+        # However wide the rows are, the sample has at least about 100 rows for each cluster.
         share = max(_SAMPLE // (X.shape[1] * X.itemsize), 100 * self.n_clusters) / max(len(X), 1)
-        # A row's number depends on its position alone, so the sample is the same for any chunks and engine.
+        # A row's random number depends only on its position, so the sample is the same for any chunks and engine.
         chance = random.default_rng(check_random_state(self.random_state).randint(1 << 31)).random(len(X))
         with self._rows(X, sample_weight, chance, keeps=True) as rows:
-            sample, moments = rows.total(_sample, share, merge=_joined_samples)
-            super().fit(sample[0], None, *sample[1:])
+            (sample, *weights), moments = rows.total(_sample, share, merge=_joined_samples)
+            super().fit(sample, None, *weights)
             # Otherwise the sample was all rows, and scikit-learn's result is final.
             if share < 1:
-                self._improve(rows, *moments)
-            # Now, so that the model can be used and saved when the file of the rows is closed.
+                self._improve(rows, moments)
+            # The labels are computed now, so that the model can be used and saved after the training file is closed.
             labels = rows.each(self.predict)
         self.labels_ = labels.rechunk((X.chunks[0],)) if isinstance(X, Array) else labels.compute()
         return self
 
     def score(self, X: Any, y: Any = None, sample_weight: Any = None) -> float:
         """Return the negative sum of the squared distances to the nearest centers."""
-        if not isinstance(X, Array) and not isinstance(sample_weight, Array):
+        if not is_chunked(X, sample_weight):
             return float(super().score(X, y, sample_weight))
         X, _, sample_weight = self._checked(X, None, sample_weight, reset=False)
         with self._rows(X, sample_weight, None) as rows:
             middle = self.cluster_centers_.mean(axis=0)
-            return -float(rows.total(_distance, middle, self.cluster_centers_ - middle, merge=_farther)[0])
+            centers = self.cluster_centers_ - middle
+            return -rows.total(_distance, middle, centers, merge=_Distances.merge).inertia
 
     def fit_transform(self, X: Any, y: Any = None, sample_weight: Any = None) -> Any:
         """Find the clusters, and return the distance of each row to each center."""
         return self.fit(X, y, sample_weight).transform(X)
 
-    def _improve(self, rows: Rows, total: Any, mean: Any, squares: Any) -> None:
-        """Improve the centers in passes over all rows, until they hardly move.
-
-        The last arguments are the weight, the mean and the sum of squares of each column.
-        """
+    def _improve(self, rows: Rows, moments: Moments) -> None:
+        """Improve the centers in passes over all rows, until they hardly move."""
         is_given = not isinstance(self.init, str) and not callable(self.init)
-        variance = squares / total
+        mean, variance = moments.mean, moments.squares / moments.weight
         # As in scikit-learn, the tolerance is relative to the mean variance of the columns.
         least = self.tol * variance.mean()
         # Differences from the mean lose fewer digits, but cost a copy of the rows. Near 0 it makes no difference.
         middle = mean if (mean**2).sum() > 100 * variance.sum() else None
         offset = 0 if middle is None else middle
-        centers: Any = np.array(self.init if is_given else self.cluster_centers_, np.float64) - offset
+        centers = np.array(self.init if is_given else self.cluster_centers_, np.float64) - offset
         for iteration in range(1, self.max_iter + 1):
             self.n_iter_ = iteration
             weights, sums = rows.total(_members, middle, centers)
@@ -112,51 +113,64 @@ class KMeans(
             moved = ((new_centers - centers) ** 2).sum()
             if not weights.all():
                 # As in scikit-learn, a cluster without rows restarts at the farthest row.
-                new_centers[weights.argmin()] = rows.total(_distance, middle, centers, merge=_farther)[1][1]
+                distances = rows.total(_distance, middle, centers, merge=_Distances.merge)
+                new_centers[weights.argmin()] = distances.farthest_row
             centers = new_centers
             if weights.all() and moved <= least:
                 break
         # The centers have moved since the last pass, so their inertia takes one more.
-        inertia, _ = rows.total(_distance, middle, centers, merge=_farther)
+        self.inertia_ = rows.total(_distance, middle, centers, merge=_Distances.merge).inertia
         self.cluster_centers_ = (centers + offset).astype(self.cluster_centers_.dtype)
-        self.inertia_ = float(inertia)
 
 
-def _sample(x: Any, weight: Any, chance: Any, share: float) -> tuple[Any, ...]:
-    """Return rows chosen at random with their weights, and the mean and the spread of all."""
+def _sample(x: NDArray, weight: NDArray | None, chance: NDArray, share: float) -> _Sample:
     is_chosen = chance < share
     return tuple(block[is_chosen] for block in (x, weight) if block is not None), spread(x, weight)
 
 
-def _joined_samples(one: tuple[Any, ...], other: tuple[Any, ...]) -> tuple[Any, ...]:
-    return tuple(map(np.concatenate, zip(one[0], other[0], strict=True))), joined(one[1], other[1])
+def _joined_samples(one: _Sample, other: _Sample) -> _Sample:
+    return tuple(map(np.concatenate, zip(one[0], other[0], strict=True))), one[1].merge(other[1])
 
 
-def _compared(x: Any, middle: Any, centers: Any) -> tuple[Any, Any]:
-    """Return the rows relative to `middle`, and their squared distances to the centers, less their own squares."""
+def _compared(x: NDArray, middle: NDArray | None, centers: NDArray) -> tuple[NDArray, NDArray]:
+    """Return the rows minus `middle`, and their squared distances to the centers without the term |x|²."""
     x = np.asarray(x, float) if middle is None else x - middle
-    # |x - c|² = |x|² - 2c·x + |c|² makes this one matrix product. |x|² does not affect which center is
-    # nearest.
+    # |x - c|² = |x|² - 2c·x + |c|² makes this one matrix product. |x|² is the same for all centers.
     distances = (-2 * centers) @ x.T
     distances += (centers**2).sum(axis=1)[:, None]
     return x, distances
 
 
-def _members(x: Any, weight: Any, _chance: Any, middle: Any, centers: Any) -> tuple[Any, Any]:
+def _members(
+    x: NDArray, weight: NDArray | None, _chance: object, middle: NDArray | None, centers: NDArray
+) -> tuple[NDArray, NDArray]:
     """Return the weight and the sum of the rows that are nearest to each center."""
     x, distances = _compared(x, middle, centers)
     # With the members as a matrix of zeros and ones, the sums of all clusters are one product.
     members = (distances == distances.min(axis=0)).astype(float)
     weights = members.sum(axis=1)
-    if weights.sum() != len(x):  # a row in the middle of two centers belongs to the first
+    if weights.sum() != len(x):  # a row that is equally near to two centers belongs to the first
         members = (distances.argmin(axis=0) == np.arange(len(centers))[:, None]).astype(float)
     if weight is not None:
         members *= weight
     return members.sum(axis=1), members @ x
 
 
-def _distance(x: Any, weight: Any, _chance: Any, middle: Any, centers: Any) -> tuple[Any, Any]:
-    """Return the sum of the squared distances to the nearest centers, and the farthest row with its distance."""
+class _Distances(NamedTuple):
+    """The sum of the squared distances to the nearest centers, and the row with the greatest one."""
+
+    inertia: float
+    greatest: float
+    farthest_row: NDArray
+
+    def merge(self, other: _Distances) -> _Distances:
+        farther = other if other.greatest > self.greatest else self
+        return farther._replace(inertia=self.inertia + other.inertia)
+
+
+def _distance(
+    x: NDArray, weight: NDArray | None, _chance: object, middle: NDArray | None, centers: NDArray
+) -> _Distances:
     x, distances = _compared(x, middle, centers)
     nearest = distances.min(axis=0) + np.einsum("ij,ij->i", x, x)
     # Rounding can make the expanded square slightly negative.
@@ -164,8 +178,4 @@ def _distance(x: Any, weight: Any, _chance: Any, middle: Any, centers: Any) -> t
     worst = int(nearest.argmax())
     inertia = nearest.sum() if weight is None else nearest @ weight
     # The row is copied, as the block may be borrowed memory that must not be kept.
-    return float(inertia), (float(nearest[worst]), x[worst].copy())
-
-
-def _farther(one: tuple[Any, Any], other: tuple[Any, Any]) -> tuple[Any, Any]:
-    return one[0] + other[0], max(one[1], other[1], key=lambda candidate: candidate[0])
+    return _Distances(float(inertia), float(nearest[worst]), x[worst].copy())

@@ -10,6 +10,7 @@ from sklearn import decomposition  # type: ignore[import-untyped]
 
 from coterie.array import Array
 from coterie.array._core.calls import PIECE
+from coterie.array._core.types import NDArray
 from coterie.ml._estimator import OnChunks
 from coterie.ml._moments import joined_factors, triangle
 
@@ -66,7 +67,7 @@ class PCA(
         if wanted is not None and not 0 <= wanted <= most:
             raise ValueError(f"n_components={wanted} must be between 0 and min(n_samples, n_features)={most}")
         mean, values, components = self._of_wide(X) if count < width else self._of_tall(X)
-        # The greatest number of each component is positive, as in scikit-learn.
+        # As in scikit-learn, the entry of each component with the greatest magnitude is positive.
         greatest = np.take_along_axis(components, np.abs(components).argmax(axis=1)[:, None], axis=1)
         components = components * np.sign(greatest)
         variance = values**2 / (count - 1)
@@ -80,7 +81,7 @@ class PCA(
         self.singular_values_ = values[:kept].astype(X.dtype)
         return self
 
-    def _of_tall(self, X: Any) -> tuple[Any, Any, Any]:
+    def _of_tall(self, X: Array | NDArray) -> tuple[NDArray, NDArray, NDArray]:
         """Return the means of the columns, all singular values, and the wanted components."""
         with self._rows(X, None, None, keeps=True) as rows:
             _, mean, factor = triangle(rows, X.shape[1])
@@ -91,8 +92,8 @@ class PCA(
         _, values, components = np.linalg.svd(factor)
         return mean, values, components[: self._kept(values)]
 
-    def _of_wide(self, X: Any) -> tuple[Any, Any, Any]:
-        """As `_of_tall`, from two passes over the columns: no matrix has a row and a column for each of them."""
+    def _of_wide(self, X: Array | NDArray) -> tuple[NDArray, NDArray, NDArray]:
+        """Like `_of_tall`, but in two passes over the columns, which avoids a matrix of width × width."""
         # A chunk of a file often has all columns, so its length says nothing about a good block.
         columns = X.T.rechunk({0: max(PIECE // len(X), 1)}) if isinstance(X, Array) else X.T
         with self._rows(columns, keeps=True) as rows:
@@ -103,10 +104,10 @@ class PCA(
             projected = np.concatenate(rows.total(_projected, left[: self._kept(values)].T))
         if rows.order is not None:
             projected = projected[np.argsort(rows.order)]
-        # Unlike a division by the singular values, this also gives unit vectors where these are 0.
+        # Unlike a division by the singular values, QR also gives unit vectors for singular values of 0.
         return projected[:, 0], values, np.linalg.qr(projected[:, 1:])[0].T
 
-    def _kept(self, values: Any) -> int:
+    def _kept(self, values: NDArray) -> int:
         """Return the number of components to keep."""
         wanted = self.n_components
         if wanted is None or not 0 < wanted < 1:
@@ -118,7 +119,7 @@ class PCA(
         """Fit the model, and project each row onto the components."""
         return self.fit(X, y).transform(X)
 
-    def score(self, X: Any, y: Any = None) -> float:  # noqa: ARG002 - scikit-learn's own
+    def score(self, X: Any, y: Any = None) -> float:  # noqa: ARG002 - scikit-learn's parameter
         """Return the mean log-likelihood of the rows."""
         if not isinstance(X, Array):
             return float(super().score(X))
@@ -127,15 +128,15 @@ class PCA(
             return float(rows.total(_likelihood, self._frozen()) / len(X))
 
 
-def _centred_factor(columns: Any) -> Any:
+def _centred_factor(columns: NDArray) -> NDArray:
     return np.linalg.qr(columns - columns.mean(axis=1, keepdims=True, dtype=float), mode="r")
 
 
-def _projected(columns: Any, vectors: Any) -> list[Any]:
-    """Return the mean of each column beside its products with vectors; in a list, so that adding joins blocks."""
+def _projected(columns: NDArray, vectors: NDArray) -> list[NDArray]:
+    """Return each column's mean and its products with `vectors`. Adding the lists concatenates the blocks."""
     mean = columns.mean(axis=1, keepdims=True, dtype=float)
     return [np.hstack([mean, (columns - mean) @ vectors])]
 
 
-def _likelihood(x: Any, model: Any) -> float:
+def _likelihood(x: NDArray, model: PCA) -> float:
     return float(model.score_samples(x).sum(dtype=float))

@@ -8,7 +8,7 @@ import functools
 import inspect
 import warnings
 from collections.abc import Callable
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 import numpy as np
 from sklearn.base import BaseEstimator  # type: ignore[import-untyped]
@@ -21,9 +21,15 @@ from coterie.array import Array, asarray, broadcast_to
 from coterie.array._core.base import is_unresolved
 from coterie.array._core.calls import marked
 from coterie.array._core.homes import Home
-from coterie.ml._rows import Rows, known, stored_order, unlabelled
+from coterie.array._core.types import NDArray
+from coterie.ml._rows import Rows, stored_order, unlabelled, with_known_rows
 
-__all__ = ["OnChunks"]
+_Method = Callable[..., object]
+
+
+def is_chunked(*data: object) -> bool:
+    """Whether any argument is a chunked array."""
+    return any(isinstance(array, Array) for array in data)
 
 
 class OnChunks:
@@ -35,13 +41,13 @@ class OnChunks:
 
     engine: str | Pool | None
     memory_limit: float | str | None
-    # The parameters of scikit-learn's class of which every value works with chunked arrays.
+    # The parameters of scikit-learn's class that accept any value with chunked arrays.
     _supported: ClassVar[tuple[str, ...]]
-    # The default of each of its parameters.
-    _defaults: ClassVar[dict[str, Any]]
+    # The default of each parameter of scikit-learn's class.
+    _defaults: ClassVar[dict[str, object]]
 
     def __init_subclass__(
-        cls, blockwise: tuple[str, ...] = (), kept: tuple[inspect.Parameter, ...] = (), **settings: Any
+        cls, blockwise: tuple[str, ...] = (), kept: tuple[inspect.Parameter, ...] = (), **settings: object
     ) -> None:
         # A user's subclass of an estimator inherits all this, and must not be wrapped a second time.
         if OnChunks in cls.__bases__:
@@ -55,54 +61,54 @@ class OnChunks:
                 setattr(cls, name, _without_labels(vars(cls)[name]))
         super().__init_subclass__(**settings)
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
         # A pool belongs to this process, so a saved model computes on the machine that loads it.
-        state: dict[str, Any] = super().__getstate__()  # type: ignore[assignment]
+        state: dict[str, object] = super().__getstate__()  # type: ignore[assignment]
         return state if isinstance(self.engine, str) else {**state, "engine": None}
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
+    def __setstate__(self, state: dict[str, object]) -> None:
         # A model that an earlier scikit-learn has pickled lacks the parameters that were added since.
         super().__setstate__({**self._defaults, **state})  # type: ignore[misc]
 
-    def __sklearn_clone__(self) -> Any:
+    def __sklearn_clone__(self) -> Self:
         # Clones share a pool, which cannot be copied.
         plain = copy.copy(self)
         plain.engine = None
-        cloned = BaseEstimator.__sklearn_clone__(plain)
+        cloned: Self = BaseEstimator.__sklearn_clone__(plain)
         cloned.engine = self.engine
         return cloned
 
     def _has_settings(self) -> bool:
-        """Whether arguments are set that scikit-learn does not have."""
+        """Whether `engine` or `memory_limit` is set."""
         return self.engine is not None or self.memory_limit is not None
 
-    def _does_not_support(self, *data: Any, **settings: tuple[Any, ...]) -> bool:
-        """Whether scikit-learn has to do the work: an argument has a value for which there is no code here.
+    def _does_not_support(self, *data: object, **settings: tuple[object, ...]) -> bool:
+        """Whether scikit-learn has to do the work, because the data are sparse or a parameter value is unsupported.
 
         `settings` are the values that are supported beside the default, which scikit-learn may change. A parameter
         that is neither there nor in `_supported`, such as one that a later scikit-learn adds, must have its default.
         Raises an error if scikit-learn cannot do the work either, because the data are chunked, or `engine` or
         `memory_limit` is set.
         """
-        wrong = [
+        unsupported = [
             name
             for name, default in self._defaults.items()
             if name not in self._supported and getattr(self, name) not in (default, *settings.get(name, ()))
         ]
         if hasattr(self, "_skl_callbacks"):
-            wrong.append("set_callbacks()")
+            unsupported.append("set_callbacks()")
         # SciPy's sparse matrices and arrays all have this attribute.
         sparse = any(hasattr(array, "nnz") for array in data)
-        if not wrong and not sparse:
+        if not unsupported and not sparse:
             return False
-        chunked = any(isinstance(array, Array) for array in data)
+        chunked = is_chunked(*data)
         if chunked or self._has_settings():
             where = "chunked arrays" if chunked else "engine= or memory_limit="
             what = "sparse data"
-            if wrong:
-                value = getattr(self, wrong[0], None)
-                works = ", ".join(map(repr, settings.get(wrong[0], ())))
-                what = f"{wrong[0]}={value!r}" if wrong[0] in self._defaults else wrong[0]
+            if unsupported:
+                value = getattr(self, unsupported[0], None)
+                works = ", ".join(map(repr, settings.get(unsupported[0], ())))
+                what = f"{unsupported[0]}={value!r}" if unsupported[0] in self._defaults else unsupported[0]
                 what += f"; values that work: {works}" if works else ""
             raise ValueError(f"{type(self).__name__} cannot combine {where} with {what}")
         return True
@@ -115,12 +121,14 @@ class OnChunks:
         `settings` are those of :func:`sklearn.utils.validation.validate_data`.
         """
         self._validate_params()  # type: ignore[attr-defined]
-        if not any(isinstance(array, Array) for array in (X, y, sample_weight)):
+        if not is_chunked(X, y, sample_weight):
             validated = validate_data(self, X, y, reset=reset, dtype=[np.float64, np.float32], **settings)
             X, y = validated if isinstance(validated, tuple) else (validated, None)
             weight = None if sample_weight is None else _check_sample_weight(sample_weight, X, dtype=X.dtype)
             return X, y, weight
-        X, y, sample_weight = known(*(one if one is None else asarray(one) for one in (X, y, sample_weight)))
+        X, y, sample_weight = with_known_rows(
+            *(one if one is None else asarray(one) for one in (X, y, sample_weight))
+        )
         X = self._floats(X, reset, None if y is None else np.zeros(1))
         if sample_weight is not None and sample_weight.ndim == 0:
             sample_weight = broadcast_to(sample_weight, (len(X),))
@@ -136,7 +144,7 @@ class OnChunks:
                 raise ValueError(f"{name} should be a 1d array, got an array of shape {array.shape} instead")
         return X, y, sample_weight
 
-    def _floats(self, X: Any, reset: bool = False, y: Any = None) -> Any:
+    def _floats(self, X: Array, reset: bool = False, y: NDArray | None = None) -> Array:
         """Check the columns of a chunked array, and convert it to floats; `reset` remembers the number of columns."""
         if X.ndim != 2:
             raise ValueError(
@@ -150,13 +158,12 @@ class OnChunks:
             )
         if not reset:
             check_is_fitted(self)
-        # One row of zeros lets scikit-learn record or check the number of columns, without a pass over the
-        # data.
+        # One row of zeros lets scikit-learn record or check the number of columns without reading the data.
         validate_data(self, np.zeros((1, X.shape[1])), y if reset else "no_validation", reset=reset)
         # As in scikit-learn, single precision is kept, and all other types become double precision.
         return X if X.dtype in (np.float32, np.float64) else X.astype(float)
 
-    def _frozen(self) -> Any:
+    def _frozen(self) -> Self:
         """Return a copy that a later `fit` does not change. It has no pool, so it can be pickled for a worker."""
         frozen = copy.copy(self)
         frozen.engine = None
@@ -165,12 +172,12 @@ class OnChunks:
             delattr(frozen, name)
         return frozen
 
-    def _rows(self, *arrays: Any, keeps: bool = False) -> Rows:
+    def _rows(self, *arrays: Array | NDArray | None, keeps: bool = False) -> Rows:
         return Rows(*arrays, engine=self.engine, memory_limit=self.memory_limit, keeps=keeps)
 
     def _check_finite(self, rows: Rows, *names: str, allow_nan: bool = False) -> None:
         """Raise scikit-learn's error for the element that made a sum infinite or NaN. `names` names the arrays."""
-        # This pass is made only after a sum went wrong, so good data are never read just to be checked.
+        # This pass runs only after a sum turned out not to be finite, so valid data are never read just for a check.
         rows.total(functools.partial(_finite, type(self).__name__, names, allow_nan))
         if not allow_nan:
             raise ValueError(
@@ -178,7 +185,7 @@ class OnChunks:
             )
 
 
-def _finite(model: str, names: tuple[str, ...], allow_nan: bool, *blocks: Any) -> int:
+def _finite(model: str, names: tuple[str, ...], allow_nan: bool, *blocks: NDArray | None) -> int:
     for name, block in zip(names, blocks, strict=False):
         if block is not None and block.dtype.kind == "f":
             assert_all_finite(block, allow_nan=allow_nan, estimator_name=model, input_name=name)
@@ -187,11 +194,11 @@ def _finite(model: str, names: tuple[str, ...], allow_nan: bool, *blocks: Any) -
 
 def _constructor(parent: Callable[..., None], removed: list[inspect.Parameter]) -> Callable[..., None]:
     def __init__(  # noqa: N807 - it becomes a method
-        self: Any,
-        *args: Any,
+        self: OnChunks,
+        *args: object,
         engine: str | Pool | None = None,
         memory_limit: float | str | None = None,
-        **settings: Any,
+        **settings: object,
     ) -> None:
         if removed:
             given = signature.bind(self, *args, **settings).arguments
@@ -209,11 +216,11 @@ def _constructor(parent: Callable[..., None], removed: list[inspect.Parameter]) 
     return __init__
 
 
-def _without_labels(method: Callable[..., Any]) -> Callable[..., Any]:
+def _without_labels(method: _Method) -> _Method:
     """Return a method that takes the chunked arrays out of xarray's objects, which scikit-learn would load."""
 
     @functools.wraps(method)
-    def call(self: Any, *args: Any, **settings: Any) -> Any:
+    def call(self: OnChunks, *args: object, **settings: object) -> object:
         return method(
             self, *map(unlabelled, args), **{name: unlabelled(one) for name, one in settings.items()}
         )
@@ -221,11 +228,11 @@ def _without_labels(method: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def _blockwise(method: Callable[..., Any]) -> Callable[..., Any]:
+def _blockwise(method: _Method) -> _Method:
     """Return a method that also accepts a chunked array, and then returns one."""
 
     @functools.wraps(method)
-    def call(self: Any, X: Any, *args: Any, **settings: Any) -> Any:
+    def call(self: OnChunks, X: object, *args: object, **settings: object) -> Any:
         if not isinstance(X, Array):
             return method(self, X, *args, **settings)
         if (order := stored_order(X)) is not None:
@@ -233,14 +240,14 @@ def _blockwise(method: Callable[..., Any]) -> Callable[..., Any]:
             return call(self, X[order], *args, **settings)[np.argsort(order)].rechunk({0: X.chunks[0]})
         frozen = self._frozen()
 
-        def block(rows: Any) -> Any:
+        def block(rows: NDArray) -> Any:
             return method(frozen, rows, *args, **settings)
 
-        # One row shows the dtype and the width of the result, and scikit-learn refuses now what does not fit the model.
+        # A trial with one row gives the dtype and width of the result, and raises any errors for the input now.
         example = block(np.zeros((1, *X.shape[1:]), X.dtype))
         # The model needs all columns of a row at once.
         whole = X.rechunk({1: -1})
-        shape: Any = {"drop_axis": 1} if example.ndim == 1 else {"chunks": (X.chunks[0], (example.shape[1],))}
+        shape = {"drop_axis": 1} if example.ndim == 1 else {"chunks": (X.chunks[0], (example.shape[1],))}
         result = whole.map_blocks(block, dtype=example.dtype, **shape)
         # A pool may be closed by the time the result is computed.
         is_cluster = self.engine is not None and not isinstance(self.engine, Pool)

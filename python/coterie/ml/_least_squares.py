@@ -10,9 +10,9 @@ from scipy import linalg  # type: ignore[import-untyped]
 from sklearn import linear_model  # type: ignore[import-untyped]
 from sklearn.utils import assert_all_finite  # type: ignore[import-untyped]
 
-from coterie.array import Array
-from coterie.ml._estimator import OnChunks
-from coterie.ml._moments import joined, spread, triangle
+from coterie.array._core.types import NDArray
+from coterie.ml._estimator import OnChunks, is_chunked
+from coterie.ml._moments import Moments, spread, triangle
 
 __all__ = ["LinearRegression"]
 
@@ -60,7 +60,7 @@ class LinearRegression(
         coef, _, self.rank_, self.singular_ = linalg.lstsq(
             factor[:, :width], factor[:, width:], cond=self.tol
         )
-        # The fit was of centered columns, and the plane goes through their means.
+        # The coefficients are for centered columns, so the plane passes through the means.
         intercept = (mean[width:] - mean[:width] @ coef).astype(X.dtype)
         is_single = y.ndim == 1
         self.coef_ = (coef[:, 0] if is_single else coef.T).astype(X.dtype)
@@ -69,7 +69,7 @@ class LinearRegression(
 
     def score(self, X: Any, y: Any, sample_weight: Any = None) -> float:
         """Return the coefficient of determination, R², as :func:`sklearn.metrics.r2_score` does."""
-        if not any(isinstance(array, Array) for array in (X, y, sample_weight)):
+        if not is_chunked(X, y, sample_weight):
             return float(super().score(X, y, sample_weight))
         X, y, sample_weight = self._checked(X, y, sample_weight, reset=False, multi_output=True)
         with self._rows(X, y.astype(float), sample_weight) as rows:
@@ -81,8 +81,10 @@ class LinearRegression(
         return float(np.mean(1 - unexplained))
 
 
-def _errors(x: Any, y: Any, weight: Any, model: Any) -> tuple[Any, Any]:
-    """Return the sum of the squared errors for each target, and the mean and the spread of the targets."""
+def _errors(
+    x: NDArray, y: NDArray, weight: NDArray | None, model: LinearRegression
+) -> tuple[NDArray, Moments]:
+    """Return the sum of the squared errors for each target, and the moments of the targets."""
     assert_all_finite(y, input_name="y")
     y, predicted = y.reshape(len(x), -1), model.predict(x).reshape(len(x), -1)
     if y.shape != predicted.shape:
@@ -91,5 +93,5 @@ def _errors(x: Any, y: Any, weight: Any, model: Any) -> tuple[Any, Any]:
     return errors.sum(axis=0) if weight is None else weight @ errors, spread(y, weight)
 
 
-def _joined_errors(one: tuple[Any, Any], other: tuple[Any, Any]) -> tuple[Any, Any]:
-    return one[0] + other[0], joined(one[1], other[1])
+def _joined_errors(one: tuple[NDArray, Moments], other: tuple[NDArray, Moments]) -> tuple[NDArray, Moments]:
+    return one[0] + other[0], one[1].merge(other[1])

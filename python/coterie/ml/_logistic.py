@@ -15,7 +15,8 @@ from sklearn.utils.class_weight import compute_class_weight  # type: ignore[impo
 from sklearn.utils.multiclass import check_classification_targets  # type: ignore[import-untyped]
 
 from coterie.array import Array
-from coterie.ml._estimator import OnChunks
+from coterie.array._core.types import NDArray
+from coterie.ml._estimator import OnChunks, is_chunked
 from coterie.ml._rows import Rows
 
 __all__ = ["LogisticRegression"]
@@ -75,7 +76,7 @@ class LogisticRegression(
             return self._fit(X, y, sample_weight)
         if self.penalty not in ("l1", "l2", "elasticnet", None):
             raise ValueError(f"penalty must be 'l1', 'l2', 'elasticnet' or None, not {self.penalty!r}")
-        replaced: dict[str, Any] = {"penalty": "deprecated"}
+        replaced: dict[str, object] = {"penalty": "deprecated"}
         if self.penalty != "elasticnet":
             replaced["l1_ratio"] = float(self.penalty == "l1")
         if self.penalty is None:
@@ -87,7 +88,7 @@ class LogisticRegression(
         finally:
             self.set_params(**given)
 
-    def _fit(self, X: Any, y: Any, sample_weight: Any) -> Self:
+    def _fit(self, X: object, y: object, sample_weight: object) -> Self:
         if self._does_not_support(
             X,
             solver=("lbfgs", "newton-cholesky"),
@@ -99,8 +100,8 @@ class LogisticRegression(
         ):
             return super().fit(X, y, sample_weight)  # type: ignore[no-any-return]
         X, y, sample_weight = self._checked(X, y, sample_weight)
-        is_chunked = isinstance(y, Array)
-        if is_chunked:
+        has_lazy_labels = isinstance(y, Array)
+        if has_lazy_labels:
             # The rows come first: if they stay in memory, labels in the same file are read once, with them.
             rows = self._rows(X, y, sample_weight, keeps=True)
             classes, counts, _ = self._labels(*rows.arrays[1:])
@@ -122,13 +123,13 @@ class LogisticRegression(
         self.classes_ = classes
         self.solver_ = "newton-cholesky" if self.solver == "newton-cholesky" else "lbfgs"
         with rows:
-            coef = self._minimize(rows, X.shape[1], classes if is_chunked else None, scale, total)
+            coef = self._minimize(rows, X.shape[1], classes if has_lazy_labels else None, scale, total)
         self.coef_, self.intercept_ = coef[:, :-1].astype(X.dtype), coef[:, -1].astype(X.dtype)
         return self
 
     def score(self, X: Any, y: Any, sample_weight: Any = None) -> float:
         """Return the fraction of rows whose class is predicted correctly."""
-        if not any(isinstance(array, Array) for array in (X, y, sample_weight)):
+        if not is_chunked(X, y, sample_weight):
             return float(super().score(X, y, sample_weight))
         X, y, sample_weight = self._checked(X, y, sample_weight, reset=False)
         if y.dtype.hasobject:  # the engine takes text, but no objects
@@ -152,8 +153,10 @@ class LogisticRegression(
             raise ValueError(f"alpha={alpha} and C={inverse} both set the penalty; pass only alpha")
         return float(1 / inverse)
 
-    def _labels(self, y: Any, sample_weight: Any) -> tuple[Any, Any, Any]:
-        """Return the classes, the weight of each, and the class of each row: its number, or for chunks the label."""
+    def _labels(
+        self, y: Array | NDArray, sample_weight: Array | NDArray | None
+    ) -> tuple[NDArray, NDArray, Array | NDArray]:
+        """Return the classes, their weights, and each row's class number. Chunked labels are returned unchanged."""
         if isinstance(y, Array):
             with self._rows(y, sample_weight) as rows:
                 classes, counts = rows.total(_counted, merge=_joined)
@@ -165,8 +168,8 @@ class LogisticRegression(
         return classes, np.bincount(codes, weight), codes
 
     def _minimize(
-        self, rows: Rows, width: int, classes: Any, scale: Any, total: float
-    ) -> np.ndarray[Any, Any]:
+        self, rows: Rows, width: int, classes: NDArray | None, scale: NDArray | None, total: float
+    ) -> NDArray:
         """Return the best coefficients: for each output a row that ends with the intercept."""
         outputs = 1 if len(self.classes_) == 2 else len(self.classes_)
         is_newton = self.solver_ == "newton-cholesky"
@@ -179,15 +182,14 @@ class LogisticRegression(
         coef = np.zeros((outputs, width + 1))
         if self.warm_start and hasattr(self, "coef_"):
             coef[:, :-1], coef[:, -1] = self.coef_, self.intercept_
-        # SciPy asks for the loss and for the Hessian of a point in separate calls, and each would be a pass
-        # over the data.
-        latest: dict[bytes, tuple[Any, ...]] = {}
+        # SciPy asks for the loss and the Hessian in separate calls. Without a cache, each would read the data.
+        latest: dict[bytes, tuple[NDArray, ...]] = {}
 
-        def evaluate(free: np.ndarray[Any, Any]) -> tuple[Any, ...]:
+        def evaluate(free: NDArray) -> tuple[NDArray, ...]:
             """Return the loss, its gradient and its Hessian, which one pass over the data gives."""
             if free.tobytes() not in latest:
                 coef[is_free] = free
-                loss, slope, *curved = rows.total(
+                loss, gradient, *hessians = rows.total(
                     _loss, coef, classes, scale, is_newton, least=4 * width * is_newton
                 )
                 if not np.isfinite(loss):
@@ -195,15 +197,15 @@ class LogisticRegression(
                 latest.clear()
                 latest[free.tobytes()] = (
                     loss / total + penalty @ free**2 / 2,
-                    slope[is_free] / total + penalty * free,
+                    gradient[is_free] / total + penalty * free,
                     *(
                         _definite(one[np.ix_(kept, kept)] / total + np.diag(penalty), outputs)
-                        for one in curved
+                        for one in hessians
                     ),
                 )
             return latest[free.tobytes()]
 
-        # Those for L-BFGS are scikit-learn's own settings, so that both stop at the same point.
+        # The L-BFGS options are scikit-learn's, so that both stop at the same point.
         options = (
             {"max_trust_radius": np.inf} if is_newton else {"maxls": 50, "ftol": 64 * np.finfo(float).eps}
         )
@@ -218,7 +220,7 @@ class LogisticRegression(
             callback=lambda intermediate_result: self.loss_curve_.append(float(intermediate_result.fun)),
         )
         self.n_iter_ = np.array([solution.nit], np.int32)
-        # The status 2 of Newton's method says that floats have no better coefficients.
+        # For Newton's method, status 2 means that rounding errors prevent further progress.
         if solution.status != 0 and not (is_newton and solution.status == 2):
             warnings.warn(
                 f"{self.solver_} failed to converge after {solution.nit} iteration(s): {solution.message}\n"
@@ -227,42 +229,49 @@ class LogisticRegression(
                 stacklevel=4,
             )
         coef[is_free] = solution.x
-        # Adding the same row to all classes changes no probability; the smallest coefficients are the ones without it.
+        # Adding the same row to all classes changes no probability. Removing the mean row gives the smallest
+        # coefficients.
         return coef if outputs == 1 else coef - coef.mean(axis=0)
 
 
-def _right(x: Any, y: Any, weight: Any, model: Any) -> tuple[Any, Any]:
-    """Return the weight of the rows that a model predicts correctly, and that of all."""
+def _right(x: NDArray, y: NDArray, weight: NDArray | None, model: LogisticRegression) -> tuple[float, float]:
+    """Return the weight of the correctly predicted rows, and the weight of all rows."""
     is_right = model.predict(x) == y
     return (is_right.sum(), len(x)) if weight is None else (weight[is_right].sum(), weight.sum())
 
 
-def _definite(hessian: Any, outputs: int) -> Any:
-    """Add curvature along the steps that change all classes alike, and so no probability.
+def _definite(hessian: NDArray, outputs: int) -> NDArray:
+    """Make the Hessian definite: add curvature along the steps that shift all classes equally.
 
-    The gradient has no part along them, so Newton's step stays the same. For a singular Hessian, the search for that
+    These steps change no probability, so Newton's step stays the same. For a singular Hessian, the search for that
     step may never end in older SciPy.
     """
-    if outputs == 1:
-        return hessian
-    scales = np.diag(hessian).reshape(outputs, -1).mean(axis=0)
-    return hessian + np.kron(np.ones((outputs, outputs)), np.diag(scales / outputs))
+    if outputs > 1:
+        scales = np.diag(hessian).reshape(outputs, -1).mean(axis=0)
+        hessian = hessian + np.kron(np.ones((outputs, outputs)), np.diag(scales / outputs))
+    return hessian
 
 
-def _counted(labels: Any, weight: Any) -> tuple[Any, Any]:
+def _counted(labels: NDArray, weight: NDArray | None) -> tuple[NDArray, NDArray]:
     if weight is None:  # sorts without indices, which takes a fraction of the time
         return np.unique(labels, return_counts=True)
     classes, codes = np.unique(labels, return_inverse=True)
     return classes, np.bincount(codes, weight)
 
 
-def _joined(one: tuple[Any, Any], other: tuple[Any, Any]) -> tuple[Any, Any]:
+def _joined(one: tuple[NDArray, NDArray], other: tuple[NDArray, NDArray]) -> tuple[NDArray, NDArray]:
     """Join the classes of two blocks, with their weights."""
     return _counted(*map(np.concatenate, zip(one, other, strict=True)))
 
 
 def _loss(
-    x: Any, codes: Any, weight: Any, coef: Any, classes: Any, scale: Any, is_newton: bool
+    x: NDArray,
+    codes: NDArray,
+    weight: NDArray | None,
+    coef: NDArray,
+    classes: NDArray | None,
+    scale: NDArray | None,
+    is_newton: bool,
 ) -> tuple[Any, ...]:
     """Return the loss of a block, its gradient by the coefficients and, for Newton's method, its Hessian."""
     if classes is not None:
@@ -284,45 +293,45 @@ def _loss(
         factors += 1  # from 1 to 2, so nothing overflows
         sides = (0.5 - codes).astype(x.dtype, copy=False)
         if weight is None:
-            # Logarithms take longer than all else here: one for the product of 64 factors is enough.
+            # Logarithms dominate the time here, so take only one for each product of 64 factors.
             logarithms = np.log(np.multiply.reduceat(factors, np.arange(0, len(x), 64)))
             loss = sides @ raw + size.sum(dtype=float) / 2 + logarithms.sum(dtype=float)
         else:
             loss = weight @ (sides * raw + size / 2 + np.log(factors))
-        # The probability, 1 / (1 + exp(-raw)), is half more than this.
+        # The probability, 1 / (1 + exp(-raw)), is 0.5 plus this difference with the sign of `raw`.
         np.reciprocal(factors, out=factors)
         factors -= 0.5
-        shares = np.copysign(factors, raw)[:, None]
-        apart = shares + sides[:, None]
-        shares += 0.5
+        probabilities = np.copysign(factors, raw)[:, None]
+        residuals = probabilities + sides[:, None]
+        probabilities += 0.5
     else:
         rows = np.arange(len(x))
         raw = x @ coef[:, :-1].T + coef[:, -1]
         # The shift changes no probability, and keeps exp() from overflowing.
         raw -= raw.max(axis=1, keepdims=True)
         losses = -raw[rows, codes]
-        shares = np.exp(raw, out=raw)
-        sums = shares.sum(axis=1, keepdims=True)
+        probabilities = np.exp(raw, out=raw)
+        sums = probabilities.sum(axis=1, keepdims=True)
         losses += np.log(sums[:, 0])
-        shares /= sums
-        apart = shares.copy()
-        apart[rows, codes] -= 1
+        probabilities /= sums
+        residuals = probabilities.copy()
+        residuals[rows, codes] -= 1
         loss = losses.sum(dtype=float) if weight is None else weight @ losses
     if weight is not None:
-        apart = apart * weight[:, None]
-    loss_and_gradient = float(loss), np.column_stack([apart.T @ x, apart.sum(axis=0)]).astype(float)
-    return (*loss_and_gradient, _hessian(x, shares, weight)) if is_newton else loss_and_gradient
+        residuals = residuals * weight[:, None]
+    loss_and_gradient = float(loss), np.column_stack([residuals.T @ x, residuals.sum(axis=0)]).astype(float)
+    return (*loss_and_gradient, _hessian(x, probabilities, weight)) if is_newton else loss_and_gradient
 
 
-def _hessian(x: Any, shares: Any, weight: Any) -> np.ndarray[Any, Any]:
-    outputs, width = shares.shape[1], x.shape[1] + 1
+def _hessian(x: NDArray, probabilities: NDArray, weight: NDArray | None) -> NDArray:
+    outputs, width = probabilities.shape[1], x.shape[1] + 1
     with_ones = np.column_stack([x, np.ones(len(x), x.dtype)])
     hessian = np.empty((outputs, width, outputs, width))
     for one in range(outputs):
         # The Hessian is symmetric, so only the blocks of one triangle are computed.
         for other in range(one + 1):
-            curved = shares[:, one] * ((one == other) - shares[:, other])
-            curved = curved if weight is None else curved * weight
-            hessian[one, :, other] = with_ones.T @ (with_ones * curved[:, None])
+            curvature = probabilities[:, one] * ((one == other) - probabilities[:, other])
+            curvature = curvature if weight is None else curvature * weight
+            hessian[one, :, other] = with_ones.T @ (with_ones * curvature[:, None])
             hessian[other, :, one] = hessian[one, :, other].T
     return hessian.reshape(outputs * width, -1)

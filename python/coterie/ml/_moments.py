@@ -2,27 +2,39 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from scipy import linalg  # type: ignore[import-untyped]
 
+from coterie.array._core.types import NDArray
 from coterie.ml._rows import Rows
 
-__all__ = ["joined", "joined_factors", "spread", "triangle"]
-
-_Matrix = np.ndarray[Any, Any]
 # Below this reciprocal condition number, products of columns have lost half of the digits.
 _LEAST_CONDITION = float(np.sqrt(np.finfo(float).eps))
-
-
 # The squared deviations are a difference of two sums, which keeps 13 digits if it is at least this share of
 # the sum of squares.
 _LEAST_SHARE = 1e-3
 
 
-def spread(x: Any, weight: Any) -> tuple[Any, Any, Any]:
-    """Return the weight, the mean and the sum of squared deviations of each column, without missing numbers."""
+class Moments(NamedTuple):
+    """The total weight, the mean and the sum of squared deviations of each column."""
+
+    weight: NDArray
+    mean: NDArray
+    squares: NDArray
+
+    def merge(self, other: Moments) -> Moments:
+        """Combine the moments of two blocks (Chan, Golub and LeVeque 1983)."""
+        weight = self.weight + other.weight
+        share = other.weight / np.maximum(weight, np.finfo(float).tiny)
+        apart = other.mean - self.mean
+        squares = self.squares + other.squares + apart**2 * self.weight * share
+        return Moments(weight, self.mean + apart * share, squares)
+
+
+def spread(x: NDArray, weight: NDArray | None) -> Moments:
+    """Return the moments of a block, ignoring nan."""
     x = np.asarray(x, float)
     weight = np.ones(len(x)) if weight is None else weight
     total, sums = np.full(x.shape[1], weight.sum()), weight @ x
@@ -35,58 +47,50 @@ def spread(x: Any, weight: Any) -> tuple[Any, Any, Any]:
     mean = sums / np.maximum(total, np.finfo(float).tiny)
     squares = weight @ np.square(x)
     deviations = squares - sums * mean
-    # The difference cancels if a column varies little around a large mean. Only then are the deviations
-    # computed themselves.
+    # The difference loses its digits if a column varies little around a large mean. Only then are the
+    # deviations computed directly.
     if not np.all(deviations >= _LEAST_SHARE * squares):
         apart = x - mean
         if is_missing is not None:
             apart[is_missing] = 0
         deviations = weight @ np.square(apart, out=apart)
-    return total, mean, deviations
+    return Moments(total, mean, deviations)
 
 
-def joined(one: Any, other: Any) -> Any:
-    """Join the weights, the means and the squared deviations of two blocks (Chan, Golub and LeVeque 1983)."""
-    weight = one[0] + other[0]
-    share = other[0] / np.maximum(weight, np.finfo(float).tiny)
-    apart = other[1] - one[1]
-    return weight, one[1] + apart * share, one[2] + other[2] + apart**2 * one[0] * share
-
-
-def _rooted(x: Any, y: Any, weight: Any) -> list[_Matrix]:
+def _rooted(x: NDArray, y: NDArray | None, weight: NDArray | None) -> list[NDArray]:
     """Return the roots of a block's weights, and its samples and targets multiplied by them."""
-    held = [np.asarray(x, float), *([] if y is None else [np.asarray(y, float).reshape(len(x), -1)])]
+    columns = [np.asarray(x, float), *([] if y is None else [np.asarray(y, float).reshape(len(x), -1)])]
     if weight is None:
-        return [np.ones(len(x)), *held]
+        return [np.ones(len(x)), *columns]
     # Each product of two columns then has the weight once.
     root = np.sqrt(weight)
-    return [root, *(rows * root[:, None] for rows in held)]
+    return [root, *(rows * root[:, None] for rows in columns)]
 
 
-def _products(x: Any, y: Any, weight: Any) -> tuple[Any, ...]:
-    """Return the weight of a block, and for the samples and the targets their sums, and their products with samples."""
+def _products(x: NDArray, y: NDArray | None, weight: NDArray | None) -> tuple[Any, ...]:
+    """Return a block's weight, and for the samples and the targets their column sums and products with the samples."""
     root, rows, *targets = _rooted(x, y, weight)
     # The products come first: they load the rows into the cache.
-    pairs = [(rows.T @ held, root @ held) for held in (rows, *targets)]
+    pairs = [(rows.T @ columns, root @ columns) for columns in (rows, *targets)]
     return float(root @ root), *((sums, products) for products, sums in pairs)
 
 
-def _factor(x: Any, y: Any, weight: Any, mean: Any) -> Any:
-    root, *held = _rooted(x, y, weight)
-    return np.linalg.qr(np.hstack(held) - np.outer(root, mean), mode="r")
+def _factor(x: NDArray, y: NDArray | None, weight: NDArray | None, mean: NDArray) -> NDArray:
+    root, *columns = _rooted(x, y, weight)
+    return np.linalg.qr(np.hstack(columns) - np.outer(root, mean), mode="r")
 
 
-def joined_factors(one: Any, other: Any) -> Any:
-    """Join the triangular factors of two blocks: that of both, stacked, is that of all their rows, as in TSQR."""
+def joined_factors(one: NDArray, other: NDArray) -> NDArray:
+    """Combine the triangular factors of two blocks by factorizing them stacked, as in TSQR."""
     return np.linalg.qr(np.concatenate([one, other]), mode="r")
 
 
-def triangle(rows: Rows, width: int, is_centred: bool = True) -> tuple[float, _Matrix, _Matrix]:
-    """Return the weight of all rows, the mean of the columns, and the triangular factor of the columns without it.
+def triangle(rows: Rows, width: int, is_centred: bool = True) -> tuple[float, NDArray, NDArray]:
+    """Return the weight of all rows, the column means, and the triangular factor R of the centered columns.
 
-    The factor R has the products of the columns, RᵀR, and so their singular values and least squares. It comes from
-    the products, or, if they are too inexact, from a second pass. They are if some columns nearly depend on others,
-    or vary little around a large mean.
+    RᵀR is the Gram matrix of the columns, so R has their singular values and least-squares solutions. R is computed
+    from the Gram matrix unless that is too inexact: if some columns are almost linearly dependent, or vary little
+    around a large mean. Then a second pass computes it by QR factorization.
 
     `rows` has the samples, the targets or None, and the weights or None.
     """
@@ -97,10 +101,10 @@ def triangle(rows: Rows, width: int, is_centred: bool = True) -> tuple[float, _M
     with np.errstate(invalid="ignore"):
         products -= total * np.outer(mean[:width], mean)
     if not np.all(np.isfinite(products)):
-        # The caller sees that this is not finite, and looks for the element that is to blame.
+        # The caller notices that the result is not finite, and looks for the element that caused it.
         return total, mean, products
     inner, cross = products[:, :width], products[:, width:]
-    kept = np.diag(inner) / np.where(raw > 0, raw, 1)  # what remains of the squares without the mean
+    kept = np.diag(inner) / np.where(raw > 0, raw, 1)  # the share of the squares that centering leaves
     if kept.min() > _LEAST_CONDITION:
         # The columns are scaled to length 1 first, so that different units do not pass for dependence.
         scale = np.sqrt(np.diag(inner))

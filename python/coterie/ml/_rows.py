@@ -1,4 +1,4 @@
-"""Passes over the rows of arrays: a function sees each block of rows once, and its results are joined."""
+"""Passes over the rows of arrays: a function is called once for each block of rows, and its results are merged."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import math
 import os
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 import numpy as np
 
@@ -22,26 +22,26 @@ from coterie.array._core import calls, chunking, running
 from coterie.array._core.base import is_same, is_unresolved
 from coterie.array._core.calls import node
 from coterie.array._core.selection import selection_of
+from coterie.array._core.types import DType, NDArray
 from coterie.array._routines.products import one_thread
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
     from coterie._engine.graph import Engine
 
-__all__ = ["Rows", "add", "known", "stored_order", "unlabelled"]
-
-_Merge = Callable[[Any, Any], Any]
-# Bytes of rows that a function gets at a time: they stay in the cache while it goes through them several times.
+_T = TypeVar("_T")
+_Merge = Callable[[_T, _T], _T]
+# The bytes of rows that a function gets at a time. They stay in the CPU cache while it reads them several times.
 _IN_CACHE = 1 << 21
-# Bytes of rows that a thread takes at a time, unless the chunks of the array are a better unit.
+# The bytes of rows that a thread takes at a time, unless the chunks of the array are a better unit.
 _BLOCK = 1 << 23
 
 
-def known(*arrays: Any) -> list[Any]:
+def with_known_rows(*arrays: object) -> list[Any]:
     """Return arrays whose number of rows is known. Object arrays become NumPy arrays, as only NumPy handles them."""
-    masks: list[tuple[Array, np.ndarray[Any, Any]]] = []  # samples and targets mostly have the same
+    masks: list[tuple[Array, NDArray]] = []  # samples and targets usually share a mask
 
-    def one(array: Any) -> Any:
+    def resolved(array: object) -> object:
         if not isinstance(array, Array):
             return array
         if array.dtype.hasobject:
@@ -57,17 +57,17 @@ def known(*arrays: Any) -> list[Any]:
         # The rows keep the chunks that they come from, without the empty ones.
         return selection.values[indices].rechunk({0: tuple(counts[counts > 0].tolist()) or (0,)})
 
-    return [one(array) for array in arrays]
+    return [resolved(array) for array in arrays]
 
 
-def unlabelled(data: Any) -> Any:
-    """Return the chunked array that an object of xarray holds, and anything else as it is."""
+def unlabelled(data: object) -> object:
+    """Return the chunked array inside an xarray object, and any other object unchanged."""
     # Unlike `data`, `_data` does not load a variable that has no chunks.
     inner = getattr(getattr(data, "variable", data), "_data", None) if hasattr(type(data), "dims") else None
     return inner if isinstance(inner, Array) else data
 
 
-def stored_order(array: Any) -> np.ndarray[Any, Any] | None:
+def stored_order(array: object) -> NDArray | None:
     """Return the indices that put shuffled rows back into source order, or None if that gains nothing.
 
     Each block of shuffled rows needs all chunks of the source. A computation that does not depend on the
@@ -76,11 +76,15 @@ def stored_order(array: Any) -> np.ndarray[Any, Any] | None:
     if not isinstance(array, Array) or is_unresolved(array) or array.nbytes <= _BLOCK:
         return None
     steps, _ = array_steps([node(array)])
-    name, parts = steps[-1]
+    name, arguments = steps[-1]
     while name == "map":  # such as a conversion to floats
-        name, parts = steps[parts[1][0]]
-    for axis in parts[2] if name == "view" else ():
-        # A table is an axis of the result, and an index for each of its elements.
+        _, inputs, *_ = arguments
+        name, arguments = steps[inputs[0]]
+    if name != "view":
+        return None
+    _, _, axes = arguments
+    for axis in axes:
+        # A pair is an axis of the result and the index of each of its elements.
         if isinstance(axis, tuple) and len(axis) == 2 and axis[0] == 0:
             table = np.asarray(axis[1])
             if len(table) == len(array) and (table[1:] < table[:-1]).any():
@@ -102,7 +106,7 @@ class Rows:
     Parameters
     ----------
     *arrays : Array, numpy.ndarray or None
-        Functions get None in the place of None.
+        For each None, functions get None instead of a block.
     engine : str, distributed.Client or Pool, optional
         Where the functions run, as for :func:`coterie.array.compute`.
     memory_limit : int or str, optional
@@ -114,12 +118,12 @@ class Rows:
     Attributes
     ----------
     order : numpy.ndarray or None
-        The rows in the order in which they are read, unless that is their own.
+        The row numbers in the order of reading, or None if the rows are read in their own order.
     """
 
     def __init__(
         self,
-        *arrays: Any,
+        *arrays: Array | NDArray | None,
         engine: Any = None,
         memory_limit: float | str | None = None,
         keeps: bool = False,
@@ -132,7 +136,7 @@ class Rows:
         self._pieces: list[Any] | None = None
         self._cuts: list[tuple[int, list[int]]] = []
         self._is_given = [array is not None for array in arrays]
-        self._arrays = [_chunked(array) for array in known(*arrays) if array is not None]
+        self._arrays = [_chunked(array) for array in with_known_rows(*arrays) if array is not None]
         lengths = [len(array) for array in self._arrays]
         if len(set(lengths)) > 1:
             raise ValueError(f"Found input variables with inconsistent numbers of samples: {lengths}")
@@ -146,31 +150,25 @@ class Rows:
         # Several threads hold a block each, so one block gets only a part of the limit.
         block = min(_BLOCK, limit // 8)
         self._ranges = list(pairwise(_cuts(self._arrays, max(int(block // self._bytes), 1))))
-        # One thread goes through few rows sooner than others start: they are computed once, for all passes.
-        is_small = engine is None and sum(array.nbytes for array in self._arrays) < block
-        self._held = [np.asarray(array) for array in compute(*self._arrays)] if is_small else None
         size = sum(array.nbytes for array in self._arrays)
+        # A pass over few rows takes less time than starting threads, so they are computed once and held.
+        is_small = engine is None and size < block
+        self._held = [np.asarray(array) for array in compute(*self._arrays)] if is_small else None
         room = _free_memory() if memory_limit is None else limit
-        if (
-            keeps
-            and engine is None
-            and not is_small
-            and size <= room / 2
-            and any(map(_has_calls, self._arrays))
-        ):
-            # The ranges stay, so the sums are joined in the same order as without it.
+        fits = engine is None and not is_small and size <= room / 2
+        if keeps and fits and any(map(_has_calls, self._arrays)):
+            # The block ranges do not change, so the sums are merged in the same order as without persist().
             self._arrays = list(persist(*self._arrays, memory_limit=memory_limit))
             self._limit = None if memory_limit is None else limit - size
-        self._open = ExitStack()
 
     def __enter__(self) -> Self:
         # Blocks run on all CPUs, so the products in them need one thread each.
-        self._open.enter_context(one_thread)
+        one_thread.__enter__()
         return self
 
-    def __exit__(self, *error: Any) -> None:  # noqa: PYI036 - they are only passed on
+    def __exit__(self, *error: object) -> None:
         self._pieces = None
-        self._open.__exit__(*error)
+        one_thread.__exit__(*error)
 
     @property
     def arrays(self) -> list[Any]:
@@ -179,14 +177,16 @@ class Rows:
         return [next(arrays) if is_given else None for is_given in self._is_given]
 
     def each(self, function: Callable[[Array], Array]) -> Array:
-        """Compute a value for each row of the first array now: into a temporary file if they are too many."""
+        """Compute a value for each row of the first array now. Large results are stored in a temporary file."""
         with running.inside(spills=True):
             values = from_array(
                 function(self.arrays[0]).compute(engine=self._engine, memory_limit=self._limit)
             )
         return values if self.order is None else values[np.argsort(self.order)]
 
-    def total(self, function: Callable[..., Any], *state: Any, merge: _Merge = add, least: int = 1) -> Any:
+    def total(
+        self, function: Callable[..., _T], *state: object, merge: _Merge[_T] = add, least: int = 1
+    ) -> _T:
         """Call ``function(*blocks, *state)`` for all blocks, and join the results in the order of the rows.
 
         Parameters
@@ -202,18 +202,20 @@ class Rows:
         """
         step = max(_IN_CACHE // self._bytes, least, 1)
         call = functools.partial(_in_steps, function, merge, state, self._is_given, step)
-        joined = _Joined(merge)
+        tree = _MergeTree(merge)
         if self._engine is not None:
-            joined = self._there(self._engine, getattr(function, "__name__", ""), call, merge)
+            tree = self._total_on_engine(self._engine, getattr(function, "__name__", ""), call, merge)
         elif self._held is not None:
-            joined.add(0, call(self._held))
+            tree.add(0, call(self._held))
         else:
-            self._here(call, joined)
-        return joined.total()
+            self._total_locally(call, tree)
+        return tree.total()
 
-    def _there(self, engine: Engine, name: str, call: Callable[[list[Any]], Any], merge: _Merge) -> _Joined:
+    def _total_on_engine(
+        self, engine: Engine, name: str, call: Callable[[list[NDArray]], _T], merge: _Merge[_T]
+    ) -> _MergeTree[_T]:
         """Make a pass on an engine's workers, with one task for each piece of whole blocks."""
-        from coterie._engine.graph import Task  # noqa: PLC0415 - most compute here
+        from coterie._engine.graph import Task  # noqa: PLC0415 - only clusters need these
         from coterie.array._core.cluster import plan, running as cluster, steps  # noqa: PLC0415
 
         if self._pieces is None:
@@ -236,14 +238,15 @@ class Rows:
         ]
         while len(tasks) > plan.FAN:
             starts = range(0, len(tasks), plan.FAN)
-            tasks = [Task(f"merge {name}", _together, tasks[start : start + plan.FAN]) for start in starts]
-        return _together(engine.run(tasks))
+            tasks = [
+                Task(f"merge {name}", _merged_trees, tasks[start : start + plan.FAN]) for start in starts
+            ]
+        return _merged_trees(engine.run(tasks))
 
-    def _here(self, call: Callable[[list[Any]], Any], joined: _Joined) -> None:
-        def block(index: tuple[int, ...], _region: Any, blocks: list[np.ndarray[Any, Any]]) -> Any:
-            joined.add(index[0], call(blocks))
-            # The engine only reads the blocks and runs the calls on its threads. It gets a dummy element for
-            # each.
+    def _total_locally(self, call: Callable[[list[NDArray]], _T], tree: _MergeTree[_T]) -> None:
+        def block(index: tuple[int, ...], _region: object, blocks: list[NDArray]) -> NDArray:
+            tree.add(index[0], call(blocks))
+            # The engine only reads the blocks and runs the calls on its threads, so the result is a dummy.
             return np.zeros(1, bool)
 
         inputs = [(array, [(0, self._ranges), *[None] * (array.ndim - 1)]) for array in self._arrays]
@@ -251,7 +254,7 @@ class Rows:
         calls.on_blocks(block, "learning", inputs, cuts, bool).compute(memory_limit=self._limit)
 
 
-def _chunked(array: Any) -> Array:
+def _chunked(array: Array | NDArray) -> Array:
     return array if isinstance(array, Array) else from_array(array, -1)
 
 
@@ -264,7 +267,7 @@ def _free_memory() -> float:
     """Return how many bytes this process may still take, within the limit of its container."""
     pages = "SC_AVPHYS_PAGES" if "SC_AVPHYS_PAGES" in os.sysconf_names else "SC_PHYS_PAGES"
     free = os.sysconf(pages) * os.sysconf("SC_PAGE_SIZE")
-    with suppress(OSError, IndexError):  # this also counts the file cache, which the system gives up
+    with suppress(OSError, IndexError):  # this includes the file cache, which can be reclaimed
         free = int(Path("/proc/meminfo").read_text().partition("MemAvailable:")[2].split()[0]) << 10
     for name in ("memory.max", "memory/memory.limit_in_bytes"):
         with suppress(OSError, ValueError):  # "max" stands for no limit
@@ -284,16 +287,16 @@ def _cuts(arrays: Sequence[Array], size: int) -> list[int]:
 
 
 def _in_steps(
-    function: Callable[..., Any],
-    merge: _Merge,
-    state: tuple[Any, ...],
+    function: Callable[..., _T],
+    merge: _Merge[_T],
+    state: tuple[object, ...],
     is_given: list[bool],
     step: int,
-    blocks: list[np.ndarray[Any, Any]],
-) -> Any:
+    blocks: list[NDArray],
+) -> _T:
     """Call a function for parts of a block that stay in the cache."""
 
-    def one(start: int) -> Any:
+    def one(start: int) -> _T:
         parts = (block[start : start + step] for block in blocks)
         return function(*(next(parts) if given else None for given in is_given), *state)
 
@@ -302,55 +305,55 @@ def _in_steps(
 
 
 def _on_worker(
-    call: Callable[[list[Any]], Any],
-    merge: _Merge,
-    dtypes: list[Any],
+    call: Callable[[list[NDArray]], _T],
+    merge: _Merge[_T],
+    dtypes: list[DType],
     first: int,
     cuts: list[int],
-    arrays: list[Any],
-) -> _Joined:
-    """Go through the blocks of a piece; the first one has this number."""
-    joined = _Joined(merge)
+    arrays: list[NDArray],
+) -> _MergeTree[_T]:
+    """Process the blocks of a piece; `first` is the number of its first block."""
+    tree = _MergeTree(merge)
     typed = [
         np.require(array, requirements="A").view(dtype) for array, dtype in zip(arrays, dtypes, strict=True)
     ]
     with one_thread:
         for number, (start, end) in enumerate(pairwise(cuts), first):
-            joined.add(number, call([array[start:end] for array in typed]))
-    return joined
+            tree.add(number, call([array[start:end] for array in typed]))
+    return tree
 
 
-def _together(parts: list[_Joined]) -> _Joined:
-    joined, *others = copy.deepcopy(parts)  # merging changes them, and a task may run again
+def _merged_trees(parts: list[_MergeTree[_T]]) -> _MergeTree[_T]:
+    tree, *others = copy.deepcopy(parts)  # merging changes them, and a task may run again
     for other in others:
-        joined.update(other)
-    return joined
+        tree.update(other)
+    return tree
 
 
-class _Joined:
+class _MergeTree(Generic[_T]):
     """Joins the results of blocks as a binary tree.
 
     The order is the same whichever block is finished first, so sums have the same bits in each run. Few results are
     kept at a time.
     """
 
-    def __init__(self, merge: _Merge) -> None:
+    def __init__(self, merge: _Merge[_T]) -> None:
         self._merge = merge
         self._lock = threading.Lock()
-        self._partial: dict[tuple[int, int], Any] = {}  # by level in the tree and number in the level
+        self._partial: dict[tuple[int, int], _T] = {}  # by level in the tree and number in the level
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
         return {"_merge": self._merge, "_partial": self._partial}
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
+    def __setstate__(self, state: dict[str, object]) -> None:
         vars(self).update(state, _lock=threading.Lock())
 
-    def update(self, other: _Joined) -> None:
+    def update(self, other: _MergeTree[_T]) -> None:
         """Add the results of other blocks."""
         for (level, number), value in other._partial.items():
             self.add(number, value, level)
 
-    def add(self, number: int, value: Any, level: int = 0) -> None:
+    def add(self, number: int, value: _T, level: int = 0) -> None:
         """Add the result of a block, or of a subtree."""
         while True:
             with self._lock:
@@ -359,13 +362,12 @@ class _Joined:
                     self._partial[level, number] = value
                     return
                 other = self._partial.pop((level, number ^ 1))
-            # This is outside of the lock, so that threads merge in parallel. The earlier rows always come
-            # first.
+            # Merging outside of the lock lets threads merge in parallel. The earlier rows always come first.
             value = self._merge(other, value) if number & 1 else self._merge(value, other)
             level, number = level + 1, number >> 1
 
-    def total(self) -> Any:
+    def total(self) -> _T:
         """Return the joined results of all blocks."""
-        # What is left has no sibling, and is joined in the order of its first block.
+        # The remaining subtrees have no siblings, and are merged in the order of their first blocks.
         order = sorted(self._partial, key=lambda key: key[1] << key[0])
         return functools.reduce(self._merge, (self._partial[key] for key in order))

@@ -10,7 +10,7 @@ from sklearn import preprocessing  # type: ignore[import-untyped]
 
 from coterie.array import Array
 from coterie.ml._estimator import OnChunks
-from coterie.ml._moments import joined, spread
+from coterie.ml._moments import Moments, spread
 
 __all__ = ["StandardScaler"]
 
@@ -59,17 +59,17 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
             X, None, sample_weight, reset=is_first, ensure_all_finite="allow-nan"
         )
         with self._rows(X, sample_weight) as rows:
-            moments = rows.total(spread, merge=joined)
+            moments = rows.total(spread, merge=Moments.merge)
             # spread() leaves out nan, so squares that are not finite point to an infinite element.
-            if np.isinf(moments[2]).any() or np.isnan(moments[2]).any():
+            if not np.isfinite(moments.squares).all():
                 self._check_finite(rows, "X", "sample_weight", allow_nan=True)
         if not is_first:
-            seen = np.broadcast_to(self.n_samples_seen_, moments[0].shape)
+            seen = np.broadcast_to(self.n_samples_seen_, moments.weight.shape)
             if self.with_mean or self.with_std:
-                before = self.mean_, (np.zeros_like(self.mean_) if self.var_ is None else self.var_ * seen)
-                moments = joined((seen, *before), moments)
+                squares = np.zeros_like(self.mean_) if self.var_ is None else self.var_ * seen
+                moments = Moments(seen, self.mean_, squares).merge(moments)
             else:
-                moments = seen + moments[0], *moments[1:]
+                moments = moments._replace(weight=seen + moments.weight)
         count, mean, squares = moments
         is_whole = np.all(count == np.floor(count)) and sample_weight is None
         seen = count.astype(np.int64) if is_whole else count
@@ -81,7 +81,7 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
         self.var_ = variance if self.with_std else None
         self.scale_ = None
         if self.with_std:
-            # As in scikit-learn, the variance of a constant column may be what rounding leaves.
+            # As in scikit-learn, a column counts as constant if its variance is within the rounding error.
             rounding = np.finfo(float).eps * count
             is_constant = variance <= rounding * variance + (rounding * mean) ** 2
             self.scale_ = np.where(is_constant, 1, np.sqrt(variance))

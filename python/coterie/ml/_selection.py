@@ -8,18 +8,20 @@ import numpy as np
 from sklearn import metrics, model_selection  # type: ignore[import-untyped]
 
 from coterie.array import Array, asarray, average
-from coterie.ml._rows import known, stored_order
+from coterie.array._core.types import NDArray
+from coterie.ml._estimator import is_chunked
+from coterie.ml._rows import stored_order, with_known_rows
 
 __all__ = ["accuracy_score", "train_test_split"]
 
 
 def train_test_split(
-    *arrays: Any,
+    *arrays: object,
     test_size: float | None = None,
     train_size: float | None = None,
-    random_state: Any = None,
+    random_state: object = None,
     shuffle: bool = True,
-    stratify: Any = None,
+    stratify: object = None,
 ) -> list[Any]:
     """Split arrays into training and test sets, like :func:`sklearn.model_selection.train_test_split`.
 
@@ -51,25 +53,26 @@ def train_test_split(
     settings |= {"shuffle": shuffle, "stratify": stratify}
     if isinstance(stratify, Array):
         settings["stratify"] = np.asarray(stratify)
-    held = known(*arrays)
-    if not any(isinstance(array, Array) for array in held):
-        return list(model_selection.train_test_split(*held, **settings))
-    lengths = {array.shape[0] if hasattr(array, "shape") else len(array) for array in held}
+    inputs = with_known_rows(*arrays)
+    if not is_chunked(*inputs):
+        return list(model_selection.train_test_split(*inputs, **settings))
+    lengths = {array.shape[0] if hasattr(array, "shape") else len(array) for array in inputs}
     if len(lengths) > 1:
         raise ValueError(f"Found input variables with inconsistent numbers of samples: {sorted(lengths)}")
-    # scikit-learn splits the numbers of the rows, so the same seed chooses the same rows as for data in
-    # memory.
+    # scikit-learn splits the row numbers, so a seed selects the same rows as for data in memory.
     indices = model_selection.train_test_split(np.arange(*lengths), **settings)
-    return [part for array in held for part in (_taken(array, indices[0]), _taken(array, indices[1]))]
+    return [_taken(array, rows) for array in inputs for rows in indices]
 
 
-def _taken(array: Any, indices: np.ndarray[Any, Any]) -> Any:
+def _taken(array: Any, indices: NDArray) -> object:
     if isinstance(array, Array):
         return array[indices]
     return array.iloc[indices] if hasattr(array, "iloc") else np.asarray(array)[indices]
 
 
-def accuracy_score(y_true: Any, y_pred: Any, *, normalize: bool = True, sample_weight: Any = None) -> float:
+def accuracy_score(
+    y_true: object, y_pred: object, *, normalize: bool = True, sample_weight: Any = None
+) -> float:
     """Return the fraction of correct predictions, as :func:`sklearn.metrics.accuracy_score` does.
 
     Parameters
@@ -88,19 +91,19 @@ def accuracy_score(y_true: Any, y_pred: Any, *, normalize: bool = True, sample_w
     >>> accuracy_score(da.asarray([1, 0, 1, 1]), [1, 0, 0, 1])
     0.75
     """
-    if not isinstance(y_true, Array) and not isinstance(y_pred, Array):
+    if not is_chunked(y_true, y_pred):
         return float(metrics.accuracy_score(y_true, y_pred, normalize=normalize, sample_weight=sample_weight))
     # A column of labels counts as a vector, as in scikit-learn.
-    *held, sample_weight = known(asarray(y_true), asarray(y_pred), sample_weight)
-    held = [one[:, 0] if one.shape[1:] == (1,) else one for one in held]
-    if held[0].shape != held[1].shape:
+    *inputs, sample_weight = with_known_rows(asarray(y_true), asarray(y_pred), sample_weight)
+    inputs = [one[:, 0] if one.shape[1:] == (1,) else one for one in inputs]
+    if inputs[0].shape != inputs[1].shape:
         raise ValueError(
-            f"y_true and y_pred must have the same shape, not {held[0].shape} and {held[1].shape}"
+            f"y_true and y_pred must have the same shape, not {inputs[0].shape} and {inputs[1].shape}"
         )
-    if (order := stored_order(held[1])) is not None:
-        held = [one[order] for one in held]
+    if (order := stored_order(inputs[1])) is not None:
+        inputs = [one[order] for one in inputs]
         sample_weight = None if sample_weight is None else asarray(sample_weight)[order]
-    right = asarray(held[0] == held[1])
+    right = asarray(inputs[0] == inputs[1])
     if normalize:
         return float(average(right, weights=sample_weight))
     return float((right if sample_weight is None else right * sample_weight).sum())

@@ -1,4 +1,4 @@
-"""Learning on chunked arrays gives what scikit-learn gives."""
+"""Estimators that train on chunked arrays give the same results as scikit-learn."""
 
 # ruff: noqa: N806 - X is scikit-learn's name for the samples
 from __future__ import annotations
@@ -30,15 +30,15 @@ def chunked(*arrays: Any) -> list[da.Array]:
     return [da.from_array(array, (50 + array.ndim, *(3,) * (array.ndim - 1))) for array in arrays]
 
 
-def assert_same(model: Any, known: Any, *names: str) -> None:
-    """Compare attributes that scikit-learn's model has, too."""
+def assert_same(model: Any, expected: Any, *names: str) -> None:
+    """Compare the named attributes with those of scikit-learn's model."""
     for name in names:
-        np.testing.assert_allclose(getattr(model, name), getattr(known, name), atol=1e-4, err_msg=name)
+        np.testing.assert_allclose(getattr(model, name), getattr(expected, name), atol=1e-4, err_msg=name)
 
 
 @pytest.fixture(params=["one block", "many blocks"])
 def blocks(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Divide even small data into blocks, and these into the parts that a function gets."""
+    """Split even small data into several blocks, and each block into several cache-sized parts."""
     if request.param == "many blocks":
         monkeypatch.setattr(_rows, "_BLOCK", 4000)
         monkeypatch.setattr(_rows, "_IN_CACHE", 1000)
@@ -53,28 +53,27 @@ def test_logistic_regression_has_the_coefficients_of_scikit_learn(load: Any, sol
     X = preprocessing.scale(X)
     settings: dict[str, Any] = {"tol": 1e-7, "max_iter": 1000, "class_weight": "balanced"}
     weights = np.linspace(0.5, 2, len(y))
-    known = linear_model.LogisticRegression(**settings).fit(X, y, weights)
+    expected = linear_model.LogisticRegression(**settings).fit(X, y, weights)
     for data in ([X, y, weights], chunked(X, y, weights)):
         actual = ml.LogisticRegression(solver=solver, **settings).fit(*data)
-        assert_same(actual, known, "coef_", "intercept_", "classes_")
+        assert_same(actual, expected, "coef_", "intercept_", "classes_")
         assert actual.loss_curve_[-1] == min(actual.loss_curve_)
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore::FutureWarning")  # of parameters that scikit-learn is replacing
+@pytest.mark.filterwarnings("ignore::FutureWarning")  # scikit-learn is replacing these parameters
 @pytest.mark.parametrize(("name", "value"), [("C", 0.05), ("alpha", 20.0), ("alpha", 1e-3), ("C", 1e3)])
 def test_the_penalty_is_set_by_each_parameter_that_scikit_learn_has(name: str, value: float) -> None:
     if name not in linear_model.LogisticRegression().get_params():
         name, value = "C" if name == "alpha" else "alpha", 1 / value
     X, y = datasets.make_classification(300, 5, flip_y=0.3, random_state=0)
     settings = {name: value, "tol": 1e-8}
-    known = linear_model.LogisticRegression(**settings).fit(X, y)
-    assert_same(ml.LogisticRegression(**settings).fit(*chunked(X, y)), known, "coef_", "intercept_")
+    expected = linear_model.LogisticRegression(**settings).fit(X, y)
+    assert_same(ml.LogisticRegression(**settings).fit(*chunked(X, y)), expected, "coef_", "intercept_")
 
 
-@pytest.mark.filterwarnings(
-    "ignore::FutureWarning", "ignore::UserWarning"
-)  # where scikit-learn still has them
+# Versions of scikit-learn that still have these parameters warn about them.
+@pytest.mark.filterwarnings("ignore::FutureWarning", "ignore::UserWarning")
 def test_penalty_and_n_jobs_work_also_where_scikit_learn_has_removed_them() -> None:
     X, y = datasets.make_classification(300, 8, n_redundant=0, flip_y=0.3, random_state=0)
     free = linear_model.LogisticRegression(C=1e9, tol=1e-8).fit(X, y)
@@ -123,12 +122,12 @@ def test_a_parameter_of_a_later_scikit_learn_works_with_its_default_and_is_refus
 @pytest.mark.parametrize("load", [datasets.load_diabetes, datasets.load_linnerud, datasets.load_digits])
 @pytest.mark.parametrize("fit_intercept", [True, False])
 def test_linear_regression_has_the_coefficients_of_scikit_learn(load: Any, fit_intercept: bool) -> None:
-    X, y = load(return_X_y=True)  # columns of the digits are constant
+    X, y = load(return_X_y=True)  # some columns of the digits are constant
     weights = np.linspace(0.5, 2, len(y))
-    known = linear_model.LinearRegression(fit_intercept=fit_intercept).fit(X, y, weights)
+    expected = linear_model.LinearRegression(fit_intercept=fit_intercept).fit(X, y, weights)
     for data in ([X, y, weights], chunked(X, y, weights)):
         actual = ml.LinearRegression(fit_intercept=fit_intercept).fit(*data)
-        assert_same(actual, known, "coef_", "intercept_", "rank_", "singular_")
+        assert_same(actual, expected, "coef_", "intercept_", "rank_", "singular_")
 
 
 @pytest.mark.slow
@@ -136,26 +135,28 @@ def test_linear_regression_has_the_coefficients_of_scikit_learn(load: Any, fit_i
 @pytest.mark.parametrize("wanted", [None, 2, 0.9])
 def test_components_are_those_of_scikit_learn(wanted: Any) -> None:
     X, _ = datasets.load_wine(return_X_y=True)
-    known = decomposition.PCA(wanted, svd_solver="full", whiten=True).fit(X)
+    expected = decomposition.PCA(wanted, svd_solver="full", whiten=True).fit(X)
     actual = ml.PCA(wanted, whiten=True).fit(*chunked(X))
-    assert_same(actual, known, "components_", "explained_variance_", "noise_variance_", "n_components_")
+    assert_same(actual, expected, "components_", "explained_variance_", "noise_variance_", "n_components_")
     parts = actual.transform(*chunked(X))
-    np.testing.assert_allclose(parts, known.transform(X), atol=1e-6)
-    np.testing.assert_allclose(actual.inverse_transform(parts), known.inverse_transform(known.transform(X)))
+    np.testing.assert_allclose(parts, expected.transform(X), atol=1e-6)
+    np.testing.assert_allclose(
+        actual.inverse_transform(parts), expected.inverse_transform(expected.transform(X))
+    )
 
 
 @pytest.mark.usefixtures("blocks")
-def test_a_scaler_learns_in_parts_and_skips_missing_numbers() -> None:
+def test_partial_fits_of_a_scaler_accumulate_and_skip_nan() -> None:
     X, _ = datasets.load_wine(return_X_y=True)
     X[::7, 1] = np.nan
-    X[:, 2] = 0.1  # a constant column is not divided by what rounding leaves of its deviation
-    known = preprocessing.StandardScaler().fit(X)
+    X[:, 2] = 0.1  # a constant column must not be scaled by its rounding error
+    expected = preprocessing.StandardScaler().fit(X)
     actual = ml.StandardScaler()
     for part in (X[:100], X[100:]):
         actual.partial_fit(*chunked(part))
-    assert_same(actual, known, "mean_", "var_", "scale_", "n_samples_seen_")
+    assert_same(actual, expected, "mean_", "var_", "scale_", "n_samples_seen_")
     scaled = actual.transform(*chunked(X))
-    np.testing.assert_allclose(scaled, known.transform(X), atol=1e-9)
+    np.testing.assert_allclose(scaled, expected.transform(X), atol=1e-9)
     np.testing.assert_allclose(actual.inverse_transform(scaled), X)
 
 
@@ -166,10 +167,10 @@ def test_clusters_from_given_centres_are_those_of_scikit_learn(
     monkeypatch.setattr(_clusters, "_SAMPLE", sample)
     X, _ = datasets.make_blobs(3000, 5, centers=7, cluster_std=2.0, random_state=0)
     X += offset
-    known = cluster.KMeans(7, init=X[:7], n_init=1, tol=0).fit(X)
+    expected = cluster.KMeans(7, init=X[:7], n_init=1, tol=0).fit(X)
     actual = ml.KMeans(7, init=X[:7], n_init=1, tol=0).fit(*chunked(X))
-    assert_same(actual, known, "cluster_centers_", "inertia_", "labels_")
-    assert actual.score(*chunked(X)) == pytest.approx(-known.inertia_)
+    assert_same(actual, expected, "cluster_centers_", "inertia_", "labels_")
+    assert actual.score(*chunked(X)) == pytest.approx(-expected.inertia_)
 
 
 @pytest.mark.slow
@@ -186,17 +187,17 @@ def test_scikit_learn_accepts_the_class(model: Any) -> None:
 def test_a_pipeline_learns_text_labels_of_the_rows_that_a_mask_selects() -> None:
     X, y = datasets.load_breast_cancer(return_X_y=True)
     names, chosen = np.array(["good", "bad"])[y], X[:, 0] > 12
-    known = make_pipeline(preprocessing.StandardScaler(), linear_model.LogisticRegression())
-    known.fit(X[chosen], names[chosen])
-    cut, labels = chunked(X, names)
+    expected = make_pipeline(preprocessing.StandardScaler(), linear_model.LogisticRegression())
+    expected.fit(X[chosen], names[chosen])
+    rows, labels = chunked(X, names)
     actual = make_pipeline(ml.StandardScaler(), ml.LogisticRegression())
-    actual.fit(cut[cut[:, 0] > 12], labels[cut[:, 0] > 12])
-    predicted = actual.predict(cut)
+    actual.fit(rows[rows[:, 0] > 12], labels[rows[:, 0] > 12])
+    predicted = actual.predict(rows)
     assert isinstance(predicted, da.Array)
-    np.testing.assert_array_equal(predicted, known.predict(X))
+    np.testing.assert_array_equal(predicted, expected.predict(X))
 
 
-def test_predictions_that_are_computed_later_are_those_of_the_old_model() -> None:
+def test_a_refit_does_not_change_earlier_lazy_predictions() -> None:
     X = da.asarray([[0.0], [1.0]])
     model = ml.LinearRegression().fit(X, [0.0, 1.0])
     predicted = model.predict(X)
@@ -272,10 +273,10 @@ def test_shuffled_rows_are_read_in_the_order_of_their_file(monkeypatch: pytest.M
     numbers, _, train, _, targets, _ = ml.train_test_split(*chunked(np.arange(len(y)), X, y), random_state=0)
     scaled = ml.StandardScaler().fit_transform(train)
     assert (np.diff(_rows.Rows(scaled, numbers).arrays[1].compute()) > 0).all()
-    known = preprocessing.StandardScaler().fit_transform(train.compute())
-    np.testing.assert_allclose(scaled, known, atol=1e-10)
+    expected = preprocessing.StandardScaler().fit_transform(train.compute())
+    np.testing.assert_allclose(scaled, expected, atol=1e-10)
     model = ml.LinearRegression().fit(scaled, targets)
-    assert_same(model, linear_model.LinearRegression().fit(known, targets.compute()), "coef_")
+    assert_same(model, linear_model.LinearRegression().fit(expected, targets.compute()), "coef_")
     weight = numbers.compute()
     assert ml.accuracy_score(targets > 0, numbers < 99, sample_weight=weight) == pytest.approx(
         np.average(weight < 99, weights=weight)
@@ -288,7 +289,7 @@ def test_shuffled_rows_are_read_in_the_order_of_their_file(monkeypatch: pytest.M
 @pytest.mark.parametrize(
     "model", [ml.LogisticRegression(tol=0.01), ml.LinearRegression(), ml.KMeans(3, n_init=1), ml.PCA(2)]
 )
-def test_score_takes_what_fit_takes(model: Any) -> None:
+def test_score_accepts_the_same_data_as_fit(model: Any) -> None:
     X, y = datasets.load_iris(return_X_y=True)
     weight, (rows, labels) = np.arange(150.0), chunked(X, y)
     keep, is_weighted = rows[:, 0] > 5, not isinstance(model, ml.PCA)
@@ -357,7 +358,7 @@ X, Y = da.ones((10, 2), chunks=3), da.arange(10) % 2
         (lambda: ml.LinearRegression().fit(X, Y / 0), "y contains"),
     ],
 )
-def test_what_cannot_be_learnt_is_refused(learn: Any, message: str) -> None:
+def test_unsupported_arguments_and_invalid_data_are_refused(learn: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         learn()
 
@@ -365,22 +366,21 @@ def test_what_cannot_be_learnt_is_refused(learn: Any, message: str) -> None:
 def test_float32_converges_and_stays_float32() -> None:
     X = np.random.default_rng(0).normal(size=(400, 6)) * [1, 2, 3, 0.5, 1, 1] + [0, 1, 0, 5, 0, -3]
     y = X @ np.arange(6) > np.random.default_rng(1).normal(size=400)
-    (cut,) = chunked(X.astype(np.float32))
-    model = ml.LogisticRegression(solver="newton-cholesky", tol=1e-8).fit(
-        cut, y
-    )  # a warning would be an error
+    (rows,) = chunked(X.astype(np.float32))
+    # A ConvergenceWarning would fail the test.
+    model = ml.LogisticRegression(solver="newton-cholesky", tol=1e-8).fit(rows, y)
     assert model.n_iter_[0] < 20
-    assert ml.LinearRegression().fit(cut, y).predict(cut).dtype == np.float32
+    assert ml.LinearRegression().fit(rows, y).predict(rows).dtype == np.float32
 
 
-def test_a_fit_that_does_not_converge_says_so() -> None:
+def test_a_fit_that_does_not_converge_warns() -> None:
     X, y = datasets.load_breast_cancer(return_X_y=True)
     with pytest.warns(ConvergenceWarning, match="max_iter=5"):
         ml.LogisticRegression(max_iter=5).fit(X, y)
 
 
 @pytest.mark.slow
-def test_fits_at_the_same_time_leave_blas_its_threads() -> None:
+def test_concurrent_fits_restore_the_number_of_blas_threads() -> None:
     before = threadpool_info()
     X, y = chunked(*datasets.make_classification(random_state=0))
     with ThreadPoolExecutor(8) as threads:
@@ -392,14 +392,15 @@ def test_fits_at_the_same_time_leave_blas_its_threads() -> None:
 def test_weighted_clusters_are_those_of_scikit_learn_also_if_one_becomes_empty():
     X, _ = datasets.make_blobs(300, centers=3, random_state=0)
     weights, start = np.arange(300) % 3 + 1.0, np.array([X[0], X[1], [99.0, 99.0]])
-    known = cluster.KMeans(3, init=start, n_init=1).fit(X, sample_weight=weights)
+    expected = cluster.KMeans(3, init=start, n_init=1).fit(X, sample_weight=weights)
     model = ml.KMeans(3, init=start, n_init=1)
     distances = model.fit_transform(*chunked(X), sample_weight=weights)
-    assert_same(model, known, "cluster_centers_", "inertia_")
-    np.testing.assert_allclose(distances, known.transform(X), atol=1e-4)
-    assert model.score(X) == pytest.approx(known.score(X))
+    assert_same(model, expected, "cluster_centers_", "inertia_")
+    np.testing.assert_allclose(distances, expected.transform(X), atol=1e-4)
+    assert model.score(X) == pytest.approx(expected.score(X))
     assert (
-        ml.KMeans(3, random_state=0).fit(*chunked(X), sample_weight=weights).inertia_ < 1.01 * known.inertia_
+        ml.KMeans(3, random_state=0).fit(*chunked(X), sample_weight=weights).inertia_
+        < 1.01 * expected.inertia_
     )
 
 
@@ -423,7 +424,7 @@ def test_a_warm_start_a_column_of_labels_and_a_single_weight_work():
     assert model.fit(*chunked(X, y), sample_weight=2.0).n_iter_[0] < first
 
 
-def test_splits_and_scores_take_arrays_of_both_kinds():
+def test_splits_and_scores_accept_chunked_and_numpy_arrays_together():
     X, y = datasets.load_iris(return_X_y=True)
     rows, labels = chunked(X, y)
     _, _, _, tested = ml.train_test_split(rows, list(y), stratify=labels, test_size=30, random_state=0)

@@ -33,6 +33,8 @@ Chunks: TypeAlias = tuple[Shape, ...]
 ShapeLike: TypeAlias = SupportsIndex | Sequence[SupportsIndex]
 # One axis or several; negative numbers count from the last. Add `| None` where None means all axes.
 AxisLike: TypeAlias = SupportsIndex | Sequence[SupportsIndex]
+# The argument `axis=` of functions that work along all axes by default.
+Axes: TypeAlias = AxisLike | None
 # The chunks along one axis: one length for all, "auto", a size such as "8 MiB", or each chunk's length.
 # -1 and None mean the whole axis.
 AxisChunksLike: TypeAlias = SupportsIndex | float | str | Iterable[SupportsIndex | float] | None
@@ -41,3 +43,10 @@ ChunksLike: TypeAlias = SupportsIndex | float | str | Iterable[AxisChunksLike] |
 
 # NumPy's rules for which conversions between dtypes are allowed.
 Casting: TypeAlias = Literal["no", "equiv", "safe", "same_kind", "same_value", "unsafe"]
+
+# How a view reads an axis of its input: at one index, as (axis of the result, start, step), or as
+# (axis of the result, indices).
+ViewAxis: TypeAlias = int | tuple[int, int, int] | tuple[int, NDArray]
+# The part of an input's axis that each block of a result reads: all of it (None), the block's own range along an
+# axis of the result, or (axis of the result, a range for each block).
+Span: TypeAlias = int | tuple[int, Sequence[tuple[int, int]]] | None

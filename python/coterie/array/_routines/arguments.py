@@ -1,42 +1,80 @@
-"""Arguments that many functions have: where their result is written, and what only steers dask."""
+"""Arguments that many functions share: axes, shapes, `out=`, and options that matter only to dask."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from numbers import Integral
-from typing import Any, TypedDict
+from typing import Any, SupportsIndex, TypeAlias, TypedDict, TypeVar
 
 import numpy as np
 
 from coterie.array._core.base import Array
+from coterie.array._core.types import ArrayLike, Axes, Casting, NDArray, Shape
 from coterie.array._routines import elementwise
+
+_Part = TypeVar("_Part")
+Out: TypeAlias = Array | NDArray | None
+SplitEvery: TypeAlias = SupportsIndex | Mapping[int, int] | None
 
 
 class Options(TypedDict, total=False):
-    """What reductions accept in NumPy or dask besides their own arguments.
+    """The optional keyword arguments of reductions in NumPy and dask.
 
-    A reduction refuses those that NumPy's function of its name does not have.
+    A reduction raises an error for an option that the NumPy function of the same name lacks.
     """
 
-    out: Any
+    out: Out
     """An array that the result is written to, and that is returned."""
-    where: Any
+    where: ArrayLike | None
     """A mask of the elements to reduce."""
-    initial: Any
+    initial: object
     """The value that the reduction starts with."""
-    mean: Any
+    mean: ArrayLike | None
     """The mean, computed with ``keepdims=True``, if it is known already."""
-    split_every: Any
+    split_every: SplitEvery
     """How dask combines the results of chunks. It has no effect here."""
 
 
-def check_split(split_every: Any) -> None:
-    """Refuse what dask refuses as `split_every=`, which has no effect here."""
+def as_tuple(numbers: Any) -> tuple[Any, ...]:
+    """Return an argument that is one number or a sequence of numbers as a tuple."""
+    return numbers if isinstance(numbers, tuple) else tuple(numbers) if np.ndim(numbers) else (numbers,)
+
+
+def as_shape(shape: Any) -> Shape:
+    """Return an argument that is one integer or an iterable of lengths as a tuple."""
+    return (shape,) if isinstance(shape, Integral) else tuple(shape)
+
+
+def axis_of(axis: int, ndim: int) -> int:
+    """Return an axis counted from 0; raise an error if it does not exist."""
+    if not -ndim <= axis < ndim:
+        raise np.exceptions.AxisError(axis, ndim)
+    return int(axis) % ndim
+
+
+def axes_of(axis: Axes, ndim: int) -> tuple[int, ...]:
+    """Return the axes that `axis` names, counted from 0; raise an error for missing or repeated axes."""
+    if axis is None:
+        return tuple(range(ndim))
+    axes = tuple(axis_of(one, ndim) for one in as_tuple(axis))
+    if len(set(axes)) < len(axes):
+        raise ValueError("duplicate value in 'axis'")
+    return axes
+
+
+def key_along(axis: int, part: _Part) -> tuple[slice | _Part, ...]:
+    """Return an index that applies `part` to one axis, counted from 0, and keeps all other axes."""
+    return (*(slice(None),) * axis, part)
+
+
+def check_split(split_every: SplitEvery) -> None:
+    """Validate `split_every=` as dask does, although it has no effect here."""
     counts = split_every.values() if isinstance(split_every, dict) else [split_every]
     if split_every is not None and not all(isinstance(one, Integral) and int(one) >= 0 for one in counts):
         raise ValueError(f"split_every= must be a number of chunks, or a dict of them, not {split_every!r}")
 
 
-def write(out: Any, result: Array, casting: Any = "same_kind", stretches: bool = False) -> Any:
+def write(out: object, result: Array, casting: Casting = "same_kind", stretches: bool = False) -> Any:
     """Write a result to the array that was given as `out=`, and return that array.
 
     A chunked array stays lazy. A NumPy array is written to at once. With `stretches`, the result is broadcast
@@ -46,7 +84,7 @@ def write(out: Any, result: Array, casting: Any = "same_kind", stretches: bool =
         raise TypeError(f"out= must be an array, not {type(out).__name__}")
     shape = result._known()
     if out.shape != shape:
-        # The result may be stretched to the target, but never the target to the result.
+        # The result may be broadcast to the target, but never the target to the result.
         if not stretches or np.broadcast_shapes(shape, out.shape) != out.shape:
             raise ValueError(f"out= has the shape {out.shape}, but the result has the shape {shape}")
         result = elementwise.broadcast(result, out.shape)

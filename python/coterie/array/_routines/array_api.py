@@ -1,10 +1,10 @@
-"""Functions that only the Python array API standard 2024.12 names, not NumPy 1 or dask."""
+"""Functions of the Python array API standard 2024.12 that NumPy 1 and dask.array lack."""
 
 from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -13,7 +13,9 @@ from numpy import can_cast, finfo, iinfo, isdtype
 from coterie.array._core import calls
 from coterie.array._core.base import Array
 from coterie.array._core.dispatch import dispatch, like
+from coterie.array._core.types import ArrayLike, DTypeLike, NDArray
 from coterie.array._routines import creation, elementwise, products, ranking, reductions, sets, shapes, ufuncs
+from coterie.array._routines.arguments import axes_of
 
 __all__ = [
     "acos", "acosh", "argsort", "asin", "asinh", "astype", "atan", "atan2", "atanh", "bitwise_invert",
@@ -29,7 +31,7 @@ pow = ufuncs.power
 concat, permute_dims = shapes.concatenate, shapes.transpose
 
 
-def astype(x: Any, dtype: Any, /, *, copy: bool = True, device: Any = None) -> Array:
+def astype(x: ArrayLike, dtype: DTypeLike, /, *, copy: bool = True, device: str | None = None) -> Array:
     """Convert the elements to another type, as the method :meth:`Array.astype` does.
 
     >>> da.astype(da.ones(2), int).compute()
@@ -39,7 +41,7 @@ def astype(x: Any, dtype: Any, /, *, copy: bool = True, device: Any = None) -> A
     return elementwise.asarray(x).astype(dtype, copy=copy)
 
 
-def from_dlpack(x: Any, /, *, device: Any = None, copy: bool | None = None) -> Array:
+def from_dlpack(x: Any, /, *, device: str | None = None, copy: bool | None = None) -> Array:
     """Return an array over the memory of an object of another library, as :func:`numpy.from_dlpack` does.
 
     >>> import numpy as np
@@ -50,7 +52,7 @@ def from_dlpack(x: Any, /, *, device: Any = None, copy: bool | None = None) -> A
     return creation.from_array(np.from_dlpack(x, copy=copy))
 
 
-def matrix_transpose(x: Any, /) -> Array:
+def matrix_transpose(x: ArrayLike, /) -> Array:
     """Exchange the last two axes, as :func:`numpy.matrix_transpose` does.
 
     >>> da.matrix_transpose(da.ones((2, 3, 4))).shape
@@ -63,40 +65,43 @@ def matrix_transpose(x: Any, /) -> Array:
 
 
 @like(np.vecdot)
-def vecdot(x1: Any, x2: Any, /, *, axis: int = -1) -> Array:
+def vecdot(x1: ArrayLike, x2: ArrayLike, /, *, axis: int = -1) -> Array:
     """Return the dot products of vectors along an axis, the first ones conjugated, as :func:`numpy.vecdot` does.
 
     >>> da.vecdot(da.ones((2, 3)), da.ones(3)).compute()
     array([3., 3.])
     """
-    first, second = (shapes.moveaxis(elementwise.asarray(one), axis, -1) for one in (x1, x2))
+    first, second = (shapes.moveaxis(one, axis, -1) for one in (x1, x2))
     if first.shape[-1] != second.shape[-1]:
         raise ValueError(f"the vectors have different lengths: {first.shape[-1]} and {second.shape[-1]}")
     # Each pair of vectors is a row times a column, and matmul() broadcasts the other axes.
     return products.matmul(first.conj()[..., None, :], second[..., None])[..., 0, 0]
 
 
-def unstack(x: Any, /, *, axis: int = 0) -> tuple[Array, ...]:
-    """Divide an array into those that it has along an axis, as :func:`numpy.unstack` does.
+def unstack(x: ArrayLike, /, *, axis: int = 0) -> tuple[Array, ...]:
+    """Split an array into its slices along an axis, as :func:`numpy.unstack` does.
 
     >>> [one.compute().tolist() for one in da.unstack(da.asarray([[1, 2], [3, 4]]))]
     [[1, 2], [3, 4]]
     """
-    return tuple(shapes.moveaxis(elementwise.asarray(x), axis, 0))
+    return tuple(shapes.moveaxis(x, axis, 0))
 
 
 # ── Order ────────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
 def _ordered(
-    function: Any, x: Any, axis: int | None, descending: bool, stable: bool, dtype: Any = None
+    function: Callable[..., NDArray],
+    x: ArrayLike,
+    axis: int | None,
+    descending: bool,
+    stable: bool,
+    dtype: DTypeLike | None = None,
 ) -> Array:
-    x = elementwise.asarray(x)
-    x, axis = (x.ravel(), 0) if axis is None else (x, axis)
+    x, one = shapes.with_axis(x, axis)
     if math.isnan(x.size):
-        return dispatch(_ordered, function, x, axis, descending, stable, dtype)
-    (one,) = reductions.axes_of(axis, x.ndim)
-    # The order of equal numbers shows only in their indices.
+        return dispatch(_ordered, function, x, one, descending, stable, dtype)
+    # Stability matters only for indices, so values can use the quick, unstable sort.
     is_quick = dtype is None and ranking.sorts(x.dtype)
     if x.ndim == 1 and x.size > calls.PIECE and is_quick:
         # As in NumPy, nan comes last in both directions.
@@ -106,8 +111,8 @@ def _ordered(
         )
         return -ordered if is_negated else ordered[::-1] if descending else ordered
 
-    def order(block: Any) -> Any:
-        # The order of equal elements must not be reversed, so the elements are, ahead and afterwards.
+    def order(block: NDArray) -> NDArray:
+        # To keep equal elements in order, a descending sort reverses the block before and after sorting.
         block = np.flip(block, one) if descending else block
         ordered = ranking.sorted_along(block, one) if is_quick else function(block, axis=one, stable=stable)
         if not descending:
@@ -129,13 +134,13 @@ def _ordered(
 
 
 def _is_stable(stable: bool, kind: Any) -> bool:
-    """Whether equal elements keep their order: that is right for each of NumPy's kinds of sorting."""
+    """Whether to sort stably. A stable sort is a valid result for every `kind`."""
     np.empty(0).sort(kind=kind)  # raises NumPy's error for other kinds
     return stable or kind is not None
 
 
 def sort(
-    x: Any, /, axis: int | None = -1, *, descending: bool = False, stable: bool = True, kind: Any = None
+    x: ArrayLike, /, axis: int | None = -1, *, descending: bool = False, stable: bool = True, kind: Any = None
 ) -> Array:
     """Sort along an axis, or with None the flattened array. Each line has to fit into memory.
 
@@ -146,7 +151,7 @@ def sort(
 
 
 def argsort(
-    x: Any, /, axis: int | None = -1, *, descending: bool = False, stable: bool = True, kind: Any = None
+    x: ArrayLike, /, axis: int | None = -1, *, descending: bool = False, stable: bool = True, kind: Any = None
 ) -> Array:
     """Return the indices that sort an array along an axis. Each line has to fit into memory.
 
@@ -156,7 +161,7 @@ def argsort(
     return _ordered(np.argsort, x, axis, descending, _is_stable(stable, kind), np.int64)
 
 
-def take_along_axis(x: Any, indices: Any, /, axis: int | None = -1) -> Array:
+def take_along_axis(x: ArrayLike, indices: ArrayLike, /, axis: int | None = -1) -> Array:
     """Take elements along an axis by an array of indices, as :func:`numpy.take_along_axis` does.
 
     >>> x = da.asarray([[3, 1], [5, 6]])
@@ -164,11 +169,10 @@ def take_along_axis(x: Any, indices: Any, /, axis: int | None = -1) -> Array:
     array([[1, 3],
            [5, 6]])
     """
-    x, indices = elementwise.asarray(x), elementwise.asarray(indices)
-    x, axis = (x.ravel(), 0) if axis is None else (x, axis)
+    x, one = shapes.with_axis(x, axis)
+    indices = elementwise.asarray(indices)
     if math.isnan(x.size * indices.size):
-        return dispatch(take_along_axis, x, indices, axis)
-    (one,) = reductions.axes_of(axis, x.ndim)
+        return dispatch(take_along_axis, x, indices, one)
     if indices.ndim != x.ndim:
         raise ValueError("`indices` and `arr` must have the same number of dimensions")
     if indices.dtype.kind not in "iu":
@@ -191,7 +195,7 @@ def take_along_axis(x: Any, indices: Any, /, axis: int | None = -1) -> Array:
 
 
 class UniqueAll(NamedTuple):
-    """What :func:`unique_all` returns."""
+    """The result of :func:`unique_all`."""
 
     values: Array
     indices: Array
@@ -200,20 +204,20 @@ class UniqueAll(NamedTuple):
 
 
 class UniqueCounts(NamedTuple):
-    """What :func:`unique_counts` returns."""
+    """The result of :func:`unique_counts`."""
 
     values: Array
     counts: Array
 
 
 class UniqueInverse(NamedTuple):
-    """What :func:`unique_inverse` returns."""
+    """The result of :func:`unique_inverse`."""
 
     values: Array
     inverse_indices: Array
 
 
-def unique_all(x: Any, /) -> UniqueAll:
+def unique_all(x: ArrayLike, /) -> UniqueAll:
     """Return the distinct elements, with their first indices, the inverse indices, and their counts.
 
     >>> da.unique_all(da.asarray([3, 1, 3])).counts.compute()
@@ -223,7 +227,7 @@ def unique_all(x: Any, /) -> UniqueAll:
     return UniqueAll(*sets.unique(x, True, True, True, equal_nan=False))
 
 
-def unique_counts(x: Any, /) -> UniqueCounts:
+def unique_counts(x: ArrayLike, /) -> UniqueCounts:
     """Return the distinct elements and how often each occurs.
 
     >>> da.unique_counts(da.asarray([3, 1, 3])).values.compute()
@@ -232,7 +236,7 @@ def unique_counts(x: Any, /) -> UniqueCounts:
     return UniqueCounts(*sets.unique(x, return_counts=True, equal_nan=False))
 
 
-def unique_inverse(x: Any, /) -> UniqueInverse:
+def unique_inverse(x: ArrayLike, /) -> UniqueInverse:
     """Return the distinct elements, and for each element of `x` its index among them.
 
     >>> da.unique_inverse(da.asarray([3, 1, 3])).inverse_indices.compute()
@@ -241,7 +245,7 @@ def unique_inverse(x: Any, /) -> UniqueInverse:
     return UniqueInverse(*sets.unique(x, return_inverse=True, equal_nan=False))
 
 
-def unique_values(x: Any, /) -> Array:
+def unique_values(x: ArrayLike, /) -> Array:
     """Return the distinct elements.
 
     >>> da.unique_values(da.asarray([3, 1, 3])).compute()
@@ -253,22 +257,29 @@ def unique_values(x: Any, /) -> Array:
 # ── Scans ────────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def _scanned(scan: Any, start: int, x: Any, axis: int | None, dtype: Any, include_initial: bool) -> Array:
+def _scanned(
+    scan: Callable[..., Array],
+    start: int,
+    x: ArrayLike,
+    axis: int | None,
+    dtype: DTypeLike | None,
+    include_initial: bool,
+) -> Array:
     x = elementwise.asarray(x)
     if axis is None:
         if x.ndim != 1:
             raise ValueError("For arrays which have more than one dimension ``axis`` argument is required.")
         axis = 0
-    (axis,) = reductions.axes_of(axis, x.ndim)
-    scanned: Array = scan(x, axis, dtype)
+    (axis,) = axes_of(axis, x.ndim)
+    scanned = scan(x, axis, dtype)
     if not include_initial:
         return scanned
-    shape: Sequence[int] = [1 if one == axis else length for one, length in enumerate(x.shape)]
+    shape = [1 if one == axis else length for one, length in enumerate(x.shape)]
     return shapes.concatenate([creation.full(shape, start, scanned.dtype), scanned], axis)
 
 
 def cumulative_sum(
-    x: Any, /, *, axis: int | None = None, dtype: Any = None, include_initial: bool = False
+    x: ArrayLike, /, *, axis: int | None = None, dtype: DTypeLike | None = None, include_initial: bool = False
 ) -> Array:
     """Return the cumulative sum along an axis, as :func:`numpy.cumulative_sum` does.
 
@@ -279,7 +290,7 @@ def cumulative_sum(
 
 
 def cumulative_prod(
-    x: Any, /, *, axis: int | None = None, dtype: Any = None, include_initial: bool = False
+    x: ArrayLike, /, *, axis: int | None = None, dtype: DTypeLike | None = None, include_initial: bool = False
 ) -> Array:
     """Return the cumulative product along an axis, as :func:`numpy.cumulative_prod` does.
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import builtins
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -11,6 +10,7 @@ import numpy as np
 from coterie.array._core import calls
 from coterie.array._core.base import Array
 from coterie.array._core.dispatch import like
+from coterie.array._core.types import ArrayLike, DTypeLike, NDArray
 from coterie.array._routines import ranking
 from coterie.array._routines.elementwise import apply, asarray, astype
 from coterie.array._routines.shapes import concatenate, diagonal
@@ -19,9 +19,15 @@ __all__ = ["corrcoef", "cov"]
 
 
 def _related(
-    function: Any, m: Any, y: Any, rowvar: bool, weights: Sequence[Any], dtype: Any, **settings: Any
+    function: Callable[..., NDArray],
+    m: ArrayLike,
+    y: ArrayLike | None,
+    rowvar: bool,
+    weights: Sequence[ArrayLike | None],
+    dtype: DTypeLike | None,
+    **settings: Any,
 ) -> Array:
-    """Return the matrix that a NumPy function finds for all pairs of rows."""
+    """Return the matrix that `np.cov` or `np.corrcoef` computes for all pairs of variables."""
     arrays = [asarray(one) for one in (m, y) if one is not None]
     if any(one.ndim > 2 for one in arrays):
         raise ValueError(f"{function.__name__}() needs arrays of at most two dimensions")
@@ -42,8 +48,8 @@ def _related(
         x = astype(concatenate(rows), kind)
         x = x - x.mean(axis=1, keepdims=True)
         ddof = settings.get("ddof")
-        free = x.shape[1] - ((0 if settings.get("bias") else 1) if ddof is None else ddof)
-        matrix = x @ x.conj().T / builtins.max(free, 0)
+        degrees = x.shape[1] - ((0 if settings.get("bias") else 1) if ddof is None else ddof)
+        matrix = x @ x.conj().T / max(degrees, 0)
         if function is np.corrcoef:
             spread = apply(np.sqrt, diagonal(matrix).real)
             matrix = matrix / spread[:, None] / spread
@@ -53,7 +59,7 @@ def _related(
 
     given = len(rows)
 
-    def relate(*blocks: Any) -> Any:
+    def relate(*blocks: NDArray) -> NDArray:
         weighted = dict(zip(names, blocks[given:], strict=True))
         return function(*blocks[:given], dtype=dtype, **settings, **weighted)
 
@@ -63,15 +69,15 @@ def _related(
 
 @like(np.cov)
 def cov(
-    m: Any,
-    y: Any = None,
+    m: ArrayLike,
+    y: ArrayLike | None = None,
     rowvar: bool = True,
     bias: bool = False,
     ddof: int | None = None,
-    fweights: Any = None,
-    aweights: Any = None,
+    fweights: ArrayLike | None = None,
+    aweights: ArrayLike | None = None,
     *,
-    dtype: Any = None,
+    dtype: DTypeLike | None = None,
 ) -> Array:
     """Return the covariance matrix of the rows, as :func:`numpy.cov` does.
 
@@ -83,7 +89,9 @@ def cov(
 
 
 @like(np.corrcoef)
-def corrcoef(x: Any, y: Any = None, rowvar: bool = True, *, dtype: Any = None) -> Array:
+def corrcoef(
+    x: ArrayLike, y: ArrayLike | None = None, rowvar: bool = True, *, dtype: DTypeLike | None = None
+) -> Array:
     """Return the correlation coefficients of the rows, as :func:`numpy.corrcoef` does.
 
     >>> da.corrcoef(da.asarray([[1.0, 2.0], [3.0, 1.0]])).compute().round(6)

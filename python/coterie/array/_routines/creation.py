@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable, Sequence
-from numbers import Integral
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, TypedDict, Unpack
 
 import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, earlier, running, stored
-from coterie.array._core.base import Array, from_node
+from coterie.array._core.base import Array, from_node, with_chunks
 from coterie.array._core.dispatch import like
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.sources import Reader, dtype_of
+from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
 from coterie.array._core.unresolved import AwaitsElements, promise
 from coterie.array._routines import elementwise, shapes
+from coterie.array._routines.arguments import as_shape
 
 __all__ = [
     "arange", "array", "asanyarray", "asarray", "empty", "empty_like", "eye", "from_array", "fromfunction",
@@ -27,30 +28,30 @@ __all__ = [
 
 
 class Layout(TypedDict, total=False):
-    """Arguments of NumPy's that say how and where an array is stored: they cannot change an element."""
+    """NumPy's arguments for how and where an array is stored. They do not affect its elements."""
 
     order: str | None
     device: str | None
-    like: Any
+    like: object
 
 
 class Named(Layout, total=False):
-    """The same with those that only dask has."""
+    """The layout arguments, and the arguments that only dask has."""
 
-    name: Any
-    meta: Any
+    name: object
+    meta: object
 
 
 class Similar(Named, total=False):
-    """The same with those of the functions that create an array like another one."""
+    """The arguments of `ones_like` and similar functions."""
 
     subok: bool
 
 
-def check(function: str, kind: Any, given: Any) -> None:
+def check(function: str, kind: type, given: Mapping[str, object]) -> None:
     """Refuse arguments that a function does not have, or that ask for anything but NumPy arrays in memory."""
     for name, value in given.items():
-        if name not in kind.__optional_keys__:
+        if name not in kind.__annotations__:
             raise TypeError(f"{function}() got an unexpected keyword argument {name!r}")
         if name == "order" and value not in (None, *"CFAK"):
             raise ValueError(f"order must be one of 'C', 'F', 'A', or 'K' (got {value!r})")
@@ -62,18 +63,22 @@ def check(function: str, kind: Any, given: Any) -> None:
             raise TypeError(f"{name}= must be a NumPy or a chunked array, not {type(value).__name__}")
 
 
-def _shape(shape: Any) -> tuple[int, ...]:
+def _shape(shape: ShapeLike | None) -> tuple[int, ...]:
     # Iterating over it would start a computation for each length.
     if isinstance(shape, Array):
         raise TypeError("the shape must be numbers, not a chunked array; call shape.compute() first")
-    lengths = (shape,) if isinstance(shape, Integral) else tuple(shape)
+    lengths = as_shape(shape)
     if lengths and min(lengths) < 0:
         raise ValueError(f"negative dimensions are not allowed: {lengths}")
     return tuple(map(int, lengths))
 
 
 def full(
-    shape: Any, fill_value: Any, dtype: Any = None, chunks: Any = "auto", **layout: Unpack[Named]
+    shape: ShapeLike,
+    fill_value: object,
+    dtype: DTypeLike | None = None,
+    chunks: ChunksLike = "auto",
+    **layout: Unpack[Named],
 ) -> Array:
     """Return an array filled with one value, as :func:`numpy.full` does.
 
@@ -93,7 +98,9 @@ def full(
     return from_node(ArrayNode.memory(value).broadcast(list(lengths)), normalized, value.dtype)
 
 
-def ones(shape: Any, dtype: Any = float, chunks: Any = "auto", **layout: Unpack[Named]) -> Array:
+def ones(
+    shape: ShapeLike, dtype: DTypeLike = float, chunks: ChunksLike = "auto", **layout: Unpack[Named]
+) -> Array:
     """Return an array of ones, as :func:`numpy.ones` does.
 
     >>> da.ones((1000, 1000), chunks=(100, 100)).sum().compute()
@@ -103,7 +110,9 @@ def ones(shape: Any, dtype: Any = float, chunks: Any = "auto", **layout: Unpack[
     return full(shape, 1, dtype or float, chunks)
 
 
-def zeros(shape: Any, dtype: Any = float, chunks: Any = "auto", **layout: Unpack[Named]) -> Array:
+def zeros(
+    shape: ShapeLike, dtype: DTypeLike = float, chunks: ChunksLike = "auto", **layout: Unpack[Named]
+) -> Array:
     """Return an array of zeros, as :func:`numpy.zeros` does.
 
     >>> da.zeros(3).compute()
@@ -113,17 +122,21 @@ def zeros(shape: Any, dtype: Any = float, chunks: Any = "auto", **layout: Unpack
     return full(shape, np.zeros((), dtype or float), dtype or float, chunks)
 
 
-def empty(shape: Any, dtype: Any = float, chunks: Any = "auto", **layout: Unpack[Named]) -> Array:
+def empty(
+    shape: ShapeLike, dtype: DTypeLike = float, chunks: ChunksLike = "auto", **layout: Unpack[Named]
+) -> Array:
     """Return an array with arbitrary elements, as :func:`numpy.empty` does; here they are zeros.
 
     >>> da.empty((2, 3)).shape
     (2, 3)
     """
     check("empty", Named, layout)
-    return full(shape, np.zeros((), dtype or float), dtype or float, chunks)
+    return zeros(shape, dtype, chunks)
 
 
-def _like(a: Any, value: Any, dtype: Any, chunks: Any, shape: Any) -> Array:
+def _like(
+    a: ArrayLike, value: object, dtype: DTypeLike | None, chunks: ChunksLike | None, shape: ShapeLike | None
+) -> Array:
     a = elementwise.asarray(a)
     lengths = a._known() if shape is None else _shape(shape)
     same = chunks is None and lengths == a.shape
@@ -132,11 +145,11 @@ def _like(a: Any, value: Any, dtype: Any, chunks: Any, shape: Any) -> Array:
 
 @like(np.full_like)
 def full_like(
-    a: Any,
-    fill_value: Any,
-    dtype: Any = None,
-    chunks: Any = None,
-    shape: Any = None,
+    a: ArrayLike,
+    fill_value: object,
+    dtype: DTypeLike | None = None,
+    chunks: ChunksLike | None = None,
+    shape: ShapeLike | None = None,
     **layout: Unpack[Similar],
 ) -> Array:
     """Return an array of one value, with the shape, dtype and chunks of another array.
@@ -150,7 +163,11 @@ def full_like(
 
 @like(np.ones_like)
 def ones_like(
-    a: Any, dtype: Any = None, chunks: Any = None, shape: Any = None, **layout: Unpack[Similar]
+    a: ArrayLike,
+    dtype: DTypeLike | None = None,
+    chunks: ChunksLike | None = None,
+    shape: ShapeLike | None = None,
+    **layout: Unpack[Similar],
 ) -> Array:
     """Return an array of ones, with the shape, dtype and chunks of another array.
 
@@ -163,7 +180,11 @@ def ones_like(
 
 @like(np.zeros_like)
 def zeros_like(
-    a: Any, dtype: Any = None, chunks: Any = None, shape: Any = None, **layout: Unpack[Similar]
+    a: ArrayLike,
+    dtype: DTypeLike | None = None,
+    chunks: ChunksLike | None = None,
+    shape: ShapeLike | None = None,
+    **layout: Unpack[Similar],
 ) -> Array:
     """Return an array of zeros, with the shape, dtype and chunks of another array.
 
@@ -172,13 +193,17 @@ def zeros_like(
     """
     check("zeros_like", Similar, layout)
     a = elementwise.asarray(a)
-    # The zero of a text is empty, whereas the number 0 would be converted to "0".
+    # The zero of a string dtype is the empty string, whereas the number 0 would become "0".
     return _like(a, np.zeros((), dtype or a.dtype), dtype, chunks, shape)
 
 
 @like(np.empty_like)
 def empty_like(
-    a: Any, dtype: Any = None, chunks: Any = None, shape: Any = None, **layout: Unpack[Similar]
+    a: ArrayLike,
+    dtype: DTypeLike | None = None,
+    chunks: ChunksLike | None = None,
+    shape: ShapeLike | None = None,
+    **layout: Unpack[Similar],
 ) -> Array:
     """Return an array with arbitrary elements, with the shape, dtype and chunks of another array.
 
@@ -189,10 +214,9 @@ def empty_like(
     return _like(a, 0, dtype, chunks, shape)
 
 
-def _count(length: int, chunks: Any, dtype: Any = np.int64) -> Array:
-    return from_node(
-        ArrayNode.count([length]), chunking.normalize(chunks, (length,), np.dtype(dtype)), np.int64
-    )
+def _count(length: int, chunks: ChunksLike, dtype: DTypeLike = np.int64) -> Array:
+    normalized = chunking.normalize(chunks, (length,), np.dtype(dtype))
+    return from_node(ArrayNode.count([length]), normalized, np.int64)
 
 
 def arange(
@@ -200,8 +224,8 @@ def arange(
     stop: Any = None,
     step: Any = 1,
     *,
-    chunks: Any = "auto",
-    dtype: Any = None,
+    chunks: ChunksLike = "auto",
+    dtype: DTypeLike | None = None,
     **layout: Unpack[Layout],
 ) -> Array:
     """Return evenly spaced values, as :func:`numpy.arange` does.
@@ -218,8 +242,8 @@ def arange(
     step = 1 if step is None else step
     start, stop, step = _with_time_unit(dtype, start, stop, step)
     if isinstance(start, np.datetime64) and not isinstance(stop, (np.datetime64, str)):
-        stop = start + stop  # as in NumPy: so much later
-    # An empty array of the same arguments has the dtype.
+        stop = start + stop  # as in NumPy, `stop` is then a duration
+    # Empty ranges with the same arguments give the dtype.
     kind = np.result_type(*(np.arange(*(one, one, step), dtype=dtype).dtype for one in (start, stop)))
     if kind.kind in "mM":
         return _dates(start, stop, step, kind, chunks)
@@ -230,7 +254,7 @@ def arange(
         raise ZeroDivisionError("the step of arange() is 0")
     length = max(math.ceil((stop - start) / step), 0)
     if kind.kind in "iu":
-        # This raises NumPy's error for integers that the type lacks.
+        # This raises NumPy's error for integers that do not fit the dtype.
         np.array([start, start + step][:length], kind)
     # As in NumPy, the step is the difference of the first two values, with the rounding errors of their dtype.
     exact = np.dtype(np.float32) if kind == np.float16 else kind
@@ -244,10 +268,10 @@ def arange(
     return elementwise.astype(values, kind)
 
 
-def _with_time_unit(dtype: Any, *bounds: Any) -> tuple[Any, ...]:
+def _with_time_unit(dtype: DTypeLike | None, *bounds: Any) -> tuple[Any, ...]:
     """Give integers the unit of the dates or time spans beside them: NumPy deprecates time spans without one."""
-    kinds = [np.dtype(dtype)] if dtype is not None and np.dtype(dtype).kind in "mM" else []
-    if not kinds or np.datetime_data(kinds[0])[0] == "generic":
+    kinds: list[DType] = [np.dtype(dtype)] if dtype is not None and np.dtype(dtype).kind in "mM" else []
+    if not kinds or calls.is_open(kinds[0]):
         dated = (np.datetime64(one) if kinds and isinstance(one, str) else one for one in bounds)
         kinds = [one.dtype for one in dated if isinstance(one, (np.datetime64, np.timedelta64))]
     if not kinds:
@@ -261,7 +285,7 @@ def _with_time_unit(dtype: Any, *bounds: Any) -> tuple[Any, ...]:
     )
 
 
-def _dates(start: Any, stop: Any, step: Any, kind: np.dtype[Any], chunks: Any) -> Array:
+def _dates(start: object, stop: object, step: object, kind: DType, chunks: ChunksLike) -> Array:
     """Return evenly spaced dates or times: the engine counts in their unit."""
     lengths = np.dtype(kind.str.replace("M8", "m8"))
     first, last = (int(np.asarray(one, kind).astype(np.int64)) for one in (start, stop))
@@ -275,8 +299,8 @@ def linspace(
     num: int = 50,
     endpoint: bool = True,
     retstep: bool = False,
-    chunks: Any = "auto",
-    dtype: Any = None,
+    chunks: ChunksLike = "auto",
+    dtype: DTypeLike | None = None,
     **layout: Unpack[Layout],
 ) -> Any:
     """Return `num` evenly spaced values, as :func:`numpy.linspace` does.
@@ -290,7 +314,7 @@ def linspace(
         raise ValueError(f"Number of samples, {num}, must be non-negative.")
     if np.ndim(start) or np.ndim(stop):
         raise TypeError("start and stop of linspace() must be numbers, not arrays")
-    # NumPy computes in the precision of the two numbers, of which Python's adapt to others, and converts the result.
+    # NumPy computes in the common dtype of both ends, with Python numbers weakly typed, and then converts.
     exact = np.result_type(start, stop)
     exact = exact if exact.kind in "fc" else np.dtype(float)
     start, stop = (exact.type(one) for one in (start, stop))
@@ -311,10 +335,10 @@ def linspace(
 
 def eye(
     N: int,  # noqa: N803 - NumPy's own names
-    chunks: Any = "auto",
+    chunks: ChunksLike = "auto",
     M: int | None = None,  # noqa: N803
     k: int = 0,
-    dtype: Any = float,
+    dtype: DTypeLike = float,
     **layout: Unpack[Layout],
 ) -> Array:
     """Return a matrix with ones on a diagonal and zeros elsewhere, as :func:`numpy.eye` does.
@@ -336,8 +360,8 @@ def tri(
     N: int,  # noqa: N803 - NumPy's own names
     M: int | None = None,  # noqa: N803
     k: int = 0,
-    dtype: Any = float,
-    chunks: Any = "auto",
+    dtype: DTypeLike = float,
+    chunks: ChunksLike = "auto",
     **layout: Unpack[Layout],
 ) -> Array:
     """Return a matrix with ones on and below a diagonal and zeros above, as :func:`numpy.tri` does.
@@ -351,16 +375,18 @@ def tri(
     return _ordered(np.less_equal, N, M, k, dtype, chunks)
 
 
-def _ordered(compare: np.ufunc, rows: int, columns: int | None, k: int, dtype: Any, chunks: Any) -> Array:
+def _ordered(
+    compare: np.ufunc, rows: int, columns: int | None, k: int, dtype: DTypeLike, chunks: ChunksLike
+) -> Array:
     shape = (int(rows), int(rows if columns is None else columns))
     normalized = chunking.normalize(chunks, shape, np.dtype(dtype))
     row, column = _count(shape[0], -1), _count(shape[1], -1)
     # Limiting `k` to the matrix changes no element, and keeps a huge one from overflowing.
-    answer = elementwise.apply(compare, column[None, :], row[:, None] + min(max(int(k), -shape[0]), shape[1]))
-    return from_node(elementwise.astype(answer, dtype)._node, normalized, dtype)  # type: ignore[arg-type]
+    mask = elementwise.apply(compare, column[None, :], row[:, None] + min(max(int(k), -shape[0]), shape[1]))
+    return with_chunks(elementwise.astype(mask, dtype), normalized)
 
 
-def indices(dimensions: Sequence[int], dtype: Any = int, chunks: Any = "auto") -> Array:
+def indices(dimensions: Sequence[int], dtype: DTypeLike = int, chunks: ChunksLike = "auto") -> Array:
     """Return the index of each element along each axis, as :func:`numpy.indices` does.
 
     >>> da.indices((2, 2)).compute().tolist()
@@ -378,7 +404,12 @@ def indices(dimensions: Sequence[int], dtype: Any = int, chunks: Any = "auto") -
 
 
 @like(np.meshgrid)
-def meshgrid(*xi: Any, sparse: bool = False, indexing: str = "xy", copy: bool = True) -> tuple[Array, ...]:  # noqa: ARG001 - NumPy's own
+def meshgrid(
+    *xi: ArrayLike,
+    sparse: bool = False,
+    indexing: str = "xy",
+    copy: bool = True,  # noqa: ARG001 - NumPy's parameter
+) -> tuple[Array, ...]:
     """Return the coordinate arrays of a grid, as :func:`numpy.meshgrid` does.
 
     >>> x, y = da.meshgrid([1, 2], [10, 20, 30])
@@ -389,7 +420,7 @@ def meshgrid(*xi: Any, sparse: bool = False, indexing: str = "xy", copy: bool = 
     """
     if indexing not in ("xy", "ij"):
         raise ValueError(f"`indexing` must be 'xy' or 'ij', and not {indexing!r}")
-    arrays = [shapes.reshape(elementwise.asarray(x), -1) for x in xi]
+    arrays = [shapes.ravel(x) for x in xi]
     order = list(range(len(arrays)))
     if indexing == "xy" and len(arrays) > 1:
         # The first coordinate, x, runs along the columns.
@@ -406,7 +437,11 @@ def meshgrid(*xi: Any, sparse: bool = False, indexing: str = "xy", copy: bool = 
 
 
 def fromfunction(
-    func: Callable[..., Any], chunks: Any = "auto", shape: Any = None, dtype: Any = None, **kwargs: Any
+    func: Callable[..., object],
+    chunks: ChunksLike = "auto",
+    shape: ShapeLike | None = None,
+    dtype: DTypeLike | None = None,
+    **kwargs: object,
 ) -> Array:
     """Call a function with the indices of all elements, as :func:`numpy.fromfunction` does.
 
@@ -422,14 +457,14 @@ def fromfunction(
 
 def from_array(
     x: Any,
-    chunks: Any = "auto",
-    name: Any = None,  # noqa: ARG001 - dask's own
-    lock: Any = False,
+    chunks: ChunksLike = "auto",
+    name: object = None,  # noqa: ARG001 - dask's parameter
+    lock: object = False,
     asarray: bool | None = None,
-    fancy: bool = True,  # noqa: ARG001 - only slices are asked for
-    getitem: Callable[..., Any] | None = None,
-    meta: Any = None,
-    inline_array: bool = False,  # noqa: ARG001 - dask's own
+    fancy: bool = True,  # noqa: ARG001 - dask's parameter; only slices are read
+    getitem: Callable[..., object] | None = None,
+    meta: object = None,
+    inline_array: bool = False,  # noqa: ARG001 - dask's parameter
     copy: bool = False,
 ) -> Array:
     """Create an array from a NumPy array, or from another object with a shape, a dtype and elements.
@@ -449,7 +484,7 @@ def from_array(
         HDF5 and netCDF files are always read by one thread at a time, because the libraries
         behind them are not thread-safe.
     asarray : bool, optional
-        Whether to convert what `x` gives to NumPy arrays. False refuses anything that is not one.
+        Whether to convert the parts of `x` to NumPy arrays. With False, a part of another type raises an error.
     getitem : callable, optional
         A function that reads a part of `x`, called as ``getitem(x, slices)``.
     meta : numpy.ndarray, optional
@@ -464,7 +499,7 @@ def from_array(
     np.int64(15)
     """
     if isinstance(x, Array):
-        raise ValueError("x is already a chunked array; use x.rechunk() to change its chunks")  # noqa: TRY004 - as dask has it
+        raise ValueError("x is already a chunked array; use x.rechunk() to change its chunks")  # noqa: TRY004 - dask raises this type
     if isinstance(x, np.ma.MaskedArray):
         return from_numpy(x, chunks, copy)
     if not (meta is None or isinstance(meta, (np.ndarray, np.generic))):
@@ -489,18 +524,18 @@ def from_array(
 
 
 def _with_elements(x: Any) -> Any:
-    """Return a source as it is if parts of it can be read, else as a NumPy array."""
+    """Return a source unchanged if it can be read in parts, and otherwise convert it to a NumPy array."""
     if hasattr(x, "shape") and x.shape is None:
         raise ValueError("the data set is empty: it has a dtype, but neither a shape nor elements")
     try:
         np.dtype(x.dtype)
-        # Objects of pandas and their like have elements in memory, which their indices find by label.
-        known = hasattr(x, "shape") and hasattr(x, "__getitem__")
-        known = known and (hasattr(x, "chunks") or not hasattr(x, "to_numpy"))
+        # pandas objects and similar ones are already in memory, and their indices are labels, not positions.
+        is_source = hasattr(x, "shape") and hasattr(x, "__getitem__")
+        is_source = is_source and (hasattr(x, "chunks") or not hasattr(x, "to_numpy"))
     except (AttributeError, TypeError):
-        known = False
+        is_source = False
     # NumPy's scalars have a shape and a dtype, too, and would be read like a file.
-    if known and not isinstance(x, np.generic):
+    if is_source and not isinstance(x, np.generic):
         return x
     elements = np.asarray(x)
     if elements.dtype == object and elements.ndim == 0 and getattr(x, "shape", None):
@@ -511,7 +546,7 @@ def _with_elements(x: Any) -> Any:
 
 
 def _reading(read: Reader, shape: Sequence[int], chunks: chunking.Chunks) -> ArrayNode:
-    def part(_block: calls.Block, region: calls.Region, _blocks: Any) -> Any:
+    def part(_block: object, region: calls.Region, _blocks: object) -> NDArray:
         with running.inside(deep=True):  # the source may itself compute chunked arrays
             return read(region)
 
@@ -524,13 +559,13 @@ def _reading(read: Reader, shape: Sequence[int], chunks: chunking.Chunks) -> Arr
 
 
 def asarray(
-    a: Any,
-    dtype: Any = None,
-    chunks: Any = None,
+    a: object,
+    dtype: DTypeLike | None = None,
+    chunks: ChunksLike | None = None,
     *,
     copy: bool | None = None,
-    allow_unknown_chunksizes: bool = False,  # noqa: ARG001 - dask's own: it stacks such arrays anyway
-    inline_array: bool = False,  # noqa: ARG001 - dask's own
+    allow_unknown_chunksizes: bool = False,  # noqa: ARG001 - dask's parameter; always allowed here
+    inline_array: bool = False,  # noqa: ARG001 - dask's parameter
     **layout: Unpack[Named],
 ) -> Array:
     """Convert any object that NumPy accepts to an array; chunked arrays are returned unchanged.
@@ -547,9 +582,11 @@ def asarray(
         result = shapes.stack(a)
         result = result if chunks is None else result.rechunk(chunks)
     else:
-        known = hasattr(a, "shape") and hasattr(a, "dtype") and not isinstance(a, np.generic)
+        is_source = hasattr(a, "shape") and hasattr(a, "dtype") and not isinstance(a, np.generic)
         result = from_array(
-            a if known else np.asarray(a, dtype, copy=copy), -1 if chunks is None else chunks, copy=bool(copy)
+            a if is_source else np.asarray(a, dtype, copy=copy),
+            -1 if chunks is None else chunks,
+            copy=bool(copy),
         )
     if copy is False and dtype is not None and result.dtype != dtype:
         raise ValueError(
@@ -558,7 +595,9 @@ def asarray(
     return result if dtype is None else elementwise.astype(result, dtype)
 
 
-def asanyarray(a: Any, dtype: Any = None, chunks: Any = None, **layout: Any) -> Array:
+def asanyarray(
+    a: object, dtype: DTypeLike | None = None, chunks: ChunksLike | None = None, **layout: Any
+) -> Array:
     """Convert any object that NumPy accepts to an array, as :func:`asarray` does.
 
     >>> da.asanyarray([1, 2, 3]).sum().compute()
@@ -569,13 +608,13 @@ def asanyarray(a: Any, dtype: Any = None, chunks: Any = None, **layout: Any) -> 
 
 @earlier.also_accepts(earlier.array, is_method=False)
 def array(
-    x: Any,
-    dtype: Any = None,
+    x: object,
+    dtype: DTypeLike | None = None,
     ndmin: int | None = None,
     *,
     copy: bool | None = True,
     subok: bool = False,  # noqa: ARG001 - chunks are never of a subclass
-    chunks: Any = None,
+    chunks: ChunksLike | None = None,
     **layout: Unpack[Layout],
 ) -> Array:
     """Create an array from any object that NumPy accepts, as :func:`numpy.array` does: memory is copied.

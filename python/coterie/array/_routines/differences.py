@@ -9,8 +9,10 @@ import numpy as np
 
 from coterie.array._core import calls
 from coterie.array._core.base import Array
+from coterie.array._core.calls import Block, Region
 from coterie.array._core.dispatch import like
-from coterie.array._routines import reductions
+from coterie.array._core.types import ArrayLike, Axes, DTypeLike, NDArray
+from coterie.array._routines.arguments import axes_of, key_along
 from coterie.array._routines.elementwise import asarray, astype, isclose
 from coterie.array._routines.shapes import broadcast_to, concatenate
 
@@ -18,7 +20,7 @@ __all__ = ["allclose", "diff", "ediff1d", "gradient"]
 
 
 @like(np.diff)
-def diff(a: Any, n: int = 1, axis: int = -1, prepend: Any = None, append: Any = None) -> Array:
+def diff(a: ArrayLike, n: int = 1, axis: int = -1, prepend: object = None, append: object = None) -> Array:
     """Return the differences of neighbouring elements along an axis, as :func:`numpy.diff` does.
 
     >>> da.diff(da.asarray([1, 4, 9])).compute()
@@ -31,21 +33,20 @@ def diff(a: Any, n: int = 1, axis: int = -1, prepend: Any = None, append: Any = 
         raise ValueError("diff requires input that is at least one dimensional")
     if n == 0:
         return a
-    (one,) = reductions.axes_of(axis, a.ndim)
+    (one,) = axes_of(axis, a.ndim)
     thin = [1 if other == one else size for other, size in enumerate(a.shape)]
     parts = [asarray(part) for part in (prepend, a, append) if part is not None]
     parts = [part if part.ndim else broadcast_to(part, thin) for part in parts]
     a = concatenate(parts, one) if len(parts) > 1 else a
-    ahead = (slice(None),) * one
     for _ in range(n):
-        later, earlier = a[(*ahead, slice(1, None))], a[(*ahead, slice(None, -1))]
+        later, earlier = a[key_along(one, slice(1, None))], a[key_along(one, slice(None, -1))]
         # Booleans cannot be subtracted; NumPy compares them, too.
         a = later != earlier if a.dtype == bool else later - earlier
     return a
 
 
 @like(np.ediff1d)
-def ediff1d(ary: Any, to_end: Any = None, to_begin: Any = None) -> Array:
+def ediff1d(ary: ArrayLike, to_end: object = None, to_begin: object = None) -> Array:
     """Return the differences of neighbouring elements of the flattened array, as :func:`numpy.ediff1d` does.
 
     >>> da.ediff1d(da.asarray([1, 4, 9]), to_begin=0).compute()
@@ -56,7 +57,7 @@ def ediff1d(ary: Any, to_end: Any = None, to_begin: Any = None) -> Array:
     for name, end in (("to_end", to_end), ("to_begin", to_begin)):
         if end is None:
             continue
-        end = asarray(end).ravel()  # noqa: PLW2901 - the same thing
+        end = asarray(end).ravel()  # noqa: PLW2901 - only converts it
         if not np.can_cast(end.dtype, ary.dtype, "same_kind"):
             raise TypeError(
                 f"dtype of `{name}` must be compatible with input `ary` under the `same_kind` rule"
@@ -66,7 +67,7 @@ def ediff1d(ary: Any, to_end: Any = None, to_begin: Any = None) -> Array:
 
 
 @like(np.gradient)
-def gradient(f: Any, *varargs: Any, axis: Any = None, edge_order: int = 1) -> Any:
+def gradient(f: ArrayLike, *varargs: ArrayLike, axis: Axes = None, edge_order: int = 1) -> Any:
     """Return the gradient along axes, as :func:`numpy.gradient` does.
 
     >>> da.gradient(da.asarray([1.0, 4.0, 9.0])).compute()
@@ -74,15 +75,14 @@ def gradient(f: Any, *varargs: Any, axis: Any = None, edge_order: int = 1) -> An
     """
     f = asarray(f)
     dtype = np.gradient(np.zeros(2, f.dtype)).dtype
-    axes = reductions.axes_of(axis, f.ndim)
+    axes = axes_of(axis, f.ndim)
     spacing = list(varargs) * len(axes) if len(varargs) == 1 else list(varargs) or [1.0] * len(axes)
     if len(spacing) != len(axes):
         raise TypeError("invalid number of arguments")
     gradients = []
     # Chunked coordinates are computed here: NumPy would pass the call of each block back to this function.
-    for one, step in zip(
-        axes, [np.asarray(each) if isinstance(each, Array) else each for each in spacing], strict=True
-    ):
+    spacing = [np.asarray(step) if isinstance(step, Array) else step for step in spacing]
+    for one, step in zip(axes, spacing, strict=True):
         if f.shape[one] < edge_order + 1:
             raise ValueError(
                 "Shape of array too small to calculate a numerical gradient, "
@@ -92,7 +92,7 @@ def gradient(f: Any, *varargs: Any, axis: Any = None, edge_order: int = 1) -> An
     return gradients[0] if len(gradients) == 1 else gradients
 
 
-def _slopes(f: Array, step: Any, axis: int, edge_order: Any, dtype: Any) -> Array:
+def _slopes(f: Array, step: Any, axis: int, edge_order: Any, dtype: DTypeLike) -> Array:
     """Return the gradient along one axis; each block reads a few elements of its neighbours."""
     length = f._known()[axis]
     if np.ndim(step):
@@ -104,18 +104,18 @@ def _slopes(f: Array, step: Any, axis: int, edge_order: Any, dtype: Any) -> Arra
     halo = max(edge_order, 1)
     ranges = [(max(start - halo, 0), min(end + halo, length)) for start, end in pairwise(cuts[axis])]
 
-    def slopes(block: Any, region: Any, blocks: list[Any]) -> Any:
+    def slopes(block: Block, region: Region, blocks: list[NDArray]) -> NDArray:
         (first, last), (start, end) = ranges[block[axis]], region[axis]
         spacing = step[first:last] if np.ndim(step) else step
         with np.errstate(all="ignore"):  # as a decorator it could not be pickled
             result = np.gradient(blocks[0], spacing, axis=axis, edge_order=edge_order)
-        return result[(*(slice(None),) * axis, slice(start - first, end - first))]
+        return result[key_along(axis, slice(start - first, end - first))]
 
     spans = [(axis, ranges) if one == axis else one for one in range(f.ndim)]
     return calls.on_blocks(slopes, "gradient", [(f, spans)], cuts, dtype, f.chunks)
 
 
-def allclose(a: Any, b: Any, rtol: float = 1e-5, atol: float = 1e-8, equal_nan: bool = False) -> Array:
+def allclose(a: object, b: object, rtol: float = 1e-5, atol: float = 1e-8, equal_nan: bool = False) -> Array:
     """Test whether two arrays are nearly equal, as :func:`numpy.allclose` does.
 
     >>> da.allclose(da.ones(2), 1.0).compute()

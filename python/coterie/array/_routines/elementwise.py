@@ -5,8 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import operator
-import typing
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import date, timedelta
 from typing import Any
 
@@ -19,7 +18,8 @@ from coterie.array._core.calls import node
 from coterie.array._core.dispatch import IMPLEMENTATIONS, MASK_RULES, dispatch, like, push_down
 from coterie.array._core.masks import has_mask, is_masked
 from coterie.array._core.memory import from_numpy
-from coterie.array._core.unresolved import AwaitsElements, Part, Unresolved, promise
+from coterie.array._core.types import ArrayLike, Casting, DType, DTypeLike, NDArray
+from coterie.array._core.unresolved import AwaitsElements, Part, promise
 
 __all__ = [
     "angle", "around", "choose", "clip", "conj", "fix", "i0", "imag", "isclose", "iscomplex", "isneginf",
@@ -33,9 +33,9 @@ _COMPARISONS = frozenset({"equal", "not_equal", "less", "less_equal", "greater",
 _LOGICAL = frozenset({"logical_and", "logical_or", "logical_xor", "logical_not"})
 
 
-def is_operand(thing: Any) -> bool:
-    """Whether operators accept an object. For any other, Python tries the operators of that object."""
-    # Arrays of pandas and xarray have a higher priority, and know what to do with others.
+def is_operand(thing: object) -> bool:
+    """Whether the operators accept an object. If not, Python tries that object's reflected operator."""
+    # pandas and xarray objects have a higher priority, and handle other arrays themselves.
     if (
         # NumPy's masked arrays have a higher priority, too, but would compute this array at once.
         not isinstance(thing, np.ma.MaskedArray)
@@ -46,13 +46,12 @@ def is_operand(thing: Any) -> bool:
     return isinstance(thing, known) or hasattr(thing, "__array__")
 
 
-def asarray(thing: Any, dtype: Any = None) -> Array:
+def asarray(thing: object, dtype: DTypeLike | None = None) -> Array:
     """Convert any object that NumPy accepts to a chunked array."""
     if isinstance(thing, Array):
         return thing if dtype is None else astype(thing, dtype)
-    if dtype is not None or isinstance(
-        thing, (list, tuple)
-    ):  # da.asarray() also stacks lazy arrays in a list
+    # da.asarray() also stacks the lazy arrays in a list.
+    if dtype is not None or isinstance(thing, (list, tuple)):
         return IMPLEMENTATIONS[np.asarray](thing, dtype)
     return from_numpy(thing if isinstance(thing, np.ndarray) else np.asarray(thing))
 
@@ -76,28 +75,34 @@ def chunks_of(arrays: Sequence[Array], shape: Sequence[int]) -> chunking.Chunks:
         return first
     chunks = []
     for axis, length in enumerate(shape, -len(shape)):
-        met = [array.chunks[axis] for array in arrays if array.ndim >= -axis]
-        # An array that is broadcast along this axis has no say in its chunks.
-        chunks.append(chunking.common([parts for parts in met if sum(parts) == length] or [(length,)]))
+        candidates = [array.chunks[axis] for array in arrays if array.ndim >= -axis]
+        # An array that is broadcast along this axis does not affect its chunks.
+        chunks.append(chunking.common([parts for parts in candidates if sum(parts) == length] or [(length,)]))
     return tuple(chunks)
 
 
+def _operands(things: Iterable[object]) -> tuple[Any, ...]:
+    """Convert operands to arrays, except for Python numbers."""
+    # isinstance() would also match np.float64, a subclass of float that is not weakly typed.
+    return tuple(one if isinstance(one, Array) or type(one) in _WEAK else asarray(one) for one in things)
+
+
+def _common_dtype(operands: Iterable[Array | complex]) -> DType:
+    return np.result_type(*(one.dtype if isinstance(one, Array) else one for one in operands))
+
+
 @functools.lru_cache(4096)
-def _resolved(ufunc: np.ufunc, *kinds: Any) -> tuple[np.dtype[Any], ...]:
+def _resolved(ufunc: np.ufunc, *kinds: DType | type) -> tuple[DType, ...]:
     return ufunc.resolve_dtypes((*kinds, *(None,) * ufunc.nout))
 
 
 def apply(ufunc: np.ufunc, *operands: Any) -> Any:
     """Apply a NumPy ufunc lazily."""
-    # It is type() and not isinstance(): np.float64 is a subclass of float, but is not weakly typed.
-    operands = tuple(
-        one if isinstance(one, Array) or type(one) in _WEAK else asarray(one) for one in operands
-    )
+    operands = _operands(operands)
     if is_unresolved(operands):
         pushed = push_down(functools.partial(apply, ufunc), operands, {})
         return dispatch(ufunc, *operands) if pushed is None else pushed
-    # NumPy itself chooses the loop, so the dtypes and the errors are its own, without an element being
-    # computed.
+    # NumPy chooses the loop, so the dtypes and errors are NumPy's. No element is computed for this.
     kinds: tuple[Any, ...] = tuple(one.dtype if isinstance(one, Array) else type(one) for one in operands)
     try:
         resolved = _resolved(ufunc, *kinds)
@@ -119,22 +124,22 @@ def apply(ufunc: np.ufunc, *operands: Any) -> Any:
         return apply(ufunc, *(_unbounded(one) if type(one) is int else one for one in operands))
     shape = shape_of(arrays)
     chunks = chunks_of(arrays, shape)
-    if any(kind.hasobject for kind in resolved[ufunc.nin :]):  # what np.frompyfunc() returns gives objects
-        unresolved: Unresolved = AwaitsElements(ufunc, operands, {})
-        each = [Part(unresolved, index) for index in range(ufunc.nout)] if ufunc.nout > 1 else [unresolved]
-        objects = tuple(promise(one, chunks, object) for one in each)
-        return objects if ufunc.nout > 1 else objects[0]
+    if any(kind.hasobject for kind in resolved[ufunc.nin :]):  # for example, a ufunc from np.frompyfunc()
+        call = AwaitsElements(ufunc, operands, {})
+        if ufunc.nout == 1:
+            return promise(call, chunks, object)
+        return tuple(promise(Part(call, index), chunks, object) for index in range(ufunc.nout))
     nodes = _nodes(ufunc, arrays, resolved, shape)
     outputs = [from_node(one, chunks, kind) for one, kind in zip(nodes, resolved[ufunc.nin :], strict=True)]
     return tuple(outputs) if ufunc.nout > 1 else outputs[0]
 
 
 def _nodes(
-    ufunc: np.ufunc, arrays: Sequence[Array], resolved: tuple[np.dtype[Any], ...], shape: Sequence[int]
+    ufunc: np.ufunc, arrays: Sequence[Array], resolved: tuple[DType, ...], shape: Sequence[int]
 ) -> list[ArrayNode]:
     """Return an expression for each output of a ufunc."""
     name = ufunc.__name__
-    # These look only at the truth of their operands, so the loop for booleans serves all types.
+    # Logical ufuncs use only the truth of their operands, so the loop for booleans serves all types.
     if name in _LOGICAL:
         resolved = (np.dtype(bool),) * len(resolved)
     nodes = [cast(array, kind) for array, kind in zip(arrays, resolved, strict=False)]
@@ -151,7 +156,7 @@ def _nodes(
     ]
 
 
-def mapped(function: Any, name: str, arrays: Sequence[Array], dtype: Any) -> Array:
+def mapped(function: Callable[..., object], name: str, arrays: Sequence[Array], dtype: DTypeLike) -> Array:
     """Apply an elementwise function of NumPy's to arrays, which are broadcast together."""
     shape = shape_of(arrays)
     expression = calls.elementwise(function, name, arrays, shape, np.dtype(dtype))
@@ -159,22 +164,22 @@ def mapped(function: Any, name: str, arrays: Sequence[Array], dtype: Any) -> Arr
 
 
 def _unbounded(number: int) -> Array:
-    """Return an array for the comparison of any integer with others.
+    """Return a scalar array that compares with integer arrays as `number` does.
 
     Infinity stands for an integer beyond the range of all 64-bit types: no element reaches either of them.
     """
     return asarray(number if -(1 << 63) <= number < 1 << 64 else math.copysign(math.inf, number))
 
 
-def _one_of(ufunc: np.ufunc, index: int, *blocks: Any) -> Any:
+def _one_of(ufunc: np.ufunc, index: int, *blocks: NDArray) -> NDArray:
     return ufunc(*blocks)[index]
 
 
-def _scalar(value: Any, dtype: np.dtype[Any]) -> Array:
+def _scalar(value: object, dtype: DType) -> Array:
     return from_node(ArrayNode.memory(np.asarray(value, dtype)), (), dtype)
 
 
-def cast(array: Array, dtype: np.dtype[Any]) -> ArrayNode | None:
+def cast(array: Array, dtype: DType) -> ArrayNode | None:
     """Convert an array to another type in the engine; return None if the engine lacks one of the types."""
     if array.dtype == dtype:
         return node(array)
@@ -187,13 +192,13 @@ def cast(array: Array, dtype: np.dtype[Any]) -> ArrayNode | None:
 def broadcast(array: Array, shape: Sequence[int]) -> Array:
     """Broadcast an array to a shape, with a single chunk."""
     if is_unresolved(array):
-        return typing.cast("Array", dispatch(np.broadcast_to, array, shape))
+        return dispatch(np.broadcast_to, array, shape)
     if array.ndim > len(shape):
         raise ValueError(f"cannot broadcast shape {array.shape} to shape {tuple(shape)}")
     return from_node(node(array).broadcast(list(shape)), [(length,) for length in shape], array.dtype)
 
 
-def astype(array: Array, dtype: Any, casting: Any = "unsafe") -> Array:
+def astype(array: Array, dtype: DTypeLike, casting: Casting = "unsafe") -> Array:
     """Convert the elements to another type."""
     dtype = np.dtype(dtype)
     if array.dtype == dtype:
@@ -202,7 +207,7 @@ def astype(array: Array, dtype: Any, casting: Any = "unsafe") -> Array:
         raise TypeError(
             f"cannot cast array from {array.dtype!r} to {dtype!r} according to the rule {casting!r}"
         )
-    if dtype.kind in "mM" and np.datetime_data(dtype)[0] == "generic" and not is_masked(array):
+    if dtype.kind in "mM" and calls.is_open(dtype) and not is_masked(array):
         dtype = _with_unit(array, dtype)
     if is_unresolved(array):
         pushed = None if dtype.hasobject else push_down(astype, [array, dtype], {})
@@ -217,17 +222,22 @@ def astype(array: Array, dtype: Any, casting: Any = "unsafe") -> Array:
     return from_node(converted, array.chunks, dtype)
 
 
+def as_inexact(array: Array) -> Array:
+    """Convert booleans and integers to float64, and leave other dtypes unchanged."""
+    return astype(array, float) if array.dtype.kind in "biu" else array
+
+
 _UNITS = ("generic", "Y", "M", "W", "D", "h", "m", "s", "ms", "us", "ns", "ps", "fs", "as")
 
 
-def _with_unit(array: Array, dtype: np.dtype[Any]) -> np.dtype[Any]:
-    """Return the type that NumPy chooses for times without a unit. Texts and objects are read for it at once."""
+def _with_unit(array: Array, dtype: DType) -> DType:
+    """Return the dtype that NumPy chooses for times without a unit. Strings and objects are read immediately."""
     if array.dtype.kind not in "OSU":
         return np.empty(0, array.dtype).astype(dtype).dtype
     if is_unresolved(array):
         return np.asarray(array).astype(dtype).dtype
 
-    def unit(block: Any) -> int:
+    def unit(block: NDArray) -> int:
         return _UNITS.index(np.datetime_data(block.astype(dtype).dtype)[0])
 
     # Each piece reports the unit that it needs, and the finest one holds all elements.
@@ -235,17 +245,17 @@ def _with_unit(array: Array, dtype: np.dtype[Any]) -> np.dtype[Any]:
     return np.dtype(f"{dtype.kind}8[{_UNITS[finest]}]")
 
 
-def _method(name: str) -> Any:
-    """Return a function that calls a method, which NumPy's and chunked arrays have."""
+def _method(name: str) -> Callable[..., object]:
+    """Return a function that calls the named method of a NumPy array or a chunked array."""
 
-    def call(array: Any, *args: Any) -> Any:
+    def call(array: object, *args: object) -> Any:
         return getattr(array if isinstance(array, Array) else np.asarray(array), name)(*args)
 
     call.__name__ = name
     return call
 
 
-def view(array: Array, dtype: Any) -> Array:
+def view(array: Array, dtype: DTypeLike) -> Array:
     """Reinterpret the bytes of the elements as another type; if its size differs, the last axis changes."""
     dtype = np.dtype(dtype)
     if is_unresolved(array):
@@ -258,7 +268,7 @@ def view(array: Array, dtype: Any) -> Array:
             f"the last axis of an array of shape {array.shape} and {array.dtype} cannot be divided into {dtype}"
         )
 
-    def viewed(block: Any) -> Any:
+    def viewed(block: NDArray) -> NDArray:
         return np.ascontiguousarray(block).view(dtype)
 
     # The bytes of neighbouring elements are regrouped, so a block needs whole lines of the last axis.
@@ -266,7 +276,7 @@ def view(array: Array, dtype: Any) -> Array:
 
 
 @like(np.real, elementwise=True)
-def real(x: Any) -> Array:
+def real(x: ArrayLike) -> Array:
     """Return the real parts, as :func:`numpy.real` does.
 
     >>> da.real(da.asarray([1 + 2j])).compute()
@@ -277,7 +287,7 @@ def real(x: Any) -> Array:
 
 
 @like(np.imag, elementwise=True)
-def imag(x: Any) -> Array:
+def imag(x: ArrayLike) -> Array:
     """Return the imaginary parts, as :func:`numpy.imag` does.
 
     >>> da.imag(da.asarray([1 + 2j])).compute()
@@ -291,7 +301,7 @@ def imag(x: Any) -> Array:
 
 
 @like(np.conj, elementwise=True)
-def conj(x: Any) -> Array:
+def conj(x: ArrayLike) -> Array:
     """Return the complex conjugates, as :func:`numpy.conj` does.
 
     >>> da.conj(da.asarray([1 + 2j])).compute()
@@ -302,7 +312,7 @@ def conj(x: Any) -> Array:
 
 
 @like(np.angle, elementwise=True)
-def angle(x: Any, deg: bool = False) -> Array:
+def angle(x: ArrayLike, deg: bool = False) -> Array:
     """Return the angles of complex numbers, as :func:`numpy.angle` does.
 
     >>> da.angle(da.asarray([1j]), deg=True).compute()
@@ -313,7 +323,7 @@ def angle(x: Any, deg: bool = False) -> Array:
     return radians * (180 / np.pi) if deg else radians
 
 
-def where(condition: Any, x: Any = None, y: Any = None) -> Any:
+def where(condition: ArrayLike, x: object = None, y: object = None) -> Any:
     """Take elements of `x` where the condition is true, and of `y` elsewhere, as :func:`numpy.where` does.
 
     >>> x = da.arange(4)
@@ -326,7 +336,7 @@ def where(condition: Any, x: Any = None, y: Any = None) -> Any:
         return asarray(condition).nonzero()
     if any(map(has_mask, (condition, x, y))):
         return MASK_RULES[np.where](np.where, where, condition, x, y)
-    # Only if both are alike does the one that is not chosen have no effect on the shape and the dtype.
+    # The unused operand can be dropped only if it has the same shape and dtype as the chosen one.
     is_alike = isinstance(x, Array) and isinstance(y, Array) and (x.shape, x.dtype) == (y.shape, y.dtype)
     if is_alike and np.isscalar(condition):
         return x if condition else y
@@ -334,7 +344,7 @@ def where(condition: Any, x: Any = None, y: Any = None) -> Any:
 
 
 @like(np.where, elementwise=True)
-def _either(condition: Any, x: Any, y: Any) -> Any:
+def _either(condition: ArrayLike, x: object, y: object) -> Array:
     arrays, dtype = _of_one_type([x, y])
     mask = astype(asarray(condition), bool)
     shape = shape_of([mask, *arrays])
@@ -350,11 +360,11 @@ def _either(condition: Any, x: Any, y: Any) -> Any:
 IMPLEMENTATIONS[np.where] = where
 
 
-def _of_one_type(things: Sequence[Any]) -> tuple[list[Array], np.dtype[Any]]:
-    """Return arrays, and the type that they have in common, to which Python's numbers are converted."""
-    given = [one if isinstance(one, Array) or type(one) in _WEAK else asarray(one) for one in things]
-    dtype = np.result_type(*(one.dtype if isinstance(one, Array) else one for one in given))
-    # As in NumPy, a number that does not fit the type is cut off.
+def _of_one_type(things: Iterable[object]) -> tuple[list[Array], DType]:
+    """Return the operands as arrays, and their common dtype. Python numbers are converted to that dtype."""
+    given = _operands(things)
+    dtype = _common_dtype(given)
+    # As in NumPy, a number that does not fit the dtype is truncated.
     arrays = [
         one if isinstance(one, Array) else _scalar(np.asarray(one).astype(dtype), dtype) for one in given
     ]
@@ -362,7 +372,14 @@ def _of_one_type(things: Sequence[Any]) -> tuple[list[Array], np.dtype[Any]]:
 
 
 @like(np.clip, elementwise=True)
-def clip(a: Any, a_min: Any = None, a_max: Any = None, *, min: Any = None, max: Any = None) -> Array:  # noqa: A002
+def clip(
+    a: ArrayLike,
+    a_min: object = None,
+    a_max: object = None,
+    *,
+    min: object = None,  # noqa: A002 - NumPy's own names
+    max: object = None,  # noqa: A002
+) -> Array:
     """Limit elements to a range, as :func:`numpy.clip` does.
 
     >>> da.clip(da.arange(5), 1, 3).compute()
@@ -371,7 +388,7 @@ def clip(a: Any, a_min: Any = None, a_max: Any = None, *, min: Any = None, max: 
     clipped = asarray(a).copy()
     low, high = a_min if min is None else min, a_max if max is None else max
     if clipped.dtype.kind in "iu":
-        # Python's integers may be beyond the type's range; there is nothing to limit then.
+        # A Python integer beyond the range of the dtype limits nothing.
         low = None if type(low) is int and low <= np.iinfo(clipped.dtype).min else low
         high = None if type(high) is int and high >= np.iinfo(clipped.dtype).max else high
     # The maximum comes first, so that the upper limit wins if it is below the lower one, as in NumPy.
@@ -383,7 +400,7 @@ def clip(a: Any, a_min: Any = None, a_max: Any = None, *, min: Any = None, max: 
 
 
 @like(np.around, elementwise=True)
-def around(x: Any, decimals: int = 0) -> Array:
+def around(x: ArrayLike, decimals: int = 0) -> Array:
     """Round to a number of decimals, as :func:`numpy.around` does.
 
     >>> da.around(da.asarray([1.25, 1.35]), 1).compute()
@@ -403,7 +420,13 @@ round = around
 
 
 @like(np.nan_to_num, elementwise=True)
-def nan_to_num(x: Any, copy: bool = True, nan: float = 0.0, posinf: Any = None, neginf: Any = None) -> Array:
+def nan_to_num(
+    x: ArrayLike,
+    copy: bool = True,
+    nan: float = 0.0,
+    posinf: float | None = None,
+    neginf: float | None = None,
+) -> Array:
     """Replace nan and infinities by finite numbers, as :func:`numpy.nan_to_num` does.
 
     >>> da.nan_to_num(da.asarray([1.0, da.nan])).compute()
@@ -419,20 +442,20 @@ def nan_to_num(x: Any, copy: bool = True, nan: float = 0.0, posinf: Any = None, 
     return finite if copy else x
 
 
-def _lazily(function: Any) -> Any:
+def _lazily(function: Callable[..., NDArray]) -> Callable[..., Array]:
     """Return the version for chunked arrays of a NumPy function of a single argument."""
 
-    def call(x: Any) -> Array:
+    def call(x: ArrayLike) -> Array:
         x = asarray(x)
         return mapped(function, function.__name__, [x], function(np.ones(1, x.dtype)).dtype)
 
     name = call.__name__ = call.__qualname__ = function.__name__
-    call.__doc__ = f"Do what :func:`numpy.{name}` does, later.\n\n>>> lazy = da.{name}(da.ones(3))"
+    call.__doc__ = f"Apply :func:`numpy.{name}` lazily.\n\n>>> lazy = da.{name}(da.ones(3))"
     return like(function, elementwise=True)(call)
 
 
 @like(getattr(np, "fix", np.trunc), elementwise=True)
-def fix(x: Any) -> Array:
+def fix(x: ArrayLike) -> Array:
     """Round towards zero, as :func:`numpy.trunc` does.
 
     >>> da.fix(da.asarray([-1.5, 2.5])).compute()
@@ -449,7 +472,7 @@ isreal = _lazily(np.isreal)
 sinc = _lazily(np.sinc)
 
 
-def isnull(values: Any) -> Array:
+def isnull(values: object) -> Array:
     """Test for each element whether it is missing: nan, NaT or None.
 
     >>> da.isnull(da.asarray([1.0, da.nan])).compute()
@@ -463,8 +486,8 @@ def isnull(values: Any) -> Array:
     return promise(AwaitsElements(find, [x], {}), x.chunks, bool)
 
 
-def notnull(values: Any) -> Array:
-    """Test for each element whether it is there: the opposite of :func:`isnull`.
+def notnull(values: object) -> Array:
+    """Test for each element whether it is present: the opposite of :func:`isnull`.
 
     >>> da.notnull(da.asarray([1.0, da.nan])).compute()
     array([ True, False])
@@ -473,7 +496,7 @@ def notnull(values: Any) -> Array:
 
 
 @like(np.isclose, elementwise=True)
-def isclose(a: Any, b: Any, rtol: float = 1e-5, atol: float = 1e-8, equal_nan: bool = False) -> Array:
+def isclose(a: object, b: object, rtol: float = 1e-5, atol: float = 1e-8, equal_nan: bool = False) -> Array:
     """Test for each element whether two arrays are nearly equal, as :func:`numpy.isclose` does.
 
     >>> da.isclose(da.asarray([1.0, 2.0]), [1.0, 2.1]).compute()
@@ -486,22 +509,22 @@ def isclose(a: Any, b: Any, rtol: float = 1e-5, atol: float = 1e-8, equal_nan: b
 
 
 @like(np.choose)
-def choose(a: Any, choices: Any, mode: Any = "raise") -> Array:
-    """Take each element from the array whose number `a` has there, as :func:`numpy.choose` does.
+def choose(a: ArrayLike, choices: Iterable[object], mode: Any = "raise") -> Array:
+    """Take each element from the choice that `a` indexes at that position, as :func:`numpy.choose` does.
 
     >>> da.choose(da.asarray([0, 1]), [da.asarray([5, 6]), da.asarray([7, 8])]).compute()
     array([5, 8])
     """
     picked, dtype = _of_one_type(choices)
 
-    def pick(indices: Any, *blocks: Any) -> Any:
+    def pick(indices: NDArray, *blocks: NDArray) -> NDArray:
         return np.choose(indices, [each.astype(dtype) for each in blocks], mode=mode)
 
     return mapped(pick, "choose", [asarray(a), *picked], dtype)
 
 
 @like(np.select)
-def select(condlist: Sequence[Any], choicelist: Sequence[Any], default: Any = 0) -> Array:
+def select(condlist: Sequence[ArrayLike], choicelist: Sequence[object], default: object = 0) -> Array:
     """Take each element from the choice of the first condition that is true, as :func:`numpy.select` does.
 
     >>> x = da.arange(4)
@@ -512,18 +535,17 @@ def select(condlist: Sequence[Any], choicelist: Sequence[Any], default: Any = 0)
         raise ValueError("list of cases must be same length as list of conditions")
     if not len(condlist):
         raise ValueError("select with an empty condition list is not possible")
-    chosen: Any = default
+    chosen = default
     # The first condition is applied last, so that it overrides the others.
     for condition, choice in reversed(list(zip(condlist, choicelist, strict=True))):
         if asarray(condition).dtype != bool:
             raise TypeError("the conditions of select() must be boolean arrays")
         chosen = where(condition, choice, chosen)
-    kinds = (one if type(one) in _WEAK else asarray(one).dtype for one in (*choicelist, default))
-    return astype(asarray(chosen), np.result_type(*kinds))
+    return astype(asarray(chosen), _common_dtype(_operands([*choicelist, default])))
 
 
 @like(np.piecewise)
-def piecewise(x: Any, condlist: Any, funclist: Sequence[Any], *args: Any, **kw: Any) -> Array:
+def piecewise(x: ArrayLike, condlist: Any, funclist: Sequence[Any], *args: object, **kw: object) -> Array:
     """Apply each function to the elements for which its condition is true, as :func:`numpy.piecewise` does.
 
     >>> x = da.arange(4.0)
@@ -538,7 +560,7 @@ def piecewise(x: Any, condlist: Any, funclist: Sequence[Any], *args: Any, **kw: 
             f"with {len(conditions)} condition(s), either {len(conditions)} or {len(conditions) + 1} functions are expected"
         )
 
-    def apply_each(block: Any, *conditions: Any) -> Any:
+    def apply_each(block: NDArray, *conditions: NDArray) -> NDArray:
         return np.piecewise(block, list(conditions), list(funclist), *args, **kw)
 
     expression = calls.elementwise(apply_each, "piecewise", [x, *conditions], x.shape, x.dtype)

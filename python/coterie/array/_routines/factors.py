@@ -6,15 +6,13 @@ Cholesky-QR needs only matrix products, which are faster than LAPACK's Household
 
 from __future__ import annotations
 
-from typing import Any
-
 import numpy as np
 
+from coterie.array._core.types import NDArray
 from coterie.array._routines.products import one_thread
 
-__all__ = ["q_times", "triangles"]
-
-# With fewer columns there are few reflections, and with more LAPACK itself joins them into matrix products.
+# The numbers of columns for which Cholesky-QR is faster. With fewer, reflections are cheap; with more, LAPACK
+# applies them as matrix products.
 _COLUMNS = range(4, 129)
 # The greatest length of a column of R's inverse, if the piece's columns are scaled to length 1. A product with the
 # inverse has errors that grow with it; up to here they are at most about twice those of reflections.
@@ -23,8 +21,8 @@ _GROWTH = 100
 _LEAST_SQUARES = 1e-250
 
 
-def triangles(piece: Any) -> Any:
-    """Return three triangles side by side: the factor R, and those of :func:`_cholesky_twice`, or else zeros."""
+def triangles(piece: NDArray) -> NDArray:
+    """Return R and the two other triangles of :func:`_cholesky_twice` side by side; with reflections, those are 0."""
     # NumPy's own factorizations compute in double precision, too.
     piece = piece.astype(np.result_type(piece, np.float64), copy=False)
     with one_thread:  # other threads factorize other pieces
@@ -34,7 +32,7 @@ def triangles(piece: Any) -> Any:
     return np.hstack([r, np.zeros_like(r), np.zeros_like(r)])
 
 
-def q_times(piece: Any, factors: Any, right: Any) -> Any:
+def q_times(piece: NDArray, factors: NDArray, right: NDArray) -> NDArray:
     """Return the product of the factor Q and a matrix, given the piece's :func:`triangles`."""
     _, inverse, second = np.hsplit(factors, 3)
     with one_thread:
@@ -45,8 +43,8 @@ def q_times(piece: Any, factors: Any, right: Any) -> Any:
 
 
 @np.errstate(all="ignore")
-def _cholesky_twice(piece: Any) -> tuple[Any, Any, Any] | None:
-    """Return the factor R, a triangle by which the piece is multiplied to be nearly orthogonal, and that product's R.
+def _cholesky_twice(piece: NDArray) -> tuple[NDArray, NDArray, NDArray] | None:
+    """Return R, the triangle that makes the piece nearly orthogonal when multiplied, and the R of that product.
 
     Return None if reflections are faster for this shape, or if the piece is ill-conditioned or has elements that are not
     finite or cannot be squared.
@@ -70,6 +68,6 @@ def _cholesky_twice(piece: Any) -> tuple[Any, Any, Any] | None:
     return second @ first, inverse, second
 
 
-def _adjoint(matrix: Any) -> Any:
+def _adjoint(matrix: NDArray) -> NDArray:
     # Without a copy, NumPy sees that a product with the matrix itself is symmetric, and computes half of it.
     return matrix.conj().T if matrix.dtype.kind == "c" else matrix.T

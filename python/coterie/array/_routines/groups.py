@@ -10,7 +10,9 @@ import numpy as np
 
 from coterie.array._core import calls
 from coterie.array._core.base import Array
+from coterie.array._core.calls import Region
 from coterie.array._core.masks import unmasked
+from coterie.array._core.types import ArrayLike, NDArray, Span
 from coterie.array._routines import creation, elementwise, indexing, reductions, shapes
 
 __all__ = ["groupby_reduce"]
@@ -24,15 +26,9 @@ _FOLDS: dict[str, tuple[np.ufunc, float]] = {
     "prod": (np.multiply, 1),
     "sum": (np.add, 0),
 }
-_NAMES = (
-    *_FOLDS,
-    "count",
-    "mean",
-    "std",
-    "var",
-    *(f"nan{one}" for one in ("max", "mean", "min", "prod", "std", "sum", "var")),
-)
-# What can be computed from elements that are not real numbers, besides their count, by the kind of their dtype.
+_SKIPPING_NAN = ("nanmax", "nanmean", "nanmin", "nanprod", "nanstd", "nansum", "nanvar")
+_NAMES = (*_FOLDS, "count", "mean", "std", "var", *_SKIPPING_NAN)
+# The reductions, besides "count", that work on elements other than real numbers, by dtype kind.
 _POSSIBLE = {
     "c": ("all", "any", "mean", "prod", "std", "sum", "var"),
     "m": ("max", "mean", "min", "sum"),
@@ -41,8 +37,13 @@ _POSSIBLE = {
 
 
 def groupby_reduce(
-    array: Any, by: Any, func: str = "mean", *, expected_groups: Any = None, ddof: float = 0
-) -> tuple[Array, np.ndarray[Any, Any]]:
+    array: ArrayLike,
+    by: ArrayLike,
+    func: str = "mean",
+    *,
+    expected_groups: ArrayLike | None = None,
+    ddof: float = 0,
+) -> tuple[Array, NDArray]:
     """Reduce the elements of each group, in one pass over the array, as `flox.groupby_reduce` does.
 
     Parameters
@@ -53,12 +54,12 @@ def groupby_reduce(
         A label for each element along the last axis, or the last axes. Elements whose label is masked, None, nan or NaT
         are left out.
     func : str
-        ``"sum"``, ``"mean"``, ``"count"``, ``"min"``, ``"max"``, ``"var"``, ``"std"``, ``"prod"``, ``"any"`` or ``"all"``. With "nan"
-        ahead, they skip nan and NaT; "count" always does.
+        ``"sum"``, ``"mean"``, ``"count"``, ``"min"``, ``"max"``, ``"var"``, ``"std"``, ``"prod"``, ``"any"`` or ``"all"``. With the
+        prefix "nan", they skip nan and NaT; "count" always does.
     expected_groups : array_like, optional
-        The labels to look for; by default all that there are, in order.
+        The labels to look for; by default all labels in `by`, sorted.
     ddof : float, default 0
-        What `var` and `std` subtract from the number of elements.
+        The number that `var` and `std` subtract from the count of elements.
 
     Returns
     -------
@@ -88,7 +89,7 @@ def groupby_reduce(
     return _Groups(codes, len(groups), func).reduce(x, ddof), groups
 
 
-def _numbered(labels: np.ndarray[Any, Any], expected: Any) -> tuple[Any, np.ndarray[Any, Any]]:
+def _numbered(labels: NDArray, expected: ArrayLike | None) -> tuple[NDArray, NDArray]:
     """Return the labels of groups, and for each element the number of its group, or -1."""
     known, labels = ~np.ma.getmaskarray(labels), np.asarray(labels)
     known &= np.fromiter(map(_is_label, labels), bool) if labels.dtype == object else labels == labels  # noqa: PLR0124 - nan and NaT differ from themselves
@@ -102,7 +103,7 @@ def _numbered(labels: np.ndarray[Any, Any], expected: Any) -> tuple[Any, np.ndar
     groups = np.asarray(expected)
     if len(np.unique(groups)) < len(groups) or not len(groups):
         raise ValueError("expected_groups= must have labels that all differ")
-    # The groups keep the caller's order. A label that is not among them finds a neighbour, which the
+    # The groups keep the caller's order. For an unexpected label, the search finds a neighbour, which the
     # comparison below rejects.
     order = np.argsort(groups)
     positions = order[np.minimum(np.searchsorted(groups, labels, sorter=order), len(groups) - 1)]
@@ -112,14 +113,14 @@ def _numbered(labels: np.ndarray[Any, Any], expected: Any) -> tuple[Any, np.ndar
 
 def _is_label(thing: Any) -> bool:
     """Whether an object is not None and equals itself, which nan, NaT and pandas' NA do not."""
-    same = thing == thing  # noqa: PLR0124 - as said
+    same = thing == thing  # noqa: PLR0124 - nan differs from itself
     return thing is not None and (same is True or same is np.True_)
 
 
 class _Groups:
     """The groups of the elements along the last axis."""
 
-    def __init__(self, codes: np.ndarray[Any, Any], count: int, func: str) -> None:
+    def __init__(self, codes: NDArray, count: int, func: str) -> None:
         self._codes, self._count, self._func = codes, count, func
 
     def reduce(self, x: Array, ddof: float) -> Array:
@@ -140,13 +141,13 @@ class _Groups:
             if name != "mean":
                 # Squares of deviations keep the digits that a difference of two large sums would lose.
                 # Elements without a group get the mean of group 0, and _fold() leaves them out.
-                off = x - indexing.take(result, np.maximum(self._codes, 0), -1)
-                squares = self._fold("sum", elementwise.astype(abs(off) ** 2, float), numbers)
+                deviations = x - indexing.take(result, np.maximum(self._codes, 0), -1)
+                squares = self._fold("sum", elementwise.astype(abs(deviations) ** 2, float), numbers)
                 result = squares / elementwise.apply(np.maximum, sizes - ddof, 0)
             result = elementwise.apply(np.sqrt, result) if name == "std" else result
             return elementwise.astype(result, x.dtype) if x.dtype.kind == "f" else result
         if name in ("sum", "prod"):
-            x = elementwise.astype(x, reductions._sum_type(x.dtype))
+            x = elementwise.astype(x, reductions.sum_dtype(x.dtype))
         result = self._fold(name, elementwise.astype(x, bool) if name in ("any", "all") else x, numbers)
         # A group without elements would show the identity, the greatest or least value of the dtype.
         if name in ("min", "max") and (
@@ -163,10 +164,10 @@ class _Groups:
         if name == "count":
             return sizes
         reduced = self._fold("min" if name == "mean" else name, ticks, known)
-        if name == "mean":  # counted from the least, as floats would round the dates themselves
-            off = ticks - indexing.take(reduced, np.maximum(self._codes, 0), -1)
+        if name == "mean":  # averages offsets from the minimum, as floats would round the dates
+            deviations = ticks - indexing.take(reduced, np.maximum(self._codes, 0), -1)
             reduced += elementwise.astype(
-                self._mean(off, elementwise.apply(np.maximum, sizes, 1), known), np.int64
+                self._mean(deviations, elementwise.apply(np.maximum, sizes, 1), known), np.int64
             )
         is_time = sizes >= (0 if name == "sum" else 1)
         if name == self._func:
@@ -181,11 +182,11 @@ class _Groups:
     def _fold(self, name: str, x: Array, numbers: Array | None = None) -> Array:
         ufunc, neutral = _FOLDS[name]
         if name in ("min", "max"):
-            neutral = reductions._limit(x.dtype, int(neutral))
+            neutral = reductions.limit_of(x.dtype, int(neutral))
         if numbers is not None:
             x = elementwise.where(numbers, x, np.asarray(neutral, x.dtype))
 
-        def fold(block: Any, codes: Any, count: int = self._count) -> Any:
+        def fold(block: NDArray, codes: NDArray, count: int = self._count) -> NDArray:
             # reduceat() needs the elements of each group side by side. Those without a group, -1, sort first
             # and are cut off.
             order = np.argsort(codes, kind="stable")
@@ -196,37 +197,27 @@ class _Groups:
                 totals[..., present] = ufunc.reduceat(block[..., order], starts, axis=-1)
             return totals
 
-        def fold_run(_block: Any, region: Any, blocks: list[Any]) -> Any:
+        def fold_run(_block: object, region: Region, blocks: list[NDArray]) -> NDArray:
             first, end = region[-1]
             with np.errstate(all="ignore"):
                 return fold(blocks[0], blocks[1] - first, end - first)
 
-        ahead = list(range(x.ndim - 1))
+        label, leading = f"{self._func} of groups", list(range(x.ndim - 1))
         chunks, codes = (*x.chunks[:-1], (self._count,)), creation.from_array(self._codes)
         cuts, runs = calls.block_cuts(x), group_runs(x, -1, self._codes)
         # Otherwise every piece has a total for every group, which takes long for many short groups.
         if runs and np.diff(runs[1]).max() <= 4 * np.diff(cuts[-1]).max():
             cuts[-1], span = [*runs[0], self._count], (x.ndim - 1, runs[1])
-            inputs: list[tuple[Array, list[Any]]] = [(x, [*ahead, span]), (codes, [span])]
-            return calls.on_blocks(fold_run, f"{self._func} of groups", inputs, cuts, x.dtype, chunks)
-        return calls.in_pieces(
-            fold,
-            f"{self._func} of groups",
-            [x, codes],
-            [[*ahead, "element"], ["element"]],
-            [*ahead, "group"],
-            chunks,
-            x.dtype,
-            joining=name,
-        )
+            inputs: list[tuple[Array, list[Span]]] = [(x, [*leading, span]), (codes, [span])]
+            return calls.on_blocks(fold_run, label, inputs, cuts, x.dtype, chunks)
+        letters: list[list[object]] = [[*leading, "element"], ["element"]]
+        return calls.in_pieces(fold, label, [x, codes], letters, [*leading, "group"], chunks, x.dtype, name)
 
 
-def group_runs(
-    x: Array, axis: int, codes: np.ndarray[Any, Any]
-) -> tuple[list[int], list[tuple[int, int]]] | None:
+def group_runs(x: Array, axis: int, codes: NDArray) -> tuple[list[int], list[tuple[int, int]]] | None:
     """Divide an axis into blocks of whole groups, and return the first group and the range of each block.
 
-    Return None unless the groups follow each other.
+    Return None if the array is small, or the elements are not sorted by group.
     """
     known = np.flatnonzero(codes >= 0)
     codes = codes[known]

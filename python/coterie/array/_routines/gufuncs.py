@@ -6,36 +6,42 @@ import functools
 import inspect
 import math
 import re
-from collections.abc import Callable
-from numbers import Integral
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array
+from coterie.array._core.calls import Block
+from coterie.array._core.types import ArrayLike, DType, NDArray, Shape
 from coterie.array._routines import elementwise, shapes
+from coterie.array._routines.arguments import as_shape
 from coterie.array._routines.blocks import aligned, call_blocks, fitting, lengths_of, name_of
 
 __all__ = ["apply_gufunc", "as_gufunc", "gufunc"]
 
+# The names of an array's core axes.
+_Names = tuple[str, ...]
 _REMEDY = "the signature says which axes the function returns, and output_sizes= how long new ones are"
 
 
-def _signature(text: str) -> tuple[list[tuple[str, ...]], list[tuple[str, ...]] | tuple[str, ...]]:
-    """Return the names of the core axes of inputs and outputs in a signature like ``"(i,j),(j)->(i)"``."""
-    ahead, _, behind = text.replace(" ", "").partition("->")
+def _signature(text: str) -> tuple[list[_Names], list[_Names], bool]:
+    """Parse a signature like ``"(i,j),(j)->(i)"``.
 
-    def groups(text: str) -> list[tuple[str, ...]]:
-        return [tuple(one for one in part.split(",") if one) for part in re.findall(r"\(([^)]*)\)", text)]
-
-    outputs = groups(behind)
-    if not outputs or (not groups(ahead) and ahead):
+    Return the core axes of the inputs and of the outputs, and whether the function returns a tuple.
+    """
+    left, _, right = text.replace(" ", "").partition("->")
+    inputs, outputs = (
+        [tuple(filter(None, group.split(","))) for group in re.findall(r"\(([^)]*)\)", side)]
+        for side in (left, right)
+    )
+    if not outputs or (left and not inputs):
         raise ValueError(f"not a valid gufunc signature: {text!r}; it looks like '(i,j),(j)->(i)'")
-    return groups(ahead), outputs if len(outputs) > 1 or behind.endswith(",") else outputs[0]
+    return inputs, outputs, len(outputs) > 1 or right.endswith(",")
 
 
-def _sizes(arrays: list[Array], inner: list[tuple[str, ...]]) -> dict[str, int]:
+def _core_sizes(arrays: list[Array], inner: list[_Names]) -> dict[str, int]:
     sizes: dict[str, int] = {}
     for array, names in zip(arrays, inner, strict=True):
         if array.ndim < len(names):
@@ -46,18 +52,15 @@ def _sizes(arrays: list[Array], inner: list[tuple[str, ...]]) -> dict[str, int]:
     return sizes
 
 
-def _types(
-    func: Callable[..., Any],
-    arrays: list[Array],
-    inner: list[tuple[str, ...]],
-    sizes: dict[str, int],
-) -> Any:
-    """Find out what a function returns by calling it for one item."""
-    small = []
-    for array, names in zip(arrays, inner, strict=True):
-        ahead = (1,) * (array.ndim - len(names))
-        # Core axes have their real lengths, since the function may depend on them.
-        small.append(np.ones(ahead + tuple(sizes[name] for name in names), array.dtype))
+def _trial(
+    func: Callable[..., object], arrays: list[Array], inner: list[_Names], sizes: dict[str, int]
+) -> object:
+    """Call a function for one item, to find the dtypes of its results."""
+    # Core axes have their real lengths, since the function may depend on them.
+    small = [
+        np.ones([1] * (array.ndim - len(names)) + [sizes[name] for name in names], array.dtype)
+        for array, names in zip(arrays, inner, strict=True)
+    ]
     try:
         with np.errstate(all="ignore"):
             return func(*small)
@@ -68,13 +71,13 @@ def _types(
         ) from error
 
 
-def _vectorized(func: Callable[..., Any], signature: str, dtypes: list[np.dtype[Any]]) -> Callable[..., Any]:
-    """Return a loop over a function of one item. With a signature, NumPy's would cut text to one letter."""
+def _vectorized(func: Callable[..., object], signature: str, dtypes: list[DType]) -> Callable[..., Any]:
+    """Vectorize a function of one item. With a signature, `np.vectorize` alone truncates strings to one character."""
     loop = np.vectorize(
         func, signature=signature, otypes=[object if one.kind in "SU" else one for one in dtypes]
     )
 
-    def call(*blocks: Any) -> Any:
+    def call(*blocks: NDArray) -> object:
         outputs = loop(*blocks)
         results = tuple(
             np.asarray(one, dtype.kind) if dtype.kind in "SU" else one
@@ -86,9 +89,9 @@ def _vectorized(func: Callable[..., Any], signature: str, dtypes: list[np.dtype[
 
 
 def _core_axes(
-    axes: Any, axis: int | None, keepdims: bool, inner: list[tuple[str, ...]], outer: list[tuple[str, ...]]
+    axes: Any, axis: int | None, keepdims: bool, inner: list[_Names], outer: list[_Names]
 ) -> tuple[list[tuple[int, ...]], list[tuple[int, ...]]]:
-    """Return where each input has the axes that the function needs whole, and each output those that it returns."""
+    """Return the positions of the core axes in each input and in each output."""
     if keepdims:
         if any(outer) or len({len(names) for names in inner}) > 1:
             raise ValueError("keepdims= needs inputs with equally many core axes, and outputs without any")
@@ -103,9 +106,9 @@ def _core_axes(
     if axes is None:
         axes = [tuple(range(-len(names), 0)) for names in every]
     if not isinstance(axes, (list, tuple)):
-        raise ValueError(f"axes= must be a list with an entry for each array, not {axes!r}")  # noqa: TRY004 - as dask has it
-    core_axes = [(one,) if isinstance(one, Integral) else tuple(one) for one in axes]
-    if len(core_axes) == len(inner):  # results without such axes, or with the same ones, need not be listed
+        raise ValueError(f"axes= must be a list with an entry for each array, not {axes!r}")  # noqa: TRY004 - dask raises this type
+    core_axes = list(map(as_shape, axes))
+    if len(core_axes) == len(inner):  # outputs may be omitted if they have no core axes, or keep them
         core_axes += [core_axes[0] if keepdims else ()] * len(outer)
     if list(map(len, core_axes)) != list(map(len, every)):
         raise ValueError(f"axes={axes} does not fit the core axes {every}")
@@ -118,16 +121,16 @@ def _innermost(func: Any) -> Any:
     return _innermost(func.func) if isinstance(func, functools.partial) else func
 
 
-def _ignores_chunks(func: Any) -> bool:
-    """Whether a function is known to treat each item by itself. A user's may not, although it should."""
+def _ignores_chunks(func: object) -> bool:
+    """Whether a function is known to treat items independently. A user's function should, but may not."""
     module = str(getattr(_innermost(func), "__module__", ""))
     return isinstance(func, np.ufunc) or module.startswith("xarray.")
 
 
-def _divided(loops: dict[int, tuple[Any, ...]], item: int) -> dict[Any, tuple[Any, ...]]:
+def _divided(loops: dict[int, Shape], item: int) -> dict[int, Shape]:
     """Cut the chunks of the axes that are looped over, if blocks are large; `item` is the size of the core axes."""
     loops = dict(loops)
-    if not item * math.prod(map(max, loops.values())) > 8 * calls.PIECE:  # nor if a length is unknown
+    if not item * math.prod(map(max, loops.values())) > 8 * calls.PIECE:  # also if a length is nan
         return loops
     for loop in sorted(loops, reverse=True):  # from the first axis on
         row = item * math.prod(max(parts) for other, parts in loops.items() if other != loop)
@@ -137,9 +140,9 @@ def _divided(loops: dict[int, tuple[Any, ...]], item: int) -> dict[Any, tuple[An
 
 
 def apply_gufunc(
-    func: Callable[..., Any],
+    func: Callable[..., object],
     signature: str,
-    *args: Any,
+    *args: ArrayLike,
     axes: Any = None,
     axis: int | None = None,
     keepdims: bool = False,
@@ -147,8 +150,8 @@ def apply_gufunc(
     output_sizes: dict[str, int] | None = None,
     vectorize: bool | None = None,
     allow_rechunk: bool = False,  # noqa: ARG001 - the function always gets these axes whole
-    meta: Any = None,
-    **kwargs: Any,
+    meta: object = None,
+    **kwargs: object,
 ) -> Any:
     """Call a generalized ufunc: a function that needs some axes whole and loops over all others.
 
@@ -162,7 +165,7 @@ def apply_gufunc(
     axes : list of tuple of int, optional
         For each array, and each result, the positions of these axes, if they are not the last ones.
     axis : int, optional
-        The same for functions that need a single axis whole.
+        The position of that axis, for functions that need only one axis whole.
     keepdims : bool, default False
         Whether results keep the axes that the function removes, with the length one.
     output_dtypes : dtype or sequence, optional
@@ -185,62 +188,68 @@ def apply_gufunc(
     ... ).compute()
     array([1., 1., 1.])
     """
-    inner, outer = _signature(signature)
-    several = isinstance(outer, list)
-    outputs: list[tuple[str, ...]] = outer if isinstance(outer, list) else [outer]
+    inner, outputs, several = _signature(signature)
     if len(inner) != len(args):
         raise ValueError(f"{signature!r} is for {len(inner)} arrays, but {len(args)} were given")
     if meta is not None and output_dtypes is not None:
         raise ValueError("only one of meta= and output_dtypes= can be given")
-    ahead, behind = _core_axes(axes, axis, keepdims, inner, outputs)
+    input_axes, output_axes = _core_axes(axes, axis, keepdims, inner, outputs)
     arrays = [
         elementwise.asarray(arg)
         if core_axes == tuple(range(-len(core_axes), 0))
-        else shapes.moveaxis(elementwise.asarray(arg), core_axes, range(-len(core_axes), 0))
-        for arg, core_axes in zip(args, ahead, strict=True)
+        else shapes.moveaxis(arg, core_axes, range(-len(core_axes), 0))
+        for arg, core_axes in zip(args, input_axes, strict=True)
     ]
-    sizes = _sizes(arrays, inner)
+    sizes = _core_sizes(arrays, inner)
     if output_dtypes is None:
-        called: Callable[..., Any] = functools.partial(func, **kwargs)
+        called: Callable[..., object] = functools.partial(func, **kwargs)
         called = np.vectorize(called, signature=signature) if vectorize else called
-        example = _types(called, arrays, inner, sizes) if meta is None else meta
-        is_listed = isinstance(example, (list, tuple))
-        output_dtypes = [np.asarray(one).dtype for one in example] if is_listed else np.asarray(example).dtype
+        example = _trial(called, arrays, inner, sizes) if meta is None else meta
+        if isinstance(example, (list, tuple)):
+            output_dtypes = [np.asarray(one).dtype for one in example]
+        else:
+            output_dtypes = np.asarray(example).dtype
     single = not isinstance(output_dtypes, (list, tuple))
     dtypes = [np.dtype(one) for one in ([output_dtypes] if single else output_dtypes)]
     if len(dtypes) != len(outputs) or (single and several):
         raise ValueError(f"{signature!r} has {len(outputs)} results, but there are dtypes for {len(dtypes)}")
     loops = max((array.ndim - len(names) for array, names in zip(arrays, inner, strict=True)), default=0)
-    pairs: list[tuple[Any, Any]] = [
-        # Axes that are looped over are numbered from the last one, where broadcasting aligns them. Core axes
-        # go by their names.
+    pairs: list[tuple[Array, tuple[int | str, ...]]] = [
+        # Loop axes are numbered from the last one, where broadcasting aligns them. Core axes use their names.
         (array, (*range(array.ndim - len(names))[::-1], *names))
         for array, names in zip(arrays, inner, strict=True)
     ]
     # Each core axis becomes a single chunk. That costs nothing here, so `allow_rechunk` is not needed.
-    lengths = lengths_of(pairs, align=True) | {name: (size,) for name, size in sizes.items()}
-    shown: dict[Any, tuple[Any, ...]] = {loop: lengths[loop] for loop in range(loops)}
+    lengths = lengths_of(pairs, align=True)
+    lengths.update({name: (size,) for name, size in sizes.items()})
+    loop_chunks = {loop: lengths[loop] for loop in range(loops)}
     label = name_of(_innermost(func))
     every = sizes | (output_sizes or {})
     item = max(math.prod(every.get(name, 1) for name in names) for names in (*inner, *outputs))
-    lengths |= _divided(shown, item) if vectorize or _ignores_chunks(func) else {}
-    is_cut = any(lengths[loop] is not parts for loop, parts in shown.items())
+    lengths.update(_divided(loop_chunks, item) if vectorize or _ignores_chunks(func) else {})
+    is_cut = any(lengths[loop] is not parts for loop, parts in loop_chunks.items())
     pairs = [(aligned(array, letters, lengths), letters) for array, letters in pairs]
     # This comes after the inputs are aligned, because a result may have another length for one of their axes.
     lengths |= {name: (size,) for name, size in (output_sizes or {}).items()}
     results = []
     # A call of the engine has a single result, so the function runs once for each output.
-    for number, (names, core_axes, dtype) in enumerate(zip(outputs, behind, dtypes, strict=True)):
+    for number, (names, core_axes, dtype) in enumerate(zip(outputs, output_axes, dtypes, strict=True)):
         missing = [name for name in names if name not in lengths]
         if missing:
             raise ValueError(f"output_sizes= must have the length of the new axis {missing[0]!r}")
         letters = (*range(loops)[::-1], *names)
         chunks = [lengths[letter] for letter in letters]
 
-        # Defaults bind the values of this round: the function is called long after the loop has ended.
+        # The defaults bind this iteration's values, because the function is called after the loop has ended.
         def call(
-            block: Any, blocks: list[Any], /, *, _number: int = number, _chunks: Any = chunks, **named: Any
-        ) -> Any:
+            block: Block,
+            blocks: list[NDArray],
+            /,
+            *,
+            _number: int = number,
+            _chunks: Sequence[Shape] = chunks,
+            **named: object,
+        ) -> object:
             # Keyword arguments are bound first, or np.vectorize() would loop over them, too.
             called: Callable[..., Any] = functools.partial(func, **named)
             called = _vectorized(called, signature, dtypes) if vectorize else called
@@ -249,15 +258,15 @@ def apply_gufunc(
             return fitting(result[_number] if several else result, shape, label, _REMEDY)
 
         one = call_blocks(call, label, pairs, letters, chunks, dtype, kwargs=kwargs)
-        one = one.rechunk({loops - 1 - loop: parts for loop, parts in shown.items()}) if is_cut else one
+        one = one.rechunk({loops - 1 - loop: parts for loop, parts in loop_chunks.items()}) if is_cut else one
         if keepdims:
             one = one[(..., *(None,) * len(core_axes))]
         results.append(shapes.moveaxis(one, range(-len(core_axes), 0), core_axes))
     return tuple(results) if several else results[0]
 
 
-class gufunc:  # noqa: N801 - dask's own name
-    """A function with the arguments of :func:`apply_gufunc`, which are given once.
+class gufunc:  # noqa: N801 - dask's name
+    """A function that is bound to the arguments of :func:`apply_gufunc`.
 
     >>> import numpy as np
     >>> mean = da.gufunc(lambda x: np.mean(x, axis=-1), signature="(i)->()", output_dtypes=float)
@@ -265,18 +274,18 @@ class gufunc:  # noqa: N801 - dask's own name
     array([1., 1., 1.])
     """
 
-    def __init__(self, pyfunc: Callable[..., Any], *, signature: str, **settings: Any) -> None:
+    def __init__(self, pyfunc: Callable[..., object], *, signature: str, **settings: Any) -> None:
         self.pyfunc, self.signature, self._settings = pyfunc, signature, settings
         functools.update_wrapper(self, pyfunc)
 
-    def __call__(self, *args: Any, allow_rechunk: bool = False, **kwargs: Any) -> Any:
+    def __call__(self, *args: ArrayLike, allow_rechunk: bool = False, **kwargs: Any) -> Any:
         return apply_gufunc(
             self.pyfunc, self.signature, *args, **{**self._settings, "allow_rechunk": allow_rechunk, **kwargs}
         )
 
 
 def as_gufunc(signature: str, **settings: Any) -> Callable[[Callable[..., Any]], gufunc]:
-    """Return a decorator that makes a :class:`gufunc` of a function.
+    """Return a decorator that turns a function into a :class:`gufunc`.
 
     >>> @da.as_gufunc("(i)->()", output_dtypes=float)
     ... def total(x):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import builtins
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
@@ -15,16 +15,19 @@ from coterie.array._core import calls
 from coterie.array._core.base import Array, arrays_in, is_unresolved
 from coterie.array._core.dispatch import like
 from coterie.array._core.running import compute, replaced
+from coterie.array._core.types import ArrayLike, DType, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths, Part, Unresolved, promise
 from coterie.array._routines import ranking
-from coterie.array._routines.arguments import check_split
+from coterie.array._routines.arguments import SplitEvery, check_split
 from coterie.array._routines.elementwise import asarray, astype
 
 __all__ = ["bincount", "histogram", "histogram2d", "histogramdd"]
 
 
 @like(np.bincount)
-def bincount(x: Any, weights: Any = None, minlength: int = 0, split_every: Any = None) -> Array:
+def bincount(
+    x: ArrayLike, weights: ArrayLike | None = None, minlength: int = 0, split_every: SplitEvery = None
+) -> Array:
     """Count the occurrences of each integer, as :func:`numpy.bincount` does.
 
     With `minlength`, that is taken to be the length of the result. If there are greater elements, the result is
@@ -38,7 +41,7 @@ def bincount(x: Any, weights: Any = None, minlength: int = 0, split_every: Any =
     x = asarray(x)
     weights = None if weights is None else asarray(weights)
     one = np.zeros((1,) * x.ndim, x.dtype)
-    # On one element, to get the dtype and NumPy's errors.
+    # A trial on one element gives the dtype and raises NumPy's errors.
     example = np.bincount(
         one, None if weights is None else np.zeros((1,) * weights.ndim, weights.dtype), minlength
     )
@@ -52,26 +55,27 @@ def bincount(x: Any, weights: Any = None, minlength: int = 0, split_every: Any =
             return _summed(functools.partial(_counts, size), "bincount", arrays, (size,), example.dtype)
 
         # The counts of pieces can be added only if all have the same length. The first pass tries `minlength`,
-        # and finds the greatest element; a second one is needed if that lies beyond.
-        def count(x: Array, weights: Array | None, first: Any) -> Array:
-            size = int(first[0]) + 1
-            return asarray(first[1]) if size <= minlength else counts(x, weights, size)
+        # and finds the greatest element; a second one is needed if that element does not fit.
+        def count(x: Array, weights: Array | None, first: list[NDArray]) -> Array:
+            greatest, first_counts = first
+            size = int(greatest) + 1
+            return asarray(first_counts) if size <= minlength else counts(x, weights, size)
 
         first = [x.max(), counts(x, weights, minlength) if minlength else None]
         unresolved = AwaitsLengths(count, [x, weights], {}, first)
     return promise(unresolved, [(minlength or np.nan,)], example.dtype)
 
 
-def _counts(size: int, x: Any, weights: Any = None) -> Any:
+def _counts(size: int, x: NDArray, weights: NDArray | None = None) -> NDArray:
     return np.bincount(x, weights, size)[:size]
 
 
 def histogram(
-    a: Any,
+    a: ArrayLike,
     bins: Any = 10,
     range: Any = None,  # noqa: A002 - NumPy's own name
-    normed: Any = False,
-    weights: Any = None,
+    normed: bool = False,
+    weights: ArrayLike | None = None,
     density: bool = False,
 ) -> tuple[Array, Any]:
     """Count the elements in each bin, as :func:`numpy.histogram` does.
@@ -90,7 +94,7 @@ def histogram(
         raise ValueError(f"range must have two items, the least and the greatest value, not {range!r}")
     a = asarray(a)
     weights = None if weights is None else asarray(weights)
-    if is_unresolved([a, weights]) or not a.ndim:  # otherwise the shape stays, as changing it may need a copy
+    if is_unresolved([a, weights]) or not a.ndim:  # flattening other arrays could need a copy
         a, weights = a.ravel(), None if weights is None else weights.ravel()
     a = astype(a, np.uint8) if a.dtype == bool else a  # as NumPy does, with a warning
     if arrays_in([bins, range]):
@@ -105,7 +109,7 @@ def histogram(
     is_exact = a.dtype == float or (a.dtype.kind in "iu" and a.dtype.itemsize < 8)
     is_native = np.ndim(bins) == 0 and is_exact and edges.dtype == float
 
-    def counted(block: Any, weights: Any = None) -> Any:
+    def counted(block: NDArray, weights: NDArray | None = None) -> NDArray:
         if is_native and weights is None:
             # The compiled function needs contiguous, aligned doubles.
             return np.frombuffer(array_bins(np.require(block, float, ["C", "A"]).ravel(), edges), np.int64)
@@ -121,12 +125,12 @@ def histogram(
     return counts, edges
 
 
-def _shape(thing: Any) -> tuple[Any, ...]:
+def _shape(thing: ArrayLike) -> Shape:
     """Return the shape of an array, or the length of a sequence, whose items may be lazy."""
     return (len(thing),) if isinstance(thing, (list, tuple)) else np.shape(thing)
 
 
-def _edges(a: Array, bins: Any, limits: Any, weights: Any) -> tuple[Array, Any, Any]:
+def _edges(a: Array, bins: Any, limits: Any, weights: Array | None) -> tuple[Array, NDArray, Any]:
     """Return the array, which may have to be computed, the edges of the bins, and their range."""
     if isinstance(bins, str):
         # A rule such as "auto" finds the number of bins from all elements.
@@ -144,7 +148,7 @@ def _histogram_between(
 ) -> tuple[Array, Array]:
     """Return a lazy histogram with lazy edges."""
 
-    def count(a: Any, weights: Any, values: Any) -> Any:
+    def count(a: Array, weights: Array | None, values: list[Any]) -> object:
         bins, limits = values
         return histogram(a, bins, limits, weights=weights, density=density)
 
@@ -152,7 +156,7 @@ def _histogram_between(
     shape = _shape(bins)
     if len(shape) > 1:
         raise ValueError("`bins` must be 1d, when an array")
-    size: Any = shape[0] - 1 if shape else np.nan if isinstance(bins, Array) else bins
+    size = shape[0] - 1 if shape else np.nan if isinstance(bins, Array) else bins
     kind = np.dtype(np.int64) if weights is None else weights.dtype
     counts = promise(Part(call, 0), [(size,)], float if density else kind)
     if shape:
@@ -166,7 +170,7 @@ def _countable(a: Array) -> Array:
     return asarray(a.compute()) if math.isnan(a.size) else a
 
 
-def _limits(arrays: Sequence[Array]) -> list[Any]:
+def _limits(arrays: Sequence[Array]) -> list[tuple[float, float]]:
     """Compute the least and the greatest element of each array, in one pass over all."""
     if any(array.size == 0 for array in arrays):
         # This is NumPy's range for no elements.
@@ -176,7 +180,7 @@ def _limits(arrays: Sequence[Array]) -> list[Any]:
 
 
 def _summed(
-    function: Any, name: str, arrays: Sequence[Array], shape: tuple[int, ...], dtype: np.dtype[Any]
+    function: Callable[..., NDArray], name: str, arrays: Sequence[Array], shape: tuple[int, ...], dtype: DType
 ) -> Array:
     """Return the sum of a function's results for pieces of arrays, which are cut along their first axis."""
     if is_unresolved(arrays):
@@ -195,14 +199,14 @@ def _summed(
 
 
 def histogram2d(
-    x: Any,
-    y: Any,
+    x: ArrayLike,
+    y: ArrayLike,
     bins: Any = 10,
     range: Any = None,  # noqa: A002 - NumPy's own name
-    normed: Any = None,
-    weights: Any = None,
-    density: Any = None,
-) -> tuple[Array, Any, Any]:
+    normed: bool | None = None,
+    weights: ArrayLike | None = None,
+    density: bool | None = None,
+) -> tuple[Array, NDArray, NDArray]:
     """Count points of a plane in rectangular bins, as :func:`numpy.histogram2d` does.
 
     >>> da.histogram2d([0, 1], [0, 1], bins=2, range=((0, 1), (0, 1)))[0].compute()
@@ -220,10 +224,10 @@ def histogramdd(
     sample: Any,
     bins: Any = 10,
     range: Any = None,  # noqa: A002 - NumPy's own name
-    normed: Any = None,
-    weights: Any = None,
-    density: Any = None,
-) -> tuple[Array, Any]:
+    normed: bool | None = None,
+    weights: ArrayLike | None = None,
+    density: bool | None = None,
+) -> tuple[Array, list[NDArray]]:
     """Count points in multidimensional bins, as :func:`numpy.histogramdd` does.
 
     `sample` has a row for each point, or it is a sequence of arrays with a coordinate each. Without `range`, the
@@ -254,13 +258,13 @@ def histogramdd(
     edges = np.histogramdd(corners, each_bins, range)[1]
     inputs = arrays if weights is None else [*arrays, asarray(weights).ravel()]
 
-    def counted(*blocks: Any) -> Any:
+    def counted(*blocks: NDArray) -> NDArray:
         points = blocks[:count] if is_listed else blocks[0]
         return np.histogramdd(points, edges, weights=None if weights is None else blocks[-1])[0]
 
     shape = tuple(len(one) - 1 for one in edges)
     counts = _summed(counted, "histogramdd", inputs, shape, np.dtype(float))
     if density:
-        volume: Any = functools.reduce(np.multiply.outer, [np.diff(one) for one in edges])
+        volume = functools.reduce(np.multiply.outer, [np.diff(one) for one in edges])
         counts = counts / volume / counts.sum()
     return counts, edges

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import operator
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from numbers import Integral
-from typing import Any, cast
+from typing import Any
 
 import numpy as np
 
@@ -19,9 +20,11 @@ from coterie.array._core.dispatch import dispatch, like, push_down
 from coterie.array._core.inference import describe
 from coterie.array._core.resolver import Resolver
 from coterie.array._core.selection import apply_mask, selection_of
+from coterie.array._core.types import ArrayLike, ChunksLike, NDArray, ViewAxis
 from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths, Part, Unresolved, promise
-from coterie.array._routines import creation, elementwise, reductions
-from coterie.array._routines.shapes import moveaxis, stack
+from coterie.array._routines import creation, elementwise
+from coterie.array._routines.arguments import axes_of, key_along
+from coterie.array._routines.shapes import atleast_1d, moveaxis, stack, with_axis
 
 __all__ = [
     "argwhere", "compress", "extract", "flatnonzero", "nonzero", "ravel_multi_index", "shuffle", "take",
@@ -29,12 +32,12 @@ __all__ = [
 ]  # fmt: skip
 
 
-def _each_axis(key: Any, ndim: int) -> list[Any]:
+def _each_axis(key: object, ndim: int) -> list[Any]:
     """Return the parts of an index, with the ellipsis written out as slices; None stands for a new axis."""
-    parts = list(key) if isinstance(key, tuple) else [key]
+    parts: list[Any] = list(key) if isinstance(key, tuple) else [key]
     # Arrays are copied, as the caller may change them before they are used.
     parts = [
-        # An empty list would become an array of floats, which is no index.
+        # An empty list would become an array of floats, which is not a valid index.
         np.array(part, np.intp if type(part) in (list, tuple, range) and not part else None)
         if isinstance(part, (list, tuple, range, bool, np.bool_, np.ndarray))
         or (hasattr(part, "__array__") and not isinstance(part, (Array, np.generic)))
@@ -46,33 +49,34 @@ def _each_axis(key: Any, ndim: int) -> list[Any]:
     )
     if used > ndim:
         raise IndexError(f"too many indices for array: array is {ndim}-dimensional, but {used} were indexed")
-    dots = [position for position, part in enumerate(parts) if part is Ellipsis]
-    if len(dots) > 1:
+    ellipses = [position for position, part in enumerate(parts) if part is Ellipsis]
+    if len(ellipses) > 1:
         raise IndexError("an index can only have a single ellipsis ('...')")
-    position = dots[0] if dots else len(parts)
-    parts[position : position + len(dots)] = [slice(None)] * (ndim - used)
+    position = ellipses[0] if ellipses else len(parts)
+    parts[position : position + len(ellipses)] = [slice(None)] * (ndim - used)
     return parts
 
 
-def _is_mask(part: Any) -> bool:
+def _is_mask(part: object) -> bool:
     return isinstance(part, (Array, np.ndarray)) and part.dtype.kind == "b"
 
 
-def _is_pointer(part: Any) -> bool:
+def _is_advanced(part: object) -> bool:
+    """Whether a part is an integer or an array. NumPy treats both as advanced indices if an array is present."""
     return part is not None and not isinstance(part, slice)
 
 
-def _is_whole(part: Any) -> bool:
+def _is_whole(part: object) -> bool:
     return isinstance(part, slice) and part == slice(None)
 
 
-def _is_everything(part: Any, length: Any) -> bool:
+def _is_everything(part: object, length: int) -> bool:
     if not isinstance(part, slice) or math.isnan(length):
         return _is_whole(part)
     return part.indices(length) == (0, length, 1)
 
 
-def _is_field(key: Any) -> bool:
+def _is_field(key: object) -> bool:
     names = key if isinstance(key, list) else [key]
     return bool(names) and all(isinstance(name, str) for name in names)
 
@@ -90,7 +94,7 @@ def _checked_index(part: Any, axis: int, length: int) -> int:
     return index % length
 
 
-def _checked_indices(part: np.ndarray[Any, Any], axis: int, length: int) -> np.ndarray[Any, Any]:
+def _checked_indices(part: NDArray, axis: int, length: int) -> NDArray:
     if part.dtype.kind not in "iu" and part.size:
         raise IndexError(f"arrays used as indices must be of integer (or boolean) type, and not {part.dtype}")
     if not part.size:
@@ -103,7 +107,7 @@ def _checked_indices(part: np.ndarray[Any, Any], axis: int, length: int) -> np.n
     return np.where(indices < 0, indices + length, indices)
 
 
-def get(x: Array, key: Any) -> Array:
+def get(x: Array, key: object) -> Array:
     """Return the elements that an index selects, as NumPy does."""
     if _is_field(key):
         return _field(x, key)
@@ -111,14 +115,14 @@ def get(x: Array, key: Any) -> Array:
     dots = _separator(key, parts)
     if dots is None:
         return _get_parts(x, parts)
-    # A new axis does the same as such an ellipsis, and is taken out again.
+    # A new axis separates the index arrays as this ellipsis does. It is removed afterwards.
     result = get(x, (*parts[:dots], None, *parts[dots:]))
-    axis = result.ndim - 1 - sum(not _is_pointer(part) for part in parts[dots:])
-    return result[(slice(None),) * axis + (0,)]
+    axis = result.ndim - 1 - sum(not _is_advanced(part) for part in parts[dots:])
+    return result[key_along(axis, 0)]
 
 
-def _separator(key: Any, parts: list[Any]) -> int | None:
-    """Return the position of an ellipsis that stands for no axis, but lies between index arrays.
+def _separator(key: object, parts: list[Any]) -> int | None:
+    """Return the position of an ellipsis that stands for no axis, but separates index arrays.
 
     Like any other ellipsis there, it moves their axes to the front.
     """
@@ -126,7 +130,7 @@ def _separator(key: Any, parts: list[Any]) -> int | None:
     if not isinstance(key, tuple) or len(parts) >= len(key) or not any(map(np.ndim, parts)):
         return None
     dots = next(position for position, part in enumerate(key) if part is Ellipsis)
-    return dots if any(map(_is_pointer, parts[:dots])) and any(map(_is_pointer, parts[dots:])) else None
+    return dots if any(map(_is_advanced, parts[:dots])) and any(map(_is_advanced, parts[dots:])) else None
 
 
 def _get_parts(x: Array, parts: list[Any]) -> Array:
@@ -137,10 +141,10 @@ def _get_parts(x: Array, parts: list[Any]) -> Array:
     if x.dtype.hasobject:
         # NumPy selects the objects. The shape follows from the same index on an array of integers.
         unresolved = AwaitsElements(_elements, [x, parts], {})
-        return cast("Array", describe(unresolved, _alike, [x, *_unknown(parts)], {}, np.empty(0, x.dtype)))
+        return describe(unresolved, _same_shape, [x, *_placeholders(parts)], {}, np.empty(0, x.dtype))
     if is_unresolved(x) or any(isinstance(part, Array) for part in parts):
         return _get_lazy(x, parts)
-    return _pick(x, parts, ahead=False)
+    return _pick(x, parts, advanced_first=False)
 
 
 def _field(x: Array, key: Any) -> Array:
@@ -152,36 +156,36 @@ def _field(x: Array, key: Any) -> Array:
         return promise(unresolved, (*x.chunks, *inner), one.dtype)
     if is_unresolved(x):
         pushed = push_down(_field, [x], {"key": key})
-        return cast("Array", dispatch(operator.getitem, x, key) if pushed is None else pushed)
+        return dispatch(operator.getitem, x, key) if pushed is None else pushed
     read = operator.itemgetter(key)
     if inner:
-        # A field that is an array itself adds axes, so this is no elementwise function.
+        # A field that is itself an array adds axes, so reading it is not elementwise.
         return calls.whole(read, f"x[{key!r}]", [x], (*x.chunks, *inner), one.dtype)
     return elementwise.mapped(read, f"x[{key!r}]", [x], one.dtype)
 
 
 def _get_by_flag(x: Array, parts: list[Any]) -> Array:
     """Return the elements for an index with single booleans, which are masks of a new axis of length one."""
-    axes: list[Any] = []
+    axes: list[slice | None] = []
     for part in parts:
         if _is_mask(part):
-            axes += [slice(None)] * part.ndim or [None]
+            axes += [slice(None) for _ in part.shape] or [None]
         elif part is not None:
             axes.append(slice(None))
     inner = [part.reshape(1) if _is_mask(part) and not part.ndim else part for part in parts]
     return get(get(x, tuple(axes)), tuple(inner))
 
 
-def _elements(x: np.ndarray[Any, Any], parts: list[Any]) -> np.ndarray[Any, Any]:
+def _elements(x: NDArray, parts: list[Any]) -> NDArray:
     # With an ellipsis NumPy returns an array, even of a single object.
     return np.asarray(x)[(*parts, ...)]
 
 
-def _with_indices(parts: list[Any]) -> Callable[[Sequence[Any]], tuple[Any, ...]]:
-    """Return a function that puts elements in the places of an index's lazy arrays. It does not hold these arrays."""
+def _with_indices(parts: list[object]) -> Callable[[Sequence[NDArray]], tuple[Any, ...]]:
+    """Return a function that replaces the lazy arrays of an index by their values. It does not keep them alive."""
     known = [(isinstance(part, Array), None if isinstance(part, Array) else part) for part in parts]
 
-    def filled(indices: Sequence[Any]) -> tuple[Any, ...]:
+    def filled(indices: Sequence[NDArray]) -> tuple[Any, ...]:
         remaining = iter(indices)
         return tuple(next(remaining) if is_lazy else part for is_lazy, part in known)
 
@@ -191,42 +195,42 @@ def _with_indices(parts: list[Any]) -> Callable[[Sequence[Any]], tuple[Any, ...]
 def _get_lazy(x: Array, parts: list[Any]) -> Array:
     """Return the elements that an index selects if the array or the index is not known yet."""
     selection = selection_of(x)
-    pointers = [position for position, part in enumerate(parts) if isinstance(part, Array)]
-    has_mask = any(_is_mask(parts[position]) for position in pointers)
-    if pointers == [0] and has_mask and all(map(_is_whole, parts[1:])):
+    lazy = [position for position, part in enumerate(parts) if isinstance(part, Array)]
+    has_mask = any(_is_mask(parts[position]) for position in lazy)
+    if lazy == [0] and has_mask and all(map(_is_whole, parts[1:])):
         picked = _get_masked(x, parts[0])
         if picked is not None:
             return picked
-    elif selection is not None and not pointers and parts and _is_whole(parts[0]):
+    elif selection is not None and not lazy and parts and _is_whole(parts[0]):
         # Two index arrays, or one and a number, could move the masked axis.
-        if sum(map(_is_pointer, parts)) < 2:
+        if sum(map(_is_advanced, parts)) < 2:
             # The index leaves the masked axis alone, so it can be applied before the mask, which stays lazy.
             values = get(selection.values, tuple(parts))
             return apply_mask(values, selection.mask, (x.chunks[0], *values.chunks[1:]))
     elif not has_mask and not is_unresolved([x, parts]):
         if len(parts) == x.ndim == 1 and x.size <= calls.PIECE and parts[0].ndim:
-            # A short table goes to each block of the indices, which then need not be in memory together.
-            places, letters = parts[0], range(parts[0].ndim)
+            # Each block of the indices gets all of a short array, so the indices need not be in memory at once.
+            key, letters = parts[0], range(parts[0].ndim)
             return calls.in_pieces(
-                operator.getitem, "x[places]", [x, places], [[None], letters], letters, places.chunks, x.dtype
+                operator.getitem, "x[places]", [x, key], [[None], letters], letters, key.chunks, x.dtype
             )
 
         filled = _with_indices(parts)
 
-        def pick(block: np.ndarray[Any, Any], *indices: np.ndarray[Any, Any]) -> Any:
+        def pick(block: NDArray, *indices: NDArray) -> NDArray:
             return block[filled(indices)]
 
-        arrays = [x, *(parts[position] for position in pointers)]
-        chunks = list(_alike(x, *parts).chunks)
-        first = pointers[0]
-        if sum(map(_is_pointer, parts)) == 1:
+        arrays = [x, *(parts[position] for position in lazy)]
+        chunks = list(_same_shape(x, *parts).chunks)
+        first = lazy[0]
+        if sum(map(_is_advanced, parts)) == 1:
             # With a single index array, the axes that it gives keep its chunks.
             chunks[first : first + arrays[1].ndim] = arrays[1].chunks
         # Lazy indices may point anywhere, so NumPy gets the whole array.
         return calls.whole(pick, "x[places]", arrays, tuple(chunks), x.dtype)
     # The arrays of the index are computed first, and then only the elements that they select.
     selected = AwaitsLengths(lambda x, parts: get(x, tuple(parts)), [x], {}, values=parts)
-    return cast("Array", describe(selected, _alike, [x, *_unknown(parts)], {}))
+    return describe(selected, _same_shape, [x, *_placeholders(parts)], {})
 
 
 def _get_masked(x: Array, mask: Array) -> Array | None:
@@ -252,8 +256,8 @@ def _check_mask(x: Array, mask: Array) -> None:
         )
 
 
-def _unknown(parts: list[Any]) -> list[Any]:
-    """Return an index with results of the same shape. It has arrays of unknown lengths instead of masks."""
+def _placeholders(parts: list[Any]) -> list[Any]:
+    """Return an index that gives the same shape, with each mask replaced by placeholders for its index arrays."""
     key: list[Any] = []
     for part in parts:
         if _is_mask(part):
@@ -264,29 +268,27 @@ def _unknown(parts: list[Any]) -> list[Any]:
     return key
 
 
-def _alike(x: Array, *parts: Any, ahead: bool = False) -> Array:
+def _same_shape(x: Array, *parts: Any, advanced_first: bool = False) -> Array:
     """Return an array with the shape that an index gives, which does not depend on the values of its arrays."""
     zeros = [np.zeros(part.shape, int) if isinstance(part, (Array, np.ndarray)) else part for part in parts]
-    return _pick(x, zeros, ahead)
+    return _pick(x, zeros, advanced_first)
 
 
-def _pick(x: Array, parts: list[Any], ahead: bool) -> Array:
+def _pick(x: Array, parts: list[Any], advanced_first: bool) -> Array:
     """Return a view, by an integer, a slice or an index array for each axis.
 
-    Several index arrays are combined point by point. With `ahead`, their axes always come first in the
-    result.
+    Several index arrays are combined point by point. With `advanced_first`, their axes always come first.
     """
     parts = _without_masks(parts, x)
-    # As in NumPy, integers count as index arrays as soon as there is a real one, which affects the order of
-    # axes.
-    has_table = any(isinstance(part, np.ndarray) and part.ndim for part in parts)
-    tables: dict[int, np.ndarray[Any, Any]] = {}
+    # As in NumPy, integers count as index arrays if the key has a real one. This affects the order of axes.
+    has_array = any(isinstance(part, np.ndarray) and part.ndim for part in parts)
+    tables: dict[int, NDArray] = {}
     shape: list[int] = []
     chunks: list[tuple[int, ...]] = []
-    axes: list[Any] = []
-    runs: list[int] = []  # the positions of index arrays in the key
+    axes: list[ViewAxis] = []
+    positions: list[int] = []  # the positions of index arrays in the key
     axis = 0
-    at = None  # the axis of the result where the first index array stands
+    insert_at = None  # the first index array's axis in the result
     for position, part in enumerate(parts):
         if part is None:
             shape.append(1)
@@ -301,55 +303,57 @@ def _pick(x: Array, parts: list[Any], ahead: bool) -> Array:
             chunks.append(
                 x.chunks[axis] if part == slice(None) else chunking.selected(x.chunks[axis], chosen)
             )
-        elif has_table:
+        elif has_array:
             tables[axis] = _checked_indices(np.asarray(part), axis, length)
-            runs.append(position)
-            axes.append(None)
-            at = len(shape) if at is None else at
+            positions.append(position)
+            axes.append(0)  # replaced below
+            insert_at = len(shape) if insert_at is None else insert_at
         else:
             axes.append(_checked_index(part, axis, length))
         axis += 1
     if not tables:
         return from_node(node(x).view(shape, axes), chunks, x.dtype)
-    together = np.broadcast_shapes(*(table.shape for table in tables.values()))
+    common_shape = np.broadcast_shapes(*(table.shape for table in tables.values()))
     # As in NumPy, index arrays with a slice between them put their axes first.
-    apart = ahead or any(after - before > 1 for before, after in pairwise(runs))
-    first = 0 if apart or at is None else at
-    if len(together) > 1 and (own := _own_axes(tables, len(together))) is not None:
+    is_separated = advanced_first or any(after - before > 1 for before, after in pairwise(positions))
+    first = 0 if is_separated or insert_at is None else insert_at
+    if len(common_shape) > 1 and (own := _own_axes(tables, len(common_shape))) is not None:
         # Each index array varies along one axis, as those of np.ix_() do, so none has to be expanded.
-        grid = [(length,) for length in together]
-        axes = [_shifted(one, first, len(together)) for one in axes]
+        grid: list[tuple[int, ...]] = [(length,) for length in common_shape]
+        axes = [_shifted(one, first, len(common_shape)) for one in axes]
         for axis, table in tables.items():
             axes[axis], parts_along = _outer(table.reshape(-1), first + own[axis], x.chunks[axis])
             grid[own[axis]] = parts_along if table.size > 1 else grid[own[axis]]
-        shape[first:first], chunks[first:first] = together, grid
+        shape[first:first], chunks[first:first] = common_shape, grid
         return from_node(node(x).view(shape, axes), chunks, x.dtype)
-    count = math.prod(together)
-    # All points lie along one new axis, so the axes behind it move up by one. Its real shape comes at the
-    # end.
+    count = math.prod(common_shape)
+    # All points go along one new axis, which shifts the later axes by one. That axis is reshaped last.
     axes = [_shifted(one, first, 1) for one in axes]
     for axis, table in tables.items():
-        axes[axis] = (first, np.ascontiguousarray(np.broadcast_to(table, together)).reshape(-1))
+        axes[axis] = (first, np.ascontiguousarray(np.broadcast_to(table, common_shape)).reshape(-1))
     shape.insert(first, count)
     source = next(iter(tables))
     chunks.insert(first, chunking.taken(x.chunks[source], count))
     view = from_node(node(x).view(shape, axes), chunks, x.dtype)
-    if len(together) == 1:
+    if len(common_shape) == 1:
         return view
-    chunks[first : first + 1] = [(length,) for length in together]
-    shape[first : first + 1] = together
+    chunks[first : first + 1] = [(length,) for length in common_shape]
+    shape[first : first + 1] = common_shape
     return from_node(node(view).reshape(shape), chunks, x.dtype)
 
 
-def _shifted(axis: Any, first: int, count: int) -> Any:
+def _shifted(axis: ViewAxis, first: int, count: int) -> ViewAxis:
     """Return an axis of a view after `count` axes were inserted into the result at `first`."""
-    return axis if not isinstance(axis, tuple) or axis[0] < first else (axis[0] + count, *axis[1:])
+    if isinstance(axis, int) or len(axis) != 3:
+        return axis
+    along, start, step = axis
+    return along + count * (along >= first), start, step
 
 
-def _own_axes(tables: dict[int, np.ndarray[Any, Any]], ndim: int) -> dict[int, int] | None:
-    """Return the axis along which each index array varies, of their `ndim` common ones; None if one has several."""
+def _own_axes(tables: dict[int, NDArray], ndim: int) -> dict[int, int] | None:
+    """Return the one broadcast axis along which each index array varies, or None if an array varies along several."""
     varying = {
-        axis: [at for at, length in enumerate(table.shape, ndim - table.ndim) if length != 1]
+        axis: [along for along, length in enumerate(table.shape, ndim - table.ndim) if length != 1]
         for axis, table in tables.items()
     }
     if any(len(along) > 1 for along in varying.values()) or not all(table.size for table in tables.values()):
@@ -357,12 +361,12 @@ def _own_axes(tables: dict[int, np.ndarray[Any, Any]], ndim: int) -> dict[int, i
     return {axis: along[0] if along else 0 for axis, along in varying.items()}
 
 
-def _outer(table: np.ndarray[Any, Any], along: int, parts: tuple[int, ...]) -> tuple[Any, Any]:
+def _outer(table: NDArray, along: int, parts: tuple[int, ...]) -> tuple[ViewAxis, tuple[int, ...]]:
     """Return the axis of a view that takes some indices along an axis of the result, and its chunks."""
     start = int(table[0])
     if len(table) == 1:
         return start, (1,)
-    # xarray writes out the slices beside two lists. As slices again, they keep their chunks.
+    # If a key has two lists, xarray expands its slices to arrays. Turned back into slices, they keep their chunks.
     step = int(table[1]) - start
     if step and (np.diff(table) == step).all():
         return (along, start, step), chunking.selected(parts, range(start, int(table[-1]) + step, step))
@@ -392,7 +396,7 @@ class Points:
     def __init__(self, array: Array) -> None:
         self._array = array
 
-    def __getitem__(self, key: Any) -> Array:
+    def __getitem__(self, key: object) -> Array:
         parts = _each_axis(key, self._array.ndim)
         if any(part is None for part in parts):
             raise IndexError("vindex does not support new axes (None)")
@@ -400,13 +404,13 @@ class Points:
             return self._array[parts[0]]  # there are no axes to move
         if is_unresolved(self._array) or any(isinstance(part, Array) for part in parts):
             call = AwaitsLengths(lambda x, parts: Points(x)[tuple(parts)], [self._array], {}, values=parts)
-            return cast("Array", describe(call, _alike, [self._array, *_unknown(parts)], {"ahead": True}))
+            return describe(call, _same_shape, [self._array, *_placeholders(parts)], {"advanced_first": True})
         parts = [np.asarray(part) if isinstance(part, (list, Integral)) else part for part in parts]
         if not any(isinstance(part, np.ndarray) for part in parts):
             raise IndexError(
                 "vindex needs an array of indices for at least one axis; use x[...] if all are slices"
             )
-        return _pick(self._array, parts, ahead=True)
+        return _pick(self._array, parts, advanced_first=True)
 
 
 class Blocks:
@@ -429,7 +433,7 @@ class Blocks:
         """Return each chunk as an array."""
         return [self[block] for block in np.ndindex(self.shape)]
 
-    def __getitem__(self, key: Any) -> Array:
+    def __getitem__(self, key: object) -> Array:
         x = self._array
         chosen = [
             list(range(len(lengths))[part])
@@ -442,9 +446,9 @@ class Blocks:
             for numbers, lengths in zip(chosen, x.chunks, strict=True)
         ]
         if math.isnan(x.size):
-            # Where the chunks begin is known only when the array is counted.
+            # The chunk boundaries are known only after the lengths have been computed.
             return promise(AwaitsLengths(_blocks_of, [x, x.numblocks, key], {}), chunks, x.dtype)
-        keys: list[Any] = []
+        keys: list[slice | NDArray] = []
         for numbers, lengths in zip(chosen, x.chunks, strict=True):
             cuts = chunking.cuts(lengths)
             # Consecutive chunks are a slice, which needs no index for each element.
@@ -456,15 +460,15 @@ class Blocks:
         result = x
         # One axis at a time, because several index arrays in one key would be combined point by point.
         for axis, one in enumerate(keys):
-            result = result[(slice(None),) * axis + (one,)]
+            result = result[key_along(axis, one)]
         return with_chunks(result, tuple(chunks))
 
 
-def _blocks_of(x: Array, counts: tuple[int, ...], key: Any) -> Array:
+def _blocks_of(x: Array, counts: tuple[int, ...], key: object) -> Array:
     return Blocks(with_chunks(x, chunking.with_counts(x.chunks, counts)))[key]
 
 
-def put(x: Array, key: Any, value: Any) -> Array:
+def put(x: Array, key: object, value: object) -> Array:
     """Return the array with the selected elements replaced by `value`."""
     if x.dtype.hasobject:  # then a list may be an element
         return promise(AwaitsElements(_assigned, [x, key, value], {}), x.chunks, x.dtype)
@@ -492,20 +496,19 @@ def put(x: Array, key: Any, value: Any) -> Array:
 
     filled = _with_indices(parts)
 
-    def assign(block: Any, value: Any, *indices: Any) -> Any:
+    def assign(block: NDArray, value: NDArray, *indices: NDArray) -> NDArray:
         return _assigned(block, filled(indices), value)
 
-    # The engine has no expression for the remaining kinds of indices, so NumPy assigns to a copy of the whole
-    # array.
+    # The engine has no expression for other indices, so NumPy assigns to a copy of the whole array.
     return calls.whole(assign, "x[places] = value", [x, value, *arrays], x.chunks, x.dtype)
 
 
-def _put_field(x: Array, key: Any, value: Any) -> Array:
+def _put_field(x: Array, key: Any, value: object) -> Array:
     value = elementwise.asarray(value)
     if is_unresolved([x, value]):
         return promise(AwaitsLengths(_assigned, [x, key, value], {}), x.chunks, x.dtype)
 
-    def assign(block: Any, value: Any) -> Any:
+    def assign(block: NDArray, value: NDArray) -> NDArray:
         return _assigned(block, key, value)
 
     if np.zeros(1, x.dtype)[key].ndim > 1:
@@ -522,7 +525,7 @@ def _put_masked(x: Array, mask: Array, value: Array) -> Array | None:
     if is_unresolved([x, mask]):
         if value.ndim or x.ndim != mask.ndim:
             return None
-        return cast("Array | None", push_down(elementwise.where, [mask, value, x], {}))
+        return push_down(elementwise.where, [mask, value, x], {})
     _check_mask(x, mask)
     if chosen := selection_of(value):
         inner = x.shape[mask.ndim :]
@@ -535,9 +538,9 @@ def _put_masked(x: Array, mask: Array, value: Array) -> Array | None:
     return _replaced(mask, value, x)
 
 
-def _replaced(mask: Any, value: Array, x: Array) -> Array:
+def _replaced(mask: Array, value: Array, x: Array) -> Array:
     chosen = elementwise.where(mask, value, x)
-    # The choice has the byte order of this machine, and `x` keeps its own.
+    # where() returns native byte order, but `x` must keep its own.
     return from_node(node(elementwise.astype(chosen, x.dtype)), x.chunks, x.dtype)
 
 
@@ -550,9 +553,8 @@ def _assigned(x: Any, key: Any, value: Any) -> Any:
 def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
     """Replace elements at an integer or a slice for each axis; one axis may have an index array instead."""
     chosen: list[Any] = []
-    for axis, (part, length) in enumerate(
-        zip([part for part in parts if part is not None], x.shape, strict=True)
-    ):
+    indexed = [part for part in parts if part is not None]
+    for axis, (part, length) in enumerate(zip(indexed, x.shape, strict=True)):
         if isinstance(part, slice):
             chosen.append(range(*part.indices(length)))
         elif isinstance(part, np.ndarray) and part.ndim:
@@ -560,7 +562,7 @@ def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
         else:
             index = _checked_index(part, axis, length)
             chosen.append(range(index, index + 1))
-    wanted = _alike(x, *parts).shape
+    wanted = _same_shape(x, *parts).shape
     # NumPy accepts a value with additional leading axes of length one.
     while value.ndim > len(wanted) and value.shape[0] == 1:
         value = value[0]
@@ -576,48 +578,44 @@ def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
     box = _in_order(elementwise.broadcast(value, wanted), parts).reshape([len(indices) for indices in chosen])
     if all(isinstance(indices, range) and indices.step == 1 for indices in chosen):
         # Where the parts of an assembled array overlap, the last one counts.
-        parts_of_it = [([0] * x.ndim, node(x)), ([indices.start for indices in chosen], box)]
-        return from_node(ArrayNode.assemble(parts_of_it, list(x.shape)), x.chunks, x.dtype)
+        layers = [([0] * x.ndim, node(x)), ([indices.start for indices in chosen], box)]
+        return from_node(ArrayNode.assemble(layers, list(x.shape)), x.chunks, x.dtype)
     # Find for each element of `x` the element of `value` that replaces it, and a mask of those replaced.
     axes = []
-    mask: Any = None
+    masks = []
     for axis, (indices, length) in enumerate(zip(chosen, x.shape, strict=True)):
-        back = np.full(length, -1)
+        sources = np.full(length, -1)
         # If an index is repeated, its last value wins, as in NumPy.
-        back[np.asarray(indices)] = np.arange(len(indices))
-        axes.append((axis, np.maximum(back, 0)))
-        met = elementwise.asarray(back >= 0)[(slice(None), *(None,) * (x.ndim - axis - 1))]
-        mask = met if mask is None else mask & met
+        sources[np.asarray(indices)] = np.arange(len(indices))
+        axes.append((axis, np.maximum(sources, 0)))
+        masks.append(elementwise.asarray(sources >= 0)[(slice(None), *(None,) * (x.ndim - axis - 1))])
     spread = from_node(box.view(list(x.shape), axes), x.chunks, x.dtype)
-    return _replaced(mask, spread, x)
+    return _replaced(functools.reduce(operator.and_, masks), spread, x)
 
 
-def take(a: Any, indices: Any, axis: int | None = 0, mode: Any = "raise") -> Array:
+def take(a: ArrayLike, indices: ArrayLike, axis: int | None = 0, mode: str = "raise") -> Array:
     """Take elements along an axis, as :func:`numpy.take` does; along the first one by default, as in dask.
 
     >>> da.take(da.arange(10) * 2, [1, 3]).compute()
     array([2, 6])
     """
-    # np.take() flattens the array by default, so the function that stands for it is a separate one.
+    # np.take() flattens the array by default, so a separate function implements it.
     return _take(a, indices, axis=axis, mode=mode)
 
 
 def _in_order(value: Array, parts: Sequence[Any]) -> ArrayNode:
     """Return the value of an assignment with its axes in the order of the index."""
-    pointers = [position for position, part in enumerate(parts) if _is_pointer(part)]
-    tables = [position for position in pointers if np.ndim(parts[position])]
+    advanced = [position for position, part in enumerate(parts) if _is_advanced(part)]
+    tables = [position for position in advanced if np.ndim(parts[position])]
     # NumPy puts the axis of an index array first if a slice separates it from an integer.
-    if tables and pointers[-1] - pointers[0] >= len(pointers):
-        value = moveaxis(value, 0, sum(position not in pointers for position in range(tables[0])))
+    if tables and advanced[-1] - advanced[0] >= len(advanced):
+        value = moveaxis(value, 0, sum(position not in advanced for position in range(tables[0])))
     return node(value)
 
 
 @like(np.take)
-def _take(a: Any, indices: Any, axis: int | None = None, mode: Any = "raise") -> Array:
-    a = elementwise.asarray(a)
-    if axis is None or not a.ndim:
-        a, axis = a.ravel(), axis or 0
-    (axis,) = reductions.axes_of(axis, a.ndim)
+def _take(a: ArrayLike, indices: ArrayLike, axis: int | None = None, mode: str = "raise") -> Array:
+    a, axis = with_axis(atleast_1d(a), axis)
     positions: Any = indices if isinstance(indices, (Array, Integral)) else np.asarray(indices)
     if mode == "wrap":
         # The length may not fit the type of the indices. NumPy would combine uint64 with int64 to floats.
@@ -627,11 +625,11 @@ def _take(a: Any, indices: Any, axis: int | None = None, mode: Any = "raise") ->
         positions = elementwise.clip(positions, 0, a.shape[axis] - 1)
     elif mode != "raise":
         raise ValueError(f"mode must be 'raise', 'wrap' or 'clip', not {mode!r}")
-    return a[(slice(None),) * axis + (positions,)]
+    return a[key_along(axis, positions)]
 
 
-def shuffle(x: Any, indexer: Sequence[Sequence[int]], axis: int, chunks: str = "auto") -> Array:
-    """Reorder an axis by groups of indices, so that each group lies in a single chunk.
+def shuffle(x: ArrayLike, indexer: Sequence[Sequence[int]], axis: int, chunks: str = "auto") -> Array:
+    """Reorder an axis by groups of indices, so that each group is in a single chunk.
 
     >>> x = da.shuffle(da.arange(8, chunks=4), [[6, 5, 2], [4, 1], [3, 0, 7]], axis=0)
     >>> x.compute(), x.chunks
@@ -640,7 +638,7 @@ def shuffle(x: Any, indexer: Sequence[Sequence[int]], axis: int, chunks: str = "
     x = elementwise.asarray(x)
     if chunks != "auto":
         raise ValueError(f"chunks must be 'auto', not {chunks!r}; use rechunk() for others")
-    (axis,) = reductions.axes_of(axis, x.ndim)
+    (axis,) = axes_of(axis, x.ndim)
     mean = x._known()[axis] / len(x.chunks[axis])
     sizes = [0]
     # As in dask, a chunk takes further groups while it is shorter than those of `x`.
@@ -655,28 +653,24 @@ def shuffle(x: Any, indexer: Sequence[Sequence[int]], axis: int, chunks: str = "
 
 
 @like(np.compress)
-def compress(condition: Any, a: Any, axis: int | None = None) -> Array:
+def compress(condition: ArrayLike, a: ArrayLike, axis: int | None = None) -> Array:
     """Select the slices along an axis for which a condition is true, as :func:`numpy.compress` does.
 
     >>> da.compress([True, False, True], da.arange(3)).compute()
     array([0, 2])
     """
-    a = elementwise.asarray(a)
-    if axis is None or not a.ndim:
-        a, axis = a.ravel(), axis or 0
-    (axis,) = reductions.axes_of(axis, a.ndim)
+    a, axis = with_axis(atleast_1d(a), axis)
     known = (
         elementwise.astype(condition, bool) if isinstance(condition, Array) else np.asarray(condition, bool)
     )
     if known.ndim != 1:
         raise ValueError("condition must be a 1-d array")
-    # A shorter condition leaves out what follows it.
-    ahead = (slice(None),) * axis
-    return a[(*ahead, slice(len(known)))][(*ahead, known)]
+    # If the condition is shorter than the axis, the remaining slices are dropped.
+    return a[key_along(axis, slice(len(known)))][key_along(axis, known)]
 
 
 @like(np.extract)
-def extract(condition: Any, arr: Any) -> Array:
+def extract(condition: ArrayLike, arr: ArrayLike) -> Array:
     """Return the elements that satisfy a condition, as :func:`numpy.extract` does.
 
     >>> x = da.arange(5)
@@ -687,22 +681,21 @@ def extract(condition: Any, arr: Any) -> Array:
 
 
 class _NonzeroIndices(AwaitsElements):
-    """A call of `nonzero` or `argwhere`. On a cluster, or if they may not fit the memory limit, the engine finds the indices."""
+    """A call of `nonzero` or `argwhere`. The engine finds the indices on a cluster, or if they may not fit in memory."""
 
     def step(self, resolver: Resolver) -> Any:
         ((a,), _) = resolver.known(self.inputs)
         fits = 32 * a.size * a.ndim <= resolver.limit and running.engine_for([a]) is None
         if a.size <= calls.PIECE or fits or a.dtype.kind not in "biufc":
             return super().step(resolver)
-        # One flat index is stored for each element, in a file if need be, and those along the axes follow
-        # from it.
+        # Only flat indices are stored, in a file if necessary. The indices along the axes are derived from them.
         flat = elementwise.asarray(resolver.compute(creation.arange(a.size)[(a != 0).ravel()]))
         indices = [flat // math.prod(a.shape[axis + 1 :]) % length for axis, length in enumerate(a.shape)]
         return indices if self._function is np.nonzero else stack(indices, 1)
 
 
 @like(np.nonzero)
-def nonzero(a: Any) -> tuple[Array, ...]:
+def nonzero(a: ArrayLike) -> tuple[Array, ...]:
     """Return the indices of the elements that are not zero, as :func:`numpy.nonzero` does.
 
     >>> da.nonzero(da.asarray([0, 5, 0, 7]))[0].compute()
@@ -716,7 +709,7 @@ def nonzero(a: Any) -> tuple[Array, ...]:
 
 
 @like(np.flatnonzero)
-def flatnonzero(a: Any) -> Array:
+def flatnonzero(a: ArrayLike) -> Array:
     """Return the indices of nonzero elements in the flattened array, as :func:`numpy.flatnonzero` does.
 
     >>> da.flatnonzero(da.asarray([0, 5, 0, 7])).compute()
@@ -726,7 +719,7 @@ def flatnonzero(a: Any) -> Array:
 
 
 @like(np.argwhere)
-def argwhere(a: Any) -> Array:
+def argwhere(a: ArrayLike) -> Array:
     """Return the indices of nonzero elements, a row for each, as :func:`numpy.argwhere` does.
 
     >>> da.argwhere(da.eye(2)).compute()
@@ -738,7 +731,7 @@ def argwhere(a: Any) -> Array:
 
 
 @like(np.tril_indices)
-def tril_indices(n: int, k: int = 0, m: int | None = None, chunks: Any = "auto") -> tuple[Array, ...]:
+def tril_indices(n: int, k: int = 0, m: int | None = None, chunks: ChunksLike = "auto") -> tuple[Array, ...]:
     """Return the indices of the lower triangle of a matrix, as :func:`numpy.tril_indices` does.
 
     >>> da.tril_indices(2)[0].compute()
@@ -748,7 +741,7 @@ def tril_indices(n: int, k: int = 0, m: int | None = None, chunks: Any = "auto")
 
 
 @like(np.triu_indices)
-def triu_indices(n: int, k: int = 0, m: int | None = None, chunks: Any = "auto") -> tuple[Array, ...]:
+def triu_indices(n: int, k: int = 0, m: int | None = None, chunks: ChunksLike = "auto") -> tuple[Array, ...]:
     """Return the indices of the upper triangle of a matrix, as :func:`numpy.triu_indices` does.
 
     >>> da.triu_indices(2)[0].compute()
@@ -757,7 +750,7 @@ def triu_indices(n: int, k: int = 0, m: int | None = None, chunks: Any = "auto")
     return nonzero(~creation.tri(n, m, k - 1, bool, chunks))
 
 
-def _matrix(arr: Any) -> Array:
+def _matrix(arr: ArrayLike) -> Array:
     arr = elementwise.asarray(arr)
     if arr.ndim != 2:
         raise ValueError("input array must be 2-d")
@@ -765,7 +758,7 @@ def _matrix(arr: Any) -> Array:
 
 
 @like(np.tril_indices_from)
-def tril_indices_from(arr: Any, k: int = 0) -> tuple[Array, ...]:
+def tril_indices_from(arr: ArrayLike, k: int = 0) -> tuple[Array, ...]:
     """Return the indices of the lower triangle of an array, as :func:`numpy.tril_indices_from` does.
 
     >>> da.tril_indices_from(da.ones((2, 2)))[1].compute()
@@ -776,7 +769,7 @@ def tril_indices_from(arr: Any, k: int = 0) -> tuple[Array, ...]:
 
 
 @like(np.triu_indices_from)
-def triu_indices_from(arr: Any, k: int = 0) -> tuple[Array, ...]:
+def triu_indices_from(arr: ArrayLike, k: int = 0) -> tuple[Array, ...]:
     """Return the indices of the upper triangle of an array, as :func:`numpy.triu_indices_from` does.
 
     >>> da.triu_indices_from(da.ones((2, 2)))[1].compute()
@@ -787,7 +780,7 @@ def triu_indices_from(arr: Any, k: int = 0) -> tuple[Array, ...]:
 
 
 @like(np.unravel_index)
-def unravel_index(indices: Any, shape: Any, order: Any = "C") -> tuple[Array, ...]:
+def unravel_index(indices: ArrayLike, shape: Any, order: Any = "C") -> tuple[Array, ...]:
     """Turn indices of a flattened array into one for each axis, as :func:`numpy.unravel_index` does.
 
     >>> [one.compute() for one in da.unravel_index(da.asarray([1, 5]), (2, 3))]
@@ -796,14 +789,16 @@ def unravel_index(indices: Any, shape: Any, order: Any = "C") -> tuple[Array, ..
     x = elementwise.asarray(indices)
     axes = len(np.unravel_index(np.zeros(0 if np.size(shape) else (), x.dtype), shape, order))
 
-    def find(axis: int) -> Any:
+    def find(axis: int) -> Callable[[NDArray], NDArray]:
         return lambda block: np.unravel_index(block, shape, order)[axis]
 
     return tuple(elementwise.mapped(find(axis), "unravel_index", [x], np.int64) for axis in range(axes))
 
 
 @like(np.ravel_multi_index)
-def ravel_multi_index(multi_index: Any, dims: Any, mode: Any = "raise", order: Any = "C") -> Array:
+def ravel_multi_index(
+    multi_index: Iterable[object], dims: Any, mode: Any = "raise", order: Any = "C"
+) -> Array:
     """Turn an index for each axis into one of the flattened array, as :func:`numpy.ravel_multi_index` does.
 
     >>> da.ravel_multi_index(da.asarray([[0, 1], [1, 2]]), (2, 3)).compute()

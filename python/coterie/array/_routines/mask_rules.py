@@ -1,7 +1,7 @@
-"""Masked arrays: what an operation does to the elements, and what to the mask.
+"""Rules for masked arrays: how each operation treats the elements and the mask.
 
 A masked array is two arrays of the engine, its elements and its mask, so operations are fused and computed piece by piece
-as those of other arrays. The operations that are not listed here refuse masked arrays instead of ignoring the mask.
+as for other arrays. Operations that are not listed here raise an error instead of ignoring the mask.
 """
 
 from __future__ import annotations
@@ -17,21 +17,26 @@ import numpy as np
 from coterie.array._core.base import Array, arrays_in, map_arrays
 from coterie.array._core.dispatch import MASK_RULES
 from coterie.array._core.masks import is_masked, refuse_mask
+from coterie.array._core.types import ArrayLike, Axes
 from coterie.array._routines import creation, elementwise, indexing, reductions
 from coterie.array._routines.masking import data_of, fill_of, filled, make, mask_of
 
+# This package's implementation of a NumPy function, which a rule calls with arrays that have no mask.
+_Routine = Callable[..., Array]
+
 # ── Elementwise functions ────────────────────────────────────────────────────────────────────────────────────────────
 
-# NumPy masks what these functions give beyond the numbers. For others, it has a table of the arguments that they accept.
+# NumPy masks the results of these ufuncs that are not finite. For other ufuncs, it has a table of valid arguments.
 _FINITE = frozenset({np.power, np.float_power, np.reciprocal})
 
 
-def _elementwise(function: Callable[..., Any], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+def _elementwise(
+    function: Callable[..., Any], args: Sequence[object], kwargs: dict[str, object]
+) -> Array | tuple[Array, ...]:
     """Apply an elementwise function: a result is masked if an operand is, or if the function is undefined there."""
     arrays = arrays_in([args, kwargs])
     given, named = map_arrays(data_of, [list(args), kwargs])
-    # Masked elements are computed, too. That is harmless, as the engine neither warns nor raises for
-    # undefined results.
+    # Masked elements are computed, too. That is harmless, as undefined results cause no warning or error.
     data = function(*given, **named)
     mask = functools.reduce(operator.or_, map(mask_of, filter(is_masked, arrays)))
     # elementwise.apply() passes itself here, with the ufunc as its first argument.
@@ -40,7 +45,7 @@ def _elementwise(function: Callable[..., Any], args: Sequence[Any], kwargs: dict
     if ufunc in _FINITE:
         mask = mask | ~elementwise.apply(np.isfinite, data)
     elif domain is not None and len(given) == 2:
-        # The quotient would be greater than all numbers.
+        # Mask where the quotient would overflow.
         first, second = (elementwise.apply(np.absolute, one) for one in given)
         mask = mask | (first * np.finfo(float).tiny >= second)
     elif domain is not None:
@@ -51,7 +56,7 @@ def _elementwise(function: Callable[..., Any], args: Sequence[Any], kwargs: dict
     return make(data, mask, fill_of(kept, data.dtype))
 
 
-def where(condition: Any, x: Any, y: Any) -> Array:
+def where(condition: ArrayLike, x: object, y: object) -> Array:
     """Take elements and their masks from `x` or `y`; where the condition is masked, so is the result."""
     condition = elementwise.asarray(condition)
     x, y = (
@@ -69,57 +74,61 @@ def where(condition: Any, x: Any, y: Any) -> Array:
 # ── Other functions ──────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def _moved(function: Any, own: Any, *args: Any, **kwargs: Any) -> Array:
-    """Move the elements, and those of the mask in the same way."""
-    data = own(*map_arrays(data_of, args), **kwargs)
+def _moved(function: object, routine: _Routine, *args: object, **kwargs: object) -> Array:
+    """Rearrange the elements and the mask in the same way."""
+    data = routine(*map_arrays(data_of, args), **kwargs)
     kept = next(filter(is_masked, arrays_in(args)))
-    is_joint = function is np.concatenate  # other arrays without a mask say where elements go
+    is_joint = function is np.concatenate  # in other functions, arrays without a mask are indices or counts
     masks = map_arrays(lambda one: mask_of(one) if is_joint or is_masked(one) else one, args)
-    return make(data, own(*masks, **kwargs), fill_of(kept, data.dtype))
+    return make(data, routine(*masks, **kwargs), fill_of(kept, data.dtype))
 
 
-def _composed(_: Any, own: Any, *args: Any, **kwargs: Any) -> Any:
-    """Call a function that only combines operations with rules, and does not ask how many elements there are."""
+def _composed(_: object, routine: Any, *args: object, **kwargs: object) -> object:
+    """Call a function that is built only from operations with a rule, and does not count elements."""
     # The wrapper of @like would see the mask, and come back here.
-    return own.__wrapped__(*args, **kwargs)
+    return routine.__wrapped__(*args, **kwargs)
 
 
-def _like(_: Any, own: Any, x: Array, *args: Any, **kwargs: Any) -> Array:
-    data = own(data_of(x), *args, **kwargs)
+def _like(_: object, routine: _Routine, x: Array, *args: object, **kwargs: object) -> Array:
+    data = routine(data_of(x), *args, **kwargs)
     is_alike = data.shape == x.shape or math.isnan(data.size)
     return make(data, mask_of(x) if is_alike else creation.zeros_like(data, bool))
 
 
-def _padded(function: Any, own: Any, x: Array, width: Any, mode: Any = "constant", **kwargs: Any) -> Array:
+def _padded(
+    function: object, routine: _Routine, x: Array, width: object, mode: object = "constant", **kwargs: object
+) -> Array:
     # Other modes compute the border, and would use masked elements for that.
     if mode not in ("constant", "edge", "reflect", "symmetric", "wrap"):
         raise refuse_mask(function)
     # A constant border is not masked, whatever its value is.
     settings = {} if mode == "constant" else kwargs
-    return make(own(data_of(x), width, mode, **kwargs), own(mask_of(x), width, mode, **settings))
+    return make(routine(data_of(x), width, mode, **kwargs), routine(mask_of(x), width, mode, **settings))
 
 
-def _multiplied(_: Any, own: Any, first: Any, second: Any, *args: Any, **kwargs: Any) -> Array:
+def _multiplied(
+    _: object, routine: _Routine, first: ArrayLike, second: ArrayLike, *args: object, **kwargs: object
+) -> Array:
     """Multiply matrices without the masked elements; a result is masked if there are no others."""
     pair = [elementwise.asarray(one) for one in (first, second)]
-    data = own(*(filled(one, 0) for one in pair), *args, **kwargs)
+    data = routine(*(filled(one, 0) for one in pair), *args, **kwargs)
     # The same product of ones and zeros counts the terms in which neither factor is masked.
-    terms = own(*(elementwise.astype(~mask_of(one), float) for one in pair), *args, **kwargs)
+    terms = routine(*(elementwise.astype(~mask_of(one), float) for one in pair), *args, **kwargs)
     return make(data, terms == 0)
 
 
-def _scanned(function: Any, own: Any, x: Array, *args: Any, **kwargs: Any) -> Array:
-    data = own(filled(x, 0 if function is np.cumsum else 1), *args, **kwargs)
+def _scanned(function: object, routine: _Routine, x: Array, *args: object, **kwargs: object) -> Array:
+    data = routine(filled(x, 0 if function is np.cumsum else 1), *args, **kwargs)
     return make(data, mask_of(x) if data.ndim == x.ndim else mask_of(x).ravel())
 
 
 def _reduced(
-    function: Any,
-    own: Any,
+    function: object,
+    routine: _Routine,
     x: Array,
-    axis: Any = None,
+    axis: Axes = None,
     keepdims: bool = False,
-    where: Any = None,
+    where: ArrayLike | None = None,
     **settings: Any,
 ) -> Array:
     """Reduce the elements that are not masked. A result is masked if there are none, or too few for a variance."""
@@ -128,23 +137,23 @@ def _reduced(
         if x.dtype.kind not in "biuf":
             raise refuse_mask(function)
         # argmin() and argmax() have no `where`, and min() would raise an error if it excluded all elements.
-        limit = np.asarray(reductions._limit(x.dtype, _EXTREMES[function]), x.dtype)
-        data = own(elementwise.where(kept, data_of(x), limit), axis=axis, keepdims=keepdims, **settings)
+        limit = np.asarray(reductions.limit_of(x.dtype, _EXTREMES[function]), x.dtype)
+        data = routine(elementwise.where(kept, data_of(x), limit), axis=axis, keepdims=keepdims, **settings)
         if function in (np.argmin, np.argmax):
             return data
     else:
-        data = own(data_of(x), axis=axis, keepdims=keepdims, where=kept, **settings)
+        data = routine(data_of(x), axis=axis, keepdims=keepdims, where=kept, **settings)
     return make(data, reductions.sum(kept, axis=axis, keepdims=keepdims) <= settings.get("ddof", 0))
 
 
-def _range(_: Any, __: Any, x: Array, **kwargs: Any) -> Any:
+def _range(_: object, _routine: object, x: Array, **kwargs: Any) -> Array:
     return reductions.max(x, **kwargs) - reductions.min(x, **kwargs)
 
 
 # For each extreme, the sign of the infinite value that takes the place of masked elements.
-_EXTREMES = {np.min: 1, np.max: -1, np.argmin: 1, np.argmax: -1}
+_EXTREMES: dict[object, int] = {np.min: 1, np.max: -1, np.argmin: 1, np.argmax: -1}
 
-_FUNCTIONS: dict[Callable[..., Any], tuple[Any, ...]] = {
+_FUNCTIONS: dict[Callable[..., object], tuple[object, ...]] = {
     _moved: (
         np.broadcast_to, np.concatenate, np.diagonal, np.repeat, np.reshape, np.roll, np.squeeze, np.transpose,
     ),
@@ -171,20 +180,20 @@ MASK_RULES.update({function: rule for rule, functions in _FUNCTIONS.items() for 
 # ── Indexing ─────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def plain(key: Any) -> Any:
-    """Return an index without the masks of its arrays, which NumPy does not look at."""
+def plain(key: Any) -> object:
+    """Remove the masks from the arrays in an index, because NumPy ignores them."""
     if type(key) is tuple:
         return tuple(map(plain, key))
     return data_of(key) if is_masked(key) else key
 
 
-def get(x: Array, key: Any) -> Array:
+def get(x: Array, key: object) -> Array:
     """Return the elements that an index selects, with their masks."""
     data = indexing.get(data_of(x), key)
     return make(data, indexing.get(mask_of(x), key), fill_of(x, data.dtype))
 
 
-def put(x: Array, key: Any, value: Any) -> Array:
+def put(x: Array, key: object, value: object) -> Array:
     """Return the array with the selected elements replaced: by masked ones if `value` is masked."""
     data, mask = data_of(x), mask_of(x)
     if value is np.ma.masked:

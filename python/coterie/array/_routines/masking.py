@@ -9,11 +9,12 @@ import numpy as np
 
 from coterie.array._core.base import Array, new_array, with_chunks
 from coterie.array._core.masks import Masked, is_masked, parts_of
+from coterie.array._core.types import DType
 from coterie.array._routines import creation, elementwise
 
 
-def make(data: Array, mask: Array, fill_value: Any = None) -> Array:
-    """Return a masked array; `fill_value` is one for its dtype, or None."""
+def make(data: Array, mask: Array, fill_value: object = None) -> Array:
+    """Return a masked array. `fill_value` has the dtype of `data`, or is None for the default."""
     if mask.shape != data.shape and not math.isnan(data.size):
         mask = elementwise.broadcast(mask, data.shape)
     return new_array(None, data.chunks, data.dtype, Masked(data, mask, fill_value))
@@ -32,13 +33,13 @@ def mask_of(x: Array) -> Array:
     return creation.zeros_like(x, bool) if parts is None else with_chunks(parts.mask, x.chunks)
 
 
-def fill_of(x: Array, dtype: np.dtype[Any]) -> Any:
-    """Return the value of an array that replaces masked elements in one of type `dtype`, or None for the usual one."""
+def fill_of(x: Array, dtype: DType) -> Any:
+    """Return the fill value of `x` for a result of type `dtype`, or None for the default."""
     # The fill value of numbers means nothing for the result of a comparison.
     return parts.fill_value if (parts := parts_of(x)) and dtype.kind != "b" else None
 
 
-def filled(x: Array, value: Any) -> Array:
+def filled(x: Array, value: object) -> Array:
     """Replace masked elements by a value."""
     if not is_masked(x):
         return x

@@ -12,10 +12,11 @@ import numpy as np
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls
 from coterie.array._core.base import Array, from_node
-from coterie.array._core.calls import node
+from coterie.array._core.calls import Block, node
 from coterie.array._core.dispatch import like
+from coterie.array._core.types import ArrayLike, Axes, DType, DTypeLike, NDArray, Shape
 from coterie.array._routines import ranking, reductions
-from coterie.array._routines.arguments import check_split
+from coterie.array._routines.arguments import SplitEvery, axes_of, check_split
 from coterie.array._routines.elementwise import asarray, broadcast
 from coterie.array._routines.shapes import expand_dims, moveaxis, squeeze
 
@@ -25,70 +26,71 @@ __all__ = [
 
 
 def _ranked(
-    a: Any,
-    axis: Any,
+    a: ArrayLike,
+    axis: Axes,
     keepdims: bool,
-    function: Callable[..., Any],
+    function: Callable[..., NDArray],
     method: str = "median",
-    q: Any = None,
-    weights: Any = None,
+    q: ArrayLike | None = None,
+    weights: ArrayLike | None = None,
 ) -> Array:
-    """Apply a NumPy function that needs all elements along axes; several `q` add axes in front."""
+    """Apply a NumPy function that needs all elements along axes; an array `q` adds axes in front."""
     a = asarray(a)
     name = function.__name__
     if q is not None:
-        function = functools.partial(function, q=q)
-    axes = reductions.axes_of(axis, a.ndim)
-    # Of texts, a single result would have a dtype of its own length.
+        function = functools.partial(function, q=q, method=method)
+    axes = axes_of(axis, a.ndim)
+    # For strings, a trial would give the width of its own result, not that of the array.
     dtype = a.dtype if a.dtype.kind in "SU" else np.asarray(function(np.ones((1,) * a.ndim, a.dtype))).dtype
-    ahead = np.shape(q)
-    chunks = (*((length,) for length in ahead), *reductions._kept(a, axes, keepdims))
+    q_shape: Shape = () if q is None else np.shape(q)
+    chunks = (*((length,) for length in q_shape), *reductions.reduced_chunks(a, axes, keepdims))
     if a.size == 0:
-        if q is not None and not name.startswith("nan") and not reductions._count(a, axes):
+        if q is not None and not name.startswith("nan") and not reductions.count_along(a, axes):
             raise ValueError(f"{name} of an array without elements")
-        dtype = np.dtype(float) if dtype.kind in "biu" and not reductions._count(a, axes) else dtype
+        dtype = np.dtype(float) if dtype.kind in "biu" and not reductions.count_along(a, axes) else dtype
         with np.errstate(all="ignore"):
             missing = np.array(np.nan).astype(dtype)
         return from_node(ArrayNode.memory(missing).broadcast([sum(one) for one in chunks]), chunks, dtype)
-    if 0 < len(axes) < a.ndim and len(ahead) < 2 and weights is None:
+    if 0 < len(axes) < a.ndim and len(q_shape) < 2 and weights is None:
         one, *others = sorted(axes)
 
-        def along(block: Any) -> Any:
+        def along(block: NDArray) -> NDArray:
             block = _merged(block, one, others)
             if name.startswith("nan") and block.dtype.kind == "f":
                 result = _without_nan(getattr(np, name.removeprefix("nan")), block, one, dtype, q, method)
             else:
                 result = function(block, axis=one, keepdims=True)
-            # along() needs as many axes back as it gives, so the axis of `q` takes the place of the reduced
-            # one.
-            return np.moveaxis(result, 0, one).squeeze(one + 1) if ahead else result
+            # along() must get back as many axes as it passes, so the axis of `q` replaces the reduced one.
+            return np.moveaxis(result, 0, one).squeeze(one + 1) if q_shape else result
 
-        # The first axis is replaced by that of the results.
-        result = calls.along(along, name, a, [one, *others], [*(ahead or [1]), *[1] * len(others)], dtype)
-        if ahead:
+        # The first reduced axis holds the results.
+        result = calls.along(along, name, a, [one, *others], [*(q_shape or [1]), *[1] * len(others)], dtype)
+        if q_shape:
             result = expand_dims(moveaxis(result, one, 0), one + 1)
-        return result if keepdims else squeeze(result, tuple(axis + len(ahead) for axis in axes))
+        return result if keepdims else squeeze(result, tuple(axis + len(q_shape) for axis in axes))
     if ranking.is_for(a, axes, weights, method):
         return ranking.of_all(a, name, q, method, chunks, dtype)
-    given = None if axis is None else axes if np.ndim(axis) else axes[0]
+    given = None if axis is None else axes[0] if len(axes) == 1 else axes
 
-    def whole(block: Any, weights: Any = None) -> Any:
-        # The block is a copy then, so NumPy may reorder it instead of making another one.
+    def whole(block: NDArray, weights: NDArray | None = None) -> NDArray:
+        # Without weights the block is a copy, so NumPy may reorder it instead of copying it again.
         weighted = {"overwrite_input": True} if weights is None else {"weights": weights}
         return function(block, axis=given, keepdims=keepdims, **weighted)
 
-    arrays = [a] if weights is None else [a, _of_each(weights, a, axes[0])]
+    arrays = [a] if weights is None else [a, _broadcast_weights(weights, a, axes[0])]
     return calls.whole(whole, name, arrays, chunks, dtype, overwrites=weights is None)
 
 
-def _merged(block: Any, axis: int, others: list[int]) -> Any:
-    """Move the elements along later axes into one axis; these keep the length 1."""
+def _merged(block: NDArray, axis: int, others: list[int]) -> NDArray:
+    """Merge the later axes `others` into `axis`, and leave them with length 1."""
     shape = [1 if one in others else length for one, length in enumerate(block.shape)]
     shape[axis] = -1
     return np.moveaxis(block, others, range(axis + 1, axis + 1 + len(others))).reshape(shape)
 
 
-def _without_nan(function: Callable[..., Any], block: Any, axis: int, dtype: Any, q: Any, method: str) -> Any:
+def _without_nan(
+    function: Callable[..., NDArray], block: NDArray, axis: int, dtype: DType, q: Any, method: str
+) -> NDArray:
     """Apply a median or quantile to the numbers of each line, and keep the axis. NumPy's own functions loop over lines in Python."""
     settings = {} if q is None else {"q": q, "method": method}
     lines = np.moveaxis(block, axis, -1).copy().reshape(-1, block.shape[axis])
@@ -102,7 +104,7 @@ def _without_nan(function: Callable[..., Any], block: Any, axis: int, dtype: Any
     return result.reshape(*np.shape(q), *block.shape[:axis], 1, *block.shape[axis + 1 :])
 
 
-def _of_each(weights: Any, a: Array, axis: int) -> Array:
+def _broadcast_weights(weights: ArrayLike, a: Array, axis: int) -> Array:
     """Return the weight of each element: NumPy's functions that skip nan need them."""
     weights = asarray(weights)
     if weights.shape != (a.shape[axis],):
@@ -111,7 +113,7 @@ def _of_each(weights: Any, a: Array, axis: int) -> Array:
 
 
 @like(np.median)
-def median(a: Any, axis: Any = None, keepdims: bool = False) -> Array:
+def median(a: ArrayLike, axis: Axes = None, keepdims: bool = False) -> Array:
     """Return the median along axes, as :func:`numpy.median` does.
 
     >>> da.median(da.asarray([5, 1, 2])).compute()
@@ -121,7 +123,7 @@ def median(a: Any, axis: Any = None, keepdims: bool = False) -> Array:
 
 
 @like(np.nanmedian)
-def nanmedian(a: Any, axis: Any = None, keepdims: bool = False) -> Array:
+def nanmedian(a: ArrayLike, axis: Axes = None, keepdims: bool = False) -> Array:
     """Return the median along axes without nan, as :func:`numpy.nanmedian` does.
 
     >>> da.nanmedian(da.asarray([5, da.nan, 1, 2])).compute()
@@ -131,31 +133,30 @@ def nanmedian(a: Any, axis: Any = None, keepdims: bool = False) -> Array:
 
 
 def _quantile(
-    a: Any, q: Any, axis: Any, method: str, keepdims: bool, weights: Any, function: Callable[..., Any]
+    a: ArrayLike,
+    q: ArrayLike,
+    axis: Axes | str,
+    method: str,
+    keepdims: bool,
+    weights: ArrayLike | None,
+    function: Callable[..., NDArray],
 ) -> Array:
     if isinstance(axis, str):  # dask's third argument of percentile() is the method
-        axis, method = None, axis
-
+        return _quantile(a, q, None, axis, keepdims, weights, function)
     q = q.compute() if isinstance(q, Array) else q
-
-    def find(block: Any, **settings: Any) -> Any:
-        return function(block, method=method, **settings)
-
-    # _ranked() and ranking.of_all() tell by the name whether nan is skipped, and whether `q` is in per cent.
-    find.__name__ = function.__name__
-    return _ranked(a, axis, keepdims, find, method, q if np.ndim(q) == 0 else np.asarray(q), weights)
+    return _ranked(a, axis, keepdims, function, method, q if np.ndim(q) == 0 else np.asarray(q), weights)
 
 
 @like(np.percentile)
 def percentile(
-    a: Any,
-    q: Any,
-    axis: Any = None,
+    a: ArrayLike,
+    q: ArrayLike,
+    axis: Axes | str = None,
     method: str = "linear",
     keepdims: bool = False,
     *,
-    weights: Any = None,
-    internal_method: Any = None,
+    weights: ArrayLike | None = None,
+    internal_method: str | None = None,
 ) -> Array:
     """Return exact percentiles along axes, as :func:`numpy.percentile` does.
 
@@ -169,7 +170,13 @@ def percentile(
 
 @like(np.nanpercentile)
 def nanpercentile(
-    a: Any, q: Any, axis: Any = None, method: str = "linear", keepdims: bool = False, *, weights: Any = None
+    a: ArrayLike,
+    q: ArrayLike,
+    axis: Axes | str = None,
+    method: str = "linear",
+    keepdims: bool = False,
+    *,
+    weights: ArrayLike | None = None,
 ) -> Array:
     """Return percentiles along axes without nan, as :func:`numpy.nanpercentile` does.
 
@@ -181,7 +188,13 @@ def nanpercentile(
 
 @like(np.quantile)
 def quantile(
-    a: Any, q: Any, axis: Any = None, method: str = "linear", keepdims: bool = False, *, weights: Any = None
+    a: ArrayLike,
+    q: ArrayLike,
+    axis: Axes | str = None,
+    method: str = "linear",
+    keepdims: bool = False,
+    *,
+    weights: ArrayLike | None = None,
 ) -> Array:
     """Return exact quantiles along axes, as :func:`numpy.quantile` does.
 
@@ -193,7 +206,13 @@ def quantile(
 
 @like(np.nanquantile)
 def nanquantile(
-    a: Any, q: Any, axis: Any = None, method: str = "linear", keepdims: bool = False, *, weights: Any = None
+    a: ArrayLike,
+    q: ArrayLike,
+    axis: Axes | str = None,
+    method: str = "linear",
+    keepdims: bool = False,
+    *,
+    weights: ArrayLike | None = None,
 ) -> Array:
     """Return quantiles along axes without nan, as :func:`numpy.nanquantile` does.
 
@@ -203,7 +222,13 @@ def nanquantile(
     return _quantile(a, q, axis, method, keepdims, weights, np.nanquantile)
 
 
-def _top(block: Any, k: int, axis: int = -1, as_indices: bool = False, split_every: Any = None) -> Any:  # noqa: ARG001
+def _top(
+    block: NDArray,
+    k: int,
+    axis: int = -1,
+    as_indices: bool = False,
+    split_every: object = None,  # noqa: ARG001 - topk() passes it on
+) -> NDArray:
     """Return the greatest elements of a NumPy array, or their indices."""
     count = min(abs(k), block.shape[axis])
     if not count:
@@ -221,8 +246,10 @@ def _top(block: Any, k: int, axis: int = -1, as_indices: bool = False, split_eve
 _top_indices = functools.partial(_top, as_indices=True)
 
 
-def _along_top(a: Any, k: int, axis: int, function: Callable[..., Any], name: str, dtype: Any) -> Array:
-    (one,) = reductions.axes_of(axis, a.ndim)
+def _along_top(
+    a: Array, k: int, axis: int, function: Callable[..., NDArray], name: str, dtype: DTypeLike
+) -> Array:
+    (one,) = axes_of(axis, a.ndim)
     length = min(abs(k), a.shape[one])
     # With a larger `k`, the candidates of all pieces would be a large part of the array.
     if a.ndim == 1 and ranking.is_large(a) and 0 < length < calls.PIECE // 4:
@@ -234,8 +261,8 @@ def _along_top(a: Any, k: int, axis: int, function: Callable[..., Any], name: st
         if function is _top:
             return calls.whole(lambda values: _top(values, k), name, [best], ((length,),), dtype)
 
-        def best_indices(block: Any, block_id: Any, **settings: Any) -> Any:
-            return _top_indices(block, **settings) + cuts[block_id[0]]
+        def best_indices(block: NDArray, block_id: Block, k: int, axis: int) -> NDArray:
+            return _top_indices(block, k, axis) + cuts[block_id[0]]
 
         where = pieces.map_blocks(best_indices, dtype=dtype, **settings)
         return calls.whole(
@@ -245,7 +272,7 @@ def _along_top(a: Any, k: int, axis: int, function: Callable[..., Any], name: st
 
 
 @like(_top)
-def topk(a: Any, k: int, axis: int = -1, split_every: Any = None) -> Array:
+def topk(a: ArrayLike, k: int, axis: int = -1, split_every: SplitEvery = None) -> Array:
     """Return the `k` greatest elements along an axis, in descending order.
 
     With a negative `k`, return the ``-k`` least elements in ascending order.
@@ -259,7 +286,7 @@ def topk(a: Any, k: int, axis: int = -1, split_every: Any = None) -> Array:
 
 
 @like(_top_indices)
-def argtopk(a: Any, k: int, axis: int = -1, split_every: Any = None) -> Array:
+def argtopk(a: ArrayLike, k: int, axis: int = -1, split_every: SplitEvery = None) -> Array:
     """Return the indices of the `k` greatest elements along an axis; with a negative `k`, of the least.
 
     >>> da.argtopk(da.asarray([5, 1, 3, 6]), 2).compute()

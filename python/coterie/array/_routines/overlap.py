@@ -5,23 +5,42 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 from numbers import Integral
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from coterie.array._core import chunking
 from coterie.array._core.base import Array
+from coterie.array._core.types import NDArray
 from coterie.array._routines import elementwise, padding
+from coterie.array._routines.arguments import axis_of
 from coterie.array._routines.blocks import REMEDY, Blocks, Plan, aligned, fitting, lengths_of
 
 __all__ = ["map_overlap"]
 
 
-def _for_each_axis(thing: Any, ndim: int, default: Any) -> list[Any]:
+class Border(NamedTuple):
+    """How blocks are extended along one axis."""
+
+    before: int
+    after: int
+    #: The mode or the value for elements beyond the ends of the array. With None, blocks are not extended there.
+    boundary: object
+
+    def added(self, index: int, count: int) -> tuple[int, int]:
+        """Return how many elements are added before and after one of `count` blocks."""
+        if self.boundary is not None:
+            return self.before, self.after
+        return (0 if index == 0 else self.before), (0 if index == count - 1 else self.after)
+
+
+_NO_BORDER = Border(0, 0, None)
+
+
+def _for_each_axis(thing: object, ndim: int, default: object) -> list[Any]:
     if isinstance(thing, dict):
         for axis in thing:
-            if not -ndim <= axis < ndim:
-                raise np.exceptions.AxisError(axis, ndim)
+            axis_of(axis, ndim)
         return [thing.get(axis, thing.get(axis - ndim, default)) for axis in range(ndim)]
     if isinstance(thing, (tuple, list)):
         if len(thing) != ndim:
@@ -87,15 +106,20 @@ def map_overlap(
     arrays = [elementwise.asarray(arg) for arg in args]
     depths, boundaries = (one if isinstance(one, list) else [one] * len(arrays) for one in (depth, boundary))
     borders = [
-        _borders(deep, edge, array.ndim) for array, deep, edge in zip(arrays, depths, boundaries, strict=True)
+        borders_of(deep, edge, array.ndim)
+        for array, deep, edge in zip(arrays, depths, boundaries, strict=True)
     ]
     arrays = _aligned(arrays, borders, align_arrays, allow_rechunk)
     plan = Plan(func, *map(_widened, arrays, borders), **kwargs)
-    # Letters count axes from the last one. The first array with the most axes says what to remove from results.
+    # Letters count axes from the last one. The borders of the first array with the most axes are trimmed from results.
     most = max(range(len(arrays)), key=lambda index: arrays[index].ndim)
     edges = dict(enumerate(reversed(borders[most])))
     lengths = dict(enumerate(reversed(arrays[most].chunks)))
-    edges = {letter: edge for letter, edge in edges.items() if any(edge[:2]) and letter in plan.letters}
+    edges = {
+        letter: edge
+        for letter, edge in edges.items()
+        if (edge.before or edge.after) and letter in plan.letters
+    }
     if not trim:
         # Without trimming, the function may return the extended blocks or trim them itself. The engine needs
         # their lengths in advance, so a trial decides, unless chunks= says it.
@@ -105,15 +129,14 @@ def map_overlap(
                 for letter, parts in zip(plan.letters, plan.chunks, strict=True)
             ]
         return plan.array()
-    # The function returns blocks with these extended lengths. The plan then gets the trimmed ones, which
-    # `call` returns.
+    # The function returns blocks with these extended lengths. `call` trims them, and the plan gets the trimmed lengths.
     whole = plan.chunks
     cut = [
-        [_removed(edges.get(letter), index, len(parts)) for index in range(len(parts))]
+        [edges.get(letter, _NO_BORDER).added(index, len(parts)) for index in range(len(parts))]
         for letter, parts in zip(plan.letters, whole, strict=True)
     ]
 
-    def call(block: tuple[int, ...], blocks: list[Any], /, **named: Any) -> Any:
+    def call(block: tuple[int, ...], blocks: list[NDArray], /, **named: object) -> NDArray:
         shape = tuple(parts[index] for parts, index in zip(whole, block, strict=True))
         result = fitting(plan.call(block, blocks, **named), shape, plan.name, _REMEDY)
         ends = [each[index] for each, index in zip(cut, block, strict=True)]
@@ -128,53 +151,42 @@ def map_overlap(
     return plan.array(call)
 
 
-def _removed(border: tuple[int, int, Any] | None, index: int, count: int) -> tuple[int, int]:
-    """Return how many elements a block has in addition at each end."""
-    if border is None:
-        return 0, 0
-    before, after, edge = border
-    if edge is not None:
-        return before, after
-    return (0 if index == 0 else before), (0 if index == count - 1 else after)
-
-
-def _keeps(plan: Plan, edges: dict[int, tuple[int, int, Any]]) -> bool:
-    """Whether a function that should remove the results for added elements keeps them: small blocks tell it."""
+def _keeps(plan: Plan, edges: dict[int, Border]) -> bool:
+    """Whether a function leaves the added elements in its result, judging by a trial with small blocks."""
 
     def shape(letters: Sequence[int]) -> tuple[int, ...]:
-        # These blocks are longer than what is trimmed, so a function that trims them still has something to
-        # return.
-        return tuple(2 * sum(edges[one][:2]) + 3 if one in edges else 1 for one in letters)
+        # These blocks are longer than their borders, so the result is not empty if the function trims them.
+        return tuple(2 * (edges[one].before + edges[one].after) + 3 if one in edges else 1 for one in letters)
 
     given = [arg if letters is None else np.zeros(shape(letters), arg.dtype) for arg, letters in plan.pairs]
     try:
         with np.errstate(all="ignore"):
             return np.shape(plan.call((0,) * len(plan.letters), given, **plan.kwargs)) == shape(plan.letters)
-    except Exception:  # noqa: BLE001 - a function may not like such blocks; it is taken at its word
+    except Exception:  # noqa: BLE001 - a function may reject such blocks; assume that it trims
         return False
 
 
-def _borders(depth: Any, boundary: Any, ndim: int) -> list[tuple[int, int, Any]]:
-    """Return for each axis the depth before and after a block, and the boundary; None stands for "none"."""
+def borders_of(depth: object, boundary: object, ndim: int) -> list[Border]:
+    """Return the border of each axis, from the arguments of :func:`map_overlap`."""
     borders = []
-    for wish, edge in zip(
-        _for_each_axis(depth, ndim, 0), _for_each_axis(boundary, ndim, "none"), strict=True
-    ):
-        before, after = (wish, wish) if isinstance(wish, Integral) else wish
+    depths, boundaries = _for_each_axis(depth, ndim, 0), _for_each_axis(boundary, ndim, "none")
+    for axis_depth, edge in zip(depths, boundaries, strict=True):
+        before, after = (axis_depth, axis_depth) if isinstance(axis_depth, Integral) else axis_depth
         if min(before, after) < 0:
             raise ValueError(f"depth= must not be negative: {depth}")
-        borders.append((int(before), int(after), None if isinstance(edge, str) and edge == "none" else edge))
+        is_none = isinstance(edge, str) and edge == "none"
+        borders.append(Border(int(before), int(after), None if is_none else edge))
     return borders
 
 
 def _aligned(
-    arrays: Sequence[Array], borders: Sequence[list[tuple[int, int, Any]]], align: bool, allow_rechunk: bool
+    arrays: Sequence[Array], borders: Sequence[list[Border]], align: bool, allow_rechunk: bool
 ) -> list[Array]:
-    """Return the arrays with chunks that match, and that are as long as the overlap at least."""
+    """Return the arrays with chunks that match, and that are at least as long as the overlap."""
     deepest: dict[int, int] = {}
     for several in borders:
         for letter, border in enumerate(reversed(several)):
-            deepest[letter] = max(deepest.get(letter, 0), *border[:2])
+            deepest[letter] = max(deepest.get(letter, 0), border.before, border.after)
     letters = [tuple(range(array.ndim))[::-1] for array in arrays]
     if align and len(arrays) > 1:
         common = lengths_of(list(zip(arrays, letters, strict=True)), align=True)
@@ -184,8 +196,7 @@ def _aligned(
         array._known()
         chunks = tuple(
             parts
-            # An axis of length one is broadcast against the other arrays, and may be shorter than the
-            # overlap.
+            # An axis of length one is broadcast, and may be shorter than the overlap.
             if sum(parts) == 1 and deepest[letter] and len(arrays) > 1
             else _long_enough(parts, deepest[letter])
             for letter, parts in zip(each, array.chunks, strict=True)
@@ -199,7 +210,7 @@ def _aligned(
     return result
 
 
-def _widened(array: Array, borders: Sequence[tuple[int, int, Any]]) -> Blocks:
+def _widened(array: Array, borders: Sequence[Border]) -> Blocks:
     """Return the extended blocks of an array."""
     widened, ranges = array, []
     for axis, (length, (before, after, edge)) in enumerate(zip(array.shape, borders, strict=True)):
@@ -214,14 +225,14 @@ def _widened(array: Array, borders: Sequence[tuple[int, int, Any]]) -> Blocks:
 
 
 def _long_enough(parts: tuple[int, ...], depth: int) -> tuple[int, ...]:
-    """Return chunks that are as long as the overlap at least.
+    """Return chunks that are at least as long as the overlap.
 
-    As in dask, the chunks ahead of short ones are extended: by all of them, or by what they can spare.
+    As in dask, a short chunk borrows elements from the previous chunk, or joins it if that has too few to spare.
     """
     if min(parts) >= depth:
         return parts
     lengths: list[int] = []
-    was_long = False  # whether the chunk ahead can lend elements, or take a short one
+    was_long = False  # whether the previous chunk can lend elements, or absorb a short chunk
     for length in parts:
         if lengths and lengths[-1] < depth:
             lengths[-1] += length
@@ -245,7 +256,7 @@ def _long_enough(parts: tuple[int, ...], depth: int) -> tuple[int, ...]:
     return tuple(lengths)
 
 
-def _padded(array: Array, axis: int, before: int, after: int, edge: Any) -> Array:
+def _padded(array: Array, axis: int, before: int, after: int, edge: object) -> Array:
     widths = [(0, 0)] * array.ndim
     widths[axis] = (before, after)
     if isinstance(edge, str):

@@ -1,4 +1,4 @@
-"""Surrounding elements by others: borders, diagonal matrices and triangles."""
+"""Padding arrays, and building diagonal and triangular matrices."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ import numpy as np
 from coterie.array._core import calls
 from coterie.array._core.base import Array
 from coterie.array._core.dispatch import like
+from coterie.array._core.types import ArrayLike
 from coterie.array._routines import elementwise
+from coterie.array._routines.arguments import axis_of, key_along
 from coterie.array._routines.creation import arange, full, tri
 from coterie.array._routines.elementwise import asarray, astype
-from coterie.array._routines.shapes import _axis, broadcast_to, concatenate, diagonal
+from coterie.array._routines.shapes import broadcast_to, concatenate, diagonal
 
 __all__ = ["diag", "pad", "tril", "triu"]
 
@@ -22,7 +24,7 @@ _SUMMARIES = {"mean": "mean", "maximum": "max", "minimum": "min"}
 
 
 @like(np.pad)
-def pad(array: Any, pad_width: Any, mode: Any = "constant", **kwargs: Any) -> Array:
+def pad(array: ArrayLike, pad_width: Any, mode: Any = "constant", **kwargs: Any) -> Array:
     """Extend an array by a border, as :func:`numpy.pad` does.
 
     >>> da.pad(da.arange(3), 1, "edge").compute()
@@ -30,7 +32,7 @@ def pad(array: Any, pad_width: Any, mode: Any = "constant", **kwargs: Any) -> Ar
     """
     array = asarray(array)
     if isinstance(pad_width, dict):
-        given = {_axis(axis, array.ndim): width for axis, width in pad_width.items()}
+        given = {axis_of(axis, array.ndim): width for axis, width in pad_width.items()}
         pad_width = [given.get(axis, 0) for axis in range(array.ndim)]
         pad_width = [(one, one) if np.ndim(one) == 0 else one for one in pad_width]
     widths = np.broadcast_to(pad_width, (array.ndim, 2)).astype(int).tolist()
@@ -53,7 +55,7 @@ def pad(array: Any, pad_width: Any, mode: Any = "constant", **kwargs: Any) -> Ar
             lambda block: np.pad(block, widths, mode, **kwargs), "pad", [array], whole, array.dtype
         )
     padded = array.copy()
-    # Each axis pads what the earlier ones have made, which fills the corners as NumPy does.
+    # Each axis pads the result of the earlier axes, which fills the corners as NumPy does.
     for axis, (before, after) in enumerate(widths):
         parts = [padded]
         for side, width in enumerate((before, after)):
@@ -70,7 +72,7 @@ def pad(array: Any, pad_width: Any, mode: Any = "constant", **kwargs: Any) -> Ar
                 # Let NumPy pad the indices: they show which elements the border repeats.
                 indices = np.pad(np.arange(padded.shape[axis]), (before, after), mode)
                 indices = indices[:width] if side == 0 else indices[-width:]
-                border = padded[(slice(None),) * axis + (indices,)]
+                border = padded[key_along(axis, indices)]
             parts.insert(side * len(parts), border)
         padded = concatenate(parts, axis) if len(parts) > 1 else padded
     return padded
@@ -80,7 +82,7 @@ def _summary(array: Array, axis: int, width: int, mode: str, length: int | None,
     """Return a border that has the mean or extreme of `length` elements at one end of each line."""
     whole = array.shape[axis]
     length = min(length or whole, whole)
-    edge = array[(slice(None),) * axis + (slice(length) if side == 0 else slice(whole - length, None),)]
+    edge = array[key_along(axis, slice(length) if side == 0 else slice(whole - length, None))]
     value = getattr(edge, _SUMMARIES[mode])(axis, keepdims=True)
     # NumPy rounds the mean for integers, whereas the conversion would cut it off.
     value = value.round() if array.dtype.kind in "iu" else value
@@ -89,7 +91,7 @@ def _summary(array: Array, axis: int, width: int, mode: str, length: int | None,
 
 
 @like(np.diag)
-def diag(v: Any, k: int = 0) -> Array:
+def diag(v: ArrayLike, k: int = 0) -> Array:
     """Return the diagonal of a matrix, or a matrix with the given diagonal, as :func:`numpy.diag` does.
 
     >>> da.diag(da.asarray([1, 2])).compute()
@@ -109,19 +111,19 @@ def diag(v: Any, k: int = 0) -> Array:
     return pad(matrix, widths, constant_values=zero) if k else matrix
 
 
-def _triangle(m: Any, k: int, lower: bool) -> Array:
+def _triangle(m: ArrayLike, k: int, lower: bool) -> Array:
     m = asarray(m)
     if m.ndim == 0:
         raise ValueError("a triangle needs an array of at least one dimension")
     if m.ndim == 1:
         m = broadcast_to(m, (len(m), len(m)))
-    # The upper triangle from diagonal k on is what the lower one up to k - 1 leaves.
+    # The upper triangle from diagonal k is the complement of the lower triangle up to k - 1.
     mask = tri(m.shape[-2], m.shape[-1], k if lower else k - 1, bool, m.chunks[-2:])
     return elementwise.where(mask if lower else ~mask, m, np.zeros((), m.dtype))
 
 
 @like(np.tril)
-def tril(m: Any, k: int = 0) -> Array:
+def tril(m: ArrayLike, k: int = 0) -> Array:
     """Return the lower triangle of an array, with zeros above a diagonal, as :func:`numpy.tril` does.
 
     >>> da.tril(da.ones((2, 2))).compute()
@@ -132,7 +134,7 @@ def tril(m: Any, k: int = 0) -> Array:
 
 
 @like(np.triu)
-def triu(m: Any, k: int = 0) -> Array:
+def triu(m: ArrayLike, k: int = 0) -> Array:
     """Return the upper triangle of an array, with zeros below a diagonal, as :func:`numpy.triu` does.
 
     >>> da.triu(da.ones((2, 2))).compute()

@@ -1,4 +1,4 @@
-"""Products of matrices and tensors. NumPy computes them on whole arrays."""
+"""Products of matrices and tensors. NumPy computes them, on whole arrays or piece by piece."""
 
 from __future__ import annotations
 
@@ -7,28 +7,31 @@ import functools
 import os
 import string
 import threading
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterable, Sequence
+from types import EllipsisType
+from typing import Any, TypeVar
 
 import numpy as np
 
 from coterie._coterie import array_steps
 from coterie._pool import limits
 from coterie.array._core import calls
-from coterie.array._core.base import Array, from_node
+from coterie.array._core.base import Array, with_chunks
 from coterie.array._core.calls import node
 from coterie.array._core.dispatch import like
-from coterie.array._routines.arguments import check_split
+from coterie.array._core.types import ArrayLike, Casting, DTypeLike, NDArray, Shape
+from coterie.array._routines.arguments import SplitEvery, as_tuple, axis_of, check_split
 from coterie.array._routines.blocks import lengths_of
 from coterie.array._routines.elementwise import apply, asarray
-from coterie.array._routines.shapes import _axis
 
 __all__ = ["dot", "einsum", "matmul", "outer", "tensordot", "vdot"]
+
+_T = TypeVar("_T")
 
 
 @functools.cache
 def _openblas(paths: tuple[str, ...]) -> list[tuple[Callable[[], int], Callable[[int], None]]]:
-    """Return the functions of each loaded OpenBLAS that tell and set its number of threads. NumPy and SciPy have one each."""
+    """Return the getter and setter of the thread count of each loaded OpenBLAS. NumPy and SciPy bring one each."""
     libraries = []
     for path in paths:
         if "openblas" not in path.rsplit("/", 1)[1]:
@@ -48,7 +51,7 @@ class _OneThread:
     """A context in which OpenBLAS uses the calling thread alone, because others compute pieces at the same time.
 
     OpenBLAS's own threads busy-wait, and would take CPU time from the other pieces.
-    Several threads may be in it: the last one that leaves restores what the first one found.
+    Several threads may be in the context at once; the last one to leave restores the original thread count.
     """
 
     def __init__(self) -> None:
@@ -58,8 +61,7 @@ class _OneThread:
     def __enter__(self) -> None:
         with self._lock:
             self._inside += 1
-            # The setting is one for the whole process. A second thread would find 1, and restore that for
-            # good.
+            # The setting is process-wide. A second thread would save the value 1, and later restore it permanently.
             if self._inside == 1:
                 self._before = [(put, get()) for get, put in _openblas(limits.loaded())]
                 for put, _ in self._before:
@@ -72,7 +74,7 @@ class _OneThread:
                 self._restore()
 
     def __reduce__(self) -> str:
-        return "one_thread"  # a worker has its own
+        return "one_thread"  # a worker uses its own instance
 
     def _restore(self) -> None:
         for put, count in self._before:
@@ -90,7 +92,7 @@ one_thread = _OneThread()
 os.register_at_fork(after_in_child=one_thread.forked)
 
 
-def alone(function: Callable[..., Any], *blocks: Any) -> Any:
+def alone(function: Callable[..., _T], *blocks: NDArray) -> _T:
     """Call a function while OpenBLAS uses the calling thread alone."""
     with one_thread:
         return function(*blocks)
@@ -108,19 +110,24 @@ def _is_stored(array: Array) -> bool:
 
 
 def _product(
-    function: Any, name: str, arrays: list[Array], letters: Any, output: Any, chunks: Any, dtype: Any = None
+    function: Callable[..., NDArray],
+    name: str,
+    arrays: list[Array],
+    letters: Sequence[Sequence[object]],
+    output: Sequence[object],
+    chunks: Sequence[Shape],
+    dtype: DTypeLike | None = None,
 ) -> Array:
     kind = np.dtype(dtype) if dtype is not None else np.result_type(*(array.dtype for array in arrays))
-    # NumPy's products of whole arrays use all CPUs. What is not in memory need not come there as a whole.
+    # NumPy's products of whole arrays use all CPUs. Arrays that are not in memory are read in pieces instead.
     if all(map(_is_stored, arrays)) or kind.kind == "b":
         return calls.whole(function, name, arrays, tuple(chunks), kind)
-    return calls.in_pieces(
-        functools.partial(alone, function), name, arrays, letters, output, tuple(chunks), kind
-    )
+    single_threaded = functools.partial(alone, function)
+    return calls.in_pieces(single_threaded, name, arrays, letters, output, tuple(chunks), kind)
 
 
 @like(np.matmul)
-def matmul(a: Any, b: Any) -> Array:
+def matmul(a: ArrayLike, b: ArrayLike) -> Array:
     """Multiply matrices, as :func:`numpy.matmul` does.
 
     >>> da.matmul(da.eye(2), da.asarray([3.0, 4.0])).compute()
@@ -134,21 +141,21 @@ def matmul(a: Any, b: Any) -> Array:
         raise ValueError(
             f"matmul: shapes {a.shape} and {b.shape} do not match: {a.shape[-1]} columns, but {inner} rows"
         )
-    ahead = [(length,) for length in np.broadcast_shapes(a.shape[:-2], b.shape[:-2])]
+    batch = [(length,) for length in np.broadcast_shapes(a.shape[:-2], b.shape[:-2])]
     rows = [] if a.ndim == 1 else [a.chunks[-2]]
     columns = [] if b.ndim == 1 else [b.chunks[-1]]
-    # Axes ahead of the matrices are numbered from the last one, where those of both arrays correspond.
-    more = range(len(ahead))[::-1]
+    # Batch axes are numbered from the last one, where broadcasting aligns both arrays.
+    numbers = range(len(batch))[::-1]
     letters = [
-        [*more[len(ahead) - max(a.ndim - 2, 0) :], *["row"] * len(rows), "inner"],
-        [*more[len(ahead) - max(b.ndim - 2, 0) :], "inner", *["column"] * len(columns)],
+        [*numbers[len(batch) - max(a.ndim - 2, 0) :], *["row"] * len(rows), "inner"],
+        [*numbers[len(batch) - max(b.ndim - 2, 0) :], "inner", *["column"] * len(columns)],
     ]
-    output = [*more, *["row"] * len(rows), *["column"] * len(columns)]
-    return _product(np.matmul, "matmul", [a, b], letters, output, [*ahead, *rows, *columns])
+    output = [*numbers, *["row"] * len(rows), *["column"] * len(columns)]
+    return _product(np.matmul, "matmul", [a, b], letters, output, [*batch, *rows, *columns])
 
 
 @like(np.dot)
-def dot(a: Any, b: Any) -> Array:
+def dot(a: ArrayLike, b: ArrayLike) -> Array:
     """Multiply arrays, as :func:`numpy.dot` does.
 
     >>> da.dot(da.ones(3), da.ones(3)).compute()
@@ -161,7 +168,7 @@ def dot(a: Any, b: Any) -> Array:
 
 
 @like(np.vdot)
-def vdot(a: Any, b: Any) -> Array:
+def vdot(a: ArrayLike, b: ArrayLike) -> Array:
     """Return the dot product of two flattened arrays, the first one conjugated, as :func:`numpy.vdot` does.
 
     >>> da.vdot(da.ones((2, 2)), da.ones((2, 2))).compute()
@@ -171,7 +178,7 @@ def vdot(a: Any, b: Any) -> Array:
 
 
 @like(np.outer)
-def outer(a: Any, b: Any) -> Array:
+def outer(a: ArrayLike, b: ArrayLike) -> Array:
     """Return the outer product of two flattened arrays, as :func:`numpy.outer` does.
 
     >>> da.outer([1, 2], [3, 4]).compute()
@@ -182,7 +189,7 @@ def outer(a: Any, b: Any) -> Array:
 
 
 @like(np.tensordot)
-def tensordot(lhs: Any, rhs: Any, axes: Any = 2) -> Array:
+def tensordot(lhs: ArrayLike, rhs: ArrayLike, axes: Any = 2) -> Array:
     """Sum products along axes of two arrays, as :func:`numpy.tensordot` does.
 
     >>> da.tensordot(da.ones((2, 3)), da.ones((3, 4)), axes=1).compute()[0]
@@ -192,9 +199,8 @@ def tensordot(lhs: Any, rhs: Any, axes: Any = 2) -> Array:
     if isinstance(axes, (int, np.integer)):
         axes = (range(lhs.ndim - axes, lhs.ndim), range(axes))
     left, right = (
-        [int(axis) for axis in np.atleast_1d(list(one) if isinstance(one, range) else one)] for one in axes
+        [axis_of(axis, x.ndim) for axis in as_tuple(one)] for x, one in zip((lhs, rhs), axes, strict=True)
     )
-    left, right = [_axis(axis, lhs.ndim) for axis in left], [_axis(axis, rhs.ndim) for axis in right]
     if [lhs.shape[axis] for axis in left] != [rhs.shape[axis] for axis in right]:
         raise ValueError(f"shape-mismatch for sum: {lhs.shape} along {left}, and {rhs.shape} along {right}")
     chunks = [parts for axis, parts in enumerate(lhs.chunks) if axis not in left]
@@ -212,11 +218,11 @@ def tensordot(lhs: Any, rhs: Any, axes: Any = 2) -> Array:
 @like(np.einsum)
 def einsum(
     *operands: Any,
-    dtype: Any = None,
+    dtype: DTypeLike | None = None,
     optimize: Any = False,
     order: Any = "K",
-    casting: Any = "safe",
-    split_every: Any = None,
+    casting: Casting = "safe",
+    split_every: SplitEvery = None,
 ) -> Array:
     """Evaluate an expression in Einstein's summation convention, as :func:`numpy.einsum` does.
 
@@ -229,35 +235,30 @@ def einsum(
     arrays = [asarray(term) for term in terms]
     terms, output, chunks = _einsum_axes(subscripts.replace(" ", ""), arrays)
 
-    is_plain = (
-        dtype is None and len(arrays) == 2 and all(len(set(term)) == len(term) for term in (*terms, output))
-    )
     letters = max(terms, key=len)
-    kind = np.result_type(*(array.dtype for array in arrays)) if is_plain else None
-    # Weighted sums of what is not in memory become part of the pass that reads it.
-    if (
-        kind is not None
-        and kind in ("f4", "f8")
+    is_weighted_sum = (
+        dtype is None
+        and len(arrays) == 2
+        and all(len(set(term)) == len(term) for term in (*terms, output))
+        and np.result_type(*(array.dtype for array in arrays)) in ("f4", "f8")
         and set("".join(terms)) == set(letters)
-        and not all(map(_is_stored, arrays))
-    ):
+    )
+    # If an array is not in memory, the sum is fused into the pass that reads it.
+    if is_weighted_sum and not all(map(_is_stored, arrays)):
         first, second = (_aligned(array, term, letters) for array, term in zip(arrays, terms, strict=True))
-        total = (first * second).sum(
-            tuple(axis for axis, letter in enumerate(letters) if letter not in output)
-        )
-        total = _aligned(total, "".join(letter for letter in letters if letter in output), output)
-        return from_node(node(total), chunks, total.dtype)
-
-    def multiply(*blocks: Any) -> Any:
-        return np.einsum(subscripts, *blocks, dtype=dtype, optimize=optimize, order=order, casting=casting)
-
+        summed = tuple(axis for axis, letter in enumerate(letters) if letter not in output)
+        kept = "".join(letter for letter in letters if letter in output)
+        return with_chunks(_aligned((first * second).sum(summed), kept, output), tuple(chunks))
+    multiply = functools.partial(
+        np.einsum, subscripts, dtype=dtype, optimize=optimize, order=order, casting=casting
+    )
     return _product(multiply, "einsum", arrays, terms, output, chunks, dtype)
 
 
 def _aligned(array: Array, term: str, letters: str) -> Array:
-    """Return an array whose axes have the letters `term` with the axes `letters`; new ones have length 1."""
-    turned = array.transpose([term.index(letter) for letter in letters if letter in term])
-    return turned[tuple(slice(None) if letter in term else None for letter in letters)]
+    """Rearrange the axes of an array from the letters `term` to `letters`. New axes have length 1."""
+    transposed = array.transpose([term.index(letter) for letter in letters if letter in term])
+    return transposed[tuple(slice(None) if letter in term else None for letter in letters)]
 
 
 def _as_letters(operands: Sequence[Any]) -> list[Any]:
@@ -265,15 +266,15 @@ def _as_letters(operands: Sequence[Any]) -> list[Any]:
     # An implicit output is sorted by its letters, so these must be in the order of the numbers.
     alphabet = string.ascii_uppercase + string.ascii_lowercase
 
-    def letters(axes: Any) -> str:
-        return "".join("..." if axis is Ellipsis else alphabet[axis] for axis in axes)
+    def letters(axes: Iterable[int | EllipsisType]) -> str:
+        return "".join("..." if isinstance(axis, EllipsisType) else alphabet[axis] for axis in axes)
 
     arrays, axes = operands[: len(operands) // 2 * 2 : 2], operands[1::2]
     output = "->" + letters(operands[-1]) if len(operands) % 2 else ""
     return [",".join(map(letters, axes)) + output, *arrays]
 
 
-def _einsum_axes(subscripts: str, arrays: list[Array]) -> tuple[list[str], str, list[tuple[Any, ...]]]:
+def _einsum_axes(subscripts: str, arrays: list[Array]) -> tuple[list[str], str, list[Shape]]:
     """Return the letters of each array and of the result, and the chunks of the result."""
     inputs, arrow, output = subscripts.partition("->")
     terms = inputs.split(",")
@@ -293,8 +294,7 @@ def _einsum_axes(subscripts: str, arrays: list[Array]) -> tuple[list[str], str, 
     if arrow:
         output = output.replace("...", dots)
     else:
-        # NumPy's implicit output: the broadcast axes, then the letters that occur once, in alphabetical
-        # order.
+        # NumPy's implicit output has the broadcast axes, and then the letters that occur once, sorted.
         letters = "".join(terms)
         output = dots + "".join(
             sorted(one for one in set(letters) if letters.count(one) == 1 and one not in dots)

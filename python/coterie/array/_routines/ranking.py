@@ -1,7 +1,7 @@
 """Quantiles, order and distinct elements of large arrays, found piece by piece.
 
 NumPy's functions need two to four copies of the whole array. The functions here need little more than a piece for each
-thread, so the array may lie in a file, and all CPUs work.
+thread, so the array can stay in a file, and they use all CPUs.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice, pairwise
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
@@ -22,27 +22,25 @@ from coterie.array._core.base import Array, is_unresolved
 from coterie.array._core.calls import Ranks, node
 from coterie.array._core.ranks import in_two_passes
 from coterie.array._core.running import _threads
+from coterie.array._core.types import Chunks, DType, NDArray
 
-__all__ = ["TooManyError", "distinct", "first_indices", "is_for", "of_all", "sort", "sorted_along", "sorts"]
-
-_Elements = np.ndarray[Any, Any]
-# For methods that look at the neighbours of a position in the sorted array, the one that they choose; None stands for both.
-METHODS: dict[str, Callable[..., Any] | None] = {
+_T = TypeVar("_T")
+# For each method, how it rounds a position in the sorted array. None interpolates between both neighbours.
+METHODS: dict[str, Callable[[NDArray], NDArray] | None] = {
     "linear": None,
     "midpoint": None,
     "lower": np.floor,
     "higher": np.ceil,
     "nearest": np.around,
 }
-# How many elements show which values are near a rank, and how many around it are sorted in the end.
-_SAMPLE = 1 << 18
-_SORTED = 1 << 21
+_SAMPLE = 1 << 18  # the size of the sample that estimates the values near a rank
+_SORTED = 1 << 21  # the most elements around a rank that the last round sorts
 _SAMPLED = 1 / 6  # with a greater share in the sample, two passes hold about as much as a copy
 _LEAST = 1 << 10  # a smaller sample would hardly narrow a span
 _LONG_LINE = 1 << 10  # NumPy sorts shorter lines quickly on every CPU
 
 
-def _pieces(array: _Elements, start: int = 0) -> Iterator[tuple[int, _Elements]]:
+def _pieces(array: NDArray, start: int = 0) -> Iterator[tuple[int, NDArray]]:
     """Return views of an array in C order, each with the number of its first element."""
     if array.size <= calls.PIECE or not array.ndim:
         yield start, array
@@ -58,18 +56,15 @@ def _pieces(array: _Elements, start: int = 0) -> Iterator[tuple[int, _Elements]]
         yield start + first * row, array[first : first + step]
 
 
-def _fold(
-    function: Callable[[_Elements, int], Any], merge: Callable[[Any, Any], Any], array: _Elements
-) -> Any:
+def _fold(function: Callable[[NDArray, int], _T], merge: Callable[[_T, _T], _T], array: NDArray) -> _T:
     """Call a function for the elements of each piece, and join the results in their order."""
     count, pieces = max(_threads(None, None, None), 1), _pieces(array)
     # Like the digits of a binary counter: only results of equally many pieces are joined, so none is copied often.
-    joined: list[tuple[int, Any]] = []
+    joined: list[tuple[int, _T]] = []
     with ThreadPoolExecutor(count) as threads:
-        # map() submits all its work at once, so it gets only a few pieces for each thread: their results wait
-        # in memory.
-        while some := list(islice(pieces, 8 * count)):
-            for result in threads.map(lambda piece: function(piece[1].ravel(), piece[0]), some):
+        # map() submits all its work at once, and the results wait in memory, so it gets only a few pieces per thread.
+        while batch := list(islice(pieces, 8 * count)):
+            for result in threads.map(lambda piece: function(piece[1].ravel(), piece[0]), batch):
                 joined.append((1, result))
                 while len(joined) > 1 and joined[-2][0] == joined[-1][0]:
                     joined[-2:] = [(2 * joined[-1][0], merge(joined[-2][1], joined[-1][1]))]
@@ -86,24 +81,36 @@ class _Span(NamedTuple):
     high: Any
     below: int  # how many elements are less than `low`
     size: int  # how many are in the range
-    known: _Elements  # some or all of these, in order
+    known: NDArray  # some or all of these, in order
 
 
-def sorts(dtype: np.dtype[Any]) -> bool:
-    """Whether NumPy's quick, unstable sort serves for a type. On some CPUs it misplaces half precision."""
+class _Tally(NamedTuple):
+    """The counts of a span within some pieces, and a sample of its elements from each piece."""
+
+    below: int
+    size: int
+    samples: list[NDArray]
+
+    def span(self, low: object, high: object) -> _Span:
+        return _Span(low, high, self.below, self.size, _sort_lines(np.concatenate(self.samples)))
+
+
+def sorts(dtype: DType) -> bool:
+    """Whether NumPy's quick, unstable sort is safe for a dtype. On some CPUs it sorts float16 wrongly."""
     return dtype.kind in "iuf" and dtype != np.float16
 
 
-def is_for(array: Array, axes: Sequence[int], weights: Any, method: str) -> bool:
-    """Whether :func:`of_all` finds such quantiles: of all elements of a large array."""
+def is_for(array: Array, axes: Sequence[int], weights: object, method: str) -> bool:
+    """Whether :func:`of_all` applies: to unweighted quantiles of all elements of a large array."""
     is_plain = len(axes) == array.ndim and weights is None and sorts(array.dtype)
     return is_plain and array.size > calls.PIECE and method in (*METHODS, "median")
 
 
-def of_all(array: Array, name: str, q: Any, method: str, chunks: Any, dtype: Any) -> Array:
-    """Return what the function of NumPy's with this name returns for all elements."""
+def of_all(array: Array, name: str, q: Any, method: str, chunks: Chunks, dtype: DType) -> Array:
+    """Return the result of the NumPy function `name` for all elements."""
     q = np.true_divide(q, 100) if name.endswith("percentile") else q
-    array = array.astype(array.dtype.newbyteorder("="))  # a cluster's tasks get other numbers as raw bytes
+    # A cluster's tasks would get numbers of the other byte order as raw bytes.
+    array = array.astype(array.dtype.newbyteorder("="))
     least = 1 if name.startswith("nan") else array.size
     ranks = Ranks(functools.partial(_wanted, q, method), functools.partial(_statistic, q, method, least))
     # With this share, the sample and the elements near all ranks are about equally many.
@@ -111,7 +118,7 @@ def of_all(array: Array, name: str, q: Any, method: str, chunks: Any, dtype: Any
     if is_large(array) and array.size > 8 * calls.PIECE and 0 < share <= _SAMPLED:
         return in_two_passes(array, name, ranks, share, chunks, dtype)
 
-    def find(elements: _Elements) -> Any:
+    def find(elements: NDArray) -> object:
         span = _whole(elements)
         wanted = ranks.wanted(span.size) if span.size >= least else []
         return ranks.result(span.size, _at(elements, span, wanted))
@@ -119,7 +126,7 @@ def of_all(array: Array, name: str, q: Any, method: str, chunks: Any, dtype: Any
     return calls.marked(calls.whole(find, name, [array], chunks, dtype), ranks=ranks)
 
 
-def _neighbours(q: Any, method: str, count: int) -> tuple[Any, Any]:
+def _neighbours(q: Any, method: str, count: int) -> tuple[NDArray, NDArray]:
     """Return the positions of quantiles among sorted elements, and the ranks before and after them."""
     # NumPy multiplies in the precision of `q`, so single precision may round up beyond the last element.
     q = np.asarray(q, np.float32 if np.asarray(q).dtype == np.float32 else float)
@@ -132,13 +139,13 @@ def _neighbours(q: Any, method: str, count: int) -> tuple[Any, Any]:
 
 
 def _wanted(q: Any, method: str, count: int) -> list[int]:
-    """Return the ranks of the elements from which quantiles follow."""
+    """Return the ranks of the elements that determine the quantiles."""
     if method == "median":
         return sorted({(count - 1) // 2, count // 2})
     return np.unique(_neighbours(q, method, count)[1]).tolist()
 
 
-def _statistic(q: Any, method: str, least: int, count: int, elements: _Elements) -> Any:
+def _statistic(q: Any, method: str, least: int, count: int, elements: NDArray) -> object:
     """Return quantiles from the wanted elements; nan if fewer than `least` elements are numbers."""
     if count < least:
         return np.full(np.shape(q), np.nan)
@@ -148,44 +155,42 @@ def _statistic(q: Any, method: str, least: int, count: int, elements: _Elements)
     low, high = elements[np.searchsorted(np.unique(neighbours), neighbours)]
     if METHODS[method]:
         return low
-    # As NumPy does, so that both results have the same bits.
+    # This is NumPy's formula, so that the results have the same bits.
     share = positions - neighbours[0] if np.ndim(q) else float(positions - neighbours[0])
     apart = high - low
     return np.where(np.asarray(share) < 0.5, low + apart * share, high - apart * (1 - share))
 
 
-def _whole(array: _Elements) -> _Span:
+def _whole(array: NDArray) -> _Span:
     """Return the span of all numbers."""
     is_float = array.dtype.kind == "f"
     limits = (-np.inf, np.inf) if is_float else (np.iinfo(array.dtype).min, np.iinfo(array.dtype).max)
     low, high = map(array.dtype.type, limits)
     share = _share(array.size, 1)
 
-    def look(piece: _Elements, start: int) -> tuple[int, list[_Elements]]:
+    def look(piece: NDArray, start: int) -> _Tally:
         numbers = piece[~np.isnan(piece)] if is_float and np.isnan(piece.min()) else piece
-        return len(numbers), [_sample(numbers, share, np.random.default_rng(start))]
+        return _Tally(0, len(numbers), [_sample(numbers, share, np.random.default_rng(start))])
 
-    count, samples = _fold(look, _added, array)
-    return _Span(low, high, 0, count, _sort_lines(np.concatenate(samples)))
+    return _fold(look, _added, array).span(low, high)
 
 
-def _sample(elements: _Elements, share: float, random: np.random.Generator) -> _Elements:
-    """Return a random share of some elements, as a copy: a view would keep the whole piece in memory."""
+def _sample(elements: NDArray, share: float, random: np.random.Generator) -> NDArray:
+    """Return a random share of the elements, as a copy: a view would keep the whole piece in memory."""
     if share == 1 or not len(elements):
         return elements.copy()
     return elements[random.integers(0, len(elements), math.ceil(len(elements) * share))]
 
 
-def _added(one: tuple[Any, ...], other: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Add the counts of two tallies, and join their lists."""
-    return tuple(a + b for a, b in zip(one, other, strict=True))
+def _added(one: _Tally, other: _Tally) -> _Tally:
+    return _Tally(one.below + other.below, one.size + other.size, one.samples + other.samples)
 
 
-def _at(array: _Elements, span: _Span, ranks: list[int]) -> _Elements:
+def _at(array: NDArray, span: _Span, ranks: list[int]) -> NDArray:
     """Return the elements that have these ranks in the sorted array, all of which are in `span`."""
     if len(span.known) == span.size:
         return span.known[ranks]
-    by_rank: dict[int, Any] = {}
+    by_rank: dict[int, object] = {}
     near = dict.fromkeys(ranks, span)
     # Each round is one pass over the array for all ranks. The sample suggests a narrow span for each rank,
     # and the pass counts exactly. So a bad sample costs another round, but never gives a wrong result.
@@ -210,13 +215,13 @@ def _at(array: _Elements, span: _Span, ranks: list[int]) -> _Elements:
     return np.array([by_rank[rank] for rank in ranks], array.dtype)
 
 
-def _count(span: _Span, low: Any, high: Any) -> float:
+def _count(span: _Span, low: float, high: float) -> float:
     """Estimate how many elements of a span are between two values."""
     return span.size * float(np.mean((span.known >= low) & (span.known <= high)))
 
 
 def _share(count: float, spans: int) -> float:
-    """Return which part of a span's elements is needed, if there are so many: all of them, or a sample."""
+    """Return the share of a span's `count` elements to keep: all of them, or a sample if there are many."""
     # The spans share the budgets, so that many quantiles need little more memory than one.
     if count <= max(_SORTED / spans, 4 * _LEAST):
         return 1
@@ -227,7 +232,7 @@ def _narrowed(span: _Span, rank: int) -> tuple[Any, Any]:
     """Return the ends of a narrower span that has the element with this rank almost certainly."""
     low, high, below, count, known = span
     if len(known) < _LEAST // 4:
-        return low, high  # what is left beside another span: it gets a new sample
+        return low, high  # too few sampled values are left in this span, so it gets a new sample
     # The rank's position in the sample is binomially distributed, with a standard deviation of at most √n / 2.
     middle = int((rank - below) / count * len(known))
     step = math.isqrt(len(known)) // 4
@@ -250,18 +255,17 @@ def _outside(span: _Span, one: _Span, is_below: bool) -> _Span:
 
 
 def _next(value: Any, towards: Any) -> Any:
-    """Return the number of the same type that comes after another one."""
+    """Return the next number of the same dtype, in the direction of `towards`."""
     if value.dtype.kind == "f":
         return np.nextafter(value, towards)
     return value.dtype.type(int(value) + (1 if towards > value else -1))
 
 
-def _look(array: _Elements, spans: Sequence[tuple[Any, Any]], shares: Sequence[float]) -> list[_Span]:
+def _look(array: NDArray, spans: Sequence[tuple[Any, Any]], shares: Sequence[float]) -> list[_Span]:
     """Count the elements below and in each span, and return a share of the latter."""
 
-    def look(piece: _Elements, start: int) -> list[tuple[int, int, list[_Elements]]]:
-        # Each span costs several comparisons of the whole piece. For many spans, one sort and binary searches
-        # replace them.
+    def look(piece: NDArray, start: int) -> list[_Tally]:
+        # Each span costs several comparisons of the whole piece. For many spans, sorting and searching is faster.
         many = len(spans) > 8
         piece = sorted_along(piece, 0) if many else piece
         # The seed depends on the piece alone, so the samples are the same with any number of threads.
@@ -275,25 +279,19 @@ def _look(array: _Elements, spans: Sequence[tuple[Any, Any]], shares: Sequence[f
                 is_below = piece < low
                 first = int(np.count_nonzero(is_below))
                 inside = piece[np.flatnonzero((piece <= high) ^ is_below)]
-            # If all these elements are equal, their count says everything.
+            # If all these elements are equal, their count is enough.
             kept = _sample(inside, 0 if low == high else share, random)
-            tallies.append((first, len(inside), [kept]))
+            tallies.append(_Tally(first, len(inside), [kept]))
         return tallies
 
-    def merge(one: Any, other: Any) -> Any:
-        return [_added(*both) for both in zip(one, other, strict=True)]
-
-    tallies = _fold(look, merge, array)
-    return [
-        _Span(*span, below, count, _sort_lines(np.concatenate(inside)))
-        for span, (below, count, inside) in zip(spans, tallies, strict=True)
-    ]
+    totals = _fold(look, lambda one, other: list(map(_added, one, other)), array)
+    return [tally.span(*ends) for ends, tally in zip(spans, totals, strict=True)]
 
 
 # ── Sorting ──────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def sort(array: _Elements) -> _Elements:
+def sort(array: NDArray) -> NDArray:
     """Sort all elements in place, with all CPUs."""
     count = max(_threads(None, None, None), 1)
     cuts = [len(array) * part // count for part in range(count + 1)]
@@ -306,14 +304,14 @@ def sort(array: _Elements) -> _Elements:
     return array
 
 
-def sorted_along(array: _Elements, axis: int) -> _Elements:
+def sorted_along(array: NDArray, axis: int) -> NDArray:
     """Return a copy of an array of numbers that is sorted along an axis."""
     if not _is_for_engine(array.dtype, array.shape[axis]):
         return np.sort(array, axis)
     return np.moveaxis(_sort_lines(np.moveaxis(array, axis, -1).copy()), -1, axis)
 
 
-def _sort_lines(array: _Elements) -> _Elements:
+def _sort_lines(array: NDArray) -> NDArray:
     """Sort numbers along the last axis, in place."""
     if array.size and array.flags.carray and _is_for_engine(array.dtype, array.shape[-1]):
         array_sort(array)
@@ -322,7 +320,7 @@ def _sort_lines(array: _Elements) -> _Elements:
     return array
 
 
-def _is_for_engine(dtype: np.dtype[Any], length: int) -> bool:
+def _is_for_engine(dtype: DType, length: int) -> bool:
     """Whether the engine sorts such lines faster than NumPy."""
     return length >= _LONG_LINE and dtype in (np.float64, np.int64, np.uint64) and _is_numpy_slow()
 
@@ -335,7 +333,7 @@ def _is_numpy_slow() -> bool:
     """
     samples = np.random.default_rng(0).random((3, 8 * _LONG_LINE))
 
-    def seconds(function: Callable[[_Elements], None], line: _Elements) -> float:
+    def seconds(function: Callable[[NDArray], None], line: NDArray) -> float:
         start = time.thread_time()
         function(line)
         return time.thread_time() - start
@@ -350,10 +348,10 @@ def _is_numpy_slow() -> bool:
 
 
 class TooManyError(Exception):
-    """There are more distinct elements than memory has room for."""
+    """The distinct elements do not fit in memory."""
 
 
-def first_indices(array: _Elements, values: _Elements, indices: _Elements) -> _Elements:
+def first_indices(array: NDArray, values: NDArray, indices: NDArray) -> NDArray:
     """Lower the index of each distinct value to that of its first element in an array."""
     for start, piece in _pieces(array):
         distinct_values, first = np.unique(piece, return_index=True)
@@ -363,18 +361,18 @@ def first_indices(array: _Elements, values: _Elements, indices: _Elements) -> _E
 
 
 def distinct(
-    array: _Elements, return_index: bool, return_counts: bool, most: float = math.inf
-) -> list[_Elements]:
-    """Return what :func:`numpy.unique` returns for all elements, unless more than `most` come together."""
+    array: NDArray, return_index: bool, return_counts: bool, most: float = math.inf
+) -> list[NDArray]:
+    """Return the results of :func:`numpy.unique`; raise `TooManyError` if a merge has more than `most` values."""
 
-    def find(piece: _Elements, start: int) -> list[_Elements]:
+    def find(piece: NDArray, start: int) -> list[NDArray]:
         outputs: Any = np.unique(piece, return_index=return_index, return_counts=return_counts)  # type: ignore[call-overload]
         outputs = list(outputs) if isinstance(outputs, tuple) else [outputs]
         if return_index:
             outputs[1] += start
         return outputs
 
-    def merge(one: list[_Elements], other: list[_Elements]) -> list[_Elements]:
+    def merge(one: list[NDArray], other: list[NDArray]) -> list[NDArray]:
         if len(one[0]) + len(other[0]) > most:
             raise TooManyError
         values, first, where = np.unique(
@@ -382,7 +380,7 @@ def distinct(
         )
         merged = [values]
         if return_index:
-            # `one` is the earlier part of the array, and unique() names first occurrences, so this is the
+            # `one` is the earlier part of the array, and unique() returns first occurrences, so this is the
             # least index.
             merged.append(np.concatenate([one[1], other[1]])[first])
         if return_counts:
@@ -395,5 +393,5 @@ def distinct(
 
 
 def is_large(a: Array) -> bool:
-    """Whether an array is not in memory, and should not come there as a whole."""
+    """Whether an array is not in memory, and is too large to load whole."""
     return not is_unresolved(a) and a.size > calls.PIECE and not node(a).is_memory

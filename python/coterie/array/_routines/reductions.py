@@ -16,14 +16,15 @@ import numpy as np
 
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, from_node, is_same, is_unresolved
-from coterie.array._core.calls import node
+from coterie.array._core.calls import Region, node
 from coterie.array._core.dispatch import dispatch
 from coterie.array._core.masks import is_masked, unmasked
 from coterie.array._core.selection import apply_mask, selection_of
 from coterie.array._core.sources import takes
+from coterie.array._core.types import ArrayLike, Axes, DType, DTypeLike, NDArray, Span
 from coterie.array._core.unresolved import AwaitsElements, promise
-from coterie.array._routines import blocks, creation, elementwise, masking, scans, shapes
-from coterie.array._routines.arguments import Options, check_split, write
+from coterie.array._routines import arguments, blocks, creation, elementwise, masking, scans, shapes
+from coterie.array._routines.arguments import Options, Out, SplitEvery, check_split, key_along, write
 from coterie.array._routines.elementwise import asarray, astype
 
 __all__ = [
@@ -33,43 +34,37 @@ __all__ = [
 ]  # fmt: skip
 
 
-def axes_of(axis: Any, ndim: int) -> tuple[int, ...]:
-    """Return the axes that `axis` names, counted from 0; raise an error for axes that do not exist."""
-    if axis is None:
-        return tuple(range(ndim))
-    axes = axis if isinstance(axis, tuple) else (axis,) if np.ndim(axis) == 0 else tuple(axis)
-    for one in axes:
-        if not -ndim <= one < ndim:
-            raise np.exceptions.AxisError(one, ndim)
-    normalized = tuple(one % ndim for one in axes)
-    if len(set(normalized)) < len(normalized):
-        raise ValueError("duplicate value in 'axis'")
-    return normalized
+# Distinct axes, counted from 0.
+_Axes = tuple[int, ...]
 
 
-def _kept(x: Array, axes: tuple[int, ...], keepdims: bool) -> chunking.Chunks:
+def reduced_chunks(x: Array, axes: _Axes, keepdims: bool) -> chunking.Chunks:
+    """Return the chunks of a reduction's result."""
     if keepdims:
         return tuple((1,) if axis in axes else parts for axis, parts in enumerate(x.chunks))
     return tuple(parts for axis, parts in enumerate(x.chunks) if axis not in axes)
 
 
-# ── What all reductions have in common ───────────────────────────────────────────────────────────────────────────────
+_kept, axes_of = reduced_chunks, arguments.axes_of  # the names in _array.py and _interop/protocols.py
 
 
-# NumPy's ufuncs take a scalar for an array of one axis; these functions do not.
+# ── Code that all reductions share ───────────────────────────────────────────────────────────────────────────────────
+
+
+# NumPy's other reductions accept axis=0 or axis=-1 for a scalar; these do not.
 _STRICT = (np.mean, np.var, np.std)
 
 
 @functools.cache
 def _options_of(core: Callable[..., Array]) -> frozenset[str]:
-    return frozenset(inspect.signature(core).parameters) | {"out", "split_every"}
+    return Options.__optional_keys__ & {*inspect.signature(core).parameters, "out", "split_every"}
 
 
 def _reduce(
-    numpy_function: Callable[..., Any],
+    numpy_function: Callable[..., NDArray],
     core: Callable[..., Array],
-    a: Any,
-    axis: Any,
+    a: ArrayLike,
+    axis: Axes,
     keepdims: bool,
     options: Options,
     **own: Any,
@@ -98,12 +93,12 @@ def _reduce(
         axis = None
     axes = axes_of(axis, x.ndim)
     if x.dtype.hasobject:
-        chunks = _kept(x, axes, keepdims)
+        chunks = reduced_chunks(x, axes, keepdims)
         result = _by_numpy(numpy_function, x, chunks, axis=axis, keepdims=keepdims, **own, **given)
     elif is_unresolved(x) or (given and is_unresolved(given)):
-        result = _before_selection(core, x, axes, keepdims, {**own, **given})
-        if result is None:
-            result = dispatch(numpy_function, x, axis=axis, keepdims=keepdims, **own, **given)
+        fused = _before_selection(core, x, axes, keepdims, {**own, **given})
+        call = functools.partial(dispatch, numpy_function, x, axis=axis, keepdims=keepdims)
+        result = call(**own, **given) if fused is None else fused
     else:
         if "where" in given:
             mask = astype(asarray(given["where"]), bool)
@@ -113,8 +108,8 @@ def _reduce(
     return result if out is None else write(out, result, "unsafe")
 
 
-# What combines two windows that follow each other.
-_JOINING: dict[Any, np.ufunc] = {
+# For each reduction, the ufunc that combines the results of two adjacent windows.
+_JOINING: dict[object, np.ufunc] = {
     np.sum: np.add,
     np.prod: np.multiply,
     np.min: np.minimum,
@@ -125,23 +120,24 @@ _JOINING: dict[Any, np.ufunc] = {
 
 
 def _over_windows(
-    function: Any, x: Array, axes: tuple[int, ...], dtype: Any = None, **_: Any
+    function: Callable[..., NDArray], x: Array, axes: _Axes, dtype: DTypeLike | None = None, **_: object
 ) -> Array | None:
     """Reduce windows that slide over an array without building them; return None if `x` has none in these axes."""
     if function is np.mean and x._windows is not None and x.size and dtype is None:
         # The mean of two windows does not follow from one ufunc, but their sum does.
         total = _over_windows(np.sum, x, axes, float)
         kind = x.dtype if x.dtype.kind == "f" else float
-        return None if total is None else astype(total / _count(x, axes), kind)
+        return None if total is None else astype(total / count_along(x, axes), kind)
     if x._windows is None or function not in _JOINING or x.dtype.kind not in "biuf":
         return None
     reduced, windows = x._windows
     # The shortcut holds only if exactly the axes of the windows, the last ones, are reduced.
     if axes != tuple(range(reduced.ndim, x.ndim)):
         return None
-    summed = _sum_type(x.dtype, dtype)
-    if function is np.sum and x.dtype.kind == "b" and summed.kind in "iuf":  # counts need few bytes
-        reduced = astype(reduced, np.min_scalar_type(_count(x, axes)))
+    summed = sum_dtype(x.dtype, dtype)
+    if function is np.sum and x.dtype.kind == "b" and summed.kind in "iuf":
+        # Counts fit in a small integer type.
+        reduced = astype(reduced, np.min_scalar_type(count_along(x, axes)))
     elif function in (np.sum, np.prod):
         reduced = astype(reduced, summed)
     elif function in (np.any, np.all):
@@ -152,22 +148,24 @@ def _over_windows(
     return from_node(node(reduced), x.chunks[: reduced.ndim], reduced.dtype)
 
 
-def _windows_along(function: Any, x: Array, axis: int, length: int) -> Array:
+def _windows_along(function: Callable[..., NDArray], x: Array, axis: int, length: int) -> Array:
     """Reduce the windows that slide along one axis."""
-    # Each block reads on into the next ones. In blocks of at least four windows, that adds little.
+    # Each block also reads the start of the next ones. That adds little if blocks are at least four windows long.
     cuts = calls.long_cuts(x, axis, 4 * length, x.shape[axis] - length + 1)
-    spans: list[Any] = list(range(x.ndim))
+    spans: list[Span] = list(range(x.ndim))
     spans[axis] = (axis, [(start, end + length - 1) for start, end in pairwise(cuts[axis])])
     join = functools.partial(_joined, _JOINING[function], axis, length)
     return calls.on_blocks(join, f"{function.__name__} of windows", [(x, spans)], cuts, x.dtype)
 
 
 @np.errstate(all="ignore")
-def _joined(ufunc: np.ufunc, axis: int, length: int, _block: Any, _region: Any, blocks: list[Any]) -> Any:
-    """Combine each element with those that follow it in a window; windows of 1, 2, 4, 8… elements build it."""
+def _joined(
+    ufunc: np.ufunc, axis: int, length: int, _block: object, _region: object, blocks: list[NDArray]
+) -> Any:
+    """Reduce each window of `length` elements, from the results for windows of 1, 2, 4, 8… elements."""
 
-    def part(windows: Any, start: int, end: int) -> Any:
-        return windows[(*(slice(None),) * axis, slice(start, end))]
+    def part(windows: NDArray, start: int, end: int) -> NDArray:
+        return windows[key_along(axis, slice(start, end))]
 
     count = blocks[0].shape[axis] - length + 1
     windows, size = blocks[0], 1
@@ -187,8 +185,8 @@ def _joined(ufunc: np.ufunc, axis: int, length: int, _block: Any, _region: Any, 
 
 
 def _before_selection(
-    core: Callable[..., Array], x: Array, axes: tuple[int, ...], keepdims: bool, settings: dict[str, Any]
-) -> Any:
+    core: Callable[..., Array], x: Array, axes: _Axes, keepdims: bool, settings: dict[str, Any]
+) -> Array | None:
     """Reduce the array from which a mask selects `x`, so that the selected elements need no copy.
 
     Return None if there is no such array.
@@ -198,7 +196,7 @@ def _before_selection(
         return None
     chosen = settings.get("where")
     if chosen is not None:
-        # The elements to reduce can be chosen before the mask, too, if it has selected them from as many.
+        # `where` can be applied before the selection, too, if the same mask has selected it.
         inner = selection_of(asarray(chosen))
         if inner is None or not is_same(inner.mask, selection.mask) or chosen.ndim != x.ndim:
             return None
@@ -206,45 +204,44 @@ def _before_selection(
     # The masked axis is kept, so all rows can be reduced first, and the mask selects among the results.
     if 0 not in axes:
         result = core(selection.values, axes, keepdims, **settings)
-        return apply_mask(result, selection.mask, _kept(x, axes, keepdims))
+        return apply_mask(result, selection.mask, reduced_chunks(x, axes, keepdims))
     if "where" not in _options_of(core):
         return None
-    mask = elementwise.broadcast(
-        selection.mask[(slice(None), *(None,) * (x.ndim - 1))], selection.values.shape
-    )
+    rows = selection.mask[(slice(None), *(None,) * (x.ndim - 1))]
+    mask = elementwise.broadcast(rows, selection.values.shape)
     settings["where"] = mask if chosen is None else mask & chosen
     return core(selection.values, axes, keepdims, **settings)
 
 
-def _by_numpy(function: Callable[..., Any], x: Array, chunks: chunking.Chunks, **settings: Any) -> Array:
+def _by_numpy(
+    function: Callable[..., NDArray], x: Array, chunks: chunking.Chunks, **settings: object
+) -> Array:
     """Return an array for the call of a NumPy function on an array of objects."""
     # One element shows the dtype of the result. With `keepdims` it stays an array, whose dtype may be object.
     probe = np.ones((1,) * x.ndim, x.dtype)
     kept = {"keepdims": True} if "keepdims" in settings else {}
-    shown = {name: value for name, value in settings.items() if name not in ("where", "mean")}
+    probe_settings = {name: value for name, value in settings.items() if name not in ("where", "mean")}
     with np.errstate(all="ignore"), warnings.catch_warnings():
         warnings.simplefilter("ignore")
-        dtype = np.asarray(function(probe, **{**shown, **kept})).dtype
+        dtype = np.asarray(function(probe, **{**probe_settings, **kept})).dtype
     return promise(AwaitsElements(function, (x,), settings), chunks, dtype)
 
 
 def _fold(
-    x: Array, name: str, axis: Any, keepdims: bool, dtype: Any, numpy_function: Callable[..., Any]
+    x: Array, name: str, axes: _Axes, keepdims: bool, dtype: DTypeLike, numpy_function: Callable[..., NDArray]
 ) -> Array:
     """Reduce in the engine, or block by block with NumPy if the engine does not support the dtype."""
-    axes = axes_of(axis, x.ndim)
-    chunks = _kept(x, axes, keepdims)
+    chunks = reduced_chunks(x, axes, keepdims)
     dtype = np.dtype(dtype)
     is_native = x.dtype.isnative and x.dtype.kind in "biuf"
-    order, turned = list(range(x.ndim)), node(x)
+    order, transposed = list(range(x.ndim)), node(x)
     if x.ndim > 1 and {x.ndim - 1} == set(axes) & set(order[-2:]) and 1 < x.shape[-1] <= 8 < x.shape[-2] // 4:
-        # A loop over a few elements would mostly start and stop, so it runs along the axis before them.
+        # A loop over so few elements is mostly overhead, so the engine loops over the previous axis.
         order[-2:] = order[-1], order[-2]
-        turned = turned.view([x.shape[one] for one in order], [(one, 0, 1) for one in order])
-    expression = turned.fold(name, [one in axes for one in order]) if is_native else None
+        transposed = transposed.view([x.shape[one] for one in order], [(one, 0, 1) for one in order])
+    expression = transposed.fold(name, [one in axes for one in order]) if is_native else None
     if expression is None:
-        # Reducing twice is right for sums, products and extremes. The callers keep other reductions of such
-        # types away from here.
+        # Reducing twice is correct for sums, products and extremes. No other reduction gets here with such a dtype.
         name, first = numpy_function.__name__, functools.partial(numpy_function, axis=axes, keepdims=True)
         last = functools.partial(numpy_function, axis=axes, keepdims=keepdims)
         # An empty chunk has no extremes.
@@ -256,13 +253,13 @@ def _fold(
     return astype(from_node(expression, chunks, np.dtype(expression.kind)), dtype)
 
 
-def _filled(x: Array, where: Array | None, value: Any) -> Array:
+def _filled(x: Array, where: Array | None, value: object) -> Array:
     """Replace the elements that a mask excludes by a value that does not change the result."""
     return x if where is None else elementwise.where(where, x, np.asarray(value, x.dtype))
 
 
-def _started(ufunc: np.ufunc, reduced: Array, initial: Any) -> Array:
-    """Combine the result of a reduction with the value that it was to start with."""
+def _started(ufunc: np.ufunc, reduced: Array, initial: object) -> Array:
+    """Combine the result of a reduction with its initial value."""
     if initial is None:
         return reduced
     value = np.empty((), reduced.dtype)
@@ -270,14 +267,16 @@ def _started(ufunc: np.ufunc, reduced: Array, initial: Any) -> Array:
     return elementwise.apply(ufunc, reduced, value)
 
 
-def _count(x: Array, axis: Any) -> int:
-    return math.prod(x._known()[one] for one in axes_of(axis, x.ndim))
+def count_along(x: Array, axes: _Axes) -> int:
+    """Return the number of elements that are reduced to one."""
+    return math.prod(x._known()[one] for one in axes)
 
 
 # ── Sums and means ───────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def _sum_type(dtype: np.dtype[Any], wanted: Any = None) -> np.dtype[Any]:
+def sum_dtype(dtype: DType, wanted: DTypeLike | None = None) -> DType:
+    """Return the dtype of a sum or product of such elements."""
     if dtype.kind == "M":
         np.add(np.empty(0, dtype), np.empty(0, dtype))  # raises NumPy's error: dates have no sum
     if wanted is not None:
@@ -294,43 +293,46 @@ _WIDER = {"e": np.float64, "F": np.complex128}
 def _total(
     ufunc: np.ufunc,
     x: Array,
-    axis: Any,
+    axes: _Axes,
     keepdims: bool = False,
-    dtype: Any = None,
-    initial: Any = None,
-    where: Any = None,
+    dtype: DTypeLike | None = None,
+    initial: object = None,
+    where: Array | None = None,
 ) -> Array:
     """Add or multiply elements."""
-    kind = _sum_type(x.dtype, dtype)
+    kind = sum_dtype(x.dtype, dtype)
     x = _filled(x, where, ufunc.identity)
-    # As in NumPy, dtype= converts the elements before they are combined: floats are cut off one by one.
+    # As in NumPy, dtype= converts the elements before they are combined, so each float is truncated.
     x = x if dtype is None else astype(x, kind)
     if ufunc is np.add and x.dtype.char in _WIDER:
         # NumPy adds the rows of a block one by one in their own type, in which 2048 + 1 may be 2048.
         wide = _WIDER[x.dtype.char]
-        total = _fold(astype(x, wide), "sum", axis, keepdims, wide, np.sum)
+        total = _fold(astype(x, wide), "sum", axes, keepdims, wide, np.sum)
         return _started(ufunc, astype(total, kind), initial)
     name, function = ("sum", np.sum) if ufunc is np.add else ("product", np.prod)
-    return _started(ufunc, _fold(x, name, axis, keepdims, kind, function), initial)
+    return _started(ufunc, _fold(x, name, axes, keepdims, kind, function), initial)
 
 
 _sum = functools.partial(_total, np.add)
 _prod = functools.partial(_total, np.multiply)
 
 
-def _mean(x: Array, axis: Any, keepdims: bool = False, dtype: Any = None, where: Any = None) -> Array:
+def _mean(
+    x: Array, axes: _Axes, keepdims: bool = False, dtype: DTypeLike | None = None, where: Array | None = None
+) -> Array:
     kind = np.dtype(dtype or (float if x.dtype.kind in "biu" else x.dtype))
     # Half and single precision are summed in double precision.
     wide = np.result_type(kind, float) if kind.kind == "f" else kind
     x = astype(x, wide) if x.dtype.kind in "biu" or x.dtype.itemsize == 2 else x
-    count = _count(x, axis) if where is None else _sum(where, axis, keepdims)
-    return astype(_sum(x, axis, keepdims, wide, where=where) / count, kind)
+    count = count_along(x, axes) if where is None else _sum(where, axes, keepdims)
+    return astype(_sum(x, axes, keepdims, wide, where=where) / count, kind)
 
 
 _NATIVE_FLOATS = (np.dtype(np.float32), np.dtype(np.float64))
 
 
-def _squared(x: Array) -> Array:
+def squared_magnitude(x: Array) -> Array:
+    """Return ``abs(x) ** 2``."""
     if x.dtype.kind == "c":
         # abs(x) ** 2 would take a root only to square it again.
         return elementwise.real(x) ** 2 + elementwise.imag(x) ** 2
@@ -339,39 +341,42 @@ def _squared(x: Array) -> Array:
 
 def _var(
     x: Array,
-    axis: Any,
+    axes: _Axes,
     keepdims: bool = False,
-    dtype: Any = None,
+    dtype: DTypeLike | None = None,
     ddof: float = 0,
-    where: Any = None,
-    mean: Any = None,
+    where: Array | None = None,
+    mean: ArrayLike | None = None,
 ) -> Array:
-    x = astype(x, dtype) if dtype is not None else x
-    x = astype(x, float) if x.dtype.kind in "biu" else x
+    x = elementwise.as_inexact(asarray(x, dtype))
     # The variance of complex numbers is real.
     kind = np.empty(0, x.dtype).real.dtype
     if where is None and mean is None and x.dtype in _NATIVE_FLOATS:
         # The engine finds the mean and the squared deviations in one pass. The other branch needs two.
-        squares = _fold(x, "deviations", axis, keepdims, float, np.sum)
+        squares = _fold(x, "deviations", axes, keepdims, float, np.sum)
     else:
         x = astype(x, np.result_type(x.dtype, float))
-        middle = _mean(x, axis, keepdims=True, where=where) if mean is None else asarray(mean)
-        squares = _sum(_squared(x - middle), axis, keepdims, where=where)
+        middle = _mean(x, axes, keepdims=True, where=where) if mean is None else asarray(mean)
+        squares = _sum(squared_magnitude(x - middle), axes, keepdims, where=where)
     if where is None:
         # As in NumPy, too few elements give a division by zero, and not a negative variance.
-        return astype(squares / builtins.max(_count(x, axis) - ddof, 0), kind)
-    return astype(squares / elementwise.apply(np.maximum, _sum(where, axis, keepdims) - ddof, 0), kind)
+        return astype(squares / builtins.max(count_along(x, axes) - ddof, 0), kind)
+    return astype(squares / elementwise.apply(np.maximum, _sum(where, axes, keepdims) - ddof, 0), kind)
 
 
 def _corrected(ddof: float, correction: float | None) -> float:
-    """Return what is subtracted from the number of elements; `correction` is another name of it."""
+    """Return the delta degrees of freedom. `correction` is the array API standard's name for `ddof`."""
     if ddof and correction is not None:
         raise ValueError("ddof and correction can't be provided simultaneously.")
     return ddof if correction is None else correction
 
 
 def sum(
-    a: Any, axis: Any = None, dtype: Any = None, keepdims: bool = False, **options: Unpack[Options]
+    a: ArrayLike,
+    axis: Axes = None,
+    dtype: DTypeLike | None = None,
+    keepdims: bool = False,
+    **options: Unpack[Options],
 ) -> Array:
     """Sum along axes, as :func:`numpy.sum` does.
 
@@ -382,7 +387,11 @@ def sum(
 
 
 def prod(
-    a: Any, axis: Any = None, dtype: Any = None, keepdims: bool = False, **options: Unpack[Options]
+    a: ArrayLike,
+    axis: Axes = None,
+    dtype: DTypeLike | None = None,
+    keepdims: bool = False,
+    **options: Unpack[Options],
 ) -> Array:
     """Multiply along axes, as :func:`numpy.prod` does.
 
@@ -393,7 +402,11 @@ def prod(
 
 
 def mean(
-    a: Any, axis: Any = None, dtype: Any = None, keepdims: bool = False, **options: Unpack[Options]
+    a: ArrayLike,
+    axis: Axes = None,
+    dtype: DTypeLike | None = None,
+    keepdims: bool = False,
+    **options: Unpack[Options],
 ) -> Array:
     """Average along axes, as :func:`numpy.mean` does.
 
@@ -404,9 +417,9 @@ def mean(
 
 
 def var(
-    a: Any,
-    axis: Any = None,
-    dtype: Any = None,
+    a: ArrayLike,
+    axis: Axes = None,
+    dtype: DTypeLike | None = None,
     keepdims: bool = False,
     ddof: float = 0,
     *,
@@ -423,9 +436,9 @@ def var(
 
 
 def std(
-    a: Any,
-    axis: Any = None,
-    dtype: Any = None,
+    a: ArrayLike,
+    axis: Axes = None,
+    dtype: DTypeLike | None = None,
     keepdims: bool = False,
     ddof: float = 0,
     *,
@@ -444,21 +457,21 @@ def std(
 @functools.cache
 def _root(core: Callable[..., Array]) -> Callable[..., Array]:
     @functools.wraps(core)
-    def root(*args: Any, **settings: Any) -> Array:
+    def root(*args: object, **settings: object) -> Array:
         return elementwise.apply(np.sqrt, core(*args, **settings))
 
     return root
 
 
 def moment(
-    a: Any,
+    a: ArrayLike,
     order: int,
-    axis: Any = None,
-    dtype: Any = None,
+    axis: Axes = None,
+    dtype: DTypeLike | None = None,
     keepdims: bool = False,
     ddof: float = 0,
-    split_every: Any = None,
-    out: Any = None,
+    split_every: SplitEvery = None,
+    out: Out = None,
 ) -> Array:
     """Return the central moment of an order: the mean of that power of the deviations from the mean.
 
@@ -470,14 +483,15 @@ def moment(
         raise ValueError(f"order must be an integer of at least 0, not {order!r}")
     x = unmasked(asarray(a), moment)
     off = x - mean(x, axis, dtype, keepdims=True)
-    result = sum(off**order, axis, dtype, keepdims=keepdims) / (_count(x, axis) - ddof)
+    result = sum(off**order, axis, dtype, keepdims=keepdims) / (count_along(x, axes_of(axis, x.ndim)) - ddof)
     return result if out is None else write(out, result, "unsafe")
 
 
 # ── Extremes ─────────────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def _limit(dtype: np.dtype[Any], sign: int) -> Any:
+def limit_of(dtype: DType, sign: int) -> float:
+    """Return the greatest value of a dtype, or with a negative sign the least."""
     if dtype.kind == "f":
         return sign * math.inf
     if dtype.kind == "b":
@@ -486,57 +500,50 @@ def _limit(dtype: np.dtype[Any], sign: int) -> Any:
 
 
 def _extreme(
-    function: Callable[..., Any],
+    function: Callable[..., NDArray],
     combine: np.ufunc,
     x: Array,
-    axis: Any,
+    axes: _Axes,
     keepdims: bool = False,
-    initial: Any = None,
-    where: Any = None,
+    initial: object = None,
+    where: Array | None = None,
 ) -> Array:
     name, sign = ("minimum", 1) if function in (np.min, np.nanmin) else ("maximum", -1)
     skips_nan = function in (np.nanmin, np.nanmax)
     message = f"zero-size array to reduction operation {combine.__name__} which has no identity"
-    # _limit() has no value for these types that could stand in for the excluded elements.
+    # limit_of() has no value for these types that could stand in for the excluded elements.
     if x.dtype.kind not in "biuf" and where is not None:
 
-        def of_selected(block: Any, mask: Any) -> Any:
+        def of_selected(block: NDArray, mask: NDArray) -> NDArray:
             if initial is not None:
-                return function(block, axis=axis, keepdims=keepdims, where=mask, initial=initial)
+                return function(block, axis=axes, keepdims=keepdims, where=mask, initial=initial)
             # A selected element of the same line stands in for the excluded ones.
-            axes = axes_of(axis, x.ndim)
             block, mask = np.broadcast_arrays(block, mask)
             if not mask.any(axis=axes).all():
                 raise ValueError(message)
             numbers = np.where(mask, np.arange(block.size).reshape(block.shape), 0)
             chosen = block.flat[numbers.max(axis=axes, keepdims=True)]
-            return function(np.where(mask, block, chosen), axis=axis, keepdims=keepdims)
+            return function(np.where(mask, block, chosen), axis=axes, keepdims=keepdims)
 
-        return calls.whole(
-            of_selected,
-            name,
-            [x, where],
-            _kept(x, axes_of(axis, x.ndim), keepdims),
-            x.dtype,
-        )
-    if _count(x, axis) == 0:
+        return calls.whole(of_selected, name, [x, where], reduced_chunks(x, axes, keepdims), x.dtype)
+    if count_along(x, axes) == 0:
         if initial is None:
             raise ValueError(message)
-        return _filled_like(x, axis, keepdims, initial)
+        return _filled_like(x, axes, keepdims, initial)
     fold = f"skip_{name}" if skips_nan and x.dtype.kind == "f" else name
-    filled = x if where is None else _filled(x, where, _limit(x.dtype, sign))
-    result = _fold(filled, fold, axis, keepdims, x.dtype, function)
+    filled = x if where is None else _filled(x, where, limit_of(x.dtype, sign))
+    result = _fold(filled, fold, axes, keepdims, x.dtype, function)
     if where is not None and initial is None:
-        # NumPy would demand initial= here, but x[mask].min() comes this way, too. So it is an error only if
-        # nothing is selected, which shows when the array is computed.
-        return _checked(result, _any(where, axis, keepdims), message)
+        # NumPy requires initial= here, but x[mask].min() takes this path, too. So only an empty selection is an
+        # error, which is raised when the array is computed.
+        return checked(result, _any(where, axes, keepdims), message)
     return _started(combine, result, initial)
 
 
-def _checked(x: Array, good: Array, message: str) -> Array:
+def checked(x: Array, good: Array, message: str) -> Array:
     """Return `x`, with an error when it is computed if an element of `good` is false."""
 
-    def check(block: Any, good: Any) -> Any:
+    def check(block: NDArray, good: NDArray) -> NDArray:
         if not np.all(good):
             raise ValueError(message)
         return block
@@ -545,9 +552,11 @@ def _checked(x: Array, good: Array, message: str) -> Array:
     return from_node(expression, x.chunks, x.dtype)
 
 
-def _filled_like(x: Array, axis: Any, keepdims: bool, value: Any, dtype: Any = None) -> Array:
-    """Return what the reduction of no elements gives: one value everywhere."""
-    chunks = _kept(x, axes_of(axis, x.ndim), keepdims)
+def _filled_like(
+    x: Array, axes: _Axes, keepdims: bool, value: object, dtype: DTypeLike | None = None
+) -> Array:
+    """Return the result of a reduction over no elements, which is filled with `value`."""
+    chunks = reduced_chunks(x, axes, keepdims)
     return creation.full([builtins.sum(parts) for parts in chunks], value, dtype or x.dtype, chunks)
 
 
@@ -557,7 +566,7 @@ _skip_minimum = functools.partial(_extreme, np.nanmin, np.fmin)
 _skip_maximum = functools.partial(_extreme, np.nanmax, np.fmax)
 
 
-def min(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+def min(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the minimum along axes, as :func:`numpy.min` does.
 
     >>> da.min(da.asarray([3, 1, 2])).compute()
@@ -566,7 +575,7 @@ def min(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Opti
     return _reduce(np.min, _minimum, a, axis, keepdims, options)
 
 
-def max(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+def max(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the maximum along axes, as :func:`numpy.max` does.
 
     >>> da.max(da.asarray([3, 1, 2])).compute()
@@ -575,11 +584,11 @@ def max(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Opti
     return _reduce(np.max, _maximum, a, axis, keepdims, options)
 
 
-def _ptp(x: Array, axis: Any, keepdims: bool = False) -> Array:
-    return _maximum(x, axis, keepdims) - _minimum(x, axis, keepdims)
+def _ptp(x: Array, axes: _Axes, keepdims: bool = False) -> Array:
+    return _maximum(x, axes, keepdims) - _minimum(x, axes, keepdims)
 
 
-def ptp(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+def ptp(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the difference between maximum and minimum along axes, as :func:`numpy.ptp` does.
 
     >>> da.ptp(da.asarray([3, 1, 2])).compute()
@@ -588,19 +597,19 @@ def ptp(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Opti
     return _reduce(np.ptp, _ptp, a, axis, keepdims, options)
 
 
-def _any(x: Array, axis: Any, keepdims: bool = False, where: Any = None) -> Array:
-    if not _count(x, axis):
-        return _filled_like(x, axis, keepdims, False, bool)
-    return _fold(_filled(astype(x, bool), where, False), "maximum", axis, keepdims, bool, np.any)
+def _any(x: Array, axes: _Axes, keepdims: bool = False, where: Array | None = None) -> Array:
+    if not count_along(x, axes):
+        return _filled_like(x, axes, keepdims, False, bool)
+    return _fold(_filled(astype(x, bool), where, False), "maximum", axes, keepdims, bool, np.any)
 
 
-def _all(x: Array, axis: Any, keepdims: bool = False, where: Any = None) -> Array:
-    if not _count(x, axis):
-        return _filled_like(x, axis, keepdims, True, bool)
-    return _fold(_filled(astype(x, bool), where, True), "minimum", axis, keepdims, bool, np.all)
+def _all(x: Array, axes: _Axes, keepdims: bool = False, where: Array | None = None) -> Array:
+    if not count_along(x, axes):
+        return _filled_like(x, axes, keepdims, True, bool)
+    return _fold(_filled(astype(x, bool), where, True), "minimum", axes, keepdims, bool, np.all)
 
 
-def any(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+def any(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Test whether any element along axes is true, as :func:`numpy.any` does.
 
     >>> da.any(da.arange(3) > 1).compute()
@@ -609,7 +618,7 @@ def any(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Opti
     return _reduce(np.any, _any, a, axis, keepdims, options)
 
 
-def all(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+def all(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Test whether all elements along axes are true, as :func:`numpy.all` does.
 
     >>> da.all(da.arange(3) > 1).compute()
@@ -618,28 +627,29 @@ def all(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Opti
     return _reduce(np.all, _all, a, axis, keepdims, options)
 
 
-def _index_of_extreme(function: Callable[..., Any], x: Array, axis: Any, keepdims: bool = False) -> Array:
-    axes = axes_of(axis, x.ndim)
+def _index_of_extreme(
+    function: Callable[..., NDArray], x: Array, axes: _Axes, keepdims: bool = False
+) -> Array:
     if len(axes) not in (1, x.ndim):
         raise TypeError(
-            f"{function.__name__} needs a single axis, or None for the flattened array: axis={axis!r}"
+            f"{function.__name__} needs a single axis, or None for the flattened array: axis={axes!r}"
         )
-    if _count(x, axis) == 0:
+    if count_along(x, axes) == 0:
         raise ValueError(f"attempt to get {function.__name__} of an empty sequence")
     name = "where_minimum" if function is np.argmin else "where_maximum"
     if x.dtype.kind in "biuf" and x.dtype.isnative and x.dtype != np.float16:
-        return _fold(x, name, axis, keepdims, np.int64, function)
+        return _fold(x, name, axes, keepdims, np.int64, function)
     # Indices of chunks cannot be reduced a second time, as _fold() would do, so NumPy gets the whole array.
     one = axes[0] if len(axes) == 1 else None
     find = functools.partial(function, axis=one, keepdims=keepdims)
-    return calls.whole(find, name, [x], _kept(x, axes, keepdims), np.int64)
+    return calls.whole(find, name, [x], reduced_chunks(x, axes, keepdims), np.int64)
 
 
 _least = functools.partial(_index_of_extreme, np.argmin)
 _greatest = functools.partial(_index_of_extreme, np.argmax)
 
 
-def argmin(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+def argmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the index of the minimum along an axis, as :func:`numpy.argmin` does.
 
     >>> da.argmin(da.asarray([3, 1, 2])).compute()
@@ -648,7 +658,7 @@ def argmin(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[O
     return _reduce(np.argmin, _least, a, axis, keepdims, options)
 
 
-def argmax(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+def argmax(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the index of the maximum along an axis, as :func:`numpy.argmax` does.
 
     >>> da.argmax(da.asarray([3, 1, 2])).compute()
@@ -657,7 +667,7 @@ def argmax(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[O
     return _reduce(np.argmax, _greatest, a, axis, keepdims, options)
 
 
-def count_nonzero(a: Any, axis: Any = None, keepdims: bool = False) -> Array:
+def count_nonzero(a: ArrayLike, axis: Axes = None, keepdims: bool = False) -> Array:
     """Count the elements that are not zero, as :func:`numpy.count_nonzero` does.
 
     >>> da.count_nonzero(da.asarray([0, 1, 2])).compute()
@@ -667,7 +677,11 @@ def count_nonzero(a: Any, axis: Any = None, keepdims: bool = False) -> Array:
 
 
 def average(
-    a: Any, axis: Any = None, weights: Any = None, returned: bool = False, keepdims: bool = False
+    a: ArrayLike,
+    axis: Axes = None,
+    weights: ArrayLike | None = None,
+    returned: bool = False,
+    keepdims: bool = False,
 ) -> Any:
     """Return the weighted average along axes, as :func:`numpy.average` does.
 
@@ -677,11 +691,9 @@ def average(
     x = asarray(a)
     if weights is None:
         result = mean(x, axis, keepdims=keepdims)
-        return (
-            (result, sum(creation.ones_like(x, result.dtype), axis, keepdims=keepdims))
-            if returned
-            else result
-        )
+        if not returned:
+            return result
+        return result, sum(creation.ones_like(x, result.dtype), axis, keepdims=keepdims)
     weights = asarray(weights)
     has_mask = is_masked(x) or is_masked(weights)
     if is_unresolved([x, weights]) and not has_mask:
@@ -701,7 +713,7 @@ def average(
         # The weights of masked elements must not count in the divisor either.
         weights = masking.make(masking.data_of(weights), masking.mask_of(weights) | masking.mask_of(x))
     scale = sum(weights, axis, kind, keepdims)
-    if scale.size and not _count(x, axis):
+    if scale.size and not count_along(x, axes_of(axis, x.ndim)):
         raise ZeroDivisionError("Weights sum to zero, can't be normalized")
     result = sum(astype(x, kind) * weights, axis, kind, keepdims) / scale
     return (result, scale) if returned else result
@@ -715,7 +727,7 @@ def _without_nan(core: Callable[..., Array]) -> Callable[..., Array]:
     """Return a reduction that excludes nan as it excludes the elements that `where` does not select."""
 
     @functools.wraps(core)
-    def reduce(x: Array, *args: Any, where: Any = None, **settings: Any) -> Array:
+    def reduce(x: Array, *args: object, where: Array | None = None, **settings: object) -> Array:
         if x.dtype.kind in "fc":
             numbers = ~elementwise.apply(np.isnan, x)
             where = numbers if where is None else where & numbers
@@ -725,21 +737,25 @@ def _without_nan(core: Callable[..., Array]) -> Callable[..., Array]:
 
 
 @functools.wraps(_var)
-def _nanvar(x: Array, axis: Any, keepdims: bool = False, *, ddof: float = 0, **settings: Any) -> Array:
+def _nanvar(x: Array, axes: _Axes, keepdims: bool = False, *, ddof: float = 0, **settings: Any) -> Array:
     if x.dtype in _NATIVE_FLOATS and builtins.all(value is None for value in settings.values()):
-        squares = _fold(x, "skip_deviations", axis, keepdims, float, np.sum)  # in one pass
-        degrees = _sum(~elementwise.apply(np.isnan, x), axis, keepdims) - ddof
+        squares = _fold(x, "skip_deviations", axes, keepdims, float, np.sum)  # in one pass
+        degrees = _sum(~elementwise.apply(np.isnan, x), axes, keepdims) - ddof
         return astype(elementwise.where(degrees > 0, squares / degrees, np.nan), x.dtype)
-    variance = _without_nan(_var)(x, axis, keepdims, ddof=ddof, **settings)
+    variance = _without_nan(_var)(x, axes, keepdims, ddof=ddof, **settings)
     if x.dtype.kind not in "fc" or ddof < 2:
         return variance
     # Where there are too few numbers, var() returns inf, but nanvar() nan.
-    numbers = _without_nan(_sum)(x * 0 + 1, axis, keepdims, where=settings.get("where"))
+    numbers = _without_nan(_sum)(x * 0 + 1, axes, keepdims, where=settings.get("where"))
     return elementwise.where(numbers > ddof, variance, variance.dtype.type(np.nan))
 
 
 def nansum(
-    a: Any, axis: Any = None, dtype: Any = None, keepdims: bool = False, **options: Unpack[Options]
+    a: ArrayLike,
+    axis: Axes = None,
+    dtype: DTypeLike | None = None,
+    keepdims: bool = False,
+    **options: Unpack[Options],
 ) -> Array:
     """Sum along axes without nan, as :func:`numpy.nansum` does.
 
@@ -750,7 +766,11 @@ def nansum(
 
 
 def nanprod(
-    a: Any, axis: Any = None, dtype: Any = None, keepdims: bool = False, **options: Unpack[Options]
+    a: ArrayLike,
+    axis: Axes = None,
+    dtype: DTypeLike | None = None,
+    keepdims: bool = False,
+    **options: Unpack[Options],
 ) -> Array:
     """Multiply along axes without nan, as :func:`numpy.nanprod` does.
 
@@ -761,7 +781,11 @@ def nanprod(
 
 
 def nanmean(
-    a: Any, axis: Any = None, dtype: Any = None, keepdims: bool = False, **options: Unpack[Options]
+    a: ArrayLike,
+    axis: Axes = None,
+    dtype: DTypeLike | None = None,
+    keepdims: bool = False,
+    **options: Unpack[Options],
 ) -> Array:
     """Average along axes without nan, as :func:`numpy.nanmean` does.
 
@@ -772,9 +796,9 @@ def nanmean(
 
 
 def nanvar(
-    a: Any,
-    axis: Any = None,
-    dtype: Any = None,
+    a: ArrayLike,
+    axis: Axes = None,
+    dtype: DTypeLike | None = None,
     keepdims: bool = False,
     ddof: float = 0,
     *,
@@ -791,9 +815,9 @@ def nanvar(
 
 
 def nanstd(
-    a: Any,
-    axis: Any = None,
-    dtype: Any = None,
+    a: ArrayLike,
+    axis: Axes = None,
+    dtype: DTypeLike | None = None,
     keepdims: bool = False,
     ddof: float = 0,
     *,
@@ -809,7 +833,7 @@ def nanstd(
     return _reduce(np.nanstd, _root(_nanvar), a, axis, keepdims, options, dtype=dtype, ddof=ddof)
 
 
-def nanmin(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+def nanmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the minimum along axes without nan, as :func:`numpy.nanmin` does.
 
     >>> da.nanmin(da.asarray([2.0, da.nan, 4.0])).compute()
@@ -818,7 +842,7 @@ def nanmin(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[O
     return _reduce(np.nanmin, _skip_minimum, a, axis, keepdims, options)
 
 
-def nanmax(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+def nanmax(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the maximum along axes without nan, as :func:`numpy.nanmax` does.
 
     >>> da.nanmax(da.asarray([2.0, da.nan, 4.0])).compute()
@@ -828,23 +852,22 @@ def nanmax(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[O
 
 
 def _index_of_extreme_number(
-    function: Callable[..., Any], x: Array, axis: Any, keepdims: bool = False
+    function: Callable[..., NDArray], x: Array, axes: _Axes, keepdims: bool = False
 ) -> Array:
     if x.dtype.kind not in "fc":
-        return _index_of_extreme(function, x, axis, keepdims)
+        return _index_of_extreme(function, x, axes, keepdims)
     numbers = ~elementwise.apply(np.isnan, x)
     # An infinity takes the place of each nan, so that it loses against all finite numbers.
-    index = _index_of_extreme(
-        function, _filled(x, numbers, math.inf if function is np.argmin else -math.inf), axis, keepdims
-    )
-    return _checked(index, _any(numbers, axis, keepdims), "All-NaN slice encountered")
+    filled = _filled(x, numbers, math.inf if function is np.argmin else -math.inf)
+    index = _index_of_extreme(function, filled, axes, keepdims)
+    return checked(index, _any(numbers, axes, keepdims), "All-NaN slice encountered")
 
 
 _least_number = functools.partial(_index_of_extreme_number, np.argmin)
 _greatest_number = functools.partial(_index_of_extreme_number, np.argmax)
 
 
-def nanargmin(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+def nanargmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the index of the minimum without nan, as :func:`numpy.nanargmin` does.
 
     >>> da.nanargmin(da.asarray([da.nan, 4.0, 2.0])).compute()
@@ -853,7 +876,7 @@ def nanargmin(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpac
     return _reduce(np.nanargmin, _least_number, a, axis, keepdims, options)
 
 
-def nanargmax(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
+def nanargmax(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the index of the maximum without nan, as :func:`numpy.nanargmax` does.
 
     >>> da.nanargmax(da.asarray([da.nan, 4.0, 2.0])).compute()
@@ -865,7 +888,14 @@ def nanargmax(a: Any, axis: Any = None, keepdims: bool = False, **options: Unpac
 # ── Cumulative sums and products ─────────────────────────────────────────────────────────────────────────────────────
 
 
-def _scan(a: Any, axis: int | None, dtype: Any, out: Any, method: str, function: Any) -> Array:
+def _scan(
+    a: ArrayLike,
+    axis: int | None,
+    dtype: DTypeLike | None,
+    out: Out,
+    method: str,
+    function: Callable[..., NDArray],
+) -> Array:
     if method not in ("sequential", "blelloch"):
         raise ValueError(
             f"method must be 'sequential' or 'blelloch', not {method!r}; it does not change the result"
@@ -874,7 +904,7 @@ def _scan(a: Any, axis: int | None, dtype: Any, out: Any, method: str, function:
     return result if out is None else write(out, result, "unsafe")
 
 
-def _scanned(x: Array, axis: int | None, dtype: Any, function: Any) -> Array:
+def _scanned(x: Array, axis: int | None, dtype: DTypeLike | None, function: Callable[..., NDArray]) -> Array:
     if x.dtype.hasobject:
         chunks = x.chunks if axis is not None or x.ndim == 1 else ((x.size,),)
         return _by_numpy(function, x, chunks, axis=axis, dtype=dtype)
@@ -887,10 +917,9 @@ def _scanned(x: Array, axis: int | None, dtype: Any, function: Any) -> Array:
     name, neutral = ("sum", 0) if function in (np.cumsum, np.nancumsum) else ("product", 1)
     if function in (np.nancumsum, np.nancumprod) and x.dtype.kind in "fc":
         x = _filled(x, ~elementwise.apply(np.isnan, x), neutral)
-    kind = _sum_type(x.dtype, dtype)
+    kind = sum_dtype(x.dtype, dtype)
     wide = {"f": np.dtype(float), "i": np.dtype(np.int64), "u": np.dtype(np.uint64)}.get(kind.kind, kind)
-    # The engine scans only numbers of 64 bits. Integers that are cut to their type afterwards wrap as in
-    # NumPy.
+    # The engine scans only 64-bit numbers. Converting integers back to their dtype wraps them as in NumPy.
     is_native = kind.itemsize != 2 and wide.kind in "iuf"
     if is_native and streams:
         # Blocks stay in their own type until they are scanned, which takes less memory.
@@ -904,13 +933,20 @@ def _scanned(x: Array, axis: int | None, dtype: Any, function: Any) -> Array:
     return calls.along(scan, function.__name__, x, [axis], [x.shape[axis]], kind)
 
 
-def _scanned_block(axis: int, kind: Any, wide: Any, function: Any, block: Any) -> Any:
+def _scanned_block(
+    axis: int, kind: DType, wide: DType, function: Callable[..., NDArray], block: NDArray
+) -> NDArray:
     """Scan a NumPy array in the engine, whose loops are several times as fast as NumPy's across rows."""
     return _scanned(astype(asarray(block), kind), axis, wide, function).compute(scheduler="synchronous")
 
 
 def cumsum(
-    a: Any, axis: int | None = None, dtype: Any = None, out: Any = None, *, method: str = "sequential"
+    a: ArrayLike,
+    axis: int | None = None,
+    dtype: DTypeLike | None = None,
+    out: Out = None,
+    *,
+    method: str = "sequential",
 ) -> Array:
     """Return the cumulative sum along an axis, as :func:`numpy.cumsum` does.
 
@@ -921,7 +957,12 @@ def cumsum(
 
 
 def cumprod(
-    a: Any, axis: int | None = None, dtype: Any = None, out: Any = None, *, method: str = "sequential"
+    a: ArrayLike,
+    axis: int | None = None,
+    dtype: DTypeLike | None = None,
+    out: Out = None,
+    *,
+    method: str = "sequential",
 ) -> Array:
     """Return the cumulative product along an axis, as :func:`numpy.cumprod` does.
 
@@ -932,7 +973,12 @@ def cumprod(
 
 
 def nancumsum(
-    a: Any, axis: int | None = None, dtype: Any = None, out: Any = None, *, method: str = "sequential"
+    a: ArrayLike,
+    axis: int | None = None,
+    dtype: DTypeLike | None = None,
+    out: Out = None,
+    *,
+    method: str = "sequential",
 ) -> Array:
     """Return the cumulative sum with nan as 0, as :func:`numpy.nancumsum` does.
 
@@ -943,7 +989,12 @@ def nancumsum(
 
 
 def nancumprod(
-    a: Any, axis: int | None = None, dtype: Any = None, out: Any = None, *, method: str = "sequential"
+    a: ArrayLike,
+    axis: int | None = None,
+    dtype: DTypeLike | None = None,
+    out: Out = None,
+    *,
+    method: str = "sequential",
 ) -> Array:
     """Return the cumulative product with nan as 1, as :func:`numpy.nancumprod` does.
 
@@ -953,7 +1004,7 @@ def nancumprod(
     return _scan(a, axis, dtype, out, method, np.nancumprod)
 
 
-def push(array: Any, n: int | None, axis: int) -> Array:
+def push(array: ArrayLike, n: int | None, axis: int) -> Array:
     """Fill missing elements with the last one before them along an axis, at most `n` in a row.
 
     >>> da.push(da.asarray([1.0, da.nan, da.nan, 4.0]), 1, 0).compute()
@@ -972,16 +1023,17 @@ def push(array: Any, n: int | None, axis: int) -> Array:
         return scans.in_blocks(fill, _last_present, "push", x, one, x.dtype)
     # Each block also reads the `n` elements before it.
     cuts = calls.long_cuts(x, one, 4 * n + 1, length)
-    spans: list[Any] = list(range(x.ndim))
+    spans: list[Span] = list(range(x.ndim))
     spans[one] = (one, [(builtins.max(start - n, 0), end) for start, end in pairwise(cuts[one])])
 
-    def inner(_block: Any, region: Any, blocks: list[Any]) -> Any:
-        return fill(blocks[0])[(*(slice(None),) * one, slice(region[one][0] - region[one][1], None))]
+    def inner(_block: object, region: Region, blocks: list[NDArray]) -> NDArray:
+        start, end = region[one]
+        return fill(blocks[0])[key_along(one, slice(start - end, None))]
 
     return calls.on_blocks(inner, "push", [(x, spans)], cuts, x.dtype, x.chunks)
 
 
-def _pushed(n: int | None, axis: int, block: Any) -> Any:
+def _pushed(n: int | None, axis: int, block: NDArray) -> NDArray:
     indices = np.arange(block.shape[axis]).reshape([-1 if one == axis else 1 for one in range(block.ndim)])
     # The running maximum of the indices of present elements is the index of the last one so far.
     last = np.maximum.accumulate(np.where(np.isnan(block), 0, indices), axis=axis)
@@ -990,7 +1042,7 @@ def _pushed(n: int | None, axis: int, block: Any) -> Any:
     return np.take_along_axis(block, last, axis)
 
 
-def _last_present(earlier: Any, later: Any) -> Any:
+def _last_present(earlier: NDArray, later: NDArray) -> NDArray:
     return np.where(np.isnan(later), earlier, later)
 
 
@@ -998,20 +1050,20 @@ def _last_present(earlier: Any, later: Any) -> Any:
 
 
 def reduction(
-    x: Any,
-    chunk: Callable[..., Any],
-    aggregate: Callable[..., Any],
-    axis: Any = None,
+    x: ArrayLike,
+    chunk: Callable[..., object],
+    aggregate: Callable[..., object],
+    axis: Axes = None,
     keepdims: bool = False,
-    dtype: Any = None,
-    split_every: Any = None,
-    combine: Callable[..., Any] | None = None,  # noqa: ARG001 - what blocks give is aggregated at once
+    dtype: DTypeLike | None = None,
+    split_every: SplitEvery = None,
+    combine: Callable[..., object] | None = None,  # noqa: ARG001 - dask's parameter; `aggregate` runs once
     name: str | None = None,
-    out: Any = None,
+    out: Out = None,
     concatenate: bool = True,
     output_size: int = 1,
-    meta: Any = None,  # noqa: ARG001
-    weights: Any = None,
+    meta: object = None,  # noqa: ARG001 - dask's parameter
+    weights: ArrayLike | None = None,
 ) -> Array:
     """Reduce an array by two functions: one reduces each chunk, the other the results of the chunks.
 
@@ -1052,22 +1104,17 @@ def reduction(
     first = functools.partial(chunk, axis=axes, keepdims=True)
     last = functools.partial(aggregate, axis=axes, keepdims=keepdims)
     arrays = [x] if weights is None else [x, shapes.broadcast_to(weights, x.shape, x.chunks)]
-    # If each chunk gives one element of an array, the engine holds these results. Any others are kept as
-    # objects.
+    # The engine can hold the results if each chunk gives one array element. Other results are kept as objects.
     if concatenate and output_size == 1 and not is_unresolved(arrays):
-        result = calls.whole(
-            last, label, [_each_reduced(first, label, arrays, axes)], _kept(x, axes, keepdims), dtype
-        )
+        partial = _each_reduced(first, label, arrays, axes)
+        result = calls.whole(last, label, [partial], reduced_chunks(x, axes, keepdims), dtype)
     else:
-        result = _by_objects(
-            first, last, label, arrays, axes, dtype, concatenate, output_size if keepdims else None
-        )
+        length = output_size if keepdims else None
+        result = _by_objects(first, last, label, arrays, axes, dtype, concatenate, length)
     return result if out is None else write(out, result, "unsafe")
 
 
-def _each_reduced(
-    function: Callable[..., Any], name: str, arrays: list[Array], axes: tuple[int, ...]
-) -> Array:
+def _each_reduced(function: Callable[..., object], name: str, arrays: list[Array], axes: _Axes) -> Array:
     """Return the results of a function for all chunks, each of which has the length one along `axes`."""
     x = arrays[0]
     # Call it on one element to find out the dtype of its results.
@@ -1082,23 +1129,22 @@ def _each_reduced(
 
 
 def _by_objects(
-    first: Callable[..., Any],
-    last: Callable[..., Any],
+    first: Callable[..., object],
+    last: Callable[..., object],
     name: str,
     arrays: list[Array],
-    axes: tuple[int, ...],
-    dtype: np.dtype[Any],
+    axes: _Axes,
+    dtype: DType,
     concatenate: bool,
     length: int | None,
 ) -> Array:
-    """Reduce by functions whose results for chunks may be anything. `length` is that of axes that are kept."""
+    """Reduce with functions that may return any object for a chunk. `length` is the length of kept axes."""
     x = arrays[0]
     # The functions may be sent to workers, so they must not hold the array.
     counts, library = x.numblocks, np.ma if is_masked(x) else np
 
-    def boxed(_block: Any, given: list[Any]) -> Any:
-        # Assigning to an element keeps the result as one object, where np.array() would unpack a list or an
-        # array.
+    def boxed(_block: object, given: list[NDArray]) -> NDArray:
+        # Assignment stores the result as one object, whereas np.array() would unpack a list or an array.
         box = np.empty(1, object)
         box[0] = first(*given)
         return box.reshape((1,) * len(counts))
@@ -1109,15 +1155,15 @@ def _by_objects(
         parts = [joined(one, left[1:]) for one in things]
         return library.concatenate(parts, left[0]) if concatenate else parts
 
-    def aggregated(_block: Any, given: list[Any]) -> Any:
+    def aggregated(_block: object, given: list[NDArray]) -> object:
         return last(joined(given[0].reshape([counts[axis] for axis in sorted(axes)]).tolist(), sorted(axes)))
 
-    letters: list[Any] = list(range(x.ndim))
+    letters = list(range(x.ndim))
     ones = [(1,) * count for count in x.numblocks]
     boxes = blocks.call_blocks(
         boxed, name, [(one, letters) for one in arrays], letters, ones, np.dtype(object)
     )
-    # A letter that the boxes lack makes each call get all of them along this axis.
+    # With a letter that `boxes` lacks, each call gets all boxes along this axis.
     kept = [
         ("new", axis) if axis in axes else axis for axis in letters if axis not in axes or length is not None
     ]

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import pairwise
-from typing import Any
 
 import numpy as np
 
 from coterie.array._core import calls
 from coterie.array._core.base import Array
+from coterie.array._core.types import DTypeLike, NDArray, Span
 
-# How many totals of one level make one of the next.
+# The number of totals on one level of the tree that are joined into one total on the next.
 _FAN = 4
-# The least length of a block along the axis. It keeps joining the totals cheaper than the block's own work.
+# The minimum length of a block along the axis. It keeps joining the totals cheaper than scanning the block.
 _LENGTH = 8
+
+_Scan = Callable[[NDArray], NDArray]
+_Join = Callable[[NDArray, NDArray], NDArray]
 
 
 def is_for(x: Array) -> bool:
@@ -23,53 +26,49 @@ def is_for(x: Array) -> bool:
     return x.size > 2 * calls.PIECE and calls.node(x).grid() is not None
 
 
-def in_blocks(
-    scan: Callable[[Any], Any], join: Callable[[Any, Any], Any], name: str, x: Array, axis: int, dtype: Any
-) -> Array:
+def in_blocks(scan: _Scan, join: _Join, name: str, x: Array, axis: int, dtype: DTypeLike) -> Array:
     """Apply `scan` along an axis. ``join(last, block)`` continues a scanned block, and must be associative.
 
-    A function on blocks cannot read its own results, and a scan of all totals would end the pass, so that every chunk
-    had to wait for the next one. Instead the totals form a tree, as in Fenwick's prefix sums: a block needs fewer than
-    `_FAN` of each level, all of which come from earlier blocks.
+    A function on blocks cannot read its own results, and a scan of all totals would end the pass, so every chunk
+    would have to wait for the next one. Instead the totals form a tree, as in Fenwick's prefix sums: a block needs
+    fewer than `_FAN` of each level, all of which come from earlier blocks.
     """
     cuts = calls.long_cuts(x, axis, _LENGTH, x.shape[axis])
 
-    def spans(ranges: list[tuple[int, int]]) -> list[Any]:
+    def spans(ranges: list[tuple[int, int]]) -> list[Span]:
         return [(axis, ranges) if one == axis else one for one in range(x.ndim)]
 
     total, continued = functools.partial(_total, join, axis), functools.partial(_continued, join, axis)
-    same, count = list(range(x.ndim)), len(cuts[axis]) - 1
-    own = calls.on_blocks(functools.partial(_scanned, scan), name, [(x, same)], cuts, dtype, x.chunks)
-    inputs: list[tuple[Array, list[Any]]] = [(own, same)]
-    level, ranges, step = own, [(end - 1, end) for end in cuts[axis][1:]], 1
+    aligned, count = list(range(x.ndim)), len(cuts[axis]) - 1
+    scanned = calls.on_blocks(functools.partial(_scanned, scan), name, [(x, aligned)], cuts, dtype, x.chunks)
+    inputs: list[tuple[Array, Sequence[Span]]] = [(scanned, aligned)]
+    level, ranges, step = scanned, [(end - 1, end) for end in cuts[axis][1:]], 1
     while step < count:
         rows = [*cuts[:axis], list(range(len(ranges) + 1)), *cuts[axis + 1 :]]
         level = calls.on_blocks(total, f"totals of {name}", [(level, spans(ranges))], rows, dtype)
         ends = [block // step for block in range(count)]
         inputs.append((level, spans([(end - end % _FAN, end) for end in ends])))
         ranges, step = list(pairwise([*range(0, len(ranges), _FAN), len(ranges)])), step * _FAN
-    return own if count == 1 else calls.on_blocks(continued, name, inputs, cuts, dtype, x.chunks)
+    return scanned if count == 1 else calls.on_blocks(continued, name, inputs, cuts, dtype, x.chunks)
 
 
 @np.errstate(all="ignore")
-def _scanned(scan: Callable[[Any], Any], _block: Any, _region: Any, blocks: list[Any]) -> Any:
+def _scanned(scan: _Scan, _block: object, _region: object, blocks: list[NDArray]) -> NDArray:
     return scan(blocks[0])
 
 
 @np.errstate(all="ignore")
-def _total(join: Callable[[Any, Any], Any], axis: int, _block: Any, _region: Any, blocks: list[Any]) -> Any:
+def _total(join: _Join, axis: int, _block: object, _region: object, blocks: list[NDArray]) -> NDArray:
     # A single row is a view, which would keep its whole block in memory.
     return np.array(functools.reduce(join, _rows(blocks, axis)))
 
 
 @np.errstate(all="ignore")
-def _continued(
-    join: Callable[[Any, Any], Any], axis: int, _block: Any, _region: Any, blocks: list[Any]
-) -> Any:
+def _continued(join: _Join, axis: int, _block: object, _region: object, blocks: list[NDArray]) -> NDArray:
     # The highest level has the earliest totals.
     before = _rows(blocks[:0:-1], axis)
     return join(functools.reduce(join, before), blocks[0]) if before else blocks[0]
 
 
-def _rows(blocks: list[Any], axis: int) -> list[Any]:
+def _rows(blocks: list[NDArray], axis: int) -> list[NDArray]:
     return [row for one in blocks if one.shape[axis] for row in np.split(one, one.shape[axis], axis)]

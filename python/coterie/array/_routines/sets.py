@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import functools
-import itertools
 import math
-from typing import Any, cast
+from collections.abc import Sequence
+from typing import Any, Literal
 
 import numpy as np
 
@@ -13,8 +13,10 @@ from coterie.array._core import calls, running
 from coterie.array._core.base import Array
 from coterie.array._core.dispatch import like
 from coterie.array._core.resolver import Resolver
+from coterie.array._core.types import ArrayLike, NDArray
 from coterie.array._core.unresolved import AwaitsElements, Part, Unresolved, promise
-from coterie.array._routines import creation, ranking, reductions
+from coterie.array._routines import creation, ranking
+from coterie.array._routines.arguments import axes_of
 from coterie.array._routines.differences import diff
 from coterie.array._routines.elementwise import apply, asarray, mapped
 from coterie.array._routines.shapes import concatenate
@@ -24,7 +26,7 @@ __all__ = ["digitize", "isin", "searchsorted", "union1d", "unique"]
 
 @like(np.unique)
 def unique(
-    ar: Any,
+    ar: ArrayLike,
     return_index: bool = False,
     return_inverse: bool = False,
     return_counts: bool = False,
@@ -40,9 +42,9 @@ def unique(
     array([1, 3])
     """
     ar = asarray(ar)
-    along = None if axis is None else reductions.axes_of(axis, ar.ndim)[0]
+    along = None if axis is None else axes_of(axis, ar.ndim)[0]
     wanted = {"return_index": return_index, "return_inverse": return_inverse, "return_counts": return_counts}
-    # Pieces are merged by np.unique() and by sorting, and both make one element of all nan.
+    # Pieces are merged by np.unique() or by sorting, and both collapse all nan into one element.
     is_plain = ar.dtype.kind in "biu" or (ar.dtype.kind == "f" and equal_nan)
     if along is None and ar.size > calls.PIECE and is_plain:
         return _distinct(ar, **wanted)
@@ -66,10 +68,10 @@ def unique(
 
 
 def _distinct_of_pieces(ar: Array, most: float = math.inf) -> Array:
-    """Return the distinct elements of each piece, so that only they come together, and not more than `most`."""
+    """Return the distinct elements of each piece, concatenated. Computing more than `most` raises `TooManyError`."""
     counts: list[int] = []
 
-    def find(piece: Any) -> Any:
+    def find(piece: NDArray) -> NDArray:
         values = np.unique(piece)
         counts.append(len(values))
         if sum(counts) > most:
@@ -80,11 +82,11 @@ def _distinct_of_pieces(ar: Array, most: float = math.inf) -> Array:
     return flat.map_blocks(find, dtype=ar.dtype, chunks=((np.nan,) * flat.npartitions,))
 
 
-def _counted_by_pieces(ar: Array) -> list[Any]:
+def _counted_by_pieces(ar: Array) -> list[NDArray]:
     """Return the distinct elements and their counts, from those of each piece."""
     record = np.dtype([("value", ar.dtype), ("count", np.int64)])
 
-    def find(piece: Any) -> Any:
+    def find(piece: NDArray) -> NDArray:
         return np.asarray(np.rec.fromarrays(np.unique(piece, return_counts=True), record)).view(record)
 
     flat = ar.ravel().rechunk(calls.PIECE)
@@ -102,9 +104,10 @@ class _Distinct(Unresolved):
         super().__init__(ar)
         self._index, self._counts = return_index, return_counts
 
-    def step(self, resolver: Resolver) -> list[Any]:
+    def step(self, resolver: Resolver) -> Sequence[Array | NDArray]:
         (ar,) = self.inputs
-        # Joining them takes several arrays of eight bytes for each. The types that are not sorted have few values.
+        # Merging needs several arrays with eight bytes for each distinct value. The dtypes that cannot be
+        # sorted here have few possible values.
         most = resolver.limit / 128 if ranking.sorts(ar.dtype) else math.inf
         try:
             if ranking.is_large(ar) and not (self._index or self._counts):
@@ -117,13 +120,10 @@ class _Distinct(Unresolved):
         # This is outside of the `except` block, whose traceback would keep the pieces found so far in memory.
         return self._by_sorting(resolver, ar.ravel())
 
-    def _by_sorting(self, resolver: Resolver, flat: Array) -> list[Any]:
-        """Find them with arrays of the engine alone, which may be stored in files."""
-        ordered = asarray(
-            resolver.compute(
-                calls.whole(ranking.sort, "sort", [flat], flat.chunks, flat.dtype, overwrites=True)
-            )
-        )
+    def _by_sorting(self, resolver: Resolver, flat: Array) -> list[Array]:
+        """Find the distinct elements using only the engine's arrays, which can spill to files."""
+        ordered = calls.whole(ranking.sort, "sort", [flat], flat.chunks, flat.dtype, overwrites=True)
+        ordered = asarray(resolver.compute(ordered))
         before = ordered[:-1]
         # nan sorts last and differs from itself, so only the first one may begin a run.
         is_first = concatenate([asarray([True]), (ordered[1:] != before) & ~apply(np.isnan, before)])
@@ -142,37 +142,37 @@ class _Distinct(Unresolved):
         return outputs
 
 
-def _distinct(ar: Array, return_index: bool, return_inverse: bool, return_counts: bool) -> Any:
+def _distinct(
+    ar: Array, return_index: bool, return_inverse: bool, return_counts: bool
+) -> Array | tuple[Array, ...]:
     """Return the distinct elements of a large array of numbers, within the memory limit."""
     call = _Distinct(ar, return_index, return_counts)
-    part_numbers = itertools.count()
-    values = promise(Part(call, next(part_numbers)), [(np.nan,)], ar.dtype)
-    if not (return_index or return_inverse or return_counts):
-        return values
-    outputs = [values]
-    if return_index:
-        outputs.append(promise(Part(call, next(part_numbers)), [(np.nan,)], np.int64))
+    dtypes = [ar.dtype, *(np.dtype(np.int64) for is_wanted in (return_index, return_counts) if is_wanted)]
+    values, *others = (promise(Part(call, part), [(np.nan,)], dtype) for part, dtype in enumerate(dtypes))
     if return_inverse:
         # The inverse is as large as the array, so it is not stored, but looked up piece by piece.
-        outputs.append(searchsorted(values, ar))
-    if return_counts:
-        outputs.append(promise(Part(call, next(part_numbers)), [(np.nan,)], np.int64))
-    return tuple(outputs)
+        others.insert(1 if return_index else 0, searchsorted(values, ar))
+    return (values, *others) if others else values
 
 
 @like(np.union1d)
-def union1d(ar1: Any, ar2: Any) -> Array:
+def union1d(ar1: ArrayLike, ar2: ArrayLike) -> Array:
     """Return the sorted distinct elements of two arrays, as :func:`numpy.union1d` does.
 
     >>> da.union1d([1, 2], [2, 3]).compute()
     array([1, 2, 3])
     """
-    return cast("Array", unique(concatenate([asarray(ar1).ravel(), asarray(ar2).ravel()])))
+    return unique(concatenate([ar1, ar2], axis=None))
 
 
 @like(np.isin)
 def isin(
-    element: Any, test_elements: Any, assume_unique: bool = False, invert: bool = False, *, kind: Any = None
+    element: ArrayLike,
+    test_elements: object,
+    assume_unique: bool = False,
+    invert: bool = False,
+    *,
+    kind: Literal["sort", "table"] | None = None,
 ) -> Array:
     """Test for each element whether it is in another array, as :func:`numpy.isin` does.
 
@@ -187,7 +187,9 @@ def isin(
 
 
 @like(np.searchsorted)
-def searchsorted(a: Any, v: Any, side: Any = "left", sorter: Any = None) -> Array:
+def searchsorted(
+    a: ArrayLike, v: object, side: Literal["left", "right"] = "left", sorter: ArrayLike | None = None
+) -> Array:
     """Return the indices at which values belong in a sorted array, as :func:`numpy.searchsorted` does.
 
     >>> da.searchsorted(da.arange(5), [2, 9]).compute()
@@ -198,7 +200,7 @@ def searchsorted(a: Any, v: Any, side: Any = "left", sorter: Any = None) -> Arra
     np.searchsorted(np.zeros((1,) * a.ndim), 0, side)
     arrays = [a, v] if sorter is None else [a, v, asarray(sorter)]
 
-    def search(a: Any, v: Any, sorter: Any = None) -> Any:
+    def search(a: NDArray, v: NDArray, sorter: NDArray | None = None) -> NDArray:
         return np.searchsorted(a, v, side, sorter)
 
     letters = [[None], range(v.ndim), [None]][: len(arrays)]
@@ -206,7 +208,7 @@ def searchsorted(a: Any, v: Any, side: Any = "left", sorter: Any = None) -> Arra
 
 
 @like(np.digitize)
-def digitize(a: Any, bins: Any, right: bool = False) -> Array:
+def digitize(a: ArrayLike, bins: ArrayLike, right: bool = False) -> Array:
     """Return the number of the bin into which each element falls, as :func:`numpy.digitize` does.
 
     >>> da.digitize(da.asarray([0.5, 2.5]), [0, 1, 2]).compute()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import pairwise
 from numbers import Integral
 from typing import Any
@@ -14,9 +14,23 @@ import numpy as np
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, from_node, is_unresolved
-from coterie.array._core.calls import node
+from coterie.array._core.calls import Region, node
 from coterie.array._core.dispatch import dispatch, like
+from coterie.array._core.types import (
+    ArrayLike,
+    Axes,
+    AxisLike,
+    Casting,
+    ChunksLike,
+    DTypeLike,
+    NDArray,
+    Shape,
+    ShapeLike,
+    Span,
+    ViewAxis,
+)
 from coterie.array._routines import elementwise
+from coterie.array._routines.arguments import as_shape, as_tuple, axes_of, axis_of, key_along
 from coterie.array._routines.elementwise import asarray, astype
 
 __all__ = [
@@ -28,19 +42,17 @@ __all__ = [
 ]  # fmt: skip
 
 
-def _axis(axis: int, ndim: int) -> int:
-    if not -ndim <= axis < ndim:
-        raise np.exceptions.AxisError(axis, ndim)
-    return int(axis) % ndim
+_axis = axis_of  # the name in blocks.py
 
 
-def with_axis(a: Any, axis: int | None) -> tuple[Array, int]:
+def with_axis(a: ArrayLike, axis: int | None) -> tuple[Array, int]:
     """Return an array and one of its axes, counted from 0. None stands for the only axis of the flattened array."""
-    a = asarray(a)
-    return (ravel(a), 0) if axis is None else (a, _axis(axis, a.ndim))
+    a = ravel(a) if axis is None else asarray(a)
+    (axis,) = axes_of(axis, a.ndim)
+    return a, axis
 
 
-def shape(array: Any) -> tuple[Any, ...]:
+def shape(array: object) -> Shape:
     """Return the length along each axis, as :func:`numpy.shape` does.
 
     >>> da.shape(da.ones((2, 3)))
@@ -49,7 +61,7 @@ def shape(array: Any) -> tuple[Any, ...]:
     return asarray(array).shape
 
 
-def ndim(array: Any) -> int:
+def ndim(array: object) -> int:
     """Return the number of axes, as :func:`numpy.ndim` does.
 
     >>> da.ndim(da.ones((2, 3)))
@@ -59,24 +71,23 @@ def ndim(array: Any) -> int:
 
 
 @like(np.transpose)
-def transpose(a: Any, axes: Any = None) -> Array:
+def transpose(a: ArrayLike, axes: Iterable[Any] | None = None) -> Array:
     """Permute the axes, as :func:`numpy.transpose` does.
 
     >>> da.transpose(da.ones((2, 3))).shape
     (3, 2)
     """
     a = asarray(a)
-    order = list(range(a.ndim))[::-1] if axes is None else [_axis(axis, a.ndim) for axis in axes]
+    order = list(range(a.ndim))[::-1] if axes is None else [axis_of(axis, a.ndim) for axis in axes]
     if sorted(order) != list(range(a.ndim)):
         raise ValueError("axes don't match array")
-    # A view says for each axis of its input which axis of the result it becomes, with a start and a step.
-    view_axes: list[Any] = [(order.index(axis), 0, 1) for axis in range(a.ndim)]
+    view_axes: list[ViewAxis] = [(order.index(axis), 0, 1) for axis in range(a.ndim)]
     shape = [a.shape[axis] for axis in order]
     return from_node(node(a).view(shape, view_axes), [a.chunks[axis] for axis in order], a.dtype)
 
 
 @like(np.swapaxes)
-def swapaxes(a: Any, axis1: int, axis2: int) -> Array:
+def swapaxes(a: ArrayLike, axis1: int, axis2: int) -> Array:
     """Exchange two axes, as :func:`numpy.swapaxes` does.
 
     >>> da.swapaxes(da.ones((2, 3, 4)), 0, 2).shape
@@ -84,21 +95,21 @@ def swapaxes(a: Any, axis1: int, axis2: int) -> Array:
     """
     a = asarray(a)
     order = list(range(a.ndim))
-    one, other = _axis(axis1, a.ndim), _axis(axis2, a.ndim)
+    one, other = axis_of(axis1, a.ndim), axis_of(axis2, a.ndim)
     order[one], order[other] = other, one
     return transpose(a, order)
 
 
 @like(np.moveaxis)
-def moveaxis(a: Any, source: Any, destination: Any) -> Array:
+def moveaxis(a: ArrayLike, source: AxisLike, destination: AxisLike) -> Array:
     """Move axes to other positions, as :func:`numpy.moveaxis` does.
 
     >>> da.moveaxis(da.ones((2, 3, 4)), 0, -1).shape
     (3, 4, 2)
     """
     a = asarray(a)
-    sources = [_axis(axis, a.ndim) for axis in np.atleast_1d(source)]
-    targets = [_axis(axis, a.ndim) for axis in np.atleast_1d(destination)]
+    sources = [axis_of(axis, a.ndim) for axis in as_tuple(source)]
+    targets = [axis_of(axis, a.ndim) for axis in as_tuple(destination)]
     if len(sources) != len(targets) or len(set(sources)) < len(sources) or len(set(targets)) < len(targets):
         raise ValueError(
             "`source` and `destination` arguments must have the same number of different elements"
@@ -111,14 +122,14 @@ def moveaxis(a: Any, source: Any, destination: Any) -> Array:
 
 
 @like(np.rollaxis)
-def rollaxis(a: Any, axis: int, start: int = 0) -> Array:
+def rollaxis(a: ArrayLike, axis: int, start: int = 0) -> Array:
     """Move an axis before the axis `start`, as :func:`numpy.rollaxis` does.
 
     >>> da.rollaxis(da.ones((2, 3, 4)), 2).shape
     (4, 2, 3)
     """
     a = asarray(a)
-    axis = _axis(axis, a.ndim)
+    axis = axis_of(axis, a.ndim)
     start += a.ndim if start < 0 else 0
     if not 0 <= start <= a.ndim:
         raise np.exceptions.AxisError(start, a.ndim + 1)
@@ -127,10 +138,10 @@ def rollaxis(a: Any, axis: int, start: int = 0) -> Array:
 
 
 def reshape(
-    x: Any,
-    shape: Any,
+    x: ArrayLike,
+    shape: ShapeLike,
     merge_chunks: bool = True,
-    limit: Any = None,  # noqa: ARG001 - dask's own
+    limit: int | str | None = None,  # noqa: ARG001 - dask's parameter
     *,
     order: str = "C",
     copy: bool | None = None,
@@ -146,7 +157,7 @@ def reshape(
     if copy is False:
         raise ValueError("copy=False is not possible: lazy arrays share no memory")
     x = asarray(x)
-    lengths = [int(length) for length in ((shape,) if isinstance(shape, Integral) else shape)]
+    lengths = [int(length) for length in as_shape(shape)]
     if order == "F":
         # Fortran order is C order with the axes reversed.
         return transpose(reshape(transpose(x), lengths[::-1]))
@@ -157,11 +168,8 @@ def reshape(
         return x.copy() if lengths == [-1] and x.ndim == 1 else dispatch(np.reshape, x, tuple(lengths))
     if lengths.count(-1) > 1:
         raise ValueError("can only specify one unknown dimension")
-    size = x.size
-    if -1 in lengths:
-        known = math.prod(length for length in lengths if length != -1)
-        if known == 0 or size % known:
-            raise ValueError(f"cannot reshape array of size {size} into shape {tuple(lengths)}")
+    size, known = x.size, math.prod(length for length in lengths if length != -1)
+    if -1 in lengths and known and size % known == 0:
         lengths[lengths.index(-1)] = size // known
     if math.prod(lengths) != size or any(length < 0 for length in lengths):
         raise ValueError(f"cannot reshape array of size {size} into shape {tuple(lengths)}")
@@ -172,7 +180,7 @@ def reshape(
 
 
 def _unstacked(x: Array, lengths: list[int]) -> ArrayNode | None:
-    """Divide the first axis of a stack of images into several by views, so that a selection reads only its own images."""
+    """Split the first axis of a stack of images with views, so that a selection reads only the images it needs."""
     count = len(lengths) - x.ndim + 1
     inner = lengths[1:count]
     if count < 2 or tuple(lengths[count:]) != x.shape[1:] or not 1 < math.prod(inner) <= 1024 or not x.ndim:
@@ -180,10 +188,8 @@ def _unstacked(x: Array, lengths: list[int]) -> ArrayNode | None:
     grid = node(x).grid()
     if grid is None or len(grid[0]) <= x.shape[0] or x.size < x.shape[0] << 10:
         return None
-    shape, others = (
-        [lengths[0], *(1 for _ in inner), *x.shape[1:]],
-        [(axis, 0, 1) for axis in range(count, len(lengths))],
-    )
+    shape = [lengths[0], *(1 for _ in inner), *x.shape[1:]]
+    others = [(axis, 0, 1) for axis in range(count, len(lengths))]
     parts = [
         ([0, *index, *(0 for _ in others)], node(x).view(shape, [(0, first, math.prod(inner)), *others]))
         for first, index in enumerate(np.ndindex(*inner))
@@ -191,7 +197,7 @@ def _unstacked(x: Array, lengths: list[int]) -> ArrayNode | None:
     return ArrayNode.assemble(parts, lengths)
 
 
-def reshape_blockwise(x: Any, shape: Any, chunks: Any = None) -> Array:
+def reshape_blockwise(x: ArrayLike, shape: ShapeLike, chunks: Any = None) -> Array:
     """Reshape each chunk, which is quicker than :func:`reshape` but orders the elements by chunks.
 
     Neighbouring axes are merged. With `chunks`, they are divided again: each chunk then gets the elements of one chunk.
@@ -205,8 +211,8 @@ def reshape_blockwise(x: Any, shape: Any, chunks: Any = None) -> Array:
            [4, 5, 6, 7]])
     """
     x = asarray(x)
-    lengths = [int(length) for length in ((shape,) if isinstance(shape, Integral) else shape)]
-    # The product has the factor -1, so its negative is that of the known lengths.
+    lengths = [int(length) for length in as_shape(shape)]
+    # With one length of -1, the negated product is the product of the known lengths.
     lengths = [x.size // -math.prod(lengths) if length == -1 else length for length in lengths]
     if math.prod(x._known()) != math.prod(lengths):
         raise ValueError(f"cannot reshape array of size {x.size} into shape {tuple(lengths)}")
@@ -217,7 +223,7 @@ def reshape_blockwise(x: Any, shape: Any, chunks: Any = None) -> Array:
             raise ValueError("Setting chunks is not allowed when reducing the number of dimensions.")
         chunks, spans = _merged(x, lengths)
         if x._node is not None and x.size > calls.PIECE and x._node.grid() is not None:
-            # As below, the engine would keep each reshaped chunk in memory.
+            # With the general method below, the engine would keep each reshaped chunk in memory.
             cuts = [chunking.cuts(parts) for parts in chunks]
             return calls.on_blocks(_reshaped, "reshape", [(x, spans)], cuts, x.dtype, chunks)
     elif chunks is None:
@@ -234,14 +240,14 @@ def reshape_blockwise(x: Any, shape: Any, chunks: Any = None) -> Array:
     return block(reshaped.tolist()).rechunk(tuple(map(tuple, chunks)))
 
 
-def _reshaped(_block: Any, region: Any, blocks: list[Any]) -> Any:
+def _reshaped(_block: object, region: Region, blocks: list[NDArray]) -> NDArray:
     return blocks[0].reshape([end - start for start, end in region])
 
 
-def _merged(x: Array, lengths: Sequence[int]) -> tuple[chunking.Chunks, list[Any]]:
+def _merged(x: Array, lengths: Sequence[int]) -> tuple[chunking.Chunks, list[Span]]:
     """Return the chunks for neighbouring axes that are merged to the given lengths, and the spans that they read."""
     axes = list(x.chunks)
-    spans: list[Any] = []
+    spans: list[Span] = []
     chunks: list[tuple[int, ...]] = []
     for length in lengths:
         parts = [axes.pop(0)] if axes and (length != 1 or sum(axes[0]) == 1) else []
@@ -260,7 +266,7 @@ def _merged(x: Array, lengths: Sequence[int]) -> tuple[chunking.Chunks, list[Any
     return tuple(chunks), [*spans, *[None] * len(axes)]
 
 
-def ravel(a: Any, order: str = "C") -> Array:
+def ravel(a: ArrayLike, order: str = "C") -> Array:
     """Flatten an array to one axis, as :func:`numpy.ravel` does.
 
     >>> da.ravel(da.ones((2, 3))).shape
@@ -269,7 +275,7 @@ def ravel(a: Any, order: str = "C") -> Array:
     return reshape(a, -1, order=order)
 
 
-def squeeze(a: Any, axis: Any = None) -> Array:
+def squeeze(a: ArrayLike, axis: Axes = None) -> Array:
     """Remove axes of length one, as :func:`numpy.squeeze` does. Axes of unknown length stay, as in dask.
 
     >>> da.squeeze(da.ones((1, 3, 1))).shape
@@ -277,7 +283,7 @@ def squeeze(a: Any, axis: Any = None) -> Array:
     """
     a = asarray(a)
     short = [position for position, length in enumerate(a.shape) if length == 1]
-    axes = short if axis is None else [_axis(one, a.ndim) for one in np.atleast_1d(axis)]
+    axes = short if axis is None else [axis_of(one, a.ndim) for one in as_tuple(axis)]
     if is_unresolved(a):
         # The axes are fixed now: an unknown length that turns out to be 1 must not change the number of axes.
         return dispatch(np.squeeze, a, axis=tuple(axes))
@@ -287,21 +293,21 @@ def squeeze(a: Any, axis: Any = None) -> Array:
 
 
 @like(np.expand_dims)
-def expand_dims(a: Any, axis: Any) -> Array:
+def expand_dims(a: ArrayLike, axis: AxisLike) -> Array:
     """Add axes of length one, as :func:`numpy.expand_dims` does.
 
     >>> da.expand_dims(da.ones(3), 0).shape
     (1, 3)
     """
     a = asarray(a)
-    axes = np.atleast_1d(axis)
-    new = {_axis(int(one), a.ndim + len(axes)) for one in axes}
+    axes = as_tuple(axis)
+    new = {axis_of(one, a.ndim + len(axes)) for one in axes}
     if len(new) < len(axes):
         raise ValueError("repeated axis")
     return a[tuple(None if position in new else slice(None) for position in range(a.ndim + len(new)))]
 
 
-def rechunk(x: Any, chunks: Any = "auto", **settings: Any) -> Array:
+def rechunk(x: ArrayLike, chunks: ChunksLike = "auto", **settings: Any) -> Array:
     """Divide an array into other chunks, as the method :meth:`Array.rechunk` does.
 
     >>> da.rechunk(da.ones(4), 2).chunks
@@ -310,7 +316,13 @@ def rechunk(x: Any, chunks: Any = "auto", **settings: Any) -> Array:
     return asarray(x).rechunk(chunks, **settings)
 
 
-def coarsen(reduction: Any, x: Any, axes: dict[int, int], trim_excess: bool = False, **kwargs: Any) -> Array:
+def coarsen(
+    reduction: Callable[..., object],
+    x: ArrayLike,
+    axes: dict[int, int],
+    trim_excess: bool = False,
+    **kwargs: object,
+) -> Array:
     """Reduce neighbouring elements: `axes` says how many along each axis.
 
     With `trim_excess`, those that are left over at the end are dropped; otherwise that is an error.
@@ -319,12 +331,10 @@ def coarsen(reduction: Any, x: Any, axes: dict[int, int], trim_excess: bool = Fa
     array([ 3, 12])
     """
     x = asarray(x)
-    given = {_axis(axis, x.ndim): factor for axis, factor in axes.items()}
+    given = {axis_of(axis, x.ndim): factor for axis, factor in axes.items()}
     factors = [given.get(axis, 1) for axis in range(x.ndim)]
     counts = [length // factor for length, factor in zip(x._known(), factors, strict=True)]
-    if not trim_excess and any(
-        count * factor != length for count, factor, length in zip(counts, factors, x.shape, strict=True)
-    ):
+    if not trim_excess and any(length % factor for length, factor in zip(x.shape, factors, strict=True)):
         raise ValueError(f"Coarsening factors {axes} do not align with array shape {x.shape}.")
     whole = x[tuple(slice(count * factor) for count, factor in zip(counts, factors, strict=True))]
     # Each axis is split in two, and the second of each pair runs over the neighbours that are reduced.
@@ -332,18 +342,18 @@ def coarsen(reduction: Any, x: Any, axes: dict[int, int], trim_excess: bool = Fa
     reduced = asarray(reduction(groups, axis=tuple(range(1, 2 * x.ndim, 2)), **kwargs))
     chunks = []
     for parts, factor, count in zip(x.chunks, factors, counts, strict=True):
-        # The result keeps the bounds of the chunks, scaled down. Bounds that fall together become one.
+        # The result keeps the chunk boundaries, scaled down. Boundaries that coincide become one.
         cuts = sorted({min(cut // factor, count) for cut in chunking.cuts(parts)} | {0, count})
         chunks.append(tuple(end - start for start, end in pairwise(cuts)) or (0,))
     return reduced.rechunk(tuple(chunks))
 
 
-def _at_least(arrays: Sequence[Any], ndim: int, keys: Any) -> Any:
+def _at_least(arrays: Sequence[object], ndim: int, keys: Sequence[tuple[slice | None, ...]]) -> Any:
     results = [array if array.ndim >= ndim else array[keys[array.ndim]] for array in map(asarray, arrays)]
     return results[0] if len(results) == 1 else tuple(results)
 
 
-def atleast_1d(*arys: Any) -> Any:
+def atleast_1d(*arys: object) -> Any:
     """Return arrays with at least one axis, as :func:`numpy.atleast_1d` does.
 
     >>> da.atleast_1d(5).shape
@@ -352,7 +362,7 @@ def atleast_1d(*arys: Any) -> Any:
     return _at_least(arys, 1, [(None,)])
 
 
-def atleast_2d(*arys: Any) -> Any:
+def atleast_2d(*arys: object) -> Any:
     """Return arrays with at least two axes, as :func:`numpy.atleast_2d` does.
 
     >>> da.atleast_2d(da.ones(3)).shape
@@ -361,7 +371,7 @@ def atleast_2d(*arys: Any) -> Any:
     return _at_least(arys, 2, [(None, None), (None, slice(None))])
 
 
-def atleast_3d(*arys: Any) -> Any:
+def atleast_3d(*arys: object) -> Any:
     """Return arrays with at least three axes, as :func:`numpy.atleast_3d` does.
 
     >>> da.atleast_3d(da.ones(3)).shape
@@ -372,18 +382,18 @@ def atleast_3d(*arys: Any) -> Any:
 
 
 @like(np.flip)
-def flip(m: Any, axis: Any = None) -> Array:
+def flip(m: ArrayLike, axis: Axes = None) -> Array:
     """Reverse the order along axes, as :func:`numpy.flip` does.
 
     >>> da.flip(da.arange(3)).compute()
     array([2, 1, 0])
     """
     m = asarray(m)
-    axes = range(m.ndim) if axis is None else [_axis(int(one), m.ndim) for one in np.atleast_1d(axis)]
+    axes = range(m.ndim) if axis is None else [axis_of(one, m.ndim) for one in as_tuple(axis)]
     return m[tuple(slice(None, None, -1) if position in axes else slice(None) for position in range(m.ndim))]
 
 
-def flipud(m: Any) -> Array:
+def flipud(m: ArrayLike) -> Array:
     """Reverse the rows, as :func:`numpy.flipud` does.
 
     >>> da.flipud(da.arange(3)).compute()
@@ -392,7 +402,7 @@ def flipud(m: Any) -> Array:
     return flip(m, 0)
 
 
-def fliplr(m: Any) -> Array:
+def fliplr(m: ArrayLike) -> Array:
     """Reverse the columns, as :func:`numpy.fliplr` does.
 
     >>> da.fliplr(da.asarray([[1, 2]])).compute()
@@ -402,7 +412,7 @@ def fliplr(m: Any) -> Array:
 
 
 @like(np.rot90)
-def rot90(m: Any, k: int = 1, axes: Sequence[int] = (0, 1)) -> Array:
+def rot90(m: ArrayLike, k: int = 1, axes: Sequence[int] = (0, 1)) -> Array:
     """Rotate an array by `k` right angles, as :func:`numpy.rot90` does.
 
     >>> da.rot90(da.asarray([[1, 2], [3, 4]])).compute()
@@ -410,7 +420,7 @@ def rot90(m: Any, k: int = 1, axes: Sequence[int] = (0, 1)) -> Array:
            [1, 3]])
     """
     m = asarray(m)
-    first, second = (_axis(axis, m.ndim) for axis in axes)
+    first, second = (axis_of(axis, m.ndim) for axis in axes)
     if first == second:
         raise ValueError("Axes must be different.")
     if k % 4 == 0:
@@ -421,7 +431,12 @@ def rot90(m: Any, k: int = 1, axes: Sequence[int] = (0, 1)) -> Array:
 
 
 @like(np.broadcast_to)
-def broadcast_to(x: Any, shape: Any, chunks: Any = None, meta: Any = None) -> Array:  # noqa: ARG001 - dask's own
+def broadcast_to(
+    x: ArrayLike,
+    shape: ShapeLike,
+    chunks: ChunksLike | None = None,
+    meta: object = None,  # noqa: ARG001 - dask's parameter
+) -> Array:
     """Broadcast an array to a shape, as :func:`numpy.broadcast_to` does.
 
     >>> da.broadcast_to(da.arange(2), (2, 2)).compute()
@@ -429,7 +444,7 @@ def broadcast_to(x: Any, shape: Any, chunks: Any = None, meta: Any = None) -> Ar
            [0, 1]])
     """
     x = asarray(x)
-    wanted = (shape,) if isinstance(shape, Integral) else tuple(shape)
+    wanted = as_shape(shape)
     if any(math.isnan(length) for length in wanted):
         raise ValueError(f"the shape {wanted} is not known yet; call compute_chunk_sizes() first")
     lengths = tuple(map(int, wanted))
@@ -446,7 +461,7 @@ def broadcast_to(x: Any, shape: Any, chunks: Any = None, meta: Any = None) -> Ar
 
 
 @like(np.broadcast_arrays)
-def broadcast_arrays(*args: Any, subok: bool = False) -> tuple[Array, ...]:  # noqa: ARG001 - NumPy's own
+def broadcast_arrays(*args: ArrayLike, subok: bool = False) -> tuple[Array, ...]:  # noqa: ARG001 - NumPy's parameter
     """Broadcast arrays to their common shape, as :func:`numpy.broadcast_arrays` does.
 
     >>> [x.shape for x in da.broadcast_arrays([1, 2], [[1], [2], [3]])]
@@ -461,12 +476,12 @@ def broadcast_arrays(*args: Any, subok: bool = False) -> tuple[Array, ...]:  # n
 
 
 def concatenate(
-    seq: Sequence[Any],
+    seq: Sequence[object],
     axis: int | None = 0,
-    allow_unknown_chunksizes: bool = False,  # noqa: ARG001 - dask's own
+    allow_unknown_chunksizes: bool = False,  # noqa: ARG001 - dask's parameter
     *,
-    dtype: Any = None,
-    casting: Any = "same_kind",
+    dtype: DTypeLike | None = None,
+    casting: Casting = "same_kind",
 ) -> Array:
     """Join arrays along an axis, as :func:`numpy.concatenate` does.
 
@@ -485,28 +500,22 @@ def concatenate(
     first = arrays[0]
     if first.ndim == 0:
         raise ValueError("zero-dimensional arrays cannot be concatenated")
-    axis = _axis(axis, first.ndim)
-    for array in arrays:
-        fits = array.ndim == first.ndim and all(
-            other == axis or length == first.shape[other] for other, length in enumerate(array.shape)
+    axis = axis_of(axis, first.ndim)
+    if len({(array.ndim, *array.shape[:axis], *array.shape[axis + 1 :]) for array in arrays}) > 1:
+        raise ValueError(
+            f"arrays can have different lengths only along axis {axis}, but these differ elsewhere: {[one.shape for one in arrays]}"
         )
-        if not fits:
-            raise ValueError(
-                f"arrays can have different lengths only along axis {axis}, but these differ elsewhere: {[one.shape for one in arrays]}"
-            )
     dtype = np.result_type(*(array.dtype for array in arrays))
     if dtype.hasobject:
         return dispatch(np.concatenate, arrays, axis=axis)
-    # Empty arrays have had their say in the dtype, but would only add empty chunks.
+    # Empty arrays affect the dtype, but would only add empty chunks.
     kept = [array for array in arrays if array.shape[axis]] or arrays[:1]
     shape = list(first.shape)
-    parts, at = [], 0
-    for array in kept:
-        origin = [0] * first.ndim
-        origin[axis] = at
-        parts.append((origin, node(astype(array, dtype))))
-        at += array.shape[axis]
-    shape[axis] = at
+    *starts, shape[axis] = chunking.cuts(array.shape[axis] for array in kept)
+    parts = [
+        ([start if other == axis else 0 for other in range(first.ndim)], node(astype(array, dtype)))
+        for start, array in zip(starts, kept, strict=True)
+    ]
     chunks = [
         chunking.common([array.chunks[other] for array in kept])
         for other in range(first.ndim)
@@ -517,12 +526,12 @@ def concatenate(
 
 
 def stack(
-    seq: Sequence[Any],
+    seq: Sequence[object],
     axis: int = 0,
     allow_unknown_chunksizes: bool = False,
     *,
-    dtype: Any = None,
-    casting: Any = "same_kind",
+    dtype: DTypeLike | None = None,
+    casting: Casting = "same_kind",
 ) -> Array:
     """Join arrays along a new axis, as :func:`numpy.stack` does.
 
@@ -537,17 +546,17 @@ def stack(
         raise ValueError(
             f"all input arrays must have the same shape, and not {[array.shape for array in arrays]}"
         )
-    axis = _axis(axis, arrays[0].ndim + 1)
+    axis = axis_of(axis, arrays[0].ndim + 1)
     arrays = [expand_dims(array, axis) for array in arrays]
     return concatenate(arrays, axis, allow_unknown_chunksizes, dtype=dtype, casting=casting)
 
 
 def vstack(
-    tup: Sequence[Any],
+    tup: Sequence[object],
     allow_unknown_chunksizes: bool = False,
     *,
-    dtype: Any = None,
-    casting: Any = "same_kind",
+    dtype: DTypeLike | None = None,
+    casting: Casting = "same_kind",
 ) -> Array:
     """Stack arrays vertically, as :func:`numpy.vstack` does.
 
@@ -559,11 +568,11 @@ def vstack(
 
 
 def hstack(
-    tup: Sequence[Any],
+    tup: Sequence[object],
     allow_unknown_chunksizes: bool = False,
     *,
-    dtype: Any = None,
-    casting: Any = "same_kind",
+    dtype: DTypeLike | None = None,
+    casting: Casting = "same_kind",
 ) -> Array:
     """Stack arrays horizontally, as :func:`numpy.hstack` does.
 
@@ -575,7 +584,7 @@ def hstack(
     return concatenate(arrays, axis, allow_unknown_chunksizes, dtype=dtype, casting=casting)
 
 
-def dstack(tup: Sequence[Any], allow_unknown_chunksizes: bool = False) -> Array:  # noqa: ARG001 - dask's own
+def dstack(tup: Sequence[object], allow_unknown_chunksizes: bool = False) -> Array:  # noqa: ARG001 - dask's parameter
     """Stack arrays along the third axis, as :func:`numpy.dstack` does.
 
     >>> da.dstack([da.arange(2), da.arange(2)]).shape
@@ -584,7 +593,7 @@ def dstack(tup: Sequence[Any], allow_unknown_chunksizes: bool = False) -> Array:
     return concatenate([atleast_3d(one) for one in tup], 2)
 
 
-def block(arrays: Any, allow_unknown_chunksizes: bool = False) -> Array:  # noqa: ARG001 - dask's own
+def block(arrays: object, allow_unknown_chunksizes: bool = False) -> Array:  # noqa: ARG001 - dask's parameter
     """Join the arrays in nested lists, as :func:`numpy.block` does.
 
     >>> da.block([[da.ones((1, 2)), da.zeros((1, 1))], [da.zeros((1, 3))]]).compute()
@@ -592,7 +601,7 @@ def block(arrays: Any, allow_unknown_chunksizes: bool = False) -> Array:  # noqa
            [0., 0., 0.]])
     """
 
-    def depth(thing: Any) -> int:
+    def depth(thing: object) -> int:
         if isinstance(thing, tuple):
             raise TypeError("block() takes nested lists; a tuple would be ambiguous")
         if not isinstance(thing, list):
@@ -602,10 +611,10 @@ def block(arrays: Any, allow_unknown_chunksizes: bool = False) -> Array:  # noqa
             raise ValueError("List depths are mismatched: each array must be in equally many lists")
         return 1 + max(depths, default=0)
 
-    def ndim(thing: Any) -> int:
+    def ndim(thing: object) -> int:
         return max(map(ndim, thing)) if isinstance(thing, list) else asarray(thing).ndim
 
-    def joined(thing: Any, level: int) -> Array:
+    def joined(thing: object, level: int) -> Array:
         if not isinstance(thing, list):
             array = asarray(thing)
             return array[(None,) * (axes - array.ndim)]
@@ -618,14 +627,14 @@ def block(arrays: Any, allow_unknown_chunksizes: bool = False) -> Array:  # noqa
     return joined(arrays, levels)
 
 
-def split(ary: Any, indices_or_sections: Any, axis: int = 0) -> list[Array]:
+def split(ary: ArrayLike, indices_or_sections: Any, axis: int = 0) -> list[Array]:
     """Split an array along an axis, as :func:`numpy.split` does.
 
     >>> [x.shape for x in da.split(da.arange(6), 3)]
     [(2,), (2,), (2,)]
     """
     ary = asarray(ary)
-    axis = _axis(axis, ary.ndim)
+    axis = axis_of(axis, ary.ndim)
     length = ary._known()[axis]
     if isinstance(indices_or_sections, Integral):
         parts = int(indices_or_sections)
@@ -634,12 +643,11 @@ def split(ary: Any, indices_or_sections: Any, axis: int = 0) -> list[Array]:
         cuts = list(range(0, length + 1, length // parts)) if length else [0] * (parts + 1)
     else:
         cuts = [0, *indices_or_sections, length]
-    ahead = (slice(None),) * axis
-    return [ary[(*ahead, slice(start, end))] for start, end in pairwise(cuts)]
+    return [ary[key_along(axis, slice(start, end))] for start, end in pairwise(cuts)]
 
 
 @like(np.append)
-def append(arr: Any, values: Any, axis: int | None = None) -> Array:
+def append(arr: ArrayLike, values: object, axis: int | None = None) -> Array:
     """Append values to an array, as :func:`numpy.append` does.
 
     >>> da.append(da.arange(2), [5]).compute()
@@ -649,7 +657,7 @@ def append(arr: Any, values: Any, axis: int | None = None) -> Array:
 
 
 @like(np.insert)
-def insert(arr: Any, obj: Any, values: Any, axis: int | None = None) -> Array:
+def insert(arr: ArrayLike, obj: Any, values: object, axis: int | None = None) -> Array:
     """Insert values before the given indices, as :func:`numpy.insert` does.
 
     >>> da.insert(da.arange(3), 1, 9).compute()
@@ -661,24 +669,26 @@ def insert(arr: Any, obj: Any, values: Any, axis: int | None = None) -> Array:
     if indices.size and (indices.min() < -length or indices.max() > length):
         raise IndexError(f"index {indices} is out of bounds for axis {axis} with size {length}")
     indices = np.where(indices < 0, indices + np.int64(length), indices)
-    values = asarray(values, arr.dtype)  # which refuses integers that the type lacks
+    values = asarray(values, arr.dtype)  # raises an error for integers that do not fit the dtype
     values = values[(None,) * (arr.ndim - values.ndim)]
     # As in NumPy, a scalar index takes the values along their first axis, and a single index takes all of them.
     if np.ndim(obj) == 0 and not isinstance(obj, slice):
         values = moveaxis(values, 0, axis)
     each = values.shape[axis] if len(indices) == 1 else 1
     new = broadcast_to(values, (*arr.shape[:axis], len(indices) * each, *arr.shape[axis + 1 :]))
-    ahead = (slice(None),) * axis
-    parts, at = [], 0
+    parts, start = [], 0
     for number in np.argsort(indices, kind="stable").tolist():
         index = int(indices[number])
-        parts += [arr[(*ahead, slice(at, index))], new[(*ahead, slice(number, number + each))]]
-        at = index
-    return concatenate([*parts, arr[(*ahead, slice(at, None))]], axis)
+        parts += [
+            arr[key_along(axis, slice(start, index))],
+            new[key_along(axis, slice(number, number + each))],
+        ]
+        start = index
+    return concatenate([*parts, arr[key_along(axis, slice(start, None))]], axis)
 
 
 @like(np.delete)
-def delete(arr: Any, obj: Any, axis: int | None = None) -> Array:
+def delete(arr: ArrayLike, obj: Any, axis: int | None = None) -> Array:
     """Remove the elements at the given indices, as :func:`numpy.delete` does.
 
     >>> da.delete(da.arange(4), [1, 2]).compute()
@@ -687,16 +697,15 @@ def delete(arr: Any, obj: Any, axis: int | None = None) -> Array:
     arr, axis = with_axis(arr, axis)
     left = np.delete(np.arange(arr.shape[axis]), np.asarray(obj) if isinstance(obj, Array) else obj)
     runs = np.split(left, np.flatnonzero(np.diff(left) != 1) + 1) if left.size else []
-    ahead = (slice(None),) * axis
     # A few runs are joined as slices, which need no index for each element. Many become one index array.
     if len(runs) > 64:
-        return arr[(*ahead, left)]
-    parts = [arr[(*ahead, slice(int(run[0]), int(run[-1]) + 1))] for run in runs]
-    return concatenate(parts or [arr[(*ahead, slice(0, 0))]], axis)
+        return arr[key_along(axis, left)]
+    parts = [arr[key_along(axis, slice(int(run[0]), int(run[-1]) + 1))] for run in runs]
+    return concatenate(parts or [arr[key_along(axis, slice(0, 0))]], axis)
 
 
 @like(np.repeat)
-def repeat(a: Any, repeats: Any, axis: int | None = None) -> Array:
+def repeat(a: ArrayLike, repeats: Any, axis: int | None = None) -> Array:
     """Repeat each element, as :func:`numpy.repeat` does.
 
     >>> da.repeat(da.arange(2), 2).compute()
@@ -704,7 +713,7 @@ def repeat(a: Any, repeats: Any, axis: int | None = None) -> Array:
     """
     a, axis = with_axis(a, axis)
     if np.ndim(repeats):
-        return a[(slice(None),) * axis + (np.repeat(np.arange(a.shape[axis]), np.asarray(repeats)),)]
+        return a[key_along(axis, np.repeat(np.arange(a.shape[axis]), np.asarray(repeats)))]
     if repeats < 0:
         raise ValueError("repeats may not contain negative values.")
     # The repetitions are a broadcast axis that is merged with its neighbour, so no index array is needed.
@@ -715,25 +724,25 @@ def repeat(a: Any, repeats: Any, axis: int | None = None) -> Array:
 
 
 @like(np.tile)
-def tile(A: Any, reps: Any) -> Array:  # noqa: N803 - NumPy's own name
+def tile(A: ArrayLike, reps: ShapeLike) -> Array:  # noqa: N803 - NumPy's own name
     """Repeat a whole array along its axes, as :func:`numpy.tile` does.
 
     >>> da.tile(da.arange(2), 2).compute()
     array([0, 1, 0, 1])
     """
     tiled = asarray(A)
-    times = [int(one) for one in np.atleast_1d(reps)]
+    times = [int(one) for one in as_tuple(reps)]
     if any(one < 0 for one in times):
         raise ValueError("negative dimensions are not allowed")
     tiled = tiled[(None,) * (len(times) - tiled.ndim)]
     times = [1] * (tiled.ndim - len(times)) + times
     for axis, one in enumerate(times):
-        tiled = concatenate([tiled] * one, axis) if one else tiled[(slice(None),) * axis + (slice(0, 0),)]
+        tiled = concatenate([tiled] * one, axis) if one else tiled[key_along(axis, slice(0, 0))]
     return tiled
 
 
 @like(np.roll)
-def roll(array: Any, shift: Any, axis: Any = None) -> Array:
+def roll(array: ArrayLike, shift: Any, axis: Axes = None) -> Array:
     """Shift elements along axes, from the end back to the beginning, as :func:`numpy.roll` does.
 
     >>> da.roll(da.arange(5), 2).compute()
@@ -743,17 +752,17 @@ def roll(array: Any, shift: Any, axis: Any = None) -> Array:
     if axis is None:
         return reshape(roll(ravel(array), int(np.sum(shift)), 0), array.shape) if array.ndim else array.copy()
     expression, shape = node(array), list(array.shape)
-    for one, along in np.broadcast(shift, axis):
-        rolled = _axis(int(along), array.ndim)
+    for one, along in np.broadcast(shift, as_tuple(axis)):
+        rolled = axis_of(int(along), array.ndim)
         length = shape[rolled]
         # The element at `cut` comes to the front, and those before it go to the end.
         cut = -int(one) % length if length else 0
         if cut:
             parts = []
-            for at, start, end in ((0, cut, length), (length - cut, 0, cut)):
+            for offset, start, end in ((0, cut, length), (length - cut, 0, cut)):
                 origin, size = [0] * len(shape), shape.copy()
                 axes = [(one, 0, 1) for one in range(len(shape))]
-                origin[rolled], size[rolled], axes[rolled] = at, end - start, (rolled, start, 1)
+                origin[rolled], size[rolled], axes[rolled] = offset, end - start, (rolled, start, 1)
                 parts.append((origin, expression.view(size, axes)))
             expression = ArrayNode.assemble(parts, shape)
     # The chunks stay as they are. If they were cut where elements moved, a loop of shifts would end with chunks of
@@ -765,7 +774,7 @@ def roll(array: Any, shift: Any, axis: Any = None) -> Array:
 
 
 @like(np.diagonal)
-def diagonal(a: Any, offset: int = 0, axis1: int = 0, axis2: int = 1) -> Array:
+def diagonal(a: ArrayLike, offset: int = 0, axis1: int = 0, axis2: int = 1) -> Array:
     """Return a diagonal, as :func:`numpy.diagonal` does.
 
     >>> da.diagonal(da.asarray([[1, 2], [3, 4]])).compute()
@@ -774,24 +783,26 @@ def diagonal(a: Any, offset: int = 0, axis1: int = 0, axis2: int = 1) -> Array:
     a = asarray(a)
     if a.ndim < 2:
         raise ValueError("diag requires an array of at least two dimensions")
-    row, column = _axis(axis1, a.ndim), _axis(axis2, a.ndim)
+    row, column = axis_of(axis1, a.ndim), axis_of(axis2, a.ndim)
     if row == column:
         raise ValueError("axis1 and axis2 cannot be the same")
     first = (max(-offset, 0), max(offset, 0))
     length = max(min(a.shape[row] - first[0], a.shape[column] - first[1]), 0)
     others = [axis for axis in range(a.ndim) if axis not in (row, column)]
-    axes: list[Any] = [None] * a.ndim
-    for position, axis in enumerate(others):
-        axes[axis] = (position, 0, 1)
-    # Both axes of the input follow the same axis of the result, which walks along the diagonal.
-    for axis, start in zip((row, column), first, strict=True):
-        axes[axis] = (len(others), start if length else 0, 1)
+    # Both axes of the input follow the last axis of the result, which walks along the diagonal.
+    starts = dict(zip((row, column), first if length else (0, 0), strict=True))
+    axes: list[ViewAxis] = [
+        (len(others), starts[axis], 1) if axis in starts else (others.index(axis), 0, 1)
+        for axis in range(a.ndim)
+    ]
     shape = [*(a.shape[axis] for axis in others), length]
     return from_node(node(a).view(shape, axes), [*(a.chunks[axis] for axis in others), (length,)], a.dtype)
 
 
 @like(np.trace)
-def trace(a: Any, offset: int = 0, axis1: int = 0, axis2: int = 1, dtype: Any = None) -> Array:
+def trace(
+    a: ArrayLike, offset: int = 0, axis1: int = 0, axis2: int = 1, dtype: DTypeLike | None = None
+) -> Array:
     """Return the sum of a diagonal, as :func:`numpy.trace` does.
 
     >>> da.trace(da.eye(3)).compute()

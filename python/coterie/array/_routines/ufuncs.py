@@ -22,7 +22,7 @@ __all__ = [
 
 
 class Ufunc:
-    """A NumPy ufunc. It returns a lazy array if one of its operands is one, and else what NumPy returns.
+    """A NumPy ufunc. It returns a lazy array if an operand is lazy, and NumPy's result otherwise.
 
     It also has the attributes and the other methods of NumPy's ufunc.
 
@@ -40,7 +40,7 @@ class Ufunc:
         self.__name__ = self.__qualname__ = ufunc.__name__
         ones = ", ".join(["da.ones(3, dtype=int)"] * ufunc.nin)
         self.__doc__ = (
-            f"Do what :data:`numpy.{ufunc.__name__}` does, later.\n\n>>> lazy = da.{ufunc.__name__}({ones})"
+            f"Apply :data:`numpy.{ufunc.__name__}` lazily.\n\n>>> lazy = da.{ufunc.__name__}({ones})"
         )
 
     def __call__(self, *args: Any, **settings: Any) -> Any:
@@ -60,7 +60,7 @@ class Ufunc:
         return f"<coterie.array.{self.__name__}>"
 
 
-def frompyfunc(func: Callable[..., Any], nin: int, nout: int) -> Ufunc:
+def frompyfunc(func: Callable[..., object], nin: int, nout: int) -> Ufunc:
     """Return a ufunc that calls a Python function for each element, as :func:`numpy.frompyfunc` does.
 
     Its results are Python objects, so they are computed in memory.

@@ -11,7 +11,6 @@ array([[0, 1],
 from __future__ import annotations
 
 import operator
-from typing import Any
 
 import numpy as np
 
@@ -20,7 +19,9 @@ from coterie.array._core import chunking
 from coterie.array._core.base import Array, from_node
 from coterie.array._core.calls import node
 from coterie.array._core.dispatch import like
-from coterie.array._routines import creation, reductions
+from coterie.array._core.types import ArrayLike, Axes, ShapeLike
+from coterie.array._routines import creation
+from coterie.array._routines.arguments import as_tuple, axis_of
 from coterie.array._routines.elementwise import asarray
 
 __all__ = ["sliding_window_view"]
@@ -32,12 +33,12 @@ def __dir__() -> list[str]:
 
 @like(np.lib.stride_tricks.sliding_window_view)
 def sliding_window_view(
-    x: Any,
-    window_shape: Any,
-    axis: Any = None,
-    automatic_rechunk: bool = True,  # noqa: ARG001 - dask's own: blocks are made when a function asks for them
+    x: ArrayLike,
+    window_shape: ShapeLike,
+    axis: Axes = None,
+    automatic_rechunk: bool = True,  # noqa: ARG001 - dask's parameter; no rechunking is needed here
     *,
-    subok: bool = False,  # noqa: ARG001 - NumPy's own
+    subok: bool = False,  # noqa: ARG001 - NumPy's parameter
     writeable: bool = False,  # noqa: ARG001 - assignments never change the original
 ) -> Array:
     """Return all windows of a shape, as :func:`numpy.lib.stride_tricks.sliding_window_view` does.
@@ -48,10 +49,8 @@ def sliding_window_view(
     array([2, 3, 4])
     """
     x = asarray(x)
-    lengths = [operator.index(length) for length in np.atleast_1d(window_shape)]
-    axes = (
-        range(x.ndim) if axis is None else [reductions.axes_of(one, x.ndim)[0] for one in np.atleast_1d(axis)]
-    )
+    lengths = [operator.index(length) for length in as_tuple(window_shape)]
+    axes = range(x.ndim) if axis is None else [axis_of(one, x.ndim) for one in as_tuple(axis)]
     if len(lengths) != len(axes):
         raise ValueError(
             f"window_shape {window_shape} has lengths for {len(lengths)} axes, but axis= names {len(axes)}"
@@ -69,13 +68,13 @@ def sliding_window_view(
         windows.append((one, length))
     if 0 in lengths:
         return creation.zeros((*shape, *lengths), dtype=x.dtype)
-    # The windows are the array, shifted by each of their offsets. These come first, so that neighbours in memory are
-    # neighbours in the array, and last in the result.
+    # The result stacks views of the array, one for each offset within a window. The offset axes come first
+    # here, so that neighbours in the array stay adjacent in memory, and are moved to the end below.
     parts = []
     for offsets in np.ndindex(*lengths):
         starts = [0] * x.ndim
-        for (one, _), at in zip(windows, offsets, strict=True):
-            starts[one] += at
+        for (one, _), offset in zip(windows, offsets, strict=True):
+            starts[one] += offset
         axes_of_view = [(len(lengths) + axis, start, 1) for axis, start in enumerate(starts)]
         view = node(x).view([*(1 for _ in lengths), *shape], axes_of_view)
         parts.append(([*offsets, *(0 for _ in shape)], view))

@@ -1,7 +1,7 @@
 """The namespace of the Python array API standard 2024.12, which ``x.__array_namespace__()`` returns.
 
-It has all names of :mod:`coterie.array`. The functions here take the place of those to which dask.array or NumPy
-gives another meaning than the standard. Functions whose results have lengths that depend on the elements compute at
+It has all names of :mod:`coterie.array`. The functions here replace those whose meaning in dask.array or NumPy
+differs from the standard. Functions whose results have lengths that depend on the elements compute at
 once, as programs for the standard ask for these lengths.
 
 Examples
@@ -20,6 +20,7 @@ import numpy as np
 
 from coterie.array._core.base import Array as _Array
 from coterie.array._core.running import persist as _persist
+from coterie.array._core.types import ArrayLike, DTypeLike
 from coterie.array._routines import (
     array_api as _array_api,
     creation as _creation,
@@ -43,7 +44,7 @@ __all__ = [
 ]
 
 # The names of `coterie.array`, which passes them in: it imports this module, for `Array.__array_namespace__`.
-_inherited: dict[str, Any] = {}
+_inherited: dict[str, object] = {}
 
 
 def __getattr__(name: str) -> Any:
@@ -57,7 +58,13 @@ def __dir__() -> list[str]:
 
 
 def eye(
-    n_rows: int, n_cols: int | None = None, /, *, k: int = 0, dtype: Any = None, device: Any = None
+    n_rows: int,
+    n_cols: int | None = None,
+    /,
+    *,
+    k: int = 0,
+    dtype: DTypeLike | None = None,
+    device: str | None = None,
 ) -> _Array:
     """Return a matrix with ones on a diagonal. In dask.array, the second argument is `chunks`.
 
@@ -67,7 +74,7 @@ def eye(
     return _creation.eye(n_rows, M=n_cols, k=k, dtype=float if dtype is None else dtype, device=device)
 
 
-def clip(x: Any, /, min: Any = None, max: Any = None) -> _Array:  # noqa: A002 - the standard's names
+def clip(x: ArrayLike, /, min: object = None, max: object = None) -> _Array:  # noqa: A002 - the standard's names
     """Limit elements to a range. The result has the dtype of `x`, whatever that of the limits is.
 
     >>> da.standard.clip(da.arange(4, dtype="f4"), max=da.asarray(2.0)).compute()
@@ -77,7 +84,7 @@ def clip(x: Any, /, min: Any = None, max: Any = None) -> _Array:  # noqa: A002 -
     return _elementwise.clip(x, min, max).astype(x.dtype, casting="same_kind")
 
 
-def meshgrid(*arrays: Any, indexing: str = "xy") -> list[_Array]:
+def meshgrid(*arrays: ArrayLike, indexing: str = "xy") -> list[_Array]:
     """Return the coordinate arrays of a grid, as a list.
 
     >>> rows, columns = da.standard.meshgrid(da.arange(2), da.arange(3), indexing="ij")
@@ -85,7 +92,7 @@ def meshgrid(*arrays: Any, indexing: str = "xy") -> list[_Array]:
     return list(_creation.meshgrid(*arrays, indexing=indexing))
 
 
-def broadcast_arrays(*arrays: Any) -> list[_Array]:
+def broadcast_arrays(*arrays: ArrayLike) -> list[_Array]:
     """Broadcast arrays to their common shape, and return them as a list.
 
     >>> da.standard.broadcast_arrays(da.ones(1), da.ones(3))[0].shape
@@ -94,7 +101,7 @@ def broadcast_arrays(*arrays: Any) -> list[_Array]:
     return list(_shapes.broadcast_arrays(*arrays))
 
 
-def finfo(type: Any, /) -> Any:  # noqa: A002 - the standard's name
+def finfo(type: DTypeLike | _Array, /) -> types.SimpleNamespace:  # noqa: A002 - the standard's name
     """Return the limits of a floating-point type, or of that of an array, as Python's numbers.
 
     >>> da.standard.finfo(da.float32).eps
@@ -105,7 +112,7 @@ def finfo(type: Any, /) -> Any:  # noqa: A002 - the standard's name
     return types.SimpleNamespace(bits=info.bits, dtype=info.dtype, **limits)
 
 
-def nonzero(x: Any, /) -> tuple[_Array, ...]:
+def nonzero(x: ArrayLike, /) -> tuple[_Array, ...]:
     """Compute the indices of the elements that are not zero.
 
     >>> da.standard.nonzero(da.arange(3))[0].shape
@@ -114,7 +121,7 @@ def nonzero(x: Any, /) -> tuple[_Array, ...]:
     return _persist(*_indexing.nonzero(x))
 
 
-def unique_all(x: Any, /) -> _array_api.UniqueAll:
+def unique_all(x: ArrayLike, /) -> _array_api.UniqueAll:
     """Compute the distinct elements, with their first indices, the inverse indices, and their counts.
 
     >>> da.standard.unique_all(da.ones(3)).counts.shape
@@ -123,7 +130,7 @@ def unique_all(x: Any, /) -> _array_api.UniqueAll:
     return _persist(_array_api.unique_all(x))[0]
 
 
-def unique_counts(x: Any, /) -> _array_api.UniqueCounts:
+def unique_counts(x: ArrayLike, /) -> _array_api.UniqueCounts:
     """Compute the distinct elements and how often each occurs.
 
     >>> da.standard.unique_counts(da.ones(3)).counts.shape
@@ -132,7 +139,7 @@ def unique_counts(x: Any, /) -> _array_api.UniqueCounts:
     return _persist(_array_api.unique_counts(x))[0]
 
 
-def unique_inverse(x: Any, /) -> _array_api.UniqueInverse:
+def unique_inverse(x: ArrayLike, /) -> _array_api.UniqueInverse:
     """Compute the distinct elements, and for each element of `x` its index among them.
 
     >>> da.standard.unique_inverse(da.ones(3)).values.shape
@@ -141,7 +148,7 @@ def unique_inverse(x: Any, /) -> _array_api.UniqueInverse:
     return _persist(_array_api.unique_inverse(x))[0]
 
 
-def unique_values(x: Any, /) -> _Array:
+def unique_values(x: ArrayLike, /) -> _Array:
     """Compute the distinct elements.
 
     >>> da.standard.unique_values(da.ones(3)).shape

@@ -12,6 +12,7 @@ from typing import Any
 
 from coterie.array import linalg as _linalg
 from coterie.array._core.base import Array
+from coterie.array._core.types import ArrayLike
 
 __all__ = ["cholesky", "pinv", "svd"]
 
@@ -26,7 +27,7 @@ def __dir__() -> list[str]:
     return __all__
 
 
-def cholesky(x: Any, /, *, upper: bool = False) -> Array:
+def cholesky(x: ArrayLike, /, *, upper: bool = False) -> Array:
     """Return the Cholesky factor of positive definite matrices: the lower one by default.
 
     >>> da.standard.linalg.cholesky(da.asarray([[1.0, 2.0], [2.0, 5.0]])).compute()
@@ -36,7 +37,7 @@ def cholesky(x: Any, /, *, upper: bool = False) -> Array:
     return _linalg.cholesky(x, lower=not upper)
 
 
-def pinv(x: Any, /, *, rtol: Any = None) -> Array:
+def pinv(x: ArrayLike, /, *, rtol: ArrayLike | None = None) -> Array:
     """Return the pseudo-inverse of matrices. By default, `rtol` depends on their size and dtype.
 
     >>> da.standard.linalg.pinv(da.ones((3, 2))).shape
@@ -45,7 +46,7 @@ def pinv(x: Any, /, *, rtol: Any = None) -> Array:
     return _linalg.pinv(x, rtol=rtol)
 
 
-def svd(x: Any, /, *, full_matrices: bool = True) -> _linalg._SVDResult:
+def svd(x: ArrayLike, /, *, full_matrices: bool = True) -> _linalg._SVDResult:
     """Return the singular value decomposition of matrices: with square factors `U` and `Vh` by default.
 
     >>> da.standard.linalg.svd(da.ones((3, 2)), full_matrices=False).U.shape
