@@ -356,8 +356,8 @@ def f_oneway(
     mean = sum(one.mean * one.count for one in groups) / count
     between = sum((one.mean - mean) ** 2 * one.count for one in groups) / (len(groups) - 1)
     within = sum(one.moment(2) * one.count for one in groups) / (count - len(groups))
-    f = asarray(between / within)
-    return groups[0].test(f, special.fdtrc(len(groups) - 1.0, count - len(groups), f), *groups)
+    ratio = asarray(between / within)
+    return groups[0].test(ratio, special.fdtrc(len(groups) - 1.0, count - len(groups), ratio), *groups)
 
 
 # ── Tests of frequencies ─────────────────────────────────────────────────────────────────────────────────────────────

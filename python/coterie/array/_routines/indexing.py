@@ -168,10 +168,11 @@ def _get_by_flag(x: Array, parts: list[Any]) -> Array:
     """Return the elements for an index with single booleans, which are masks of a new axis of length one."""
     axes: list[slice | None] = []
     for part in parts:
-        if _is_mask(part):
-            axes += [slice(None) for _ in part.shape] or [None]
+        if _is_mask(part) and not part.ndim:
+            axes.append(None)
         elif part is not None:
-            axes.append(slice(None))
+            count = part.ndim if _is_mask(part) else 1
+            axes.extend(slice(None) for _ in range(count))
     inner = [part.reshape(1) if _is_mask(part) and not part.ndim else part for part in parts]
     return get(get(x, tuple(axes)), tuple(inner))
 
