@@ -21,7 +21,7 @@ import pickle
 import threading
 import weakref
 from collections.abc import Callable, Mapping
-from typing import Any, ClassVar, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import cloudpickle  # type: ignore[import-untyped]
 from joblib._memmapping_reducer import (  # type: ignore[import-untyped]
@@ -39,16 +39,28 @@ from joblib.parallel import (  # type: ignore[import-untyped]
 
 from coterie._engine import choice
 from coterie._pool import cpus
-from coterie._pool.copies import Key, load
-from coterie._pool.functions import Dumper, Main, flat
-from coterie._pool.pool import Pool, UnseededPool
+from coterie._pool.copies import Key, Reduced, load
+from coterie._pool.functions import Dumper, Function, Main, Reducers, flat
+from coterie._pool.pool import Pool, UnseededPool, runtime_of
+from coterie._pool.results import AsyncResult
 from coterie.exceptions import StoppedError
+
+if TYPE_CHECKING:
+    from numpy.typing import DTypeLike
+
+    from coterie._engine.pool_core import Pickle
+    from coterie._pool.copies import Array
 
 __all__ = ["CoterieBackend", "register"]
 
-# The settings of a pool: the number of workers, the threads of numeric libraries in each, the initializer,
-# its arguments.
-_Wanted: TypeAlias = tuple[int, int | None, Callable[..., object] | None, tuple[Any, ...]]
+
+class _Workers(NamedTuple):
+    """The settings of a pool. An idle pool is reused only if all of them match."""
+
+    size: int = 0
+    blas_threads: int | None = None
+    initializer: Function | None = None
+    initargs: tuple[object, ...] = ()
 
 
 def register(name: str = "coterie", *, make_default: bool = False) -> None:
@@ -90,7 +102,7 @@ class _MappedFiles:
         # wants files.
         wants_files = self.settings != (_MAX_NBYTES, None, "r")
         self._largest = max_nbytes if wants_files and max_nbytes is not None else float("inf")
-        self._copies = pool._runtime.copies
+        self._copies = runtime_of(pool).copies
         # The large arrays that were sent. As with joblib's own backends, they must not be changed before the
         # call of joblib ends, so they need not be compared with their copies.
         self._sent: set[Key] = set()
@@ -98,9 +110,9 @@ class _MappedFiles:
         # joblib submits its calls a few at a time, so the pool may be without work between two that use the
         # same array.
         self._copies.keep(True)
-        self._folders = TemporaryResourcesManager(temp_folder)
+        self._directories = TemporaryResourcesManager(temp_folder)
         reducers, _ = get_memmapping_reducers(
-            temp_folder_resolver=self._folders.resolve_temp_folder_name,
+            temp_folder_resolver=self._directories.resolve_temp_folder_name,
             max_nbytes=max_nbytes if wants_files else None,
             mmap_mode=mmap_mode,
             unlink_on_gc_collect=False,
@@ -108,21 +120,22 @@ class _MappedFiles:
         table = {kind: self._choose(reduce) for kind, reduce in reducers.items()}
 
         class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-            dispatch_table: ClassVar[Any] = {**flat(cloudpickle.Pickler.dispatch_table), **table}
+            dispatch_table: ClassVar[Reducers] = {**flat(cloudpickle.Pickler.dispatch_table), **table}
 
         self._pickler = Pickler
 
-    def _choose(self, reduce: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        def chosen(array: Any) -> Any:
+    def _choose(self, reduce: Callable[[Array], Reduced]) -> Callable[[Array], Reduced]:
+        def chosen(array: Array) -> Reduced:
             mapped = _get_backing_memmap(array)
             if mapped is None:
                 if array.nbytes > self._largest and not array.dtype.hasobject:
                     return reduce(array)
             # The file of a copy-on-write mapping lacks the changes.
             elif mapped.mode != "c" and mapped.filename is not None and not self._is_unlinked(mapped):
-                order = "F" if mapped.ndim > 1 and mapped.flags.f_contiguous else "C"
+                is_fortran = mapped.ndim > 1 and mapped.flags.f_contiguous
+                is_in_order = array.flags.f_contiguous if is_fortran else array.flags.c_contiguous
                 # joblib's reducer scrambles views in another order than the file's, and those that run backwards.
-                return reduce(array) if array.flags[order] else _reduce_view(array, mapped)
+                return reduce(array) if is_in_order else _reduce_view(array, mapped)
             # Many calls are likely to use the same array: the samples to learn from, for instance.
             shared = self._copies.reduce_array(array, at_once=True)
             if shared is not None:
@@ -143,7 +156,7 @@ class _MappedFiles:
             weakref.finalize(mapped, self._unlinked.pop, id(mapped), None)
         return self._unlinked[id(mapped)]
 
-    def dump(self, call: Callable[[], Any]) -> tuple[bytes, list[pickle.PickleBuffer]]:
+    def dump(self, call: Callable[[], object]) -> tuple[bytes, list[pickle.PickleBuffer]]:
         """Return the pickle of a call, and separately the buffers of its in-memory arrays."""
         file, buffers = io.BytesIO(), list[pickle.PickleBuffer]()
         with self._copies.unchanged(self._sent) as sent:
@@ -154,10 +167,10 @@ class _MappedFiles:
     def remove(self) -> None:
         """Remove the files, and release the shared memory. Processes that have mapped a file keep its contents."""
         self._copies.keep(False)
-        self._folders._clean_temporary_resources(allow_non_empty=True)
+        self._directories._clean_temporary_resources(allow_non_empty=True)  # noqa: SLF001 - as joblib's own backends do
 
 
-def _reduce_view(array: Any, mapped: Any) -> Any:
+def _reduce_view(array: Array, mapped: Any) -> Reduced:
     """Reduce a view of an ``np.memmap`` to its position in the file."""
     first, start = (each.__array_interface__["data"][0] for each in (array, mapped))
     mode = "r+" if mapped.mode == "w+" else mapped.mode
@@ -165,7 +178,9 @@ def _reduce_view(array: Any, mapped: Any) -> Any:
     return _map_view, (file, array.shape, array.dtype, first - start, array.strides)
 
 
-def _map_view(file: tuple[Any, ...], shape: Any, dtype: Any, offset: int, strides: Any) -> Any:
+def _map_view(
+    file: tuple[Any, ...], shape: tuple[int, ...], dtype: DTypeLike, offset: int, strides: tuple[int, ...]
+) -> Array:
     import numpy as np  # noqa: PLC0415 - joblib works without it
 
     return np.ndarray(shape, dtype, np.memmap(*file), offset, strides)
@@ -174,18 +189,18 @@ def _map_view(file: tuple[Any, ...], shape: Any, dtype: Any, offset: int, stride
 class _Call:
     """A call that is pickled for a worker with joblib's rules for arrays."""
 
-    def __init__(self, call: Callable[[], Any], files: _MappedFiles) -> None:
+    def __init__(self, call: Callable[[], object], files: _MappedFiles) -> None:
         self._call, self._files = call, files
-        self._reduced: tuple[Callable[..., Any], tuple[Any, ...]] | None = None
+        self._reduced: Reduced | None = None
 
-    def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
-        # The pool pickles a function again if its pickle says `__main__`, as scikit-learn's warning filters do.
+    def __reduce__(self) -> Reduced:
+        # The pool pickles a function again if its pickle mentions `__main__`, as scikit-learn's warning filters do.
         if self._reduced is None:
             data, buffers = self._files.dump(self._call)
             self._reduced = load, (data, *buffers)
         return self._reduced
 
-    def __call__(self) -> Any:
+    def __call__(self) -> object:
         return self._call()
 
 
@@ -194,7 +209,7 @@ class _SentOnce:
 
     def __init__(self) -> None:
         # By the id of the argument, which is kept so that no id is reused. The last one used is at the end.
-        self._kept: dict[int, tuple[Any, Any]] = {}
+        self._kept: dict[int, tuple[object, Pickle]] = {}
         self._dump = Dumper(Main())
 
     def changed(self, batch: Any) -> Any:
@@ -206,8 +221,8 @@ class _SentOnce:
         ]
         return batch
 
-    def _sent(self, argument: Any) -> Any:
-        from coterie._engine.pool_core import Pickle  # noqa: PLC0415 - few need it
+    def _sent(self, argument: object) -> object:
+        from coterie._engine.pool_core import Pickle  # noqa: PLC0415 - seldom needed
 
         if (kept := self._kept.pop(id(argument), None)) is None:
             try:
@@ -233,15 +248,8 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     Large arrays reach the workers through shared memory, as ordinary arrays. Each array is copied once per
     joblib call. As with joblib's own backends, do not modify an array until that call returns.
 
-    An ``np.memmap`` arrives as an ``np.memmap`` of the same file, so workers can write their results into it.
-    A copy-on-write memmap, or one whose file was deleted, arrives as an ordinary array. A view whose memory order
-    differs from the file's arrives as an ordinary array that still maps the file. If you set joblib's
-    `max_nbytes`, `mmap_mode` or `temp_folder`, arrays larger than `max_nbytes` also arrive as memmaps.
-
-    To run the calls on a Dask or Ray cluster, pass `engine` and optionally `resources` and `retries` to
-    ``joblib.parallel_config``. They work as they do for a pool, but a call whose worker dies runs again three
-    times by default. `n_jobs` is then the number of concurrent calls, and defaults to as many as the cluster can
-    run. An argument of more than 256 KiB is sent once, and each batch of calls gets a copy, also of a memmap.
+    To run the calls on a Dask or Ray cluster, pass `engine` to ``joblib.parallel_config``. "scikit-learn" in the
+    manual's page on pools describes this, and how memory-mapped arrays are passed.
 
     Examples
     --------
@@ -255,12 +263,12 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     supports_inner_max_num_threads = True
 
     _pool: Pool | None = None
-    _wanted: _Wanted = (0, None, None, ())
+    _wanted = _Workers()
     _files: _MappedFiles | None = None
     _sent_once: _SentOnce | None = None
 
     # Keeps a cluster open between two joblib calls.
-    _engine: Any = None
+    _engine: object = None
     _of_cluster: Mapping[str, Any] = {}
 
     @property
@@ -274,24 +282,24 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         count = self._count(n_jobs, engine)
         return count if engine is None else max(count, 2)  # joblib would run a single job in this process
 
-    def _count(self, n_jobs: int | None, engine: Any) -> int:
+    def _count(self, n_jobs: int | None, engine: object) -> int:
         if n_jobs == 0:
             raise ValueError("n_jobs == 0 in Parallel has no meaning")
         n_jobs = n_jobs or self.default_n_jobs
         if n_jobs < 0 and engine is not None:
-            self._engine = choice.opened(engine)
-            return int(max(self._engine.size + 1 + n_jobs, 1))
+            self._engine = opened = choice.opened(engine)
+            return max(opened.size + 1 + n_jobs, 1)
         # As in joblib, -1 means all CPUs, and -2 all but one.
         return n_jobs if n_jobs > 0 else max(cpus.available() + 1 + n_jobs, 1)
 
     def configure(
         self,
         n_jobs: int = 1,
-        parallel: Any = None,
+        parallel: object = None,
         prefer: str | None = None,  # noqa: ARG002 - joblib's own signature
         require: str | None = None,  # noqa: ARG002
         initializer: Callable[..., object] | None = None,
-        initargs: tuple[Any, ...] = (),
+        initargs: tuple[object, ...] = (),
         max_nbytes: float | None = _MAX_NBYTES,
         temp_folder: str | None = None,
         mmap_mode: str | None = "r",
@@ -309,27 +317,32 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         self.parallel = parallel
         initializer = initializer or self.backend_kwargs.get("initializer")
         initargs = initargs or self.backend_kwargs.get("initargs", ())
-        self._wanted = (asked if cluster else n_jobs, self.inner_max_num_threads, initializer, initargs)
+        self._wanted = _Workers(
+            asked if cluster else n_jobs, self.inner_max_num_threads, initializer, initargs
+        )
         if cluster:
             # With all CPUs, the pool follows a cluster that grows.
             workers = None if asked in (None, -1) else n_jobs
             options = {"blas_threads": self.inner_max_num_threads, "retries": _RETRIES} | cluster
             self._pool, self._sent_once = Pool(workers, initializer, initargs, **options), _SentOnce()
-            self._engine = self._pool._runtime.cluster and self._pool._runtime.cluster.engine
+            core = runtime_of(self._pool).cluster
+            self._engine = core and core.engine
             n_jobs = self.effective_n_jobs(asked)
         else:
             self._pool = _idle.take(self._wanted)
             self._files = _MappedFiles(max_nbytes, temp_folder, mmap_mode, self._pool)
         return n_jobs
 
-    def submit(self, func: Callable[[], Any], callback: Callable[[Any], None] | None = None) -> Any:
+    def submit(
+        self, func: Callable[[], object], callback: Callable[[Any], None] | None = None
+    ) -> AsyncResult[object]:
         """Run `func` in a worker; `callback` gets the argument for :meth:`retrieve_result_callback`."""
         if self._pool is None:
             raise StoppedError("this joblib call has ended and accepts no more tasks")
         done = callback or (lambda _: None)
         if self._files is not None:
             func = _Call(func, self._files)
-        # Only among a call's arguments does the pool find the pickles that it sends once.
+        # The pool looks for send-once pickles only among a call's arguments, so the batch becomes an argument.
         function, args = (
             (func, []) if self._sent_once is None else (operator.call, [self._sent_once.changed(func)])
         )
@@ -344,7 +357,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         """Begin a call of joblib. Its arguments may have changed since an earlier one."""
         self._sent_once = self._sent_once and _SentOnce()
 
-    def retrieve_result_callback(self, out: tuple[Any, BaseException | None]) -> Any:
+    def retrieve_result_callback(self, out: tuple[object, BaseException | None]) -> Any:
         """Return the result of a call, or raise its exception."""
         value, error = out
         if error is not None:
@@ -353,10 +366,10 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
 
     def terminate(self) -> None:
         """Finish a joblib call, and keep the workers for the next one."""
-        if self._pool is not None and self._pool._cluster is not None:
+        if self._pool is not None and runtime_of(self._pool).cluster is not None:
             self._pool.terminate()
         elif self._pool is not None:
-            _idle.keep((self._wanted, self._pool))
+            _idle.keep(_IdlePool(self._wanted, self._pool))
         self._pool = None
         self._end_files()
         self.reset_batch_stats()
@@ -365,7 +378,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         """Terminate the workers and all running calls."""
         if self._pool is not None:
             # As loky does, this also ends the programs that those calls have started.
-            if (calls := self._pool._runtime.observed_calls) is not None:
+            if (calls := runtime_of(self._pool).observed_calls) is not None:
                 calls.job.kill_runners(None)
             self._pool.terminate()
             self._pool = None
@@ -384,35 +397,38 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             self._files = None
 
 
+class _IdlePool(NamedTuple):
+    settings: _Workers
+    pool: Pool
+
+
 class _Idle:
-    """Keeps the last pool for reuse, because its workers have already imported what the calls need."""
+    """Keeps the last pool for reuse, because its workers have already imported the modules that the calls need."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._pool: tuple[_Wanted, Pool] | None = None
+        self._kept: _IdlePool | None = None
 
-    def take(self, wanted: _Wanted) -> Pool:
+    def take(self, wanted: _Workers) -> Pool:
         """Return the idle pool if it has these settings; otherwise end it and return a new pool."""
-        idle = self._swap(None)
-        if idle is not None:
-            if idle[0] == wanted and idle[1]._runtime.is_alive():
-                return idle[1]
-            idle[1].terminate()
-        workers, inner_threads, initializer, initargs = wanted
+        if (idle := self._swap(None)) is not None:
+            if idle.settings == wanted and runtime_of(idle.pool).is_alive():
+                return idle.pool
+            idle.pool.terminate()
+        size, blas_threads, initializer, initargs = wanted
         # As with loky, a notebook's cells share the workers: joblib's calls bring their functions by value.
-        return UnseededPool(workers, initializer, initargs, blas_threads=inner_threads, keep_workers=True)
+        return UnseededPool(size, initializer, initargs, blas_threads=blas_threads, keep_workers=True)
 
-    def keep(self, idle: tuple[_Wanted, Pool] | None) -> None:
-        """Keep a pool with its settings for reuse, or none, and end the one that was kept before."""
-        before = self._swap(idle)
-        if before is not None:
-            before[1].terminate()
+    def keep(self, idle: _IdlePool | None) -> None:
+        """Keep a pool for reuse, or none, and end the one that was kept before."""
+        if (before := self._swap(idle)) is not None:
+            before.pool.terminate()
 
-    def _swap(self, idle: tuple[_Wanted, Pool] | None) -> tuple[_Wanted, Pool] | None:
+    def _swap(self, idle: _IdlePool | None) -> _IdlePool | None:
         """Replace the idle pool. Return the previous one, unless a fork has inherited it from the parent."""
         with self._lock:
-            before, self._pool = self._pool, idle
-        return before if before is not None and before[1]._runtime.owner == os.getpid() else None
+            before, self._kept = self._kept, idle
+        return before if before is not None and runtime_of(before.pool).owner == os.getpid() else None
 
 
 _idle = _Idle()

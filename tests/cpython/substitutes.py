@@ -22,7 +22,7 @@ class ProcessPoolExecutor(coterie.Executor):
 
     @property
     def _executor_manager_thread(self) -> Joinable:
-        return Joinable(self._works.join)
+        return Joinable(self._calls.join)
 
     @property
     def _call_queue(self) -> Joinable:
@@ -49,4 +49,4 @@ class ThreadPoolExecutor(coterie.Executor):
 
     @property
     def _threads(self) -> set[Any]:
-        return set(self._works.pool._pool)
+        return set(self._calls.pool._pool)

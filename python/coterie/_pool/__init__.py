@@ -7,7 +7,7 @@
 - `starters/`, `template.py`, `worker.py`: starting workers, and the workers' main function.
 - `forks.py`, `native_threads.py`: whether this process can be forked; `starters/choice.py` acts on the answer.
 - `relay.py`, `seeds.py`, `limits.py`, `cpus.py`: output, random numbers and numeric threads of tasks; the number of CPUs.
-- `notebooks.py`: which cell of a notebook runs; each gets workers of its own.
+- `notebooks.py`: detects the running cell of a notebook, so that each cell gets its own workers.
 - `unsupported.py`: placeholders on systems other than Linux and macOS.
 """
 

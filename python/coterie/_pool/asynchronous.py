@@ -11,27 +11,23 @@ import time
 import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sized
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, Literal, ParamSpec, TypeVar, overload
+from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar, overload
 
+from coterie._coterie import PoolFunction
 from coterie._pool import pool as synchronous, progress as bars, stats as statistics
-from coterie._pool.functions import ONE, STAR, CallStyle
+from coterie._pool.chunks import Chunks
+from coterie._pool.functions import ONE, STAR, CallStyle, Function
 from coterie._pool.lazy import Feed, IMapIterator
 from coterie._pool.outcome import Outcome
-from coterie._pool.results import Calls, MapResult, typed_as
-
-if TYPE_CHECKING:
-    from typing import Self
-
-    from coterie._coterie import PoolFunction
-    from coterie._pool.chunks import Chunks
-    from coterie._pool.runtime import Runtime
-
+from coterie._pool.pool import runtime_for_call, runtime_of
+from coterie._pool.results import BaseMapResult, typed_as
+from coterie._pool.runtime import Calls, Runtime
 
 P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R")
 
-_NOTHING: Mapping[str, Any] = {}
+_NOTHING: Mapping[str, object] = {}
 # A map's input is drawn in pieces of `_PIECE` items, and after every `_TURN` seconds the event loop runs
 # other tasks.
 _PIECE = 256
@@ -51,18 +47,18 @@ def _with_parameters_of(
 class _LoopQueue:
     """Results on their way from the pool's thread to one event loop.
 
-    Those that come in quick succession arrive together, so the loop is woken only once for all of them.
+    Results that come in quick succession are delivered together, so the loop is woken only once for them.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         # Weak, because the loop is the key under which the pool keeps this queue.
         self._loop = weakref.ref(loop)
         self._lock = threading.Lock()
-        self._waiting: deque[tuple[asyncio.Future[Any], bool, Any]] = deque()
-        # The single calls whose results this loop awaits, from the first one on.
-        self.calls: Calls | None = None
+        self._waiting: deque[tuple[asyncio.Future[object], bool, Any]] = deque()
+        # The single calls whose results this loop awaits; None before the first one.
+        self.calls: Calls[_Awaited] | None = None
 
-    def put(self, future: asyncio.Future[Any], failed: bool, value: Any) -> None:
+    def put(self, future: asyncio.Future[object], failed: bool, value: object) -> None:
         with self._lock:
             self._waiting.append((future, failed, value))
             if len(self._waiting) > 1:
@@ -93,64 +89,111 @@ class _LoopQueue:
 class _Awaited:
     """A future of the running event loop, which other threads may settle."""
 
-    _index: int | None = None
-
     def __init__(self, queue: _LoopQueue) -> None:
         self._loop_queue = queue
         self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
-    def _receive(self, failed: bool, value: Any) -> None:
+    def receive(self, failed: bool, value: object) -> None:
         self._loop_queue.put(self.future, failed, value)
 
 
 class _Waker:
-    """The listener that wakes the task which waits for results of a lazy map.
+    """Wakes the task that waits for results of a lazy map.
 
-    It does not refer to the iterator, which the pool would keep alive otherwise.
+    It has no reference to the iterator, so that the pool does not keep the iterator alive.
     """
 
     awaited: _Awaited | None = None
 
-    def _notify(self, _runtime: Runtime) -> None:
+    def notify(self, _runtime: Runtime) -> None:
         if self.awaited is not None:
-            self.awaited._receive(False, None)
+            self.awaited.receive(False, None)
 
 
-def _cancel_calls(whose: weakref.ref[Runtime], job: int) -> None:
-    runtime = whose()
-    calls = None if runtime is None else runtime.listeners.get(job)
-    if runtime is not None and isinstance(calls, Calls):
+class _AwaitedMap(BaseMapResult[R]):
+    """A map whose items are handed out by the event loop's thread."""
+
+    def __init__(self, runtime: Runtime, awaited: _Awaited) -> None:
+        succeed, fail = functools.partial(awaited.receive, False), functools.partial(awaited.receive, True)
+        super().__init__(runtime, succeed, fail, reports_loss=True)
+        self._future: asyncio.Future[list[R]] = awaited.future
+
+    async def run(
+        self, func: Callable[..., R], iterable: Iterable[object], style: CallStyle, chunksize: int | None
+    ) -> list[R]:
+        items = iterable if isinstance(iterable, Sized) else list(iterable)
+        bar: bars.Bar | None = None
+        try:
+            opened = self._open(func, items, style, chunksize)
+            bar, self._bar = self._bar, None  # this thread draws it
+            await self._hand_out_in_pieces(*opened)
+            while bar is not None and not self._future.done():
+                await asyncio.wait([self._future], timeout=bars.INTERVAL)
+                self._show(bar)
+            values = await self._future
+            if bar is not None:
+                bar.to(self._count)
+            return values
+        finally:
+            if bar is not None:
+                bar.close()
+            self._drop()
+
+    async def _hand_out_in_pieces(
+        self, function: PoolFunction, items: Iterable[object], chunks: Chunks | None
+    ) -> None:
+        """Hand out the input. If that takes long, let the event loop run other tasks in between."""
+        drawn = iter(items)
+        size = least = 1 if chunks is None else chunks.size
+        turn = time.monotonic()
+        sealed = False
+        while not sealed:
+            began = time.monotonic()
+            piece = list(itertools.islice(drawn, size))
+            sealed = len(piece) < size
+            self._hand_out(function, piece, chunks, sealed=sealed)
+            now = time.monotonic()
+            # Pieces grow while they are quick to encode, and are always whole chunks.
+            size = least if now - began > _TURN else min(2 * size, max(least, _PIECE - _PIECE % least))
+            if now - turn > _TURN and not sealed:
+                await asyncio.sleep(0)
+                turn = time.monotonic()
+
+
+def _cancel_calls(runtime_ref: weakref.ref[Runtime], calls_ref: weakref.ref[Calls[_Awaited]]) -> None:
+    runtime, calls = runtime_ref(), calls_ref()
+    if runtime is not None and calls is not None and calls.job.id in runtime.listeners:
         runtime.drop(calls.job)
 
 
 class AsyncResults(AsyncIterator[R], Generic[R]):
     """An asynchronous iterator over the results of a lazy map, for ``async for``."""
 
-    def __init__(self, results: IMapIterator[R], queue: _LoopQueue) -> None:
-        self._results, self._loop_queue, self._waker = results, queue, _Waker()
-        self._feed = feed = results._feed
+    def __init__(self, feed: Feed, queue: _LoopQueue) -> None:
+        self._results: IMapIterator[R] = IMapIterator(feed)
+        self._feed, self._loop_queue, self._waker = feed, queue, _Waker()
         if feed.runtime is not None:
-            feed.runtime.listeners[feed.job.id] = self._waker
+            feed.runtime.listeners[feed.job.id] = self._waker.notify
         feed.top_up()
 
     async def __anext__(self) -> R:
         """Return the next result, or raise its exception."""
-        results = self._results
-        while not results._ready:
-            runtime = self._feed.runtime
+        feed = self._feed
+        while not feed.ready:
+            runtime = feed.runtime
             if runtime is None:
                 raise StopAsyncIteration
-            # Before the look for results: the waker misses none that arrives after it.
+            # Set before the fetch, so that the waker misses no result that arrives after it.
             self._waker.awaited = awaited = _Awaited(self._loop_queue)
-            if results._fetch_ready(runtime):
+            if feed.fetch_ready(runtime):
                 continue
-            self._feed.grow_window()
+            feed.grow_window()
             try:
                 await awaited.future
             except asyncio.CancelledError:
                 await self.aclose()
                 raise
-        return results.next()
+        return self._results.next()
 
     async def aclose(self) -> None:
         """End the iterator, and cancel the items that no worker has started."""
@@ -197,35 +240,39 @@ class Pool:
         )
 
     def __repr__(self) -> str:
-        return f"<coterie.aio.Pool state={self._pool._state} pool_size={self._pool._processes}>"
+        return repr(self._pool).replace("coterie.Pool", "coterie.aio.Pool")
 
     async def __aenter__(self) -> Self:
-        self._pool._check_running()
+        self._pool.__enter__()
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.terminate()
 
     async def apply(
-        self, func: Callable[..., R], args: Iterable[Any] = (), kwds: Mapping[str, Any] = _NOTHING
+        self, func: Callable[..., R], args: Iterable[object] = (), kwds: Mapping[str, object] = _NOTHING
     ) -> R:
         """Return `func(*args, **kwds)`, called in a worker. It raises the same exceptions as `coterie.Pool.apply`."""
-        runtime = self._pool._runtime_for_call()
+        runtime = runtime_for_call(self._pool)
         queue = self._queue_of_loop()
         with self._lock:
             # A notebook's pool may have a new runtime.
-            if queue.calls is None or runtime.listeners.get(queue.calls.job.id) is not queue.calls:
-                queue.calls = Calls(runtime)
+            if queue.calls is None or runtime.listeners.get(queue.calls.job.id) != queue.calls.notify:
+                queue.calls = Calls(runtime, _Awaited.receive)
                 # Once the loop is gone, no task can receive these results: cancel the calls.
                 loop = asyncio.get_running_loop()
-                weakref.finalize(loop, _cancel_calls, weakref.ref(runtime), queue.calls.job.id).atexit = False
+                weakref.finalize(
+                    loop, _cancel_calls, weakref.ref(runtime), weakref.ref(queue.calls)
+                ).atexit = False
             calls = queue.calls
         awaited = _Awaited(queue)
-        calls.submit(runtime, func, args, kwds, awaited)
+        function, item = runtime.prepare(func, args, kwds)
+        index = calls.job.offer_call(function, item, False)
+        calls.register(runtime, index, awaited)
         try:
             value: R = await awaited.future
         except asyncio.CancelledError:
-            calls.withdraw(awaited)
+            calls.withdraw(index)
             raise
         return value
 
@@ -239,7 +286,7 @@ class Pool:
         return await self._map(func, iterable, ONE, chunksize)
 
     async def starmap(
-        self, func: Callable[..., R], iterable: Iterable[Iterable[Any]], chunksize: int | None = None
+        self, func: Callable[..., R], iterable: Iterable[Iterable[object]], chunksize: int | None = None
     ) -> list[R]:
         """Call `func(*item)` for each item, and return the results in input order."""
         return await self._map(func, iterable, STAR, chunksize)
@@ -258,7 +305,12 @@ class Pool:
         self, func: Callable[[T], R], iterable: Iterable[T], chunksize: int = 1, *, outcomes: Literal[True]
     ) -> AsyncResults[Outcome[R]]: ...
     def imap(
-        self, func: Callable[[T], Any], iterable: Iterable[T], chunksize: int = 1, *, outcomes: bool = False
+        self,
+        func: Callable[[T], object],
+        iterable: Iterable[T],
+        chunksize: int = 1,
+        *,
+        outcomes: bool = False,
     ) -> AsyncResults[Any]:
         """Apply `func` to each item lazily, and yield the results in input order; the input may be endless.
 
@@ -273,7 +325,12 @@ class Pool:
 
     @typed_as(imap)
     def imap_unordered(
-        self, func: Callable[[T], Any], iterable: Iterable[T], chunksize: int = 1, *, outcomes: bool = False
+        self,
+        func: Callable[[T], object],
+        iterable: Iterable[T],
+        chunksize: int = 1,
+        *,
+        outcomes: bool = False,
     ) -> AsyncResults[Any]:
         """Apply `func` to each item as `imap` does, and yield results as soon as they arrive."""
         return self._imap(func, iterable, chunksize, is_sorted=False, outcomes=outcomes)
@@ -282,7 +339,7 @@ class Pool:
     def share(self, thing: bytes | bytearray | memoryview) -> memoryview: ...
     @overload
     def share(self, thing: T) -> T: ...
-    def share(self, thing: Any) -> Any:
+    def share(self, thing: object) -> object:
         """Copy an array or bytes into shared memory, for any number of tasks; see `coterie.Pool.share`."""
         return self._pool.share(thing)
 
@@ -307,7 +364,7 @@ class Pool:
     def _end(self) -> None:
         self._pool.terminate()
         self._pool.join()
-        self._pool._runtime.listeners.clear()
+        runtime_of(self._pool).listeners.clear()
 
     def _queue_of_loop(self) -> _LoopQueue:
         loop = asyncio.get_running_loop()
@@ -315,61 +372,17 @@ class Pool:
             return self._queues.get(loop) or self._queues.setdefault(loop, _LoopQueue(loop))
 
     async def _map(
-        self, func: Callable[..., R], iterable: Iterable[Any], style: CallStyle, chunksize: int | None
+        self, func: Callable[..., R], iterable: Iterable[object], style: CallStyle, chunksize: int | None
     ) -> list[R]:
-        runtime = self._pool._runtime_for_call()
-        awaited = _Awaited(self._queue_of_loop())
-        receive = awaited._receive
-        result: MapResult[R] = MapResult(
-            runtime,
-            lambda values: receive(False, values),
-            lambda error: receive(True, error),
-            reports_loss=True,
-        )
-        items = iterable if isinstance(iterable, Sized) else list(iterable)
-        bar: bars.Bar | None = None
-        try:
-            opened = result._open(func, items, style, chunksize)
-            bar, result._bar = result._bar, None  # this thread draws it
-            await self._hand_out(result, *opened)
-            while bar is not None and not awaited.future.done():
-                await asyncio.wait([awaited.future], timeout=bars.INTERVAL)
-                result._show(bar)
-            values: list[R] = await awaited.future
-            if bar is not None:
-                bar.to(result._count)
-            return values
-        finally:
-            if bar is not None:
-                bar.close()
-            result._drop()
-
-    async def _hand_out(
-        self, result: MapResult[Any], function: PoolFunction, items: Iterable[Any], chunks: Chunks | None
-    ) -> None:
-        """Hand out the input of a map. If that takes long, let the event loop run other tasks in between."""
-        drawn = iter(items)
-        size = least = 1 if chunks is None else chunks.size
-        turn = time.monotonic()
-        sealed = False
-        while not sealed:
-            began = time.monotonic()
-            piece = list(itertools.islice(drawn, size))
-            sealed = len(piece) < size
-            result._hand_out(function, piece, chunks, sealed=sealed)
-            now = time.monotonic()
-            # Pieces grow while they are quick to encode, and are always whole chunks.
-            size = least if now - began > _TURN else min(2 * size, max(least, _PIECE - _PIECE % least))
-            if now - turn > _TURN and not sealed:
-                await asyncio.sleep(0)
-                turn = time.monotonic()
+        result: _AwaitedMap[R] = _AwaitedMap(runtime_for_call(self._pool), _Awaited(self._queue_of_loop()))
+        return await result.run(func, iterable, style, chunksize)
 
     def _imap(
-        self, func: Callable[..., Any], iterable: Iterable[Any], chunksize: int, **settings: Any
+        self, func: Function, iterable: Iterable[object], chunksize: int, **settings: Any
     ) -> AsyncResults[Any]:
         queue = self._queue_of_loop()
-        feed = Feed(self._pool._runtime_for_call(), func, iterable, chunksize, is_observed=True, **settings)
-        return AsyncResults(IMapIterator(feed), queue)
+        feed = Feed(runtime_for_call(self._pool), func, iterable, chunksize, is_observed=True, **settings)
+        return AsyncResults(feed, queue)
 
     async def _in_thread(self, task: Callable[[], None]) -> None:
         """Run a blocking function in a new thread, so that it does not block the event loop.
@@ -381,10 +394,10 @@ class Pool:
         def run() -> None:
             try:
                 task()
-            except BaseException as error:  # noqa: BLE001 - it is the waiting task's
-                awaited._receive(True, error)
+            except BaseException as error:  # noqa: BLE001 - the waiting task raises it
+                awaited.receive(True, error)
             else:
-                awaited._receive(False, None)
+                awaited.receive(False, None)
 
         thread = threading.Thread(target=run, name="coterie-aio-end")
         thread.start()

@@ -1,13 +1,13 @@
-"""Decides which state a function or a class brings when it is sent by value, and which it finds in the worker.
+"""Decides which state a function or class carries when it is sent by value, and which state it finds in the worker.
 
-Such a function brings copies of the globals that it uses, with the values that they have in the pool's process, so
+Such a function carries copies of the globals that it uses, with the values that they have in the pool's process, so
 that a program can change a setting between two calls. A copy is wrong for some of them:
 
 - Variables that the initializer has set keep the worker's value.
 - An array in shared memory or in a mapped file is the one that the worker has inherited, so that writes are not lost.
-- A random generator goes on where the worker's last call has left it.
-- If tasks assign a global that the initializer has set, or that a function uses which is sent by name, they all run
-  in the worker's own namespace, and see each other's assignments.
+- A random generator continues where the worker's last call left it.
+- Tasks may assign a global that the initializer has set, or that is used by a function sent by name. They then
+  all run in the worker's own namespace, and see each other's assignments.
 """
 
 # Each function that is sent by value keeps its own globals, because two concurrent calls may have been sent
@@ -21,42 +21,50 @@ import pickle
 import re
 import sys
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any
 
-from coterie._pool.copies import Call, is_shared
+from coterie._pool.copies import Call, Reduced, is_shared
 from coterie._pool.initialized import addresses, closure_of, record
-from coterie._pool.reach import Namespace, contents, globals_of, module_name, names_in, reached
+from coterie._pool.reach import Namespace, contents, globals_of, is_of_main, module_name, names_in, reached
 
 if TYPE_CHECKING:
-    from coterie._pool.functions import Main
+    from coterie._pool.copies import Array
 
 _USES = ("LOAD_GLOBAL", "STORE_GLOBAL")
-# Functions of pandas and numexpr that look up the names in a text among their caller's globals.
+# Functions of pandas and numexpr that look up the names in a string among their caller's globals.
 _EVALUATING = frozenset({"eval", "evaluate", "query"})
 _GENERATORS = (("random", "Random"), ("numpy.random", "Generator"), ("numpy.random", "RandomState"))
 
-# For each class that was sent or received, the id of the process that has defined it; None if that is another one.
+# For each class that was sent or received, the id of the process that defined it; None if it was received.
 _origins: weakref.WeakKeyDictionary[type, int | None] = weakref.WeakKeyDictionary()
 
 
 class Reductions:
-    """Changes how cloudpickle reduces the functions and classes of one pickle."""
+    """Changes how cloudpickle reduces the functions and classes of one pickle.
 
-    def __init__(self, workers: Main) -> None:
-        self._workers = workers
+    The arguments describe the workers: see `functions.Main`.
+    """
+
+    def __init__(
+        self,
+        knows: Callable[[FunctionType], bool],
+        initialized: Container[str],
+        shared: Mapping[int, tuple[str, object]],
+    ) -> None:
+        self._knows, self._initialized, self._shared = knows, initialized, shared
         # The functions that this pickle may run, by value and by name.
         self._sent: set[FunctionType] = set()
         self._known: set[FunctionType] = set()
 
-    def __call__(self, thing: Any, reduced: Any) -> Any:
+    def __call__(self, thing: FunctionType | type, reduced: Reduced) -> Reduced:
         # The sixth element is the function that sets the state: a function's globals, or a class's attributes.
         if not (isinstance(reduced, tuple) and len(reduced) == 6):
             return reduced
         if isinstance(thing, type) or thing not in self._sent:
             for function in reached(thing)[0]:
-                is_known = _is_of_main(function) and self._workers.knows(function)
+                is_known = is_of_main(function) and self._knows(function)
                 (self._known if is_known else self._sent).add(function)
         if isinstance(thing, type):
             _origins.setdefault(thing, os.getpid())
@@ -66,7 +74,7 @@ class Reductions:
         assigned, neighbour, kept = globals_of(self._sent | self._known, "STORE_GLOBAL"), None, []
         if (
             assigned
-            and _is_of_main(thing)
+            and is_of_main(thing)
             and assigned & globals_of(self._sent, *_USES) & globals_of(self._known, *_USES)
         ):
             neighbour = min(self._known, key=lambda each: each.__qualname__)
@@ -76,31 +84,27 @@ class Reductions:
         return _make_function, arguments, *reduced[2:5], set_state
 
     def _choose_globals(self, function: FunctionType, copies: Namespace) -> None:
-        """Change the globals of which cloudpickle would send copies."""
+        """Adjust `copies`, the globals that cloudpickle is about to send with a function."""
         code, own = function.__code__, function.__globals__
         copies.update({name: own[name] for name in _evaluated_names(code) if name in own})
         for name, value in list(copies.items()):
-            if name in self._workers.initialized and _is_of_main(function):
-                # The worker replaces it, and this process's connection, for instance, could not be pickled.
+            if name in self._initialized and is_of_main(function):
+                # The worker uses its own value. The one here, such as a connection, may not be picklable.
                 del copies[name]
-            elif id(value) in self._workers.shared:
-                copies[name] = Call(inherited, self._workers.shared[id(value)][0])
+            elif id(value) in self._shared:
+                copies[name] = Call(inherited, self._shared[id(value)][0])
             elif any(
                 type(value) is getattr(sys.modules.get(module), kind, None) for module, kind in _GENERATORS
             ):
                 copies[name] = Call(_generator, id(value), pickle.dumps(value))
             elif is_shared(value) and (names_in(code, "STORE_SUBSCR") or names_in(code, "STORE_SLICE")):
-                # What the function writes to a copy would be lost without an error.
+                # Writes to a copy would be lost silently.
                 copies[name] = Call(_read_only, value)
 
 
-def inherited(name: str) -> Any:
+def inherited(name: str) -> object:
     """Return a global of this process's ``__main__``, or an attribute of one."""
     return operator.attrgetter(name)(sys.modules["__main__"])
-
-
-def _is_of_main(function: FunctionType) -> bool:
-    return module_name(function.__globals__) == "__main__"
 
 
 def _evaluated_names(code: CodeType) -> Iterator[str]:
@@ -112,13 +116,13 @@ def _evaluated_names(code: CodeType) -> Iterator[str]:
             yield from re.findall(r"[^\W\d]\w*" if "evaluate" in code.co_names else r"(?<=@)\w+", constant)
 
 
-def _read_only(array: Any) -> Any:
+def _read_only(array: Array) -> Array:
     view = array.view()
     view.setflags(write=False)
     return view
 
 
-def _generator(address: int, pickled: bytes) -> Any:
+def _generator(address: int, pickled: bytes) -> object:
     """Return a random generator; in a worker, the same one as long as the sender's has not changed."""
     return record().generator(address, pickled)
 
@@ -133,7 +137,7 @@ def _make_function(
 ) -> FunctionType:
     """Make a function without its state, with `copies` as its globals unless tasks assign some of the worker's.
 
-    `neighbour` is a function that was sent by name, and whose globals it has to share.
+    `neighbour` is a function that was sent by name, and whose globals the new function must share.
     """
     namespace, names = record().namespaces.get(module_name(copies), (copies, set()))
     if neighbour is not None and record().is_worker:
@@ -150,9 +154,9 @@ def _make_function(
 
 
 def _set_function_state(
-    set_state: Callable[..., None], kept: list[str], function: FunctionType, state: Any
+    set_state: Callable[..., None], kept: list[str], function: FunctionType, state: object
 ) -> None:
-    """Finish unpickling a function with cloudpickle's `set_state`, but keep what the worker has set."""
+    """Finish unpickling a function with cloudpickle's `set_state`, but keep the values that the worker has set."""
     own = function.__globals__
     namespace, names = record().namespaces.get(module_name(own), (own, set()))
     values = {name: namespace[name] for name in names if name in namespace}
@@ -167,16 +171,16 @@ def _set_function_state(
         function.__defaults__, function.__kwdefaults__ = original.__defaults__, original.__kwdefaults__
 
 
-def _make_class(module: str, name: str, make: Callable[..., type], *arguments: Any) -> Any:
+def _make_class(module: str, name: str, make: Callable[..., type], *arguments: object) -> object:
     """Return the worker's own class of that name if the initializer has changed it, or else cloudpickle's."""
     namespace, names = record().namespaces.get(module, ({}, set()))
     is_own = name in names and issubclass(type(namespace.get(name)), type)
     return namespace[name] if is_own else make(*arguments)
 
 
-def _set_class_state(set_state: Callable[..., None], kind: type, state: Any) -> None:
+def _set_class_state(set_state: Callable[..., None], kind: type, state: object) -> None:
     """Finish unpickling a class with cloudpickle's `set_state`, unless that would undo the initializer's changes."""
-    # A result has brought the class back. Its methods would get copies of the globals, and never see a change again.
+    # The class has come back in a result. Setting its state would give its methods frozen copies of the globals.
     if _origins.setdefault(kind, None) == os.getpid():
         return
     if not any(

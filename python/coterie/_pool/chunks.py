@@ -1,7 +1,7 @@
-"""The chunks of a map, whose items share objects as in multiprocessing: it pickles a chunk together with the function.
+"""The chunks of a map, whose items share objects as in multiprocessing, which pickles a chunk with its function.
 
-What an item changes in the function, or in an object that several items refer to, is seen by the items after it in the
-same chunk, and by no others. So results do not depend on which worker runs what.
+An item may change the function's state, or an object that several items refer to. Only later items of the same chunk
+see that change, so results do not depend on which worker runs an item.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from coterie._coterie import PoolFunction
-from coterie._pool.functions import ONE, CallStyle, Dumper, Main, is_importable
+from coterie._pool.functions import ONE, CallStyle, Dumper, Function, Main, is_importable
 from coterie._pool.host import Host
 from coterie._pool.reach import held, walk
 
@@ -32,10 +32,10 @@ _LONG = 4096
 class Chunk:
     """The items of a chunk with the function that is called for each. A task is the number of an item."""
 
-    def __init__(self, function: Callable[..., Any], style: CallStyle, items: Sequence[Any]) -> None:
+    def __init__(self, function: Function, style: CallStyle, items: Sequence[Any]) -> None:
         self._function, self._style, self._items = function, style, items
 
-    def __call__(self, number: int) -> Any:
+    def __call__(self, number: int) -> object:
         function, item = self._function, self._items[number]
         if number == len(self._items) - 1:
             del self._function, self._items  # the worker keeps this object until its number is used again
@@ -49,34 +49,34 @@ class Chunks:
         self,
         host: Host,
         define: Callable[..., PoolFunction],
-        function: Callable[..., Any],
+        function: Function,
         style: CallStyle,
         size: int,
         *,
         fails_once: bool,
     ) -> None:
         self.size = size
-        # Whether `join` is called for all chunks, and not only where items are pickled.
+        # Whether `join` is called for all chunks, and not only for those whose items need pickling.
         self.is_always = not is_constant(function, host.dumps.main)
         self._host, self._define, self._function = host, define, function
         self._style, self._fails_once = style, fails_once
 
-    def join(self, items: list[Any]) -> PoolFunction | None:
+    def join(self, items: list[object]) -> PoolFunction | None:
         """Return a function that takes the numbers of these items; None if they share nothing that may change."""
         if not self.is_always and not _share_objects(items, self._host.dumps):
             return None
         try:
             with self._host.copies.only_for_chunks():
                 definition = self._host.dumps.function(Chunk(self._function, self._style, items))
-        except Exception:  # noqa: BLE001 - sent one by one, the item that cannot be pickled gets this error
+        except Exception:  # noqa: BLE001 - the items are then sent singly, and only the unpicklable one fails
             return None
         return self._define(ONE, *definition, fails_once=self._fails_once)
 
 
-def is_constant(function: Any, main: Main) -> bool:
-    """Return whether calls of a function change nothing that later ones see."""
+def is_constant(function: object, main: Main) -> bool:
+    """Return whether a function has no state that one call could change for later calls."""
 
-    def parts_of(thing: Any) -> Iterable[Any]:
+    def parts_of(thing: object) -> Iterable[object]:
         if not isinstance(thing, _COMPOSITES) or is_importable(thing, main):
             return ()
         if isinstance(thing, MethodType):
@@ -91,7 +91,7 @@ def is_constant(function: Any, main: Main) -> bool:
     )
 
 
-def _is_value(thing: Any) -> bool:
+def _is_value(thing: object) -> bool:
     """Return whether an object never changes and refers to no other, as far as that can be known."""
     kind: Any = type(thing)
     # A class that hashes by value promises not to change. Tuples and frozen sets may still hold objects that
@@ -102,7 +102,7 @@ def _is_value(thing: Any) -> bool:
     )
 
 
-def _is_named(function: Callable[..., Any]) -> bool:
+def _is_named(function: Function) -> bool:
     """Return whether a function is pickled by its name, like those of NumPy, or has no state, like an `itemgetter`."""
     if type(function).__module__ == "operator":
         return True
@@ -117,42 +117,42 @@ def _is_named(function: Callable[..., Any]) -> bool:
 
 def _share_objects(items: list[Any], dumper: Dumper) -> bool:
     """Return whether several items refer to an object that may change, or is long."""
-    # From the cheapest check to the dearest: the last one pickles every item.
+    # From the cheapest check to the most expensive: the last one pickles every item.
     if len(items) < 2 or all(map(_is_value, items)):
         return False
     if len(set(map(id, items))) == len(items) and all(map(_has_values, items)):
         return False
-    seen: dict[int, Any] = {}  # keeps the objects alive, so that no address is used twice
+    seen: dict[int, object] = {}  # keeps the objects alive, so that no address is used twice
     for item in items[:2]:
-        # Without pickling: the table in `[(table, 1), (table, 2)]`.
+        # This finds, without pickling, the table in `[(table, 1), (table, 2)]`.
         parts = {id(part): part for part in (item if type(item) in (tuple, list) else [item])}
-        if _matter(seen, parts):
+        if _have_in_common(seen, parts):
             return True
         seen = parts
     seen = {}
     for item in items:
         parts = dumper.contents(item)
-        if _matter(seen, parts):
+        if _have_in_common(seen, parts):
             return True
         seen |= parts
     return False
 
 
-def _has_values(item: Any) -> bool:
-    """Return whether an item is a container of values, which a look at each of them tells."""
-    if type(item) in (tuple, list):
+def _has_values(item: object) -> bool:
+    """Return whether an item is a tuple, list or dict that holds only immutable values."""
+    if type(item) is tuple or type(item) is list:
         return all(map(_is_value, item))
     return type(item) is dict and all(map(_is_value, item.values()))
 
 
-def _matter(seen: dict[int, Any], parts: dict[int, Any]) -> bool:
-    """Return whether the objects that are in both, by their addresses, should be sent together."""
-    return any(_matters(parts[address]) for address in seen.keys() & parts.keys())
+def _have_in_common(seen: dict[int, object], parts: dict[int, object]) -> bool:
+    """Return whether two items, given as their parts by `id`, have an object in common that must stay shared."""
+    return any(_must_be_shared(parts[address]) for address in seen.keys() & parts.keys())
 
 
-def _matters(thing: Any) -> bool:
+def _must_be_shared(thing: object) -> bool:
     if isinstance(thing, (FunctionType, BuiltinFunctionType, type, ModuleType)):
         return False
     if isinstance(thing, (str, bytes, tuple, frozenset)):
-        return len(thing) >= _LONG  # what a tuple refers to is found by itself
+        return len(thing) >= _LONG  # a tuple's items are checked separately
     return not _is_value(thing)

@@ -1,10 +1,10 @@
-"""Large data that several calls use lies in a pool's shared memory once.
+"""Keeps a single copy in a pool's shared memory of large data that several calls use.
 
 Each call sees it through a mapping of its own, whose pages are copied when the call writes to them. So calls do not see
 each other's changes, and a retry starts from unchanged arguments.
 
-A copy is kept until the pool has no unfinished call. It serves a later call only if it still has the same bytes: that
-two arrays lie at the same address proves nothing.
+A copy is kept until the pool has no unfinished call. It serves a later call only if it still has the same bytes,
+because two different arrays may have had the same address.
 """
 
 from __future__ import annotations
@@ -16,13 +16,21 @@ import pickle
 import sys
 import threading
 from collections.abc import Callable, Collection, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from coterie._coterie import PoolCore
 
+if TYPE_CHECKING:
+    from numpy.typing import NDArray
+
+    Array: TypeAlias = NDArray[Any]
+
+# The result of `__reduce__`.
+Reduced = str | tuple[Any, ...]
+
 # Bytes from which a buffer is shared. Smaller ones are copied faster than they are mapped.
 _LARGE = 1 << 20
-# A sample of so many bytes tells buffers apart that lie at the same address one after the other.
+# Bytes of the sample that tells apart successive buffers at the same address.
 _SAMPLE = 1024
 # In a worker: the descriptor of the pool's shared memory.
 memory_file = -1
@@ -37,7 +45,7 @@ class SharedCopies:
     def __init__(self, core: Callable[[], PoolCore | None]) -> None:
         self._core = core
         self._is_kept = False
-        # The copy of each buffer; None if it was sent only once, and the worker has the memory for itself.
+        # The copy of each buffer; None if it was sent only once, so that the worker owns its memory.
         self._arrays: dict[Key, memoryview | None] = {}
         # The last large pickle of a function, and its copy.
         self._function: tuple[bytes, memoryview] | None = None
@@ -66,7 +74,7 @@ class SharedCopies:
 
     @contextlib.contextmanager
     def only_for_chunks(self) -> Iterator[None]:
-        """Drop the copies that the chunk before had and this one, which is sent in the ``with`` block, has not."""
+        """Send a chunk in the ``with`` block, then drop the copies that only the previous chunk used."""
         _, compared = self._scopes.get(threading.get_ident(), ((), set()))
         with self.unchanged(compared) as sent:
             yield
@@ -76,12 +84,12 @@ class SharedCopies:
         self._of_last_chunk = sent
 
     def keep(self, kept: bool) -> None:
-        """Say whether copies are kept for later calls, although no call is left that may use them."""
+        """Set whether copies are kept for later calls even while the pool has no unfinished call."""
         self._is_kept = kept
         self.release()
 
     def release(self, *, at_once: bool = False) -> None:
-        """Drop all copies, if no call is left that may use them or `at_once`. Calls keep those that they have."""
+        """Drop all copies if the pool has no unfinished call, or if `at_once`. Calls keep the copies that they use."""
         # This runs for every result, so the statistics are asked for only if there is something to drop.
         if self._is_kept or (not self._arrays and self._function is None):
             return
@@ -89,11 +97,11 @@ class SharedCopies:
         if at_once or core is None or core.statistics()["waiting"] == 0:
             self._arrays, self._function = {}, None
 
-    def reduce_array(self, array: Any, *, at_once: bool = False) -> Any:
-        """Return what pickle needs to rebuild a NumPy array from a shared copy; None if it is not shared.
+    def reduce_array(self, array: Array, *, at_once: bool = False) -> Reduced | None:
+        """Reduce a NumPy array to a reference to its shared copy; return None if it is not shared.
 
-        An array that is sent for the first time is shared only if `at_once`: most are sent once, and a worker may then
-        have the memory for itself.
+        An array that is sent for the first time is shared only if `at_once`: most are sent once, and a worker can then
+        own the memory.
         """
         if array.nbytes < _LARGE or array.dtype.hasobject:
             return None
@@ -111,7 +119,7 @@ class SharedCopies:
         return sys.modules["numpy"].ndarray, (array.shape, array.dtype, buffer, 0, None, order)
 
     def share_view(self, view: memoryview, *, at_once: bool = False) -> memoryview:
-        """Return the shared copy of a large buffer that nobody writes to, like one of Arrow; or else the buffer."""
+        """Return the shared copy of a large read-only buffer, such as Arrow's. Return other buffers unchanged."""
         if not view.readonly or view.nbytes < _LARGE or "numpy" not in sys.modules:
             return view
         core = self._core()
@@ -143,7 +151,7 @@ class SharedCopies:
     def definition(self, body: bytes, views: list[memoryview]) -> tuple[bytes, list[memoryview]]:
         """Return a function's pickle and its buffers, with a large pickle in shared memory as the first of them.
 
-        Calls of the same method, whose object is pickled anew for each, then have one copy together.
+        Calls of the same method, whose object is pickled anew for each, then share one copy.
         """
         if len(body) < _LARGE:
             return body, views
@@ -162,7 +170,7 @@ class SharedCopies:
         return None if core is None else core.place(view)
 
 
-def is_shared(value: Any) -> bool:
+def is_shared(value: object) -> bool:
     """Return whether this is a NumPy array whose memory a forked process shares."""
     array: Any = getattr(sys.modules.get("numpy"), "ndarray", ())
     if not issubclass(type(value), array):
@@ -175,46 +183,46 @@ def is_shared(value: Any) -> bool:
 
 def _is_same(view: memoryview, copy: memoryview) -> bool:
     """Return whether a copy has the same bytes as the buffer."""
-    import ctypes  # noqa: PLC0415 - who has loaded NumPy has loaded this
+    import ctypes  # noqa: PLC0415 - NumPy has loaded it already
 
     compare = ctypes.CDLL(None).memcmp  # unlike a comparison by Python, it lets other threads run
     compare.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
     return bool(compare(_address(_bytes(view)), _address(_bytes(copy)), view.nbytes) == 0)
 
 
-def _bytes(view: memoryview) -> Any:
+def _bytes(view: memoryview) -> Array:
     """Return a buffer as a NumPy array."""
-    numpy: Any = sys.modules["numpy"]
-    return numpy.frombuffer(view, numpy.uint8)
+    array: Array = sys.modules["numpy"].frombuffer(view, "u1")
+    return array
 
 
-def _address(array: Any) -> int:
+def _address(array: Array) -> int:
     return int(array.__array_interface__["data"][0])
 
 
 class Call:
     """An object that is unpickled as the result of a call."""
 
-    def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
+    def __init__(self, function: Callable[..., object], *arguments: object) -> None:
         self._reduced = function, arguments
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return self._reduced
 
 
-def load(body: Any, *buffers: Any) -> Any:
+def load(body: bytes | memoryview, *buffers: object) -> object:
     """Unpickle an object whose buffers were taken out of its pickle."""
     return pickle.loads(body, buffers=buffers)
 
 
 class _PrivateMapping(mmap.mmap):
-    """A mapping of shared memory that this process alone sees change."""
+    """A copy-on-write mapping of shared memory."""
 
     # Keeps the shared memory from being reused.
-    shared: Any
+    shared: memoryview
 
 
-def map_privately(shared: Any) -> Any:
+def map_privately(shared: memoryview) -> mmap.mmap | bytearray:
     """Return a writable buffer with the bytes of shared memory; a page is copied when it is first written to."""
     try:
         mapping = _PrivateMapping(
@@ -236,7 +244,7 @@ _mapped = (range(0), 0)
 
 def _offset(address: int) -> int:
     """Return the offset of an address in the file that is mapped there."""
-    global _mapped  # noqa: PLW0603 - a worker has one such memory, and looks once
+    global _mapped  # noqa: PLW0603 - a cache; a worker has only one such mapping
     if address not in _mapped[0]:
         inode = os.fstat(memory_file).st_ino
         with open("/proc/self/maps", encoding="utf-8", errors="replace") as maps:  # noqa: PTH123 - pathlib loads slowly

@@ -51,12 +51,12 @@ def _allowed() -> int:
 def _configured() -> int | None:
     """Return the count set by ``python -X cpu_count=4`` or ``PYTHON_CPU_COUNT=4``, as Python 3.13 does."""
     variable = None if sys.flags.ignore_environment else os.environ.get("PYTHON_CPU_COUNT")
-    text = str(sys._xoptions.get("cpu_count", variable))
+    text = str(sys._xoptions.get("cpu_count", variable))  # noqa: SLF001 - documented, despite its name
     return int(text) if text.isascii() and text.isdigit() and int(text) > 0 else None
 
 
 def _quota(root: str, membership: str) -> float | None:
-    """Return the least CPU quota of this process's control group and its ancestors, in CPUs."""
+    """Return the smallest CPU quota of this process's control group and its ancestors, in CPUs."""
     try:
         lines = _read(membership).splitlines()
     except (OSError, ValueError):

@@ -25,12 +25,11 @@ from multiprocessing.pool import MaybeEncodingError, RemoteTraceback  # type: ig
 from typing import Any, Literal, ParamSpec, TypedDict, TypeVar, Unpack
 
 from coterie._pool import cpus, stats as statistics
-from coterie._pool.functions import ONE, STAR
+from coterie._pool.functions import ONE, STAR, Function
 from coterie._pool.lazy import Feed, IMapIterator
-from coterie._pool.pool import Pool
+from coterie._pool.pool import Pool, runtime_for_call, runtime_of
 from coterie._pool.progress import Watcher
-from coterie._pool.results import Calls
-from coterie._pool.runtime import Runtime
+from coterie._pool.runtime import Calls, Runtime
 from coterie.exceptions import ConfigError, StoppedError, WorkerDiedError
 
 P = ParamSpec("P")
@@ -48,7 +47,7 @@ class _Condition(_thread.RLock):  # type: ignore[name-defined,misc,unused-ignore
     """A `threading.Condition` that is its own lock: two objects in place of eight, and ``with`` runs no Python code."""
 
     __slots__ = ("_waiters",)
-    _waiters: list[Any]
+    _waiters: list[object]
 
     wait, wait_for = threading.Condition.wait, threading.Condition.wait_for
     notify, notify_all = threading.Condition.notify, threading.Condition.notify_all
@@ -70,45 +69,45 @@ class Future(concurrent.futures.Future[R]):
     """
 
     def __init__(self) -> None:
-        # The attributes of the base class, whose own condition would cost as much as the rest of `submit`.
+        # This replaces the base class's `__init__`, whose condition would cost as much as the rest of `submit`.
         condition = _Condition()
-        condition._waiters = []
+        condition._waiters = []  # noqa: SLF001 - the methods of `threading.Condition` use it
         self._condition: Any = condition
         self._state = _base.PENDING
         self._result = self._exception = None
         self._waiters = []
-        self._done_callbacks: list[Any] = []
-        self._works: _Works | None = None
-        self._index: int | None = None
+        self._done_callbacks: list[Function] = []
+        self._calls: _ExecutorCalls | None = None
+        self._index = -1
 
     def result(self, timeout: float | None = None) -> R:
         """Return the call's value, or raise its exception; raise `TimeoutError` after `timeout` seconds."""
         try:
-            works = self._works
-            if works is not None and (timeout is None or timeout > _DIRECT_WAIT):
+            calls = self._calls
+            if calls is not None and (timeout is None or timeout > _DIRECT_WAIT):
                 began = time.monotonic()
-                works.wait_directly(self, self._accept)
+                calls.wait_directly(self._index, self._accept)
                 timeout = timeout and timeout - (time.monotonic() - began)
-            del works
+            del calls
             return super().result(timeout)
         finally:
             # The exception's traceback refers to this frame, and the future to the exception.
             del self
 
-    def _accept(self, value: Any) -> bool:
-        """Finish the future in the thread that waits for it, unless others must be told.
+    def _accept(self, value: R) -> bool:
+        """Finish the future in the thread that waits for it, unless it has callbacks or other waiters.
 
-        That is left to the pool's thread, which runs all callbacks, and which no Ctrl-C stops half-way.
+        The pool's thread notifies those, because Ctrl-C cannot interrupt that thread halfway.
         """
         with self._condition:
             if (
                 self._state != _base.PENDING
                 or self._done_callbacks
                 or self._waiters
-                or self._condition._waiters
+                or self._condition._waiters  # noqa: SLF001 - as in `__init__`
             ):
                 return False
-            self._result, self._state, self._works = value, _base.FINISHED, None
+            self._result, self._state, self._calls = value, _base.FINISHED, None
         return True
 
     def cancel(self, *, force: bool = False) -> bool:
@@ -125,10 +124,10 @@ class Future(concurrent.futures.Future[R]):
             Whether the call is cancelled now. A call that runs in a thread, or has finished, cannot be
             cancelled.
         """
-        works = self._works
-        if works is not None and not self.done() and not works.withdraw(self, force=force):
+        calls = self._calls
+        if calls is not None and not self.done() and not calls.withdraw(self._index, force=force):
             return False
-        self._works = None
+        self._calls = None
         if not super().cancel():
             return False
         with contextlib.suppress(concurrent.futures.InvalidStateError):
@@ -142,24 +141,42 @@ class Future(concurrent.futures.Future[R]):
         """Return whether a worker runs the call now."""
         # Workers do not report when they begin a call, so the future's own state is never RUNNING: the pool
         # is asked.
-        works = self._works
-        return not self.done() and works is not None and bool(works.job.runners(self._index))
+        calls = self._calls
+        return not self.done() and calls is not None and bool(calls.job.runners(self._index))
 
-    def _run(self, function: Callable[..., R], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def _start(
+        self, calls: _ExecutorCalls, function: Function, args: tuple[object, ...], kwargs: dict[str, object]
+    ) -> None:
+        """Submit the call."""
+        self._calls, runtime = calls, calls.runtime
+        if runtime.threads:
+            function, args, kwargs = self._run, (function, args, kwargs), {}
+        try:
+            definition, item = runtime.prepare(function, args, kwargs)
+            self._index = calls.job.offer_call(definition, item, False)
+            calls.register(runtime, self._index, self)
+        except Exception as error:
+            if runtime.threads:
+                raise
+            self._receive(True, error)  # a function that cannot be pickled fails only its future
+        if runtime.threads:
+            runtime.core.grow()
+
+    def _run(self, function: Callable[..., R], args: tuple[object, ...], kwargs: dict[str, object]) -> None:
         """Make the call in a worker thread, which also runs the callbacks, as in `ThreadPoolExecutor`."""
         try:
             value = function(*args, **kwargs)
-        except BaseException as error:  # noqa: BLE001 - it belongs to the future
+        except BaseException as error:  # noqa: BLE001 - `result` raises it
             self.set_exception(error)
             del self  # as in `result`
         else:
             self.set_result(value)
 
     def _receive(self, failed: bool, value: Any) -> None:
-        works, self._works = self._works, None
+        calls, self._calls = self._calls, None
         # When an executor breaks, a thread still finishes the call that it runs.
         if self._state == _base.FINISHED or (
-            works and works.runtime.threads and works.job.runners(self._index)
+            calls and calls.runtime.threads and calls.job.runners(self._index)
         ):
             return
         try:
@@ -171,28 +188,28 @@ class Future(concurrent.futures.Future[R]):
             pass  # it was cancelled meanwhile, or `_accept` was faster
 
 
-class _Works(Calls):
+class _ExecutorCalls(Calls[Future[Any]]):
     """The pool and the open futures of an executor. Outlives the executor while calls are unfinished."""
 
-    def __init__(self, pool: Pool, previous: _Works | None) -> None:
-        self.pool, self.runtime = pool, pool._runtime
+    def __init__(self, pool: Pool, previous: _ExecutorCalls | None) -> None:
+        self.pool, self.runtime = pool, runtime_of(pool)
         # In a notebook: the futures of earlier cells, on their own workers.
         replaced = () if previous is None else (*previous.earlier, previous)
-        self.earlier: list[_Works] = [each for each in replaced if each.runtime.is_alive()]
+        self.earlier: list[_ExecutorCalls] = [each for each in replaced if each.runtime.is_alive()]
         self.closed: str | None = None
         self.ended: str | None = None
-        super().__init__(self.runtime)
+        super().__init__(self.runtime, Future._receive)  # noqa: SLF001 - futures are public, but only this sets them
 
     def _termination_error(self, runtime: Runtime) -> BaseException:
         return self.broken() or super()._termination_error(runtime)
 
-    def wait_directly(self, future: Future[Any], accept: Callable[[Any], bool]) -> None:
+    def wait_directly(self, index: int, accept: Callable[[R], bool]) -> None:
         """Wait briefly for a call, and pass its value to `accept` in this thread, which is faster than the pool's.
 
         Only small plain values come this way. The pool's thread passes on all others, and those that `accept` refuses.
         """
-        runtime, index = self.runtime, future._index
-        if index is None or len(self._receivers) != 1 or runtime.threads or runtime.cluster is not None:
+        runtime = self.runtime
+        if len(self._receivers) != 1 or runtime.threads or runtime.cluster is not None:
             return
         try:
             if not self.job.wait_directly(index, _DIRECT_WAIT, accept):
@@ -200,12 +217,16 @@ class _Works(Calls):
             # Without the lock, which a Ctrl-C could leave taken.
             self._receivers.pop(index, None)
         except BaseException:
-            # A future that stayed registered would keep all later calls from this shortcut.
-            if future._state == _base.FINISHED:
+            # A future that stayed registered would disable this shortcut for all later calls.
+            if (future := self._receivers.get(index)) is not None and future.done():
                 self._receivers.pop(index, None)
             raise
         runtime.catch_up()
         runtime.copies.release()
+
+    def workers(self) -> list[Any]:
+        """Return the pool's current workers."""
+        return runtime_of(self.pool).starter.workers()
 
     def broken(self) -> BaseException | None:
         """Return the error that says why the executor accepts no more calls, or None while it works."""
@@ -222,20 +243,20 @@ class _Works(Calls):
     def close(self, why: str, *, cancel: bool = False) -> None:
         self.closed = self.closed or why
         if cancel:
-            self._cancel()
+            self.cancel_waiting()
         self.pool.close()
 
     def leave(self, why: str, *, cancel: bool = False) -> None:
-        """Do the same, and release what belongs to the workers as soon as they have ended."""
+        """Close the executor, and release the workers' resources in the background once they have ended."""
         if self.runtime.owner == os.getpid():
             self.close(why, cancel=cancel)
-            # Not by `threading`, because the garbage collector may call this while a thread holds a lock there.
-            _thread.start_new_thread(self._join_unseen, ())
+            # This bypasses `threading`, because the garbage collector may call it while that module's lock is held.
+            _thread.start_new_thread(self._join_in_background, ())
 
-    def _join_unseen(self) -> None:
+    def _join_in_background(self) -> None:
         self.join()
         # Before Python 3.13, `threading` would list this thread forever.
-        threading._active.pop(threading.get_ident(), None)  # type: ignore[attr-defined]
+        threading._active.pop(threading.get_ident(), None)  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
 
     def interrupt(self) -> None:
         """Cancel waiting calls and interrupt running ones, after Ctrl-C.
@@ -244,15 +265,16 @@ class _Works(Calls):
         """
         jobs = [self.job, *(feed.job for feed in self.runtime.open_feeds())]
         if not any(map(self.runtime.ignores_ctrl_c, jobs)):
-            self._cancel(interrupt=True)
-            for works in (self, *self.earlier):
-                works.runtime.interrupt(works.job, None)
+            self.cancel_waiting(interrupt=True)
+            for calls in (self, *self.earlier):
+                calls.runtime.interrupt(calls.job, None)
 
-    def _cancel(self, *, interrupt: bool = False) -> None:
-        for works in self.earlier:
-            works._cancel(interrupt=interrupt)
+    def cancel_waiting(self, *, interrupt: bool = False) -> None:
+        """Cancel the calls and items that no worker has started. With `interrupt`, also stop running items of maps."""
+        for calls in self.earlier:
+            calls.cancel_waiting(interrupt=interrupt)
         with self._lock:
-            futures: list[Any] = list(self._receivers.values())
+            futures = list(self._receivers.values())
         for future in reversed(futures):  # the last ones first: they have not been handed to workers yet
             future.cancel()
         for feed in self.runtime.open_feeds():
@@ -265,13 +287,13 @@ class _Works(Calls):
     def join(self) -> None:
         self.pool.join()
         self.runtime.listeners.clear()  # breaks the reference cycle through the pool
-        _all_works.discard(self)
+        _unfinished.discard(self)
 
 
 # The executors that may have unfinished calls: `_at_exit` waits for these before the interpreter ends.
-_all_works: set[_Works] = set()
+_unfinished: set[_ExecutorCalls] = set()
 _exits = False
-# Held by a thread that makes an executor anew in a forked process, or for another cell of a notebook.
+# Held while an executor is recreated in a forked process, or for another cell of a notebook.
 _renewal = threading.Lock()
 
 
@@ -291,7 +313,7 @@ class PoolOptions(TypedDict, total=False):
     seed: int | None
     progress: bool | Watcher | None
     name: str | None
-    engine: Any
+    engine: object
     resources: Mapping[str, float] | None
     blas_threads: int | None
     logs: bool
@@ -361,7 +383,7 @@ class Executor(concurrent.futures.Executor):
         max_workers: int | None = None,
         mp_context: BaseContext | str | None = None,
         initializer: Callable[..., object] | None = None,
-        initargs: tuple[Any, ...] = (),
+        initargs: tuple[object, ...] = (),
         *,
         max_tasks_per_child: int | None = None,
         thread_name_prefix: str = "",
@@ -376,11 +398,11 @@ class Executor(concurrent.futures.Executor):
             mp_context = None
         if options.get("backend") == "thread":
             # asyncio accepts only a `ThreadPoolExecutor` as its default executor.
-            kind: Any = type(self)
+            kind: type = type(self)
             self.__class__ = _with_threads(kind)
             max_workers = min(32, cpus.available() + 4) if max_workers is None else max_workers
             if not thread_name_prefix and not options.get("name"):
-                thread_name_prefix = f"ThreadPoolExecutor-{ThreadPoolExecutor._counter()}"  # type: ignore[attr-defined]
+                thread_name_prefix = f"ThreadPoolExecutor-{ThreadPoolExecutor._counter()}"  # type: ignore[attr-defined]  # noqa: SLF001 - both number their executors together
         elif thread_name_prefix:
             raise ConfigError(
                 f"the thread name prefix {thread_name_prefix!r} needs backend='thread'; name= names worker processes, "
@@ -400,28 +422,28 @@ class Executor(concurrent.futures.Executor):
             **options,
         )
         if thread_name_prefix:
-            threads: Any = pool._runtime.starter
+            threads: Any = runtime_of(pool).starter
             threads.names = (f"{thread_name_prefix}_{number}" for number in itertools.count())
-        self._use(_Works(pool, None))
-        self._max_workers = pool._processes
+        self._use(_ExecutorCalls(pool, None))
+        self._max_workers = self._calls.runtime.processes
         self._mp_context = mp_context or multiprocessing
 
-    def _use(self, works: _Works) -> None:
-        _all_works.add(works)
+    def _use(self, calls: _ExecutorCalls) -> None:
+        _unfinished.add(calls)
         # Calls that were submitted are still run after the executor was garbage-collected, as in
         # `concurrent.futures`.
-        self._finalizer = weakref.finalize(self, _Works.leave, works, "the executor is gone")
+        self._finalizer = weakref.finalize(self, _ExecutorCalls.leave, calls, "the executor is gone")
         self._finalizer.atexit = False
-        self._works = works
+        self._calls = calls
 
     @property
-    def _processes(self) -> dict[int, Any]:
-        self._works.runtime.begin()
-        return {worker.pid: worker for worker in self._works.pool._pool if hasattr(worker, "pid")}
+    def _processes(self) -> dict[int, object]:
+        self._calls.runtime.begin()
+        return {worker.pid: worker for worker in self._calls.workers() if hasattr(worker, "pid")}
 
     @property
     def _broken(self) -> bool:
-        return self._works.runtime.core.failure() is not None
+        return self._calls.runtime.core.failure() is not None
 
     def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
         """Call `fn(*args, **kwargs)` in a worker, and return a future for the result.
@@ -439,21 +461,13 @@ class Executor(concurrent.futures.Executor):
             The executor has failed.
         """
         future: Future[R] = Future()
-        future._works = works = self._check()
-        if works.runtime.threads:
-            works.submit(works.runtime, future._run, (fn, args, kwargs), {}, future)
-            works.runtime.core.grow()
-            return future
-        try:
-            works.submit(works.runtime, fn, args, kwargs, future)
-        except Exception as error:  # noqa: BLE001 - a function that cannot be pickled fails its future
-            future._receive(True, error)
+        future._start(self._check(), fn, args, kwargs)  # noqa: SLF001 - futures are public, but only this starts them
         return future
 
     def map(
         self,
         fn: Callable[..., R],
-        *iterables: Iterable[Any],
+        *iterables: Iterable[object],
         timeout: float | None = None,
         chunksize: int = 1,
         buffersize: int | None = None,
@@ -480,7 +494,7 @@ class Executor(concurrent.futures.Executor):
             The results. The first exception ends the iterator, and items that no worker has started are
             cancelled.
         """
-        if self._works.runtime.threads:
+        if self._calls.runtime.threads:
             chunksize = 1  # as in `ThreadPoolExecutor`
         if chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
@@ -488,38 +502,38 @@ class Executor(concurrent.futures.Executor):
             raise TypeError("buffersize must be an integer or None")
         if buffersize is not None and buffersize < 1:
             raise ValueError("buffersize must be None or > 0")
-        works = self._check()
+        calls = self._check()
         deadline = None if timeout is None else time.monotonic() + timeout
         # Subclasses and tqdm replace `submit` to count the calls.
         if getattr(self.submit, "__func__", None) is not Executor.submit:
             return self._map_by_submit(zip(*iterables), fn, deadline, buffersize)  # noqa: B905 - as `map` does
-        items: Iterable[Any] = iterables[0] if len(iterables) == 1 else zip(*iterables)  # noqa: B905 - as `map` does
+        items: Iterable[object] = iterables[0] if len(iterables) == 1 else zip(*iterables)  # noqa: B905 - as `map` does
         style = ONE if len(iterables) == 1 else STAR
         if style == STAR and not buffersize and all(type(each) in (list, tuple, range) for each in iterables):
             items = list(items)  # a list is handed out in batches, an iterator item by item
         try:
-            feed = Feed(works.runtime, fn, items, chunksize, style=style, window=buffersize)
+            feed = Feed(calls.runtime, fn, items, chunksize, style=style, window=buffersize)
         except ValueError:
             self._check()  # another thread may have shut the executor down
             raise
         results: IMapIterator[R] = IMapIterator(feed)
         # As in `concurrent.futures`, all calls are submitted before the first result is asked for.
         (feed.top_up if buffersize else feed.exhaust)()
-        if works.runtime.threads:
-            works.runtime.core.grow()
+        if calls.runtime.threads:
+            calls.runtime.core.grow()
         if feed.error is not None:
             feed.exhaust()  # the items before the input's exception still run
             raise feed.error
-        return _each(results, deadline)
+        return _results_until(deadline, results, feed)
 
     def _map_by_submit(
         self,
-        calls: Iterator[tuple[Any, ...]],
+        calls: Iterator[tuple[object, ...]],
         function: Callable[..., R],
         deadline: float | None,
         buffersize: int | None,
     ) -> Iterator[R]:
-        """Do the same as `map` by calls of `submit`, for a subclass that overrides it (to count calls, say)."""
+        """Implement `map` with `submit`, for a subclass that overrides it (to count calls, say)."""
         futures = deque(self.submit(function, *call) for call in itertools.islice(calls, buffersize))
 
         def results() -> Iterator[R]:
@@ -548,10 +562,10 @@ class Executor(concurrent.futures.Executor):
         """
         why = "cannot schedule new futures after shutdown"
         if wait:
-            self._works.close(why, cancel=cancel_futures)
-            self._works.join()
+            self._calls.close(why, cancel=cancel_futures)
+            self._calls.join()
         else:
-            self._works.leave(why, cancel=cancel_futures)
+            self._calls.leave(why, cancel=cancel_futures)
 
     def terminate_workers(self) -> None:
         """End the workers at once, as in Python 3.14: by SIGTERM, and 30 seconds later by SIGKILL.
@@ -570,67 +584,68 @@ class Executor(concurrent.futures.Executor):
         self._end_workers(kill=True)
 
     def _end_workers(self, *, kill: bool = False) -> None:
-        works = self._works
-        if works.runtime.threads or works.runtime.cluster is not None:
+        calls = self._calls
+        if calls.runtime.threads or calls.runtime.cluster is not None:
             raise ConfigError(
                 "threads and workers of other engines cannot be ended, only processes on this machine"
             )
         # Set first, so that running calls fail with `BrokenProcessPool` and not with the pool's own error.
-        for each in (works, *works.earlier):
+        for each in (calls, *calls.earlier):
             each.ended = "the executor's workers were ended"
         self.shutdown(wait=False, cancel_futures=True)
-        for each in (works, *works.earlier) if kill else ():
+        for each in (calls, *calls.earlier) if kill else ():
             each.job.kill_runners(None)
-            for process in each.pool._pool:  # the idle ones
+            for process in each.workers():  # the idle ones
                 process.kill()
-        works.pool.terminate()
+        calls.pool.terminate()
 
     def __exit__(self, kind: type[BaseException] | None, error: object, trace: object) -> None:
         if kind is not None and issubclass(kind, KeyboardInterrupt):
-            self._works.interrupt()
+            self._calls.interrupt()
         self.shutdown(wait=True)
 
     def stats(self) -> statistics.PoolStats:
         """Return the executor's counters, and how its time was spent; see `Pool.stats`."""
-        runtime = self._works.runtime
+        runtime = self._calls.runtime
         return statistics.read(runtime.core.statistics(), runtime.name or type(self).__name__)
 
-    def _check(self) -> _Works:
-        """Return what takes the next call, or raise the error that says why nothing does."""
-        if self._works.runtime.owner != os.getpid():
+    def _check(self) -> _ExecutorCalls:
+        """Return the calls to which the next one is added, or raise an error if the executor accepts no more."""
+        if self._calls.runtime.owner != os.getpid():
             if self._is_used:
                 raise StoppedError("this executor belongs to the parent process; make a new one here")
             with _renewal:
-                if self._works.runtime.owner != os.getpid():
+                if self._calls.runtime.owner != os.getpid():
                     Executor.__init__(self, **self._settings)
         self._is_used = True
-        works = self._works
+        calls = self._calls
         if (
-            works.runtime.cell is not None
-            and not works.closed
-            and works.pool._runtime_for_call() is not works.runtime
+            calls.runtime.cell is not None
+            and not calls.closed
+            and runtime_for_call(calls.pool) is not calls.runtime
         ):
             with _renewal:
-                if self._works is works:
+                if self._calls is calls:
                     self._finalizer.detach()
-                    self._use(_Works(works.pool, works))
-                    _all_works.discard(works)
-                    works.earlier = []
-            works = self._works
-        broken = works.broken()
+                    self._use(_ExecutorCalls(calls.pool, calls))
+                    _unfinished.discard(calls)
+                    calls.earlier = []
+            calls = self._calls
+        broken = calls.broken()
         if broken is not None:
             raise broken
         if _exits:
             raise RuntimeError("cannot schedule new futures after interpreter shutdown")
-        if works.closed is not None:
-            raise RuntimeError(works.closed)
-        works.runtime.begin()
-        return works
+        if calls.closed is not None:
+            raise RuntimeError(calls.closed)
+        if not calls.runtime.host.has_begun:
+            calls.runtime.begin()
+        return calls
 
 
 @functools.cache
-def _with_threads(kind: type[Executor]) -> type[Any]:
-    """Return a subclass that is also one of `ThreadPoolExecutor`, of which it uses nothing."""
+def _with_threads(kind: type) -> type:
+    """Return a subclass that also inherits from `ThreadPoolExecutor`, only to pass `isinstance` checks."""
     return type(
         kind.__name__, (kind, ThreadPoolExecutor), {"__module__": kind.__module__, "__doc__": kind.__doc__}
     )
@@ -642,7 +657,7 @@ class _Initializer:
     def __init__(self, initializer: Callable[..., object]) -> None:
         self.__wrapped__ = initializer  # the pool looks there for the globals that it sets
 
-    def __call__(self, *arguments: Any) -> None:
+    def __call__(self, *arguments: object) -> None:
         try:
             self.__wrapped__(*arguments)
         except BaseException:
@@ -650,7 +665,7 @@ class _Initializer:
             raise
 
 
-def _each(results: IMapIterator[R], deadline: float | None) -> Iterator[R]:
+def _results_until(deadline: float | None, results: IMapIterator[R], feed: Feed) -> Iterator[R]:
     try:
         while True:
             left = None if deadline is None else deadline - time.monotonic()
@@ -671,7 +686,7 @@ def _each(results: IMapIterator[R], deadline: float | None) -> Iterator[R]:
             raise
         raise expected from error
     finally:
-        results._feed.cancel()
+        feed.cancel()
 
 
 def _as_expected(error: BaseException) -> BaseException:
@@ -693,15 +708,15 @@ def _at_exit() -> None:
     """Finish all submitted calls before the interpreter ends."""
     global _exits  # noqa: PLW0603 - there is one interpreter
     _exits = True
-    ours = [works for works in _all_works if works.runtime.owner == os.getpid()]
+    ours = [calls for calls in _unfinished if calls.runtime.owner == os.getpid()]
     # All are closed before any is joined, so that their workers end at the same time.
-    for works in ours:
-        works.close("the interpreter ends")
+    for calls in ours:
+        calls.close("the interpreter ends")
     if _is_interrupted():
-        for works in ours:
-            works.interrupt()
-    for works in ours:
-        works.join()
+        for calls in ours:
+            calls.interrupt()
+    for calls in ours:
+        calls.join()
 
 
 def _is_interrupted() -> bool:
@@ -713,5 +728,5 @@ def _is_interrupted() -> bool:
     return last is not None and issubclass(last, KeyboardInterrupt) and not hasattr(sys, "ps1")
 
 
-threading._register_atexit(_at_exit)  # type: ignore[attr-defined]  # what concurrent.futures does
-os.register_at_fork(after_in_child=_all_works.clear)
+threading._register_atexit(_at_exit)  # type: ignore[attr-defined]  # noqa: SLF001 - as concurrent.futures does
+os.register_at_fork(after_in_child=_unfinished.clear)

@@ -1,6 +1,6 @@
 """Decides whether workers can be forked from this process.
 
-A forked child has only the thread that forked; what the others were doing stays half done forever. Python's own
+A forked child has only the thread that forked; the work of the other threads stays half done forever. Python's own
 threads are no obstacle, as multiprocessing has shown, except in the middle of an import. Native libraries may wait
 for threads that the child lacks. `native_threads` says which threads those are.
 """
@@ -15,8 +15,6 @@ from importlib import _bootstrap
 
 from coterie._pool import native_threads
 
-# All workers start from the same state, so after a fork the report of the first worker speaks for all of
-# them.
 # Threads that used no CPU time in this many polls, with this many seconds between them, are stuck. Time alone
 # proves nothing on a busy machine.
 _IDLE_POLLS, _INTERVAL = 20, 0.05
@@ -45,7 +43,7 @@ def obstacle() -> str | None:
 
 
 def warn(reason: str) -> None:
-    """Log, once for each reason, that workers start from a new interpreter, and what that means."""
+    """Log, once for each reason, that workers start from a new interpreter, and the consequences."""
     if reason in _logged:
         return
     _logged.add(reason)
@@ -61,18 +59,18 @@ def warn(reason: str) -> None:
 
 
 def is_single_threaded() -> bool:
-    """Return whether this process can be forked without any reservation: it has no other threads of Python."""
+    """Return whether this process is certainly safe to fork: it has no other Python threads and no obstacle."""
     return sys.platform == "linux" and not has_python_threads() and obstacle() is None
 
 
 def has_python_threads() -> bool:
     """Return whether other threads run Python code."""
-    return len(sys._current_frames()) > 1
+    return len(sys._current_frames()) > 1  # noqa: SLF001 - documented, despite its name
 
 
 def importers() -> list[int]:
     """Return the identifiers of the other threads that are importing a module (in a forked child: at the fork)."""
-    locks = (reference() for reference in list(_bootstrap._module_locks.values()))  # type: ignore[attr-defined]
+    locks = (reference() for reference in list(_bootstrap._module_locks.values()))  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
     owners = {lock.owner for lock in locks if lock is not None}
     return list(owners - {None, threading.get_ident()})
 

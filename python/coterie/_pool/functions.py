@@ -1,8 +1,7 @@
 """Pickling of functions and arguments for workers, and of their results.
 
 Functions and classes that a worker can import are pickled by name. Those that it cannot import (a lambda, a
-closure, or a definition that the worker's ``__main__`` lacks) are pickled by
-value, with cloudpickle.
+closure, or a definition that the worker's ``__main__`` lacks) are pickled by value, with cloudpickle.
 """
 
 from __future__ import annotations
@@ -18,11 +17,16 @@ import sys
 from collections.abc import Callable, Mapping
 from multiprocessing.reduction import ForkingPickler
 from types import BuiltinFunctionType, CodeType, FunctionType, SimpleNamespace, WrapperDescriptorType
-from typing import Any, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 from coterie._coterie import PoolCore
 from coterie._pool import reach
-from coterie._pool.copies import SharedCopies, is_shared
+from coterie._pool.copies import Reduced, SharedCopies, is_shared
+
+if TYPE_CHECKING:
+    from collections import ChainMap
+
+    from coterie._pool.copies import Array
 
 loads = pickle.loads
 # Bytes from which a buffer is placed in shared memory; smaller buffers are copied faster than that.
@@ -31,7 +35,9 @@ _THRESHOLD = PoolCore.threshold()
 # A `buffer_callback` of pickle: returns False to take a buffer out of band, True to leave it in the pickle.
 Take = Callable[[pickle.PickleBuffer], bool]
 # The reduction function of each type, like `copyreg.dispatch_table`.
-Reducers = dict[type, Callable[[Any], Any]]
+Reducers = dict[type, Callable[[Any], Reduced]]
+# A user's function.
+Function = Callable[..., object]
 
 # How an item is passed to the function: as the only argument, as all positional arguments, or as a pair of
 # positional and keyword arguments.
@@ -41,10 +47,10 @@ STAR: CallStyle = "star"
 CALL: CallStyle = "call"
 # A pickle contains the names of the modules that it refers to. Only this many bytes are searched for
 # ``__main__``.
-_LOOK = 1 << 16
+_SEARCHED_BYTES = 1 << 16
 
 
-def call_with(function: Callable[..., Any], style: CallStyle, item: Any) -> Any:
+def call_with(function: Function, style: CallStyle, item: Any) -> object:
     """Call a function with an item, as a worker does."""
     if style == ONE:
         return function(item)
@@ -53,16 +59,16 @@ def call_with(function: Callable[..., Any], style: CallStyle, item: Any) -> Any:
 
 
 class Main:
-    """Which functions and classes of this process's ``__main__`` workers can find by name: here none."""
+    """Says which definitions of this process's ``__main__`` the workers can find by name. This base class knows none."""
 
-    # Globals that workers have inherited and that cannot be pickled, like locks: by address, the name and the object.
-    inherited: Mapping[int, tuple[str, Any]] = {}
+    # Globals that workers have inherited and that cannot be pickled, like locks. Maps `id` to name and object.
+    inherited: Mapping[int, tuple[str, object]] = {}
     # The same for arrays whose memory they share with this process.
-    shared: Mapping[int, tuple[str, Any]] = {}
-    # The globals that they have, and that their initializer assigns.
+    shared: Mapping[int, tuple[str, object]] = {}
+    # The inherited globals that the initializer assigns.
     initialized: frozenset[str] = frozenset()
 
-    def knows(self, thing: Any) -> bool:  # noqa: ARG002 - this one knows nothing
+    def knows(self, thing: FunctionType | type) -> bool:  # noqa: ARG002 - subclasses need it
         """Return whether workers find `thing`, a function or class of ``__main__``, by its name."""
         return False
 
@@ -71,22 +77,19 @@ class InheritedMain(Main):
     """For forked workers: they have everything that ``__main__`` contained at the time of the fork."""
 
     def __init__(self, initializer: object = None) -> None:
-        there = dict(vars(sys.modules["__main__"]))
-        kinds = (FunctionType, type, _Cached)
-        self._things = {name: thing for name, thing in there.items() if isinstance(thing, kinds)}
-        self.inherited = {
-            id(thing): (name, thing) for name, thing in there.items() if type(thing).__module__ in _INHERITED
+        items = dict(vars(sys.modules["__main__"])).items()
+        self._things = {
+            name: thing for name, thing in items if isinstance(thing, (FunctionType, type, _Cached))
         }
-        self.shared = {id(thing): (name, thing) for name, thing in there.items() if is_shared(thing)}
+        self.inherited = {
+            id(thing): (name, thing) for name, thing in items if type(thing).__module__ in _INHERITED
+        }
+        self.shared = {id(thing): (name, thing) for name, thing in items if is_shared(thing)}
         if initializer is not None:
-            own = (
-                each
-                for each in reach.reached(initializer)[0]
-                if reach.module_name(each.__globals__) == "__main__"
-            )
-            self.initialized = frozenset(reach.globals_of(own, "STORE_GLOBAL") & there.keys())
+            functions = filter(reach.is_of_main, reach.reached(initializer)[0])
+            self.initialized = frozenset(reach.globals_of(functions, "STORE_GLOBAL") & dict(items).keys())
 
-    def knows(self, thing: Any) -> bool:
+    def knows(self, thing: FunctionType | type) -> bool:
         root, *path = thing.__qualname__.split(".")
         return _attribute(self._things.get(root), path) is thing
 
@@ -94,7 +97,7 @@ class InheritedMain(Main):
 class ImportedMain(Main):
     """For workers that import the script again, without the part under its ``if __name__ == "__main__":``."""
 
-    def knows(self, thing: Any) -> bool:
+    def knows(self, thing: FunctionType | type) -> bool:
         main = sys.modules.get("__main__")
         file = getattr(main, "__file__", None)
         # The `__main__.py` of a directory or a package runs as a whole, so multiprocessing never imports it in a child.
@@ -108,10 +111,10 @@ class ImportedMain(Main):
         code = getattr(thing, "__code__", None)
         if code is None or "." in thing.__qualname__:
             return True
-        import linecache  # noqa: PLC0415 - few need it
+        import linecache  # noqa: PLC0415 - seldom needed
 
         line = linecache.getline(code.co_filename, code.co_firstlineno, vars(main))
-        # An indented definition may stand under the guard, which workers do not run.
+        # An indented definition may be under the `__main__` guard, which workers do not run.
         return not line[:1].isspace()
 
 
@@ -130,15 +133,16 @@ _INHERITED = frozenset(
 )
 
 
-# What `functools.lru_cache` returns. It is pickled by its name, even if the receiver has no such function.
+# The type that `functools.lru_cache` returns. Its objects are pickled by name, even if the receiver has no such function.
 _Cached: Any = type(functools.cache(len))
 
 
-def _cache(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
-    return functools.lru_cache(**parameters)(function)
+def _cache(function: Function, parameters: dict[str, Any]) -> Function:
+    decorate: Callable[[Function], Function] = functools.lru_cache(**parameters)
+    return decorate(function)
 
 
-def _global_generator(thing: Any) -> tuple[Any, ...] | None:
+def _global_generator(thing: Any) -> Reduced | None:
     """Reduce a function such as `random.randint` or its generator to a name: each copy would draw the same numbers."""
     if callable(thing) and type(thing).__name__ in ("method", "builtin_function_or_method"):
         name = thing.__name__
@@ -151,10 +155,10 @@ def _global_generator(thing: Any) -> tuple[Any, ...] | None:
     return None
 
 
-def _is_stray(thing: Any) -> bool:
-    """Return whether the module that a function or class names has not defined it.
+def _is_stray(thing: FunctionType | type) -> bool:
+    """Return whether a function or class is missing from the module that it names.
 
-    Such are types like `function` in builtins, and the methods of each named tuple.
+    Examples are the type `function` in builtins, and the methods of named tuples.
     """
     root, *rest = thing.__qualname__.split(".")
     return thing.__module__ == "builtins" or (
@@ -162,19 +166,19 @@ def _is_stray(thing: Any) -> bool:
     )
 
 
-def flat(chain: Any) -> Reducers:
-    """Return cloudpickle's `ChainMap` of reducers as a dict, which pickle looks into many times as fast."""
+def flat(chain: ChainMap[type, Callable[[Any], Reduced]]) -> Reducers:
+    """Return cloudpickle's `ChainMap` of reducers as a dict, in which lookups are many times faster."""
     return functools.reduce(operator.or_, reversed(chain.maps), {})
 
 
 @functools.cache
 def _pickler() -> Any:
-    """Return the class that pickles by value, made on first use: importing cloudpickle is slow."""
+    """Return the class that pickles by value. It is created on first use: importing cloudpickle is slow."""
     import cloudpickle  # type: ignore[import-untyped,unused-ignore]  # noqa: PLC0415
 
     from coterie._pool import by_value  # noqa: PLC0415
 
-    def reduce_code(code: CodeType) -> tuple[Any, ...]:
+    def reduce_code(code: CodeType) -> Reduced:
         """Reduce code as cloudpickle does, but keep the source's file name: tracebacks then show the line."""
         rebuild, fields = cloudpickle.CloudPickler.dispatch_table[CodeType](code)
         return rebuild, tuple(code.co_filename if field == "<dynamic-code>" else field for field in fields)
@@ -192,28 +196,22 @@ def _pickler() -> Any:
             reducers: Reducers | None = None,
         ) -> None:
             self._main, self._of_main = main, of_main
-            self._with_state = by_value.Reductions(main)
-            extra: dict[Any, Any] = ForkingPickler._extra_reducers  # type: ignore[attr-defined]
+            self._with_state = by_value.Reductions(main.knows, main.initialized, main.shared)
             # Set before `super().__init__`, because a pickler reads its dispatch table only there.
             self.dispatch_table = {
                 **flat(cloudpickle.CloudPickler.dispatch_table),
-                **_errors_of_tblib(),
-                **(reducers or {}),
-                **extra,
+                **_extra_reducers(reducers or {}),
                 CodeType: reduce_code,
             }
             super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL, buffer_callback=take)
 
-        def reducer_override(self, obj: Any) -> Any:
+        def reducer_override(self, obj: Any) -> object:
             if isinstance(obj, (FunctionType, type)):
                 if obj.__module__ == "__main__":
-                    # NotImplemented leaves the object to pickle, which sends its name unless that was assigned anew.
+                    # NotImplemented leaves the object to pickle, which sends its name unless the name was rebound.
                     if self._main.knows(obj):
-                        return (
-                            NotImplemented
-                            if _has_its_name(obj)
-                            else (by_value.inherited, (obj.__qualname__,))
-                        )
+                        by_name = _has_its_name(obj)
+                        return NotImplemented if by_name else (by_value.inherited, (obj.__qualname__,))
                 elif self._of_main and not _is_stray(obj):
                     return NotImplemented
             elif type(obj) is _Cached and obj.__module__ == "__main__" and not self._main.knows(obj):
@@ -226,7 +224,7 @@ def _pickler() -> Any:
 
 
 def dump_by_value(
-    thing: Any,
+    thing: object,
     main: Main,
     *,
     of_main: bool = False,
@@ -244,20 +242,20 @@ class _Pickler(ForkingPickler):
 
     def __init__(self, file: io.BytesIO, take: Take | None, reducers: Reducers) -> None:
         super().__init__(file, pickle.HIGHEST_PROTOCOL, True, take)
-        extra: Reducers = ForkingPickler._extra_reducers  # type: ignore[attr-defined]
-        self.dispatch_table = {**copyreg.dispatch_table, **_errors_of_tblib(), **reducers, **extra}
+        self.dispatch_table = {**copyreg.dispatch_table, **_extra_reducers(reducers)}
 
 
-def dump_by_name(thing: Any, take: Take | None = None, reducers: Reducers | None = None) -> memoryview:
+def dump_by_name(thing: object, take: Take | None = None, reducers: Reducers | None = None) -> memoryview:
     """Pickle an object as multiprocessing does."""
     file = io.BytesIO()
     _Pickler(file, take, reducers or {}).dump(thing)
     return file.getbuffer()
 
 
-def _errors_of_tblib() -> Reducers:
-    """Return reducers for the exceptions that tblib pickles in this process: see `_reduce_error`."""
-    return _find_errors(len(copyreg.dispatch_table)) if "tblib" in sys.modules else {}
+def _extra_reducers(reducers: Reducers) -> Reducers:
+    """Return `reducers` together with those of multiprocessing, and those for exceptions that tblib pickles."""
+    errors = _find_errors(len(copyreg.dispatch_table)) if "tblib" in sys.modules else {}
+    return {**errors, **reducers, **ForkingPickler._extra_reducers}  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
 
 
 @functools.lru_cache(1)
@@ -268,24 +266,24 @@ def _find_errors(_: int) -> Reducers:
     }
 
 
-def _reduce_error(error: Any) -> Any:
-    """Reduce an exception as tblib does, which keeps its traceback, and also keep what the exception has in C.
+def _reduce_error(error: object) -> Reduced:
+    """Reduce an exception with its traceback, as tblib does, but also keep the attributes that are stored in C.
 
     `dask.multiprocessing` lets tblib pickle all exceptions of the process. It loses `SystemExit.code`, for instance.
     """
-    reduce: Callable[[Any], Any] = copyreg.dispatch_table[type(error)]
-    reduced = reduce(error)
+    reduce: Callable[[object], Any] = copyreg.dispatch_table[type(error)]
+    reduced: tuple[object, ...] = reduce(error)
     if not isinstance(error, BaseException) or reduce.__module__ != "tblib.pickling_support":
         return reduced
     rebuild, values, *state = reduced
     return _rebuild_error, (rebuild, values, error.args), *state
 
 
-def _rebuild_error(rebuild: Callable[..., Any], values: tuple[Any, ...], arguments: tuple[Any, ...]) -> Any:
+def _rebuild_error(rebuild: Function, values: tuple[object, ...], arguments: tuple[object, ...]) -> object:
     error = rebuild(*values)
     own = (vars(kind).get("__init__") for kind in type(error).__mro__)
-    initialize: Any = next(method for method in own if isinstance(method, WrapperDescriptorType))
-    with contextlib.suppress(Exception):  # these arguments were not meant for it
+    initialize = next(method for method in own if isinstance(method, WrapperDescriptorType))
+    with contextlib.suppress(Exception):  # the built-in base class may take other arguments
         initialize(error, *arguments)
     return error
 
@@ -321,11 +319,11 @@ def is_large(view: memoryview) -> bool:
 
 
 class Dumper:
-    """Pickles objects for the other side, workers or the pool's process, which know the functions of `main`.
+    """Pickles objects for workers or for the pool's process. `main` says which functions the receiver knows.
 
-    Large buffers are taken out of the pickle, so that they are copied only once; with `copies`, those of arrays
-    that are sent repeatedly only once for all calls. Objects arrive writable, even arrays that are read-only
-    here. The exception is what `Pool.share` returned: that memory is shared by all processes.
+    Large buffers are taken out of the pickle, so that they are copied only once; with `copies`, an array
+    that is sent repeatedly is copied once for all calls. Arrays arrive writable, even if they are read-only
+    here. Only the results of `Pool.share` stay read-only, because all processes share their memory.
 
     With `is_for_results`, only those classes of ``__main__`` that pickle cannot find go by value: the pool's process
     has all others. As in multiprocessing, a lambda from a module cannot be returned.
@@ -343,63 +341,65 @@ class Dumper:
         self._is_for_results = is_for_results
         self._reducers: Reducers = {memoryview: self._reduce_view}
 
-    def __call__(self, thing: Any) -> Any:
+    def __call__(self, thing: object) -> Any:
         """Return the pickle of `thing`, in a pair with its large buffers if it has any.
 
         Objects that `pickle` cannot pickle are tried with cloudpickle.
         """
         left_out = LeftOut(is_large, self._share)
+        pickled: bytes | memoryview | None
         try:
-            made: Any = dump_by_name(thing, left_out, self._known())
+            pickled = by_name = dump_by_name(thing, left_out, self._current_reducers())
         except Exception:
             # The failed attempt may have collected buffers that the next pickle does not refer to.
             left_out.views.clear()
             try:
-                made = self._by_value(thing, left_out)
+                pickled = self._by_value(thing, left_out)
             except Exception:
                 if isinstance(thing, FunctionType) and not self._is_for_results:
                     raise  # this error names the object that the function holds; pickle's own does not
-                made = None
-            if made is None:
+                pickled = None
+            if pickled is None:
                 raise
         else:
-            if not self._is_for_results and b"__main__" in bytes(made[:_LOOK]):
+            if not self._is_for_results and b"__main__" in bytes(by_name[:_SEARCHED_BYTES]):
                 # The pickle refers to ``__main__`` by name, perhaps to a class that workers do not have.
                 again = LeftOut(is_large, self._share)
                 # With a lock among a function's globals, for instance, the pickle by name may still work.
                 with contextlib.suppress(Exception):
-                    made, left_out = self._by_value(thing, again), again
-        return (made, left_out.views) if left_out.views else made
+                    pickled, left_out = self._by_value(thing, again), again
+        return (pickled, left_out.views) if left_out.views else pickled
 
     def _share(self, view: memoryview, *, at_once: bool = False) -> memoryview:
         return view if self.copies is None else self.copies.share_view(view, at_once=at_once)
 
-    def function(self, function: Any) -> tuple[bytes, list[memoryview]]:
+    def function(self, function: object) -> tuple[bytes, list[memoryview]]:
         """Return the pickle of a function, and the shared buffers that it refers to."""
         left_out = LeftOut(
             lambda view: self._is_shared is not None and self._is_shared(view),
             functools.partial(self._share, at_once=True),
         )
         # A function is likely to be called more than once, so its arrays are shared at once.
-        reducers = {**self._known()}
+        reducers = {**self._current_reducers()}
         for kind in reducers.keys() - {memoryview}:
             reducers[kind] = functools.partial(self._reduce_array, at_once=True)
         try:
-            made = bytes(dump_by_name(function, left_out, reducers))
+            pickled = bytes(dump_by_name(function, left_out, reducers))
         except Exception:  # noqa: BLE001 - cloudpickle's error says what the function holds
             # This leads to the attempt by value below.
-            made = b"__main__"
-        if b"__main__" in made[:_LOOK]:
+            pickled = b"__main__"
+        if b"__main__" in pickled[:_SEARCHED_BYTES]:
             left_out.views.clear()
             try:
-                made = self._by_value(function, left_out, reducers)
+                pickled = self._by_value(function, left_out, reducers)
             except Exception as error:
                 self._name_variable(error, function)
                 raise
-        return (made, left_out.views) if self.copies is None else self.copies.definition(made, left_out.views)
+        views = left_out.views
+        return (pickled, views) if self.copies is None else self.copies.definition(pickled, views)
 
-    def _name_variable(self, error: Exception, function: Any) -> None:
-        """Add to an error which variable of a function cannot be pickled."""
+    def _name_variable(self, error: Exception, function: object) -> None:
+        """Add a note to an error for each variable of a function that cannot be pickled."""
         import inspect  # noqa: PLC0415 - it loads slowly
 
         if not isinstance(function, FunctionType):
@@ -414,8 +414,8 @@ class Dumper:
                     "initializer="
                 )
 
-    def contents(self, thing: Any) -> dict[int, Any]:
-        """Return the objects that the pickle of `thing` is made of, by their addresses; none if it cannot be pickled."""
+    def contents(self, thing: object) -> dict[int, object]:
+        """Return the objects in the pickle of `thing` by their `id`, or an empty dict if it cannot be pickled."""
         file, take = cast("io.BytesIO", SimpleNamespace(write=len)), lambda _: False  # keeps no bytes
         for make in (
             lambda: _Pickler(file, take, {}),
@@ -428,25 +428,25 @@ class Dumper:
                 return {address: part for address, (_, part) in pickler.memo.copy().items()}
         return {}
 
-    def parted(self, thing: Any) -> tuple[Any, list[memoryview]]:
+    def parted(self, thing: object) -> tuple[memoryview, list[memoryview]]:
         """Return the pickle of `thing`, and all buffers that can be taken out of it."""
         left_out = LeftOut(lambda view: view.nbytes > 0)
-        reducers = dict.fromkeys(self._known(), _reduce_whole)
+        reducers = dict.fromkeys(self._current_reducers(), _reduce_whole)
         return dump_by_name(thing, left_out, {**reducers, memoryview: self._reduce_view}), left_out.views
 
-    def _by_value(self, thing: Any, left_out: LeftOut, reducers: Reducers | None = None) -> bytes:
-        reducers = reducers or self._known()
+    def _by_value(self, thing: object, left_out: LeftOut, reducers: Reducers | None = None) -> bytes:
+        reducers = reducers or self._current_reducers()
         return dump_by_value(thing, self.main, of_main=self._is_for_results, take=left_out, reducers=reducers)
 
-    def _known(self) -> Reducers:
-        """Return the reducers of this class; that of NumPy's arrays is added once NumPy is loaded."""
+    def _current_reducers(self) -> Reducers:
+        """Return this dumper's reducers. The one for NumPy arrays is added once NumPy is loaded."""
         if len(self._reducers) == 1:
             array = getattr(sys.modules.get("numpy"), "ndarray", None)
             if array is not None:
                 self._reducers[array] = self._reduce_array
         return self._reducers
 
-    def _reduce_array(self, array: Any, *, at_once: bool = False) -> Any:
+    def _reduce_array(self, array: Array, *, at_once: bool = False) -> Reduced:
         if array.dtype.kind in "mM":
             return _reduce_dates(array)
         is_fixed = not (array.flags.writeable or array.dtype.hasobject) and array.flags.forc
@@ -463,15 +463,15 @@ class Dumper:
             return array.__reduce_ex__(4)
         return array.copy(order="A").__reduce_ex__(pickle.HIGHEST_PROTOCOL)
 
-    def _reduce_view(self, view: memoryview) -> Any:
-        # Also what another pool has shared, or this one for the workers of an earlier cell: that is copied.
+    def _reduce_view(self, view: memoryview) -> Reduced:
+        # A buffer that was shared by another pool, or for an earlier cell's workers, is accepted too. It is copied.
         is_shared = type(view.obj).__name__ == "PoolBuffer" and view.readonly
         if not view.c_contiguous or not (is_shared or (self._is_shared and self._is_shared(view))):
             raise TypeError("cannot pickle 'memoryview' object")
         return memoryview, (pickle.PickleBuffer(view),)
 
 
-def _reduce_whole(array: Any) -> Any:
+def _reduce_whole(array: Array) -> Reduced:
     """Reduce a NumPy array so that its buffer can be taken out of the pickle, if it has one at all."""
     if array.dtype.kind in "mM":
         return _reduce_dates(array)
@@ -479,12 +479,12 @@ def _reduce_whole(array: Any) -> Any:
     return whole.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
 
 
-def _reduce_dates(array: Any) -> Any:
+def _reduce_dates(array: Array) -> Reduced:
     """Reduce an array of dates or time spans, which has no buffer, as one of integers."""
     return type(array).view, (array.view("i8"), array.dtype)
 
 
-def is_importable(function: Any, main: Main) -> bool:
+def is_importable(function: object, main: Main) -> bool:
     """Return whether every worker can import `function` by name, so that its definition never changes."""
     if not isinstance(function, (FunctionType, BuiltinFunctionType, type)):
         return False
@@ -495,12 +495,12 @@ def is_importable(function: Any, main: Main) -> bool:
     return _has_its_name(function)
 
 
-def _has_its_name(thing: Any) -> bool:
+def _has_its_name(thing: FunctionType | BuiltinFunctionType | type) -> bool:
     """Return whether pickle finds a function or class in this process."""
     return _attribute(sys.modules.get(thing.__module__), thing.__qualname__.split(".")) is thing
 
 
-def _attribute(owner: Any, path: list[str]) -> Any:
+def _attribute(owner: object, path: list[str]) -> object:
     """Return the attribute that a path of names leads to, as pickle looks it up; None if there is none."""
     for name in path:
         owner = getattr(owner, name, None)

@@ -9,7 +9,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from multiprocessing import util
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from coterie._coterie import PoolCore
 from coterie._pool.copies import SharedCopies
@@ -20,16 +20,19 @@ from coterie._pool.starters.templates import ForkedTemplate, FreshTemplate
 from coterie._pool.worker import rebuild_error
 from coterie.exceptions import TaskError, TaskTimeoutError, WorkerDiedError
 
-if TYPE_CHECKING:
-    from coterie._pool.runtime import Runtime
-
-# The pools that have descriptors open. The child of a fork closes these: the parent would wait for the child otherwise.
-# No weak references: the child's garbage collector may find a pool first.
+# The pools that have open descriptors. A forked child closes them, or the parent would wait for the child.
+# The references are strong, because the child's garbage collector might otherwise remove a pool first.
 _open: set[Host] = set()
-# Seconds for which the garbage collector waits for the workers of a pool that nobody refers to.
+# Seconds for which the garbage collector waits for the workers of an unreferenced pool.
 _COLLECTOR_TIMEOUT = 1.0
 # Seconds for which the program's exit waits for a pool that another thread is ending.
 _EXIT_TIMEOUT = 10.0
+
+
+class _Runtime(Protocol):
+    core: PoolCore
+
+    def notify(self, job: int) -> None: ...
 
 
 class Host:
@@ -37,7 +40,7 @@ class Host:
 
     loads = staticmethod(loads)
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: _Runtime) -> None:
         # Weak, because the core's threads keep the host alive, and a pool that is dropped must still be collected.
         # Since Python 3.15, the garbage collector clears a reference before finalizers run only if it has a callback.
         self._runtime, self._owner = weakref.ref(runtime, id), os.getpid()
@@ -88,13 +91,13 @@ class Host:
 
         core.terminate()
         if not self.has_begun:
-            core.watch()  # the core stops only if it is watched
+            core.watch()  # only the core's watcher thread can stop it
         # The garbage collector may run on the thread that reaps the workers, or on one that holds a lock which that thread
         # needs. Then the pool stops only after this call has returned.
         deadline = time.monotonic() + _COLLECTOR_TIMEOUT
         while self._runtime() is None and not core.is_stopped():
             if time.monotonic() > deadline:
-                # Not by `threading`, whose locks this thread may hold too.
+                # This bypasses `threading`, whose locks this thread may hold too.
                 _thread.start_new_thread(finish, ())
                 return
             time.sleep(0.0005)
@@ -118,9 +121,8 @@ class Host:
         return runtime is not None and runtime.core.is_placed(view)
 
     def notify(self, job: int) -> None:
-        runtime = self._runtime()
-        if runtime is not None and (listener := runtime.listeners.get(job)) is not None:
-            listener._notify(runtime)
+        if (runtime := self._runtime()) is not None:
+            runtime.notify(job)
 
     def serve(self, job: int) -> None:
         runtime = self._runtime()

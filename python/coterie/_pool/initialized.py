@@ -9,7 +9,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
-from typing import Any
+from typing import NoReturn
 
 from coterie._pool.reach import Namespace, contents, globals_of, held, module_name, reached
 
@@ -19,7 +19,7 @@ _IMMUTABLE = (str, bytes, int, float, complex, type(None), type(...), ModuleType
 
 
 class Record:
-    """What a worker keeps between the tasks of a pool."""
+    """The state that a worker keeps between the tasks of a pool."""
 
     def __init__(self, *, is_worker: bool) -> None:
         self.is_worker = is_worker
@@ -34,7 +34,7 @@ class Record:
 
 
 _of_process = Record(is_worker=False)
-#: A worker of a cluster serves several pools, so there each task says whose record applies.
+#: A worker of a cluster serves several pools, so each task there sets the record of its own pool.
 of_task: ContextVar[Record | None] = ContextVar("record", default=None)
 # The addresses of the cells of each closure that was sent by value. A forked worker has its own cells at the same addresses.
 addresses: weakref.WeakKeyDictionary[FunctionType, tuple[int, ...]] = weakref.WeakKeyDictionary()
@@ -45,7 +45,7 @@ def record() -> Record:
     return of_task.get() or _of_process
 
 
-def initialize(initializer: Callable[..., object] | None, arguments: tuple[Any, ...]) -> None:
+def initialize(initializer: Callable[..., object] | None, arguments: tuple[object, ...]) -> None:
     """Make this process a worker, and call its initializer."""
     global _of_process  # noqa: PLW0603 - it describes the process
     # A worker of a nested pool has inherited the records of the worker that forked it.
@@ -56,7 +56,7 @@ def initialize(initializer: Callable[..., object] | None, arguments: tuple[Any, 
 
 
 def call_initializer(
-    record: Record, initializer: Callable[..., object], arguments: tuple[Any, ...], *, shares_main: bool
+    record: Record, initializer: Callable[..., object], arguments: tuple[object, ...], *, shares_main: bool
 ) -> None:
     """Call an initializer, and record the globals and the variables of closures that it sets.
 
@@ -71,7 +71,7 @@ def call_initializer(
     initializer(*arguments)
     changed = {id(each) for each, earlier in fingerprints if earlier != _fingerprint(each)}
 
-    def is_set(value: Any, earlier: Any) -> bool:
+    def is_set(value: object, earlier: object) -> bool:
         return value is not earlier or not changed.isdisjoint(map(id, (value, *held(value))))
 
     record.cells.update(
@@ -97,9 +97,9 @@ def closure_of(function: FunctionType) -> Iterator[tuple[int, CellType]]:
 
 
 def _copy_to_imported_module(namespace: Namespace, names: set[str]) -> Namespace:
-    """Copy the globals that an initializer pickled by value has set into the module of the functions pickled by name.
+    """Copy globals from the namespace of an initializer that was sent by value into the imported module.
 
-    Return the globals of those functions, or `namespace` if there are none.
+    Functions that are sent by name then see them. Return the globals of those functions, or `namespace` if there are none.
     """
     module = sys.modules.get(module_name(namespace))
     if module is None or vars(module) is namespace:
@@ -114,9 +114,9 @@ def _copy_to_imported_module(namespace: Namespace, names: set[str]) -> Namespace
     return targets[0] if targets else namespace
 
 
-def _fingerprint(value: Any) -> object:
-    """Return something that is equal before and after a call only if the call cannot have changed `value`."""
-    # What a method or a `partial` holds is compared separately.
+def _fingerprint(value: object) -> object:
+    """Return a value that is equal before and after a call only if the call cannot have changed `value`."""
+    # The objects that a method or a `partial` holds are compared separately.
     if issubclass(type(value), (*_IMMUTABLE, MethodType, BuiltinMethodType, functools.partial)):
         return None
     if issubclass(type(value), type | FunctionType):
@@ -125,7 +125,7 @@ def _fingerprint(value: Any) -> object:
     return plain_pickle(value) or object()
 
 
-def plain_pickle(value: Any) -> bytes | None:
+def plain_pickle(value: object) -> bytes | None:
     """Pickle a small value that consists of numbers, text and built-in containers; return None for any other."""
     pickled = _BoundedBuffer()
     try:
@@ -138,7 +138,7 @@ def plain_pickle(value: Any) -> bytes | None:
 class _PlainPickler(pickle.Pickler):
     """Pickles numbers, text and built-in containers only, and so runs none of the user's code."""
 
-    def reducer_override(self, _: object) -> Any:
+    def reducer_override(self, _: object) -> NoReturn:
         raise TypeError
 
 

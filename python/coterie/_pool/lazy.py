@@ -12,23 +12,20 @@ import sys
 import threading
 import time
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Iterable, Sized
+from collections.abc import Iterable, Sized
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from coterie._coterie import pool_snapshot
-from coterie._pool.functions import ONE, CallStyle
+from coterie._coterie import PoolFunction, pool_snapshot
+from coterie._pool.functions import ONE, CallStyle, Function
 from coterie._pool.progress import bar as new_bar
 from coterie._pool.results import CHUNK_MAX, seconds_until
-
-if TYPE_CHECKING:
-    from coterie._coterie import PoolFunction
-    from coterie._pool.runtime import Runtime
+from coterie._pool.runtime import Runtime
 
 R = TypeVar("R")
 
 # Maximum number of items that are drawn from the input and have no result yet.
 _WINDOW_MAX = 1 << 15
-# Bytes of unread results at which a feed pauses, and the least that one result counts for.
+# Bytes of unread results at which a feed pauses, and the minimum size that is assumed for a result.
 _UNREAD_MAX, _RESULT_MIN = 64 << 20, 256
 # An input that is longer than this, such as `range(sys.maxsize)`, counts as endless.
 _LENGTH_MAX = 1 << 24
@@ -37,7 +34,7 @@ _PAUSE_MIN, _PAUSE_MAX = 0.005, 0.05
 # Seconds after which a paused feed with finite input goes on: the program may be waiting for the tasks' effects.
 _STALL_TIMEOUT = 1.0
 # Iterators that never wait and run no code of the user, so that any thread may draw many items at once.
-_CONTAINERS: tuple[Iterable[Any], ...] = ([], (), range(0), set(), {}, {}.values(), {}.items(), "", b"")
+_CONTAINERS: tuple[Iterable[object], ...] = ([], (), range(0), set(), {}, {}.values(), {}.items(), "", b"")
 _PLAIN_ITERATORS = frozenset(type(iter(each)) for each in _CONTAINERS)
 _CONSTANTS = frozenset({int, float, bool, str, bytes, type(None)})
 _VIEWS: tuple[type, ...] = (type({}.keys()), type({}.values()), type({}.items()))
@@ -51,7 +48,7 @@ class _Raised:
 
     def __init__(self, error: BaseException) -> None:
         if isinstance(error, (StopIteration, StopAsyncIteration)):
-            # A loop over the results would take the exception for their end. Generators convert it too (PEP 479).
+            # A loop over the results would mistake the exception for their end. Generators convert it too (PEP 479).
             converted = RuntimeError(f"an item raised {type(error).__name__}")
             converted.__cause__ = error
             error = converted
@@ -63,14 +60,14 @@ class Feed:
 
     While results are read, only a window of items is drawn ahead. It is small at first, and doubles each time that the
     reader had to wait, up to the work of a few milliseconds. After `start`, a thread keeps the workers busy when the
-    reader is away. It also draws all input that may wait, perhaps for the reader.
+    reader is away. That thread also draws from iterators that may block, since they may be waiting for the reader.
     """
 
     def __init__(
         self,
         runtime: Runtime,
-        func: Callable[..., Any],
-        iterable: Iterable[Any],
+        func: Function,
+        iterable: Iterable[object],
         chunksize: int = 1,
         *,
         style: CallStyle = ONE,
@@ -86,7 +83,7 @@ class Feed:
             # multiprocessing has read it by the first result, so programs change it while they read the results.
             iterable = list(iterable)
         total = None
-        # Also tqdm's wrapper of a generator has a `__len__`, which raises.
+        # `__len__` may exist and still raise, as in tqdm's wrapper of a generator.
         with contextlib.suppress(Exception):
             total = len(cast("Sized", iterable))
         self._is_finite = total is not None and total <= _LENGTH_MAX
@@ -106,22 +103,24 @@ class Feed:
         self.ready: deque[Any] = deque()
         self.collected = self._offered = 0
         # The results of unfinished chunks, by the chunks' numbers, and the number of items once it is known.
-        self._begun: defaultdict[int, list[Any]] = defaultdict(list)
+        self._begun: defaultdict[int, list[object]] = defaultdict(list)
         self._count = sys.maxsize
         # Whether all input is handed out, and the exception that has ended it.
         self.is_sealed = False
         self.error: BaseException | None = None
         # Held while the reader waits, while items are drawn or handed out, and while results move to `ready`.
         self.reading, self._drawing, self._offering, self._collecting = (threading.RLock() for _ in range(4))
-        # The items that are not handed out yet, and how `_draw_singly` has another thread hand them out: False ends it.
-        self._drawn: list[Any] = []
+        # The items that are not handed out yet.
+        self._drawn: list[object] = []
+        # True asks the sender thread to hand out the drawn items, and False ends that thread.
         self._sender_calls: queue.SimpleQueue[bool] = queue.SimpleQueue()
         self._has_sender = self._is_sender_called = False
         self.in_background = self.is_cancelled = self.is_abandoned = self.is_exhausted = False
         self._wanted, self._has_offered = threading.Event(), threading.Event()
-        # For `_count_ahead`: the items that keep the workers busy for a pause, the bytes of a result (a guess until one
-        # is collected), and how many results were read, since when.
+        # For `_count_ahead`: how many items keep the workers busy during a pause, and the bytes of a result (a guess
+        # until one is collected).
         self._depth, self._result_size = self._window_min, 1 << 16
+        # How many results were read, and when that number last changed.
         self._read, self._read_at = 0, time.monotonic()
         runtime.feeds[self.job.id] = self
 
@@ -134,7 +133,7 @@ class Feed:
         return self
 
     def top_up(self) -> None:
-        """Have the window filled."""
+        """Fill the window, or ask the background thread to fill it."""
         if self._is_plain or not self.in_background:
             self._fill_window()
         elif not self._wanted.is_set():
@@ -158,12 +157,35 @@ class Feed:
         self._window = min(2 * self._window, self._window_max)
 
     def exhaust(self) -> None:
-        """Have all remaining input handed out, however many results are unread."""
+        """Hand out all remaining input, however many results are unread."""
         self.is_exhausted = True
         while not self.in_background and self._has_input():
             self._draw(_WINDOW_MAX)
 
-    def collect(self) -> list[Any]:
+    def fetch_ready(self, runtime: Runtime) -> bool:
+        """Fetch the results that have arrived; return False if the caller has to wait for more."""
+        self.top_up()
+        # Read before the results are collected, so that no late result is missed.
+        is_alive = runtime.is_alive()
+        progress = self.job.progress() if self.is_sealed or not is_alive else (0, 0, False)
+        has_new, is_over = bool(self.collect()), progress is not None and progress[2]
+        if self.bar is not None and (self.collected or is_over):
+            self.bar.to(self.collected)
+        if has_new:
+            self.top_up()
+        elif not self.ready:
+            if is_alive and progress is not None and not is_over:
+                return False
+            self.end()
+            if not is_over:
+                raise runtime.termination_error()
+            if self.error is not None:
+                # The input's exception comes after the results of the items that were drawn before it.
+                self.ready.append(_Raised(self.error))
+                self.error = None
+        return True
+
+    def collect(self) -> list[object]:
         """Move the results that have arrived to `ready`, and return them."""
         values: list[Any]
         with self._collecting:
@@ -186,9 +208,9 @@ class Feed:
                 self.ready.extend(() if self.is_abandoned else values)
         return values
 
-    def _fetch_chunks(self) -> list[Any]:
+    def _fetch_chunks(self) -> list[object]:
         """Return the results of the chunks that have finished: as in multiprocessing, they come together."""
-        values, size, begun = list[Any](), self._chunksize, self._begun
+        values, size, begun = list[object](), self._chunksize, self._begun
         for index, failed, value in self.job.outcomes():
             chunk = begun[index // size]
             chunk.append(_Raised(value) if failed else value)
@@ -224,9 +246,9 @@ class Feed:
             if self.bar is not None:
                 self.bar.close()
             runtime.feeds.pop(self.job.id, None)
-            self._function = None  # a large one takes shared memory
+            self._function = None  # a large function occupies shared memory
             self._sender_calls.put(False)
-            runtime.copies.release(at_once=self.is_abandoned)  # then nobody sees its last result
+            runtime.copies.release(at_once=self.is_abandoned)  # no later result would trigger the release
 
     def _has_input(self) -> bool:
         return self.runtime is not None and not self.is_sealed
@@ -257,7 +279,7 @@ class Feed:
                 is_last = self._offered + len(self._drawn) - before < count
                 self._offer(is_last or (self._is_plain and not operator.length_hint(self._input)))
 
-    def _draw_singly(self, items: Iterable[Any]) -> None:
+    def _draw_singly(self, items: Iterable[object]) -> None:
         """Draw from an iterator that may wait at any item, or reuse its object for the next one."""
         drawn, size, may_change, has_threads = self._drawn, self._chunksize, False, self._has_threads
         for item in items:
@@ -274,7 +296,7 @@ class Feed:
                     self._offer(False)
                     may_change = False
             elif not self._is_sender_called and not len(drawn) % size:
-                # Other items are sent in batches. The sender gets the interpreter as soon as the iterator waits.
+                # Other items are sent in batches. The sender gets the GIL as soon as the iterator blocks.
                 self._is_sender_called = True
                 self._call_sender()
 
@@ -286,7 +308,7 @@ class Feed:
 
     def _send(self) -> None:
         while self._sender_calls.get() and self._function is not None:
-            self._is_sender_called = False  # first, so that an item that is drawn from now on calls again
+            self._is_sender_called = False  # reset first, so that the next drawn item wakes this thread again
             self._offer(False)
 
     def _offer(self, is_last: bool) -> None:
@@ -330,7 +352,7 @@ class Feed:
 
     def _count_ahead(self) -> int:
         """Return how many items to draw while the reader is away, or waits for a slow item."""
-        # A reader that waits must take the results itself, or it would sleep on.
+        # A waiting reader must collect the results itself, or it would not wake up.
         if self.reading.acquire(blocking=False):
             try:
                 if values := self.collect():
@@ -383,7 +405,7 @@ class IMapIterator(multiprocessing.pool.IMapIterator, Generic[R]):  # type: igno
             try:
                 value = self._ready.popleft()
             except IndexError:
-                pass  # the wait comes outside, or its exceptions would have this one as their context
+                pass  # wait outside this handler, or errors would get the IndexError as their context
             else:
                 if type(value) is _Raised:
                     raise value.error
@@ -403,7 +425,7 @@ class IMapIterator(multiprocessing.pool.IMapIterator, Generic[R]):  # type: igno
         with feed.reading:
             try:
                 while not self._ready and (runtime := feed.runtime) is not None:
-                    if not self._fetch_ready(runtime) and not feed.wait(seconds_until(end)):
+                    if not feed.fetch_ready(runtime) and not feed.wait(seconds_until(end)):
                         raise multiprocessing.TimeoutError
             except KeyboardInterrupt:
                 if feed.runtime is not None and not feed.runtime.ignores_ctrl_c(feed.job):
@@ -415,35 +437,11 @@ class IMapIterator(multiprocessing.pool.IMapIterator, Generic[R]):  # type: igno
                     feed.cancel()
                 raise
             if feed.is_cancelled:
-                from concurrent.futures import CancelledError  # noqa: PLC0415 - few are cancelled
+                from concurrent.futures import CancelledError  # noqa: PLC0415 - seldom needed
 
                 raise CancelledError
             if feed.runtime is None and not self._ready:
                 raise StopIteration
-
-    def _fetch_ready(self, runtime: Runtime) -> bool:
-        """Fetch the results that have arrived; return False if the caller has to wait for more."""
-        feed = self._feed
-        feed.top_up()
-        # Before the fetch, which so misses no late result.
-        is_alive = runtime.is_alive()
-        progress = feed.job.progress() if feed.is_sealed or not is_alive else (0, 0, False)
-        has_new, is_over = bool(feed.collect()), progress is not None and progress[2]
-        if feed.bar is not None and (feed.collected or is_over):
-            feed.bar.to(feed.collected)
-        if has_new:
-            feed.top_up()
-        elif not self._ready:
-            if is_alive and progress is not None and not is_over:
-                return False
-            feed.end()
-            if not is_over:
-                raise runtime.termination_error()
-            if feed.error is not None:
-                # The input's exception comes after the results of the items that were drawn before it.
-                self._ready.append(_Raised(feed.error))
-                feed.error = None
-        return True
 
     def __del__(self) -> None:
         feed = self._feed

@@ -1,4 +1,4 @@
-"""Limits the threads of numeric libraries in workers: together as many as there are CPUs."""
+"""Limits the threads of numeric libraries in workers, so that their total is the number of CPUs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _LIBRARIES = ("openblas", "mkl_rt", "blis", "flexiblas", "vcomp", *OPENMP)
 _LOADERS = ("numpy", "scipy", "torch", "sklearn", "numexpr")
 
 
-# More threads than any machine has CPUs: a larger number in a library's memory is no thread count.
+# More threads than any machine has CPUs: a larger number in a library's memory cannot be a thread count.
 _SANE = 1 << 16
 # Whether this process is a worker in which `announce` has set the variables.
 _is_worker = False
@@ -38,7 +38,7 @@ def is_decided() -> bool:
 
 def announce(threads: int) -> None:
     """Limit the threads of each library that this process and its children load later; 0 sets no limit."""
-    global _is_worker  # noqa: PLW0603 - it is the process that has them
+    global _is_worker  # noqa: PLW0603 - it describes the process
     if threads == 0:
         return
     _is_worker = True
@@ -58,7 +58,7 @@ def limit_openblas(threads: int) -> None:
 
 
 def limit_others(threads: int) -> None:
-    """Do the same for the other libraries.
+    """Limit the threads of the loaded libraries other than OpenBLAS; 0 sets no limit.
 
     Workers call this after the fork, not the process that forks them: these libraries may start threads that no
     fork survives.
@@ -85,7 +85,7 @@ def _is_openblas(path: str) -> bool:
 
 def loaded() -> tuple[str, ...]:
     """Return the paths of the loaded libraries that may have threads of their own."""
-    global _seen  # noqa: PLW0603 - a process that makes many pools looks once
+    global _seen  # noqa: PLW0603 - a cache, for processes that create many pools
     if not any(name in sys.modules for name in _LOADERS):
         return ()
     # Libraries are loaded by imports, so the search is repeated only when the number of modules has changed.
@@ -107,12 +107,12 @@ def mapped_code() -> list[tuple[str, str]]:
 
 def _images() -> set[str]:
     """Return the paths of the libraries that macOS's dynamic linker has loaded into this process."""
-    import ctypes  # noqa: PLC0415 - who has loaded such a library has loaded this
+    import ctypes  # noqa: PLC0415 - numeric packages have loaded it already
 
     linker = ctypes.CDLL(None)
-    name = linker._dyld_get_image_name
+    name = linker._dyld_get_image_name  # noqa: SLF001 - a public function of macOS
     name.restype, name.argtypes = ctypes.c_char_p, [ctypes.c_uint32]
-    paths = (name(index) for index in range(linker._dyld_image_count()))
+    paths = (name(index) for index in range(linker._dyld_image_count()))  # noqa: SLF001 - the same
     return {path.decode(errors="replace") for path in paths if path and b"/" in path}
 
 
@@ -122,7 +122,7 @@ _seen: tuple[int, tuple[str, ...]] = (-1, ())
 
 def _limit_openmp(path: str, threads: int) -> None:
     """Limit the threads of the parallel loops that this thread starts from now on."""
-    import ctypes  # noqa: PLC0415 - who has loaded such a library has loaded this
+    import ctypes  # noqa: PLC0415 - numeric packages have loaded it already
 
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(path).omp_set_num_threads(ctypes.c_int(threads))
@@ -130,7 +130,7 @@ def _limit_openmp(path: str, threads: int) -> None:
 
 def _limit_openblas(path: str, threads: int) -> None:
     """Limit OpenBLAS directly: importing threadpoolctl takes ten times as long as starting a worker."""
-    import ctypes  # noqa: PLC0415 - who has loaded such a library has loaded this
+    import ctypes  # noqa: PLC0415 - numeric packages have loaded it already
 
     try:
         library = ctypes.CDLL(path)

@@ -15,7 +15,7 @@ import time
 
 from coterie._pool.limits import OPENMP, mapped_code
 
-# How the names of harmless threads begin: this package's, jemalloc's (in pyarrow), ZeroMQ's (in Jupyter), and the one
+# The name prefixes of harmless threads: this package's, jemalloc's (in pyarrow), ZeroMQ's (in Jupyter), and the one
 # that `import polars` starts to delete spill files.
 _HARMLESS = ("coterie", "jemalloc_bg_thd", "ZMQbg/", "polars-ooc-clea")
 # A running thread may be about to take its name, to end, or to sleep. One that has used this many ticks of CPU time
@@ -30,7 +30,7 @@ _NAME_LENGTH = 15
 
 
 class Status:
-    """What Linux reports about a thread or a process."""
+    """The status of a thread or a process, as Linux reports it."""
 
     def __init__(self, name: str, state: str, ticks: int, ignores_sigint: bool = False) -> None:
         self.name, self.ignores_sigint = name, ignores_sigint
@@ -70,7 +70,7 @@ def blocking_fork() -> list[str]:
         if is_settled or time.monotonic() > deadline:
             return sorted({suspect.name for suspect in suspects.values()})
         asleep = {task for task, suspect in suspects.items() if suspect.state == "S"}
-        time.sleep(0.001)  # lets a thread go on that waits for the interpreter
+        time.sleep(0.001)  # releases the GIL, for which a thread may be waiting
     return []
 
 
@@ -125,7 +125,7 @@ def _library_code() -> list[tuple[str, range]]:
 def _libraries_on_stack(task: int, code: list[tuple[str, range]]) -> set[str] | None:
     """Return the libraries in whose `code` a thread sleeps; None if it runs, or if the system does not say.
 
-    This tells OpenMP that is in use from OpenMP that is only loaded, as by ``import sklearn``, and needs no
+    This distinguishes OpenMP that is in use from OpenMP that is only loaded, as by ``import sklearn``, and needs no
     private symbol of any library.
     """
     try:

@@ -1,16 +1,16 @@
-"""Tells which cell of a notebook runs: in IPython (Jupyter, Colab, VS Code) or in marimo."""
+"""Detects which cell of a notebook runs: in IPython (Jupyter, Colab, VS Code) or in marimo."""
 
 from __future__ import annotations
 
 import sys
 import threading
 
-# Stands for IPython's current cell; None until `cell` is first called there.
+# The token of IPython's current cell; None until `cell` is first called there.
 _ipython_cell: object | None = None
 
 
 def cell() -> object | None:
-    """Return an object that is another one each time that a cell runs; None outside of a notebook's cells."""
+    """Return a token that changes each time a cell runs; None outside a notebook's cells."""
     if is_marimo():
         # marimo has no public hook. Without this private module, its pools keep their workers.
         contexts = sys.modules.get("marimo._runtime.context.types")

@@ -19,18 +19,19 @@ def _has(method: str) -> Callable[[object], bool]:
     return lambda value: hasattr(value, method)
 
 
-def _is_positive_int(value: Any) -> bool:
+def _is_positive_int(value: object) -> bool:
     return isinstance(value, int) and value > 0
 
 
-def _is_amounts(value: Any) -> bool:
+def _is_amounts(value: object) -> bool:
     return isinstance(value, Mapping) and all(
         isinstance(name, str) and isinstance(amount, (int, float)) and amount >= 0
         for name, amount in value.items()
     )
 
 
-# What each setting must be, unless it is None, and the error otherwise. Those of multiprocessing keep its errors.
+# The rules for settings that are not None: name, check, error class, and text. The settings that multiprocessing
+# also has raise its errors.
 _RULES: tuple[tuple[str, Callable[[Any], bool], type[Exception], str], ...] = (
     *((name, _has("__index__"), ConfigError, "an int") for name in ("processes", "seed", *_SIZES)),
     ("task_timeout", _has("__float__"), ConfigError, "a number of seconds"),
@@ -53,9 +54,9 @@ def checked(given: Mapping[str, Any]) -> SimpleNamespace:
     """Return the arguments of `Pool` as attributes, or raise the error of the first one that is wrong."""
     if isinstance(given["memory_limit"], str):
         given = {**given, "memory_limit": _memory_limit(given["memory_limit"])}
-    for name, is_right, error, what in _RULES:
-        if given[name] is not None and not is_right(given[name]):
-            raise error(f"{name} must be {what}, not {given[name]!r}" if error is ConfigError else what)
+    for name, is_valid, error, text in _RULES:
+        if given[name] is not None and not is_valid(given[name]):
+            raise error(f"{name} must be {text}, not {given[name]!r}" if error is ConfigError else text)
     for name, why in _NOT_FOR_THREADS.items() if given["backend"] == "thread" else ():
         if given[name] is not None:
             raise ConfigError(f"{name} needs processes: {why}")
@@ -71,7 +72,7 @@ def checked(given: Mapping[str, Any]) -> SimpleNamespace:
 
 
 def _memory_limit(text: str) -> int:
-    from coterie._base.sizes import parse_bytes  # noqa: PLC0415 - few need it
+    from coterie._base.sizes import parse_bytes  # noqa: PLC0415 - seldom needed
 
     try:
         return parse_bytes(text)

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import multiprocessing.pool
 import os
-import threading
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from multiprocessing.context import BaseContext
 from multiprocessing.pool import CLOSE, INIT, RUN, TERMINATE
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
-from coterie._pool import options, progress as bars, results
+from coterie._pool import options, progress as bars
 from coterie._pool.functions import ONE, STAR, loads
-from coterie._pool.results import AsyncResult, typed_as
+from coterie._pool.results import AsyncResult, CallResult, MapResult, typed_as, wait_for
 from coterie._pool.runtime import Runtime
 from coterie.exceptions import StoppedError
 
@@ -29,7 +28,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 R = TypeVar("R")
 
-_NOTHING: Mapping[str, Any] = {}
+_NOTHING: Mapping[str, object] = {}
 
 
 class Pool(multiprocessing.pool.Pool):
@@ -122,7 +121,7 @@ class Pool(multiprocessing.pool.Pool):
 
     # Whether workers start with the first call (`Runtime.begin`), and are named as in `concurrent.futures`.
     _is_executor = False
-    # Whether forked workers go on from the program's `numpy.random.seed`, as those of multiprocessing do.
+    # Whether forked workers continue from the program's `numpy.random.seed`, as those of multiprocessing do.
     _inherits_seed = True
     # A class attribute, so that `__del__` and `__repr__` work when `__init__` has refused its arguments.
     _state = INIT
@@ -131,7 +130,7 @@ class Pool(multiprocessing.pool.Pool):
         self,
         processes: int | None = None,
         initializer: Callable[..., object] | None = None,
-        initargs: Iterable[Any] = (),
+        initargs: Iterable[object] = (),
         maxtasksperchild: int | None = None,
         context: BaseContext | None = None,
         *,
@@ -142,7 +141,7 @@ class Pool(multiprocessing.pool.Pool):
         seed: int | None = None,
         progress: bool | bars.Watcher | None = None,
         name: str | None = None,
-        engine: Any = None,
+        engine: object = None,
         resources: Mapping[str, float] | None = None,
         blas_threads: int | None = None,
         logs: bool = True,
@@ -156,7 +155,7 @@ class Pool(multiprocessing.pool.Pool):
         self._state = RUN
 
     @property
-    def _terminate(self) -> Any:
+    def _terminate(self) -> Callable[[], object]:
         return self._runtime.finalizer
 
     @property
@@ -174,14 +173,14 @@ class Pool(multiprocessing.pool.Pool):
     def __exit__(self, *_: object) -> None:
         self.terminate()
 
-    def __del__(self, _warn: Any = warnings.warn, _run: str = RUN) -> None:
+    def __del__(self, _warn: Callable[..., None] = warnings.warn, _run: str = RUN) -> None:
         if self._state == _run and self._runtime.owner == os.getpid():
             _warn(f"unclosed running multiprocessing pool {self!r}", ResourceWarning, source=self)
 
     # Calls
 
     def apply(
-        self, func: Callable[..., R], args: Iterable[Any] = (), kwds: Mapping[str, Any] = _NOTHING
+        self, func: Callable[..., R], args: Iterable[object] = (), kwds: Mapping[str, object] = _NOTHING
     ) -> R:
         """Return `func(*args, **kwds)`, called in a worker.
 
@@ -194,13 +193,13 @@ class Pool(multiprocessing.pool.Pool):
         """
         if type(self).apply_async is not Pool.apply_async:  # as in multiprocessing, a subclass sees all calls
             return self.apply_async(func, args, kwds).get()
-        return results.wait_for(results.start_call(self._runtime_for_call(), func, args, kwds, waits=True))
+        return wait_for(CallResult(self._runtime_for_call(), func, args, kwds, waits=True))
 
     def apply_async(
         self,
         func: Callable[..., R],
-        args: Iterable[Any] = (),
-        kwds: Mapping[str, Any] = _NOTHING,
+        args: Iterable[object] = (),
+        kwds: Mapping[str, object] = _NOTHING,
         callback: Callable[[R], object] | None = None,
         error_callback: Callable[[BaseException], object] | None = None,
     ) -> AsyncResult[R]:
@@ -211,21 +210,27 @@ class Pool(multiprocessing.pool.Pool):
         AsyncResult
             The pending result, with `get`, `wait`, `ready` and `successful` as in multiprocessing.
         """
-        return results.start_call(self._runtime_for_call(), func, args, kwds, callback, error_callback)
+        return CallResult(self._runtime_for_call(), func, args, kwds, callback, error_callback)
 
-    def submit(self, func: Callable[..., R], /, *args: Any, **kwds: Any) -> futures.Future[R]:
+    def submit(self, func: Callable[..., R], /, *args: object, **kwds: object) -> futures.Future[R]:
         """Call `func(*args, **kwds)` in a worker, and return a plain `concurrent.futures.Future`.
 
         Use this with code that expects an executor, such as ``dask.compute(x, pool=pool)``. The future cannot
         be canceled. For futures that can, use `Executor`.
         """
-        from concurrent.futures import Future  # noqa: PLC0415 - few want one, and it loads slowly
+        from concurrent.futures import Future  # noqa: PLC0415 - seldom needed, and it loads slowly
 
         future: Future[R] = Future()
         # The call cannot be withdrawn, so the future must refuse to be cancelled.
         future.set_running_or_notify_cancel()
-        results.start_call(
-            self._runtime_for_call(), func, args, kwds, future.set_result, future.set_exception, True
+        CallResult(
+            self._runtime_for_call(),
+            func,
+            args,
+            kwds,
+            future.set_result,
+            future.set_exception,
+            reports_loss=True,
         )
         return future
 
@@ -234,22 +239,12 @@ class Pool(multiprocessing.pool.Pool):
 
         If items fail, the exception that occurred first is raised.
 
-        Notes
-        -----
-        If you pass `chunksize`, one worker runs each chunk of that many items, in order. Otherwise the chunks have
-        the same size as in multiprocessing, but their items are spread over the workers unless they share objects.
-
-        Items share an object if several of them refer to it, like the table in
-        ``starmap(look, [(table, key) for key in keys])``. They also share the object of a bound method, as in
-        ``map(model.predict, rows)``. Such a chunk is pickled once, and one worker runs its items in order. A
-        change to a shared object is visible only to later items of the same chunk, so results never depend on
-        which worker runs an item.
+        If you pass `chunksize`, one worker runs each chunk of that many items, in order. Without it, items are spread
+        over the workers, unless they share an object: see "Chunks" in the manual's page on pools.
         """
-        return results.wait_for(
-            results.start_map(self._runtime_for_call(), func, iterable, ONE, chunksize, waits=True)
-        )
+        return wait_for(MapResult(self._runtime_for_call(), func, iterable, ONE, chunksize, waits=True))
 
-    def map_async(  # type: ignore[override]  # the result is no `multiprocessing.pool.MapResult`
+    def map_async(  # type: ignore[override]  # the result is not a `multiprocessing.pool.MapResult`
         self,
         func: Callable[[T], R],
         iterable: Iterable[T],
@@ -258,30 +253,24 @@ class Pool(multiprocessing.pool.Pool):
         error_callback: Callable[[BaseException], object] | None = None,
     ) -> AsyncResult[list[R]]:
         """Apply `func` to each item as `map` does, without waiting for the results."""
-        return results.start_map(
-            self._runtime_for_call(), func, iterable, ONE, chunksize, callback, error_callback
-        )
+        return MapResult(self._runtime_for_call(), func, iterable, ONE, chunksize, callback, error_callback)
 
     def starmap(
-        self, func: Callable[..., R], iterable: Iterable[Iterable[Any]], chunksize: int | None = None
+        self, func: Callable[..., R], iterable: Iterable[Iterable[object]], chunksize: int | None = None
     ) -> list[R]:
         """Call `func(*item)` for each item, and return the results in input order."""
-        return results.wait_for(
-            results.start_map(self._runtime_for_call(), func, iterable, STAR, chunksize, waits=True)
-        )
+        return wait_for(MapResult(self._runtime_for_call(), func, iterable, STAR, chunksize, waits=True))
 
     def starmap_async(
         self,
         func: Callable[..., R],
-        iterable: Iterable[Iterable[Any]],
+        iterable: Iterable[Iterable[object]],
         chunksize: int | None = None,
         callback: Callable[[list[R]], object] | None = None,
         error_callback: Callable[[BaseException], object] | None = None,
     ) -> AsyncResult[list[R]]:
         """Call `func(*item)` for each item as `starmap` does, without waiting for the results."""
-        return results.start_map(
-            self._runtime_for_call(), func, iterable, STAR, chunksize, callback, error_callback
-        )
+        return MapResult(self._runtime_for_call(), func, iterable, STAR, chunksize, callback, error_callback)
 
     @overload  # type: ignore[override]  # the stubs allow `chunksize=None`, which multiprocessing refuses
     def imap(
@@ -297,7 +286,12 @@ class Pool(multiprocessing.pool.Pool):
         self, func: Callable[[T], R], iterable: Iterable[T], chunksize: int = 1, *, outcomes: Literal[True]
     ) -> IMapIterator[Outcome[R]]: ...
     def imap(
-        self, func: Callable[[T], Any], iterable: Iterable[T], chunksize: int = 1, *, outcomes: bool = False
+        self,
+        func: Callable[[T], object],
+        iterable: Iterable[T],
+        chunksize: int = 1,
+        *,
+        outcomes: bool = False,
     ) -> IMapIterator[Any]:
         """Apply `func` to each item in the background, and yield the results in input order; the input may be endless.
 
@@ -317,7 +311,12 @@ class Pool(multiprocessing.pool.Pool):
 
     @typed_as(imap)
     def imap_unordered(  # type: ignore[override]  # as for `imap`
-        self, func: Callable[[T], Any], iterable: Iterable[T], chunksize: int = 1, *, outcomes: bool = False
+        self,
+        func: Callable[[T], object],
+        iterable: Iterable[T],
+        chunksize: int = 1,
+        *,
+        outcomes: bool = False,
     ) -> IMapIterator[Any]:
         """Apply `func` to each item as `imap` does, and yield results as soon as they arrive."""
         return self._imap(func, iterable, chunksize, is_sorted=False, outcomes=outcomes)
@@ -340,7 +339,7 @@ class Pool(multiprocessing.pool.Pool):
     def share(self, thing: bytes | bytearray | memoryview) -> memoryview: ...
     @overload
     def share(self, thing: T) -> T: ...
-    def share(self, thing: Any) -> Any:
+    def share(self, thing: object) -> object:
         """Copy an array or bytes into shared memory once, so that any number of tasks can read it there.
 
         Parameters
@@ -417,29 +416,23 @@ class Pool(multiprocessing.pool.Pool):
 
     # Internals
 
-    def _imap_on_demand(self, func: Callable[[T], R], iterable: Iterable[T]) -> IMapIterator[R]:
-        """Return a map that advances only while it is read, and is cancelled when it is dropped."""
-        return self._imap(func, iterable, in_background=False)
-
-    def _imap(self, *arguments: Any, in_background: bool = True, **settings: Any) -> IMapIterator[Any]:
+    def _imap(
+        self, func: Callable[[T], object], iterable: Iterable[T], chunksize: int, **settings: Any
+    ) -> IMapIterator[Any]:
         from coterie._pool.lazy import Feed, IMapIterator  # noqa: PLC0415 - see TYPE_CHECKING
 
-        feed = Feed(self._runtime_for_call(), *arguments, **settings)
-        return IMapIterator(feed.start() if in_background else feed)
+        return IMapIterator(Feed(self._runtime_for_call(), func, iterable, chunksize, **settings).start())
 
     def _runtime_for_call(self) -> Runtime:
         """Return the runtime that takes the next call: in a notebook, a new one if another cell has run."""
-        old = self._check_running()
-        if old.cell is None or not old.is_outdated():
-            return old
-        with old._lock:
+        runtime = self._check_running()
+        if runtime.cell is None or not runtime.is_outdated():
+            return runtime
+        with runtime.lock:
             # Checked again, because another thread may have replaced it meanwhile.
-            if self._runtime is old:
-                self._runtime = new = Runtime(self, old._options, previous=old)
-                arguments = (new.earlier, new.relay)
-                threading.Thread(
-                    target=old.retire, args=arguments, name="coterie-retire", daemon=True
-                ).start()
+            if self._runtime is runtime:
+                self._runtime = Runtime(self, runtime.options, previous=runtime)
+                runtime.retire(self._runtime)
         return self._runtime
 
     def _check_running(self) -> Runtime:
@@ -451,7 +444,16 @@ class Pool(multiprocessing.pool.Pool):
         return self._runtime
 
 
+def runtime_of(pool: Pool) -> Runtime:
+    """Return the current runtime of a pool, even if the pool is closed."""
+    return pool._runtime  # noqa: SLF001 - the package's way into this public class
+
+
+#: Returns the runtime that takes a pool's next call, or raises an error if the pool accepts no work.
+runtime_for_call = Pool._runtime_for_call  # noqa: SLF001 - the same
+
+
 class UnseededPool(Pool):
-    """A pool whose workers each draw other random numbers, like the new interpreters of joblib and dask.bag."""
+    """A pool whose workers each draw different random numbers, like the new interpreters of joblib and dask.bag."""
 
     _inherits_seed = False

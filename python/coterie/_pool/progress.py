@@ -47,12 +47,12 @@ def bar(setting: bool | Watcher, total: int | None, name: str | None) -> Bar | N
 
                 monitor_interval = 0
 
-            return _Drawn(Quiet(total=total, desc=name))
+            return _Tqdm(Quiet(total=total, desc=name))
     except ImportError:
         return _Line(total, name)
 
 
-class _Drawn(Bar):
+class _Tqdm(Bar):
     def __init__(self, drawn: Any) -> None:
         self._drawn = drawn
 
@@ -64,7 +64,7 @@ class _Drawn(Bar):
 
 
 class _Line(Bar):
-    """A line on the standard error that is overwritten; if that is no terminal, written once at the end."""
+    """A line on the standard error that is overwritten; without a terminal, it is written once at the end."""
 
     def __init__(self, total: int | None, name: str | None) -> None:
         self._total, self._name = total, name or "pool"

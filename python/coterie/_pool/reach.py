@@ -11,9 +11,9 @@ from typing import Any
 Namespace = dict[str, Any]
 
 
-def walk(roots: Iterable[Any], parts_of: Callable[[Any], Iterable[Any]]) -> Iterator[Any]:
+def walk(roots: Iterable[object], parts_of: Callable[[Any], Iterable[object]]) -> Iterator[object]:
     """Yield each of the objects, their parts, and the parts of those, once."""
-    seen: dict[int, Any] = {}  # keeps the objects alive, so that no address is used twice
+    seen: dict[int, object] = {}  # keeps the objects alive, so that no address is used twice
     pending = list(roots)
     while pending:
         value = pending.pop()
@@ -23,12 +23,12 @@ def walk(roots: Iterable[Any], parts_of: Callable[[Any], Iterable[Any]]) -> Iter
             pending += parts_of(value)
 
 
-def reached(thing: object, arguments: tuple[Any, ...] = ()) -> tuple[list[FunctionType], list[Any]]:
+def reached(thing: object, arguments: tuple[object, ...] = ()) -> tuple[list[FunctionType], list[object]]:
     """Return the functions that a callable may run in its own modules and ``__main__``, and the objects that they get."""
     modules = {"__main__", *(module_name(function.__globals__) for function in _parts(thing))}
     functions: list[FunctionType] = []
 
-    def used(value: Any) -> Iterator[Any]:
+    def used(value: object) -> Iterator[object]:
         if type(value) is not FunctionType:
             yield from (*held(value), *_parts(value))
         elif module_name(value.__globals__) in modules:
@@ -42,7 +42,7 @@ def reached(thing: object, arguments: tuple[Any, ...] = ()) -> tuple[list[Functi
 def defined_in(module: ModuleType) -> list[FunctionType]:
     """Return the functions and methods that a module has defined."""
 
-    def members(value: Any) -> Iterable[Any]:
+    def members(value: Any) -> Iterable[object]:
         if issubclass(type(value), type) and vars(value).get("__module__") == module.__name__:
             return list(vars(value).values())
         if type(value) in (staticmethod, classmethod, property):
@@ -53,7 +53,7 @@ def defined_in(module: ModuleType) -> list[FunctionType]:
     return [each for each in values if type(each) is FunctionType and each.__globals__ is vars(module)]
 
 
-def held(value: Any) -> Iterator[Any]:
+def held(value: Any) -> Iterator[object]:
     """Yield the objects that a callable passes to its code: its own object, bound arguments, defaults, closure."""
     kind = type(value)
     if issubclass(kind, functools.partial):
@@ -91,8 +91,8 @@ def _parts(value: Any) -> Iterator[FunctionType]:
         yield from _parts(wrapped)
 
 
-def _wrapped(value: Any) -> Iterator[Any]:
-    """Yield what an object wraps, if it says so as `functools.wraps` and `functools.cache` do."""
+def _wrapped(value: object) -> Iterator[object]:
+    """Yield the ``__wrapped__`` of an object, as set by `functools.wraps` and `functools.cache`, if it has one."""
     with contextlib.suppress(AttributeError, KeyError, TypeError):
         yield object.__getattribute__(value, "__dict__")["__wrapped__"]
 
@@ -111,12 +111,17 @@ def names_in(code: CodeType, operation: str) -> frozenset[str]:
     return own.union(*(names_in(each, operation) for each in code.co_consts if isinstance(each, CodeType)))
 
 
-def contents(cell: CellType) -> Any:
+def contents(cell: CellType) -> object:
     """Return the value of a closure's variable; an ellipsis if it has none."""
     try:
         return cell.cell_contents
     except ValueError:
         return ...
+
+
+def is_of_main(function: FunctionType) -> bool:
+    """Return whether a function uses the globals of ``__main__``."""
+    return module_name(function.__globals__) == "__main__"
 
 
 def module_name(namespace: Namespace) -> str:

@@ -22,7 +22,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from multiprocessing import reduction
-from typing import Any
+from typing import Any, NoReturn
 
 from coterie._coterie import PoolListener
 from coterie._pool import notebooks
@@ -43,7 +43,7 @@ _KIND = socket.SOCK_SEQPACKET if sys.platform == "linux" else socket.SOCK_DGRAM
 _TIMEOUT = 1.0
 
 
-# What a worker reports once it can work.
+# A worker sends this once it is ready for tasks.
 READY = b"R"
 
 
@@ -64,21 +64,23 @@ class Relay:
         # Held by the thread that handles records: the listener, or one that catches up.
         self._lock = threading.RLock()
         self._listener: PoolListener | None = None
-        self._heard, self._has_limit = 0, False
+        self._datagram_count = 0
+        # Whether `admit` was called, so that workers have to wait for their turn.
+        self.has_limit = False
         self._parts: dict[tuple[int, int], list[bytes]] = {}
 
     def listen(self) -> None:
         """Start the thread that receives records, if any will come."""
         if self.is_used:
-            self._listener = PoolListener(self._ours.fileno(), self._hear)
+            self._listener = PoolListener(self._ours.fileno(), self._receive_locked)
 
     def admit(self, count: int | None) -> None:
         """Let only the first `count` workers begin, or all. They peek at the oldest message; see `Begin.prepare`."""
         with contextlib.suppress(OSError):  # the pool has ended
             self._ours.send(_COUNT.pack(sys.maxsize if count is None else count))
-            if self._has_limit:
+            if self.has_limit:
                 self.theirs.recv(_COUNT.size)
-        self._has_limit = True
+        self.has_limit = True
 
     def ignores_ctrl_c(self) -> bool:
         """Return whether workers ignore SIGINT, or handle it in their own way."""
@@ -87,14 +89,14 @@ class Relay:
 
     def stop(self) -> None:
         """Handle all records that were sent so far, then close the sockets."""
-        heard, is_told = -1, False
+        handled, is_marked = -1, False
         while self._listener is not None:
-            is_told = is_told or self._send_end_marker()
+            is_marked = is_marked or self._send_end_marker()
             # Wait as long as records are still being handled. Without any progress the handler may be
             # deadlocked, for instance on a lock that is taken, so give up.
-            if self._listener.join(_TIMEOUT) or heard == self._heard:
+            if self._listener.join(_TIMEOUT) or handled == self._datagram_count:
                 break
-            heard = self._heard
+            handled = self._datagram_count
         self.leave()
 
     def _send_end_marker(self) -> bool:
@@ -125,25 +127,25 @@ class Relay:
             finally:
                 self._lock.release()
 
-    def _hear(self) -> bool:
+    def _receive_locked(self) -> bool:
         with self._lock:
             return self._receive()
 
     def _receive(self) -> bool:
         while True:
             try:
-                said = self._ours.recv(_DATAGRAM_MAX)
+                data = self._ours.recv(_DATAGRAM_MAX)
             except BlockingIOError:
                 return True
             except OSError:
                 return False
-            if not said:
+            if not data:
                 return False
-            self._heard += 1
-            process, number, is_last = _PART.unpack_from(said)
+            self._datagram_count += 1
+            process, number, is_last = _PART.unpack_from(data)
             # Long records come in parts, and the parts of several workers may be interleaved.
             parts = self._parts.setdefault((process, number), [])
-            parts.append(said[_PART.size :])
+            parts.append(data[_PART.size :])
             if not is_last:
                 continue
             del self._parts[process, number]
@@ -155,11 +157,11 @@ class Relay:
                     _print(*rest)
                 else:
                     self._ignores_ctrl_c = True
-            except Exception:  # noqa: BLE001 - a handler's error is its author's, as in a thread
+            except Exception:  # noqa: BLE001 - reported like an uncaught exception in a thread
                 sys.excepthook(*sys.exc_info())
 
 
-def _handle(logger: str, fields: dict[str, Any]) -> None:
+def _handle(logger: str, fields: dict[str, object]) -> None:
     import logging  # noqa: PLC0415 - it loads slowly
 
     logging.getLogger(logger).handle(logging.makeLogRecord(fields))
@@ -173,20 +175,22 @@ def _print(name: str, text: str) -> None:
 
 
 class Begin:
-    """What a worker does before its first task: it sets up the forwarding, then calls `function`, the initializer."""
+    """A worker's setup before its first task: the forwarding, and then `function`, which is the user's initializer."""
 
-    # A pipe through which the worker reports that it can work, before it runs any code of the user; -1 if nobody waits
-    # for that.
+    # A pipe through which the worker reports that it can work, before it runs any code of the user; -1 if the pool
+    # does not wait for that.
     report = -1
     # Whether the worker is a new interpreter in place of a fork, and so should log as this process does.
     replaces_fork = False
     # Set in a worker that forwards records: the levels of loggers by name, and whether to stand in for root's handlers.
     _logging: tuple[dict[str, int], bool] | None = None
 
-    def __init__(self, relay: Relay, initializer: Callable[..., object] | None, initargs: Any) -> None:
+    def __init__(
+        self, relay: Relay, initializer: Callable[..., object] | None, initargs: tuple[object, ...]
+    ) -> None:
         self._relay, self._socket, self.function, self.initargs = relay, relay.theirs, initializer, initargs
-        self._has_limit = relay._has_limit
-        # The streams of a notebook or a console are no files, so a worker cannot write to them.
+        self._has_limit = relay.has_limit
+        # The streams of a notebook or a console are not files, so a worker cannot write to them.
         is_interactive = relay.forwards and (hasattr(sys, "ps1") or notebooks.is_marimo())
         self._streams = [
             name
@@ -195,7 +199,7 @@ class Begin:
         ]
         relay.is_used |= bool(self._streams)
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
         """Return the state for a worker that is not forked."""
         state = vars(self) | {"_relay": None, "_socket": reduction.DupFd(self._socket.fileno())}
         if self._relay.forwards:
@@ -213,13 +217,13 @@ class Begin:
         for name in self._streams:
             _replace_stream(name, _ForwardedStream(self._socket, name))
         for stream in (sys.stdout, sys.stderr):
-            # A stream that is no terminal is block-buffered: its text would be lost if the worker is killed.
+            # A stream that is not a terminal is block-buffered: its text would be lost if the worker is killed.
             if isinstance(stream, io.TextIOWrapper) and not stream.closed and not stream.line_buffering:
                 stream.reconfigure(line_buffering=True)
         if self._logging is not None:
             _forward_records(self._socket, *self._logging)
         if self.report >= 0:
-            with contextlib.suppress(OSError):  # another worker was first, and nobody reads any more
+            with contextlib.suppress(OSError):  # another worker was first, and the pipe is closed
                 os.write(self.report, READY)
             os.close(self.report)
         while self._has_limit and worker >= _COUNT.unpack(self._socket.recv(_COUNT.size, socket.MSG_PEEK))[0]:
@@ -232,7 +236,7 @@ class Begin:
             os.write(self._socket.fileno(), next(_parts(pickle.dumps(("sigint",)))))
 
 
-def _replace_stream(name: str, stream: Any) -> None:
+def _replace_stream(name: str, stream: _ForwardedStream) -> None:
     """Replace a standard stream, also in the log handlers that write to it."""
     old, logging = getattr(sys, name), sys.modules.get("logging")
     setattr(sys, name, stream)
@@ -263,14 +267,14 @@ def _forward_records(out_socket: socket.socket, levels: dict[str, int], has_root
                     fields["msg"] = record.getMessage()
                 if record.exc_info:
                     fields["exc_text"] = logging.Formatter().formatException(record.exc_info)
-                # If a handler of this worker has had the record, only the root logger's are left.
+                # If one of this worker's handlers has seen the record, only the root logger's handlers still need it.
                 logger = logging.getLogger(record.name)
                 while logger.parent is not None and not logger.handlers:
                     logger = logger.parent
                 name = record.name if logger is logging.root else "root"
                 try:
                     _send_record(out_socket, ("log", name, fields))
-                except Exception:  # noqa: BLE001 - whatever users hang on records
+                except Exception:  # noqa: BLE001 - users may attach unpicklable objects to records
                     plain = {
                         key: value for key, value in fields.items() if isinstance(value, (str, int, float))
                     }
@@ -294,9 +298,9 @@ class _ForwardedStream(io.TextIOBase):
 
     def __init__(self, out_socket: socket.socket, name: str) -> None:
         self._socket, self._name = out_socket, name
-        self._begun = ""
+        self._unsent = ""
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> NoReturn:
         raise TypeError(f"cannot pickle the standard {self._name!r}")
 
     @property
@@ -310,15 +314,15 @@ class _ForwardedStream(io.TextIOBase):
         return 1 if self._name == "stdout" else 2
 
     def write(self, text: str) -> int:
-        self._begun += text
-        if "\n" in text or len(self._begun) > _TEXT_MAX:
+        self._unsent += text
+        if "\n" in text or len(self._unsent) > _TEXT_MAX:
             self.flush()
         return len(text)
 
     def flush(self) -> None:
-        said, self._begun = self._begun, ""
-        for start in range(0, len(said), _TEXT_MAX):
-            _send_record(self._socket, ("print", self._name, said[start : start + _TEXT_MAX]))
+        text, self._unsent = self._unsent, ""
+        for start in range(0, len(text), _TEXT_MAX):
+            _send_record(self._socket, ("print", self._name, text[start : start + _TEXT_MAX]))
 
 
 class _ForwardedBytes(io.RawIOBase):
@@ -336,23 +340,23 @@ class _ForwardedBytes(io.RawIOBase):
         return len(text)
 
 
-def _send_record(out_socket: socket.socket, what: tuple[Any, ...]) -> None:
-    for part in _parts(pickle.dumps(what)):
+def _send_record(out_socket: socket.socket, record: tuple[object, ...]) -> None:
+    for part in _parts(pickle.dumps(record)):
         if not _send(out_socket, part):
             return
 
 
-def _parts(said: bytes) -> Iterator[bytes]:
+def _parts(data: bytes) -> Iterator[bytes]:
     """Split a pickled record into datagrams."""
     # All workers share one socket, and forked ones count from the same number: the process id tells them
     # apart.
     process, number = os.getpid(), next(_numbers) & 0xFFFFFFFF
     size = _DATAGRAM_MAX - _PART.size
-    for start in range(0, len(said), size):
-        yield _PART.pack(process, number, start + size >= len(said)) + said[start : start + size]
+    for start in range(0, len(data), size):
+        yield _PART.pack(process, number, start + size >= len(data)) + data[start : start + size]
 
 
-def _send(out_socket: socket.socket, said: bytes, flags: int = 0) -> bool:
+def _send(out_socket: socket.socket, data: bytes, flags: int = 0) -> bool:
     """Send a datagram; return whether the socket had room within `_TIMEOUT` seconds.
 
     Some sockets report a full buffer at once instead of blocking, so this function retries.
@@ -360,7 +364,7 @@ def _send(out_socket: socket.socket, said: bytes, flags: int = 0) -> bool:
     end = time.monotonic() + _TIMEOUT
     while True:
         try:
-            out_socket.send(said, flags)
+            out_socket.send(data, flags)
         except OSError as error:
             if error.errno not in (errno.ENOBUFS, errno.EAGAIN) or time.monotonic() > end:
                 return False  # nothing reads the socket: the pool is about to end

@@ -9,123 +9,19 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sized
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
 
 from coterie._coterie import PoolFunction, PoolJob, PoolMap
-from coterie._pool.functions import CallStyle
+from coterie._pool.chunks import Chunks
+from coterie._pool.functions import CallStyle, Function
 from coterie._pool.progress import INTERVAL, Bar, bar as new_bar
-from coterie.exceptions import StoppedError
-
-if TYPE_CHECKING:
-    from coterie._pool.chunks import Chunks
-    from coterie._pool.runtime import Runtime
+from coterie._pool.runtime import Calls, Runtime, TerminatedError
 
 R = TypeVar("R")
-F = TypeVar("F", bound=Callable[..., Any])
+F = TypeVar("F", bound=Function)
+ErrorCallback = Callable[[BaseException], object]
 # A larger `chunksize`, such as `sys.maxsize`, counts as this one.
 CHUNK_MAX = 1 << 32
-
-
-class TerminatedError(StoppedError, multiprocessing.TimeoutError):
-    """The pool was terminated before a call had finished. In multiprocessing, the wait for it times out."""
-
-
-class Receiver(Protocol):
-    """An object that waits for the result of a single call."""
-
-    # The number of the call, which `Calls.submit` sets.
-    _index: int | None
-
-    def _receive(self, failed: bool, value: Any) -> None:
-        """Take the value, or the exception of a call that has failed. Called in the pool's thread."""
-
-
-class Calls:
-    """Single calls whose results are passed on as they arrive: to callbacks, futures and event loops."""
-
-    def __init__(self, runtime: Runtime) -> None:
-        self.job = runtime.core.open_calls(True)
-        self._lock = threading.Lock()
-        self._receivers: dict[int, Receiver] = {}
-        # Results that arrived before `submit` had registered their receivers.
-        self._early: dict[int, tuple[bool, Any]] = {}
-        # Cancelled calls whose worker was killed: their results, which still arrive, are dropped.
-        self._ended: set[int] = set()
-        runtime.listeners[self.job.id] = self
-
-    def submit(
-        self,
-        runtime: Runtime,
-        func: Callable[..., Any],
-        args: Iterable[Any],
-        kwds: Any,
-        receiver: Receiver,
-    ) -> None:
-        """Call `func(*args, **kwds)` in a worker, and pass the result to the receiver."""
-        function, item = runtime.prepare(func, args, kwds)
-        # Outside the lock, because pickling may take long. So the result may arrive before the receiver is
-        # registered.
-        receiver._index = index = self.job.offer_call(function, item, False)
-        with self._lock:
-            early = self._early.pop(index, None)
-            if early is None:
-                self._receivers[index] = receiver
-        if early is not None:
-            receiver._receive(*early)
-        elif not runtime.is_alive():
-            self._notify(runtime)  # the pool ended before this call was registered: fail it here
-
-    def withdraw(self, receiver: Receiver, *, force: bool = False) -> bool:
-        """Cancel a call, by killing its worker if `force`; return whether the call was cancelled in time."""
-        index = cast("int", receiver._index)
-        # Under the lock, `_notify` cannot pass on the result at the same time.
-        with self._lock:
-            if index not in self._receivers:
-                return False
-            if not self.job.withdraw(index):
-                if not force or not self.job.kill_runners(index):
-                    return False
-                self._ended.add(index)
-            self._receivers.pop(index, None)
-        return True
-
-    def _notify(self, runtime: Runtime) -> None:
-        """Pass on the results that have arrived; if the pool has ended, fail all other calls."""
-        self._pass_on(runtime)
-        if not runtime.is_alive():
-            # While a callback ran, a closing pool may have finished its other calls and stopped.
-            self._pass_on(runtime)
-            with self._lock:
-                left, self._receivers = self._receivers, {}
-            for receiver in list(left.values()):
-                receiver._receive(True, self._termination_error(runtime))
-
-    def _pass_on(self, runtime: Runtime) -> None:
-        outcomes = self.job.outcomes()
-        received = []
-        with self._lock:
-            for index, failed, value in outcomes:
-                receiver = self._receivers.pop(index, None)
-                if index in self._ended:
-                    self._ended.remove(index)
-                elif receiver is None:
-                    self._early[index] = (failed, value)
-                else:
-                    received.append((receiver, failed, value))
-        del outcomes
-        if received:
-            runtime.catch_up()
-        # Receivers run the user's callbacks, so the lock is released first. Values are popped one by one, so
-        # that only the receiver keeps a reference to its value.
-        received.reverse()
-        while received:
-            receiver, failed, value = received.pop()
-            receiver._receive(failed, value)
-            del receiver, value
-        runtime.copies.release()
-
-    def _termination_error(self, runtime: Runtime) -> BaseException:
-        return runtime.termination_error()
 
 
 class AsyncResult(multiprocessing.pool.AsyncResult, abc.ABC, Generic[R]):  # type: ignore[type-arg]  # `R` is added here
@@ -153,14 +49,14 @@ class AsyncResult(multiprocessing.pool.AsyncResult, abc.ABC, Generic[R]):  # typ
     def __init__(
         self,
         runtime: Runtime,
-        callback: Callable[[Any], object] | None = None,
-        error_callback: Callable[[BaseException], object] | None = None,
+        callback: Callable[[R], object] | None = None,
+        error_callback: ErrorCallback | None = None,
         reports_loss: bool = False,
     ) -> None:
         self._runtime: Runtime | None = runtime  # None once the result has arrived
         self._pool = runtime.pool()  # as in multiprocessing, a result keeps its pool from being collected
         self._callback, self._error_callback = callback, error_callback
-        # Whether the error callback is also told of the pool's termination, for a future that would wait forever.
+        # Whether the error callback also runs when the pool is terminated. Without that, a future would wait forever.
         self._reports_loss = reports_loss
         # Held by the thread that takes the result from the pool.
         self._lock = threading.RLock()
@@ -210,6 +106,25 @@ class AsyncResult(multiprocessing.pool.AsyncResult, abc.ABC, Generic[R]):  # typ
             return cast("R", self._value)
         raise self._value
 
+    def _get_or_interrupt(self) -> R:
+        """Wait for the result. On Ctrl-C, interrupt its tasks and drop it."""
+        try:
+            return self.get()
+        except BaseException as error:
+            runtime, job = self._runtime, self._job
+            if runtime is None or job is None:
+                raise  # the result itself: a task can raise KeyboardInterrupt too
+            if isinstance(error, KeyboardInterrupt) and not runtime.ignores_ctrl_c(job):
+                try:
+                    runtime.interrupt(job, self._index)
+                finally:
+                    self._drop()
+                    self._receive(True, KeyboardInterrupt())
+            elif isinstance(self, MapResult):
+                # As in multiprocessing, the map goes on. Its items are handed out only while a thread waits for it.
+                threading.Thread(target=self.wait, name="coterie-map", daemon=True).start()
+            raise
+
     def _arrive(self, timeout: float | None) -> bool:
         """Wait for the result, and receive it; return whether it has arrived, or never will."""
         end = None if timeout is None else time.monotonic() + timeout
@@ -230,7 +145,7 @@ class AsyncResult(multiprocessing.pool.AsyncResult, abc.ABC, Generic[R]):  # typ
             self._lock.release()
 
     @abc.abstractmethod
-    def _take(self, runtime: Runtime, end: float | None) -> tuple[bool, Any] | None:
+    def _take(self, runtime: Runtime, end: float | None) -> tuple[bool, object] | None:
         """Wait for the result, and take it from the pool: whether the call has failed, and its value or exception.
 
         Return None at the time `end`.
@@ -238,7 +153,7 @@ class AsyncResult(multiprocessing.pool.AsyncResult, abc.ABC, Generic[R]):  # typ
 
     @abc.abstractmethod
     def _drop(self) -> None:
-        """Tell the pool that nobody wants the result."""
+        """Tell the pool that the result is no longer needed."""
 
     def _receive(self, failed: bool, value: Any) -> None:
         """Take the value, or the exception of a call that has failed, and run the callback."""
@@ -256,16 +171,44 @@ class AsyncResult(multiprocessing.pool.AsyncResult, abc.ABC, Generic[R]):  # typ
         try:
             if callback and (self._reports_loss or not self._is_lost):
                 callback(value)
-        except BaseException:  # noqa: BLE001 - a callback's error is its author's, as in a thread
+        except BaseException:  # noqa: BLE001 - reported like an uncaught exception in a thread
             sys.excepthook(*sys.exc_info())
         finally:
             self._callback_done.set()
 
 
-class CallResult(AsyncResult[R]):
-    """The result of a single call."""
+#: Waits for the result of a blocking call, such as `Pool.map`.
+wait_for = AsyncResult._get_or_interrupt  # noqa: SLF001 - the pool's one way into this public class
 
-    def _take(self, runtime: Runtime, end: float | None) -> tuple[bool, Any] | None:
+
+class CallResult(AsyncResult[R]):
+    """Hands out a single call, and holds its result. If the caller `waits`, no other thread needs to watch for it."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        func: Callable[..., R],
+        args: Iterable[object],
+        kwds: Mapping[str, object],
+        callback: Callable[[R], object] | None = None,
+        error_callback: ErrorCallback | None = None,
+        reports_loss: bool = False,
+        waits: bool = False,
+    ) -> None:
+        super().__init__(runtime, callback, error_callback, reports_loss)
+        try:
+            function, item = runtime.prepare(func, args, kwds)
+            # Without callbacks the caller fetches the result itself, and the pool's thread need not run Python.
+            if self._callback_done is None:
+                self._job, self._index = runtime.calls, runtime.calls.offer_call(function, item, waits)
+                runtime.unread.add(self._index)
+            else:
+                calls: Calls[CallResult[R]] = runtime.observe_calls(CallResult._receive)
+                calls.register(runtime, calls.job.offer_call(function, item, False), self)
+        except Exception as error:  # noqa: BLE001 - `get` raises it, as in multiprocessing
+            self._receive(True, error)
+
+    def _take(self, runtime: Runtime, end: float | None) -> tuple[bool, object] | None:
         job = cast("PoolJob", self._job)
         if not job.wait(seconds_until(end), self._index):
             return None
@@ -285,15 +228,16 @@ class CallResult(AsyncResult[R]):
             self._drop()
 
 
-class MapResult(AsyncResult[R]):
-    """The results of a map."""
+class BaseMapResult(AsyncResult[list[R]]):
+    """The results of a map. A subclass hands out its items."""
 
     _map: PoolMap
     _bar: Bar | None = None
     _count, _chunksize = 0, 1
-    # Whether the thread that waits for the map also hands out its items, and whether these are in a list, tuple or range:
-    # other sequences may make their items one by one, in the same memory.
-    _is_fed = _is_list = False
+    # Whether the thread that waits for the map also hands out its items.
+    _is_fed = False
+    # Whether the items are in a list, tuple or range. Other sequences may reuse the same memory for each item.
+    _is_list = False
 
     @property
     def _number_left(self) -> int:
@@ -303,15 +247,9 @@ class MapResult(AsyncResult[R]):
         return 0 if progress is None else -(-(self._count - progress[0]) // self._chunksize)
 
     def _open(
-        self,
-        func: Callable[..., Any],
-        items: Any,
-        style: CallStyle,
-        chunksize: int | None,
-        *,
-        waits: bool = False,
-    ) -> tuple[PoolFunction, Any, Chunks | None]:
-        """Open the job, and return what to hand out; if the caller `waits`, the wait hands it out."""
+        self, func: Function, items: Any, style: CallStyle, chunksize: int | None, *, waits: bool = False
+    ) -> tuple[PoolFunction, Iterable[object], Chunks | None]:
+        """Open the job, and return the arguments of `_hand_out`. If the caller `waits`, `_take` hands out the items."""
         runtime = cast("Runtime", self._runtime)
         self._count, self._is_fed = len(items), waits
         func, style, items = runtime.with_seeds(func, style, items)
@@ -330,10 +268,10 @@ class MapResult(AsyncResult[R]):
         self._map = runtime.new_map(job, function, len(items), items if waits else None, chunks)
         if is_observed:
             # Before any item is handed out, so that no notice is missed.
-            runtime.listeners[job.id] = self
+            runtime.listeners[job.id] = self._notify
         return function, items, chunks
 
-    def _take(self, runtime: Runtime, end: float | None) -> tuple[bool, Any] | None:
+    def _take(self, runtime: Runtime, end: float | None) -> tuple[bool, object] | None:
         while True:
             left = seconds_until(end)
             # With a progress bar the wait is cut into steps, and the bar is updated between them.
@@ -358,7 +296,7 @@ class MapResult(AsyncResult[R]):
         return runtime.copies.unchanged() if self._is_list else contextlib.nullcontext()
 
     def _hand_out(
-        self, function: PoolFunction, items: Any, chunks: Chunks | None, *, sealed: bool = True
+        self, function: PoolFunction, items: Iterable[object], chunks: Chunks | None, *, sealed: bool = True
     ) -> None:
         """Hand out items, which are the last ones if `sealed`. Large ones wait until workers need them."""
         runtime, job = cast("Runtime", self._runtime), cast("PoolJob", self._job)
@@ -372,9 +310,9 @@ class MapResult(AsyncResult[R]):
             with self._unchanged(runtime):
                 return self._map.advance(timeout)
         except KeyboardInterrupt:
-            raise  # the waiting caller interrupts the running tasks: see `wait_for`
+            raise  # the waiting caller interrupts the running tasks: see `_get_or_interrupt`
         except BaseException as error:
-            # A map cannot go on after its iterator has raised. With a list, it was a signal handler.
+            # A map cannot go on after its iterator has raised. With a list, the error came from a signal handler.
             if self._is_fed and not self._is_list:
                 self._drop()
                 self._receive(True, error)
@@ -405,75 +343,36 @@ class MapResult(AsyncResult[R]):
             self._job.abandon()  # as in multiprocessing, the map is completed even if its result was dropped
 
 
-def start_call(
-    runtime: Runtime,
-    func: Callable[..., R],
-    args: Iterable[Any],
-    kwds: Mapping[str, Any],
-    *callbacks: Any,
-    waits: bool = False,
-) -> CallResult[R]:
-    """Hand out a single call. If the caller `waits` for the result, no other thread needs to watch for it."""
-    result: CallResult[R] = CallResult(runtime, *callbacks)
-    try:
-        # Without callbacks the caller fetches the result itself, and the pool's thread need not run Python.
-        if result._callback_done is None:
-            function, item = runtime.prepare(func, args, kwds)
-            result._job, result._index = runtime.calls, runtime.calls.offer_call(function, item, waits)
-            runtime.unread.add(result._index)
-        else:
-            runtime.observe_calls().submit(runtime, func, args, kwds, result)
-    except Exception as error:  # noqa: BLE001 - it belongs to the result, as in multiprocessing
-        result._receive(True, error)
-    return result
+class MapResult(BaseMapResult[R]):
+    """Starts a map, and holds its results. If the caller `waits`, the items are handed out during that wait."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        func: Callable[..., R],
+        iterable: Iterable[object],
+        style: CallStyle,
+        chunksize: int | None,
+        callback: Callable[[list[R]], object] | None = None,
+        error_callback: ErrorCallback | None = None,
+        waits: bool = False,
+    ) -> None:
+        items = iterable if isinstance(iterable, Sized) else list(iterable)
+        if not len(items):  # as in multiprocessing, a map without items calls no callback
+            callback = error_callback = None
+        super().__init__(runtime, callback, error_callback)
+        try:
+            opened = self._open(func, items, style, chunksize, waits=waits)
+            if not waits:
+                self._hand_out(*opened)
+        except BaseException as error:
+            self._drop()
+            self._receive(True, error)
+            if not isinstance(error, Exception):  # `get` raises the others, as in multiprocessing
+                raise
 
 
-def start_map(
-    runtime: Runtime,
-    func: Callable[..., Any],
-    iterable: Iterable[Any],
-    style: CallStyle,
-    chunksize: int | None,
-    *callbacks: Any,
-    waits: bool = False,
-) -> MapResult[list[Any]]:
-    """Begin a map. If the caller `waits` for the result, the items are handed out during that wait."""
-    items = iterable if isinstance(iterable, Sized) else list(iterable)
-    # As in multiprocessing, a map without items calls no callback.
-    result: MapResult[list[Any]] = MapResult(runtime, *(callbacks if len(items) else ()))
-    try:
-        opened = result._open(func, items, style, chunksize, waits=waits)
-        if not waits:
-            result._hand_out(*opened)
-    except BaseException as error:
-        result._drop()
-        result._receive(True, error)
-        if not isinstance(error, Exception):  # others belong to the result, as in multiprocessing
-            raise
-    return result
-
-
-def wait_for(result: AsyncResult[R]) -> R:
-    """Wait for a result. On Ctrl-C interrupt its tasks and drop the result."""
-    try:
-        return result.get()
-    except BaseException as error:
-        runtime, job = result._runtime, result._job
-        if runtime is None or job is None:
-            raise  # the result itself: a task can raise KeyboardInterrupt too
-        if isinstance(error, KeyboardInterrupt) and not runtime.ignores_ctrl_c(job):
-            try:
-                runtime.interrupt(job, result._index)
-            finally:
-                result._drop()
-                result._receive(True, KeyboardInterrupt())
-        elif isinstance(result, MapResult):
-            # As in multiprocessing, the map goes on. Its items are handed out only while a thread waits for it.
-            threading.Thread(target=result.wait, name="coterie-map", daemon=True).start()
-        raise
-
-
-def typed_as(_other: F) -> Callable[[Callable[..., Any]], F]:
+def typed_as(_other: F) -> Callable[[Function], F]:
     """Give a method the type of another one that is overloaded."""
     return lambda method: cast("F", method)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import multiprocessing
 import os
 import signal
 import threading
@@ -14,24 +15,20 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from importlib import import_module
 from multiprocessing import util
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import Any, Generic, Protocol, TypeVar, cast
 
 from coterie._coterie import PoolCore, PoolFunction, PoolJob, PoolMap
 from coterie._pool import cpus, forks, native_threads, notebooks
 from coterie._pool.chunks import Chunks, is_constant
-from coterie._pool.functions import CALL, ONE, CallStyle, dump_by_name, is_importable
+from coterie._pool.functions import CALL, ONE, CallStyle, Function, dump_by_name, is_importable
 from coterie._pool.host import Host
 from coterie._pool.relay import Relay
-from coterie._pool.results import Calls, TerminatedError
 from coterie._pool.starters import Starter
 from coterie._pool.starters.choice import choose_starter, chosen_method
 from coterie._pool.worker import rebuild_error
-from coterie.exceptions import ConfigError, TaskError, WorkerDiedError
+from coterie.exceptions import ConfigError, StoppedError, TaskError, WorkerDiedError
 
-if TYPE_CHECKING:
-    # Imported only where they are used: they take longer to load than a worker takes to start.
-    from coterie._engine.pool_core import RemoteCore
-    from coterie._pool.lazy import Feed
+T = TypeVar("T")
 
 # How many recently used functions stay defined in the workers, so that repeated single calls need not resend
 # them.
@@ -40,10 +37,30 @@ _FUNCTIONS_MAX = 256
 _GRACE = 1.0
 
 
-class Listener(Protocol):
-    """An object that the pool's thread notifies when results of a job are available, or no more will come."""
+class TerminatedError(StoppedError, multiprocessing.TimeoutError):
+    """The pool was terminated before a call had finished. In multiprocessing, the wait for it times out."""
 
-    def _notify(self, runtime: Runtime) -> None: ...
+
+class ClusterCore(Protocol):
+    """The extra interface of a core that runs tasks on Dask or Ray, besides those of `PoolCore` and `Starter`."""
+
+    size: int
+    expected_size: int
+    own_settings: list[str]
+    engine: Any
+    new_map: Callable[..., PoolMap]
+    define: Callable[[CallStyle, Function], PoolFunction]
+
+
+class OpenFeed(Protocol):
+    """A lazy map that has not ended: see `lazy.Feed`."""
+
+    job: PoolJob
+    is_sealed: bool
+
+    def collect(self) -> object: ...
+    def exhaust(self) -> None: ...
+    def cancel(self) -> None: ...
 
 
 class Runtime:
@@ -53,15 +70,9 @@ class Runtime:
     uses it: `previous` is the one that this replaces.
     """
 
-    def __init__(
-        self,
-        pool: object,
-        options: SimpleNamespace,
-        *,
-        previous: Runtime | None = None,
-    ) -> None:
+    def __init__(self, pool: object, options: SimpleNamespace, *, previous: Runtime | None = None) -> None:
         processes, name, engine = options.processes, options.name, options.engine
-        self._options, options.initargs = options, tuple(options.initargs)
+        self.options, options.initargs = options, tuple(options.initargs)
         # The cell in which the workers were started; None if they are never replaced.
         self.cell: object | None = None
         # The runtimes of earlier cells, which finish their calls.
@@ -70,30 +81,31 @@ class Runtime:
         # Weak, because the pool has the runtime. Unfinished results refer to both.
         self.pool = weakref.ref(pool)
         self.host = host = Host(self)
-        self.cluster: RemoteCore | None = None
+        # The engines build on the pool, so their core is a plugin that is loaded by name.
+        remote: Any = None
         if engine is not None:
-            # The engines build on the pool, so their core is a plugin that is loaded by name.
-            self.cluster = import_module("coterie._engine.pool_core").RemoteCore(host.notify, options)
+            remote = import_module("coterie._engine.pool_core").RemoteCore(host.notify, options)
+        self.cluster: ClusterCore | None = remote
         processes = processes or (cpus.available() if self.cluster is None else self.cluster.size)
-        self.new_map: Callable[..., Any] = PoolMap if self.cluster is None else self.cluster.new_map
+        self.new_map: Callable[..., PoolMap] = PoolMap if self.cluster is None else self.cluster.new_map
         # Numbers the pool's calls, so that with a seed the same program draws the same random numbers.
-        self._numbers: Iterator[int] = itertools.count() if previous is None else previous._numbers
+        self.call_numbers: Iterator[int] = itertools.count() if previous is None else previous.call_numbers
         self.owner = os.getpid()
         self.processes: int = processes
         if self.cluster is None:
             options.processes = processes
         self.progress, self.name = options.progress or False, name
-        self._functions: OrderedDict[tuple[Any, CallStyle], PoolFunction] = OrderedDict()
-        self._lock = threading.RLock()
-        # By the number of the job.
-        self.listeners: dict[int, Listener] = {}
-        self.feeds: weakref.WeakValueDictionary[int, Feed] = weakref.WeakValueDictionary()
-        # The single calls whose results somebody may still ask for, and those results that `terminate` has saved.
+        self._functions: OrderedDict[tuple[Function, CallStyle], PoolFunction] = OrderedDict()
+        self.lock = threading.RLock()
+        # For each job id, the function that the pool's thread calls when results arrive, or when no more will.
+        self.listeners: dict[int, Callable[[Runtime], None]] = {}
+        self.feeds: weakref.WeakValueDictionary[int, OpenFeed] = weakref.WeakValueDictionary()
+        # The single calls whose results may still be requested, and the results that `terminate` has saved.
         self.unread: set[int] = set()
-        self._saved: dict[int, list[tuple[int, bool, Any]]] = {}
+        self._saved: dict[int, list[tuple[int, bool, object]]] = {}
         self.threads, self.copies = options.backend == "thread", host.copies
         self.relay: Relay | None = None
-        self.core: PoolCore = cast("Any", self.cluster) or PoolCore(
+        self.core: PoolCore = remote or PoolCore(
             host,
             processes,
             retries=options.retries,
@@ -102,11 +114,11 @@ class Runtime:
             threads=self.threads,
             memory_limit=options.memory_limit,
         )
-        # The single calls whose results are fetched one by one, and those with callbacks, from the first one on.
+        # The single calls whose results are fetched one by one, and the calls with callbacks (opened on first use).
         self.calls = self.core.open_calls(False)
-        self.observed_calls: Calls | None = None
+        self.observed_calls: Calls[Any] | None = None
         is_late = options.is_executor and previous is None
-        host.starter = self.cluster or self._new_starter(is_late=is_late)
+        host.starter = remote or self._new_starter(is_late=is_late)
         self._is_terminated = False
         # As in multiprocessing, with the same priority: it runs once, on `terminate`, when the pool is
         # collected, or at exit. Its arguments must not refer to the pool or its runtime.
@@ -121,7 +133,7 @@ class Runtime:
         return self.host.starter
 
     def _new_starter(self, *, is_late: bool) -> Starter:
-        options = self._options
+        options = self.options
         if self.threads:
             from coterie._pool.starters.threads import Threads  # noqa: PLC0415 - processes start sooner without it
 
@@ -139,31 +151,31 @@ class Runtime:
         return self._choose(is_reserve=True) if needs_reserve else Starter()
 
     def begin(self) -> None:
-        """Start the workers, if they start with the first call and this is it."""
+        """Start the workers, unless they have been started."""
         if self.host.has_begun:
             return
-        with self._lock:
+        with self.lock:
             # Checked again, because another thread may have made the first call meanwhile.
             if (host := self.host).has_begun:
                 return
             with host.forking():
                 if not self.threads and (type(host.starter) is Starter or forks.obstacle() is None):
-                    # First of all: the process that is forked next would keep a reserve from noticing its end.
+                    # Stop the reserve first: the next forked process would hold its channel open.
                     host.starter.stop()
-                    host.starter = Starter()  # in case that the choice fails
+                    host.starter = Starter()  # in case the choice fails
                     host.starter = self._choose()
                 self._start_workers()
 
     def _start_workers(self) -> None:
-        if self.relay is not None and not self._options.keep_workers:
+        if self.relay is not None and not self.options.keep_workers:
             self.cell = notebooks.cell()
         self.host.begin()
         try:
-            # Some starters have begun to start their first workers already: the pool only waits for those.
+            # Templates are already starting their first workers, so the core only has to wait for them.
             if self.starter.starts_early:
                 self.core.expect()
             else:  # an executor starts its other threads when calls need them
-                self.core.populate(1 if self.threads and self._options.is_executor else self.processes)
+                self.core.populate(1 if self.threads and self.options.is_executor else self.processes)
         except BaseException:
             # Some workers may have started. Only the core's threads end them, so those must run too.
             self.core.terminate()
@@ -182,14 +194,19 @@ class Runtime:
         # A callback continues earlier work. Its thread blocks all signals, and so would workers that it starts.
         return signal.SIGINT not in signal.pthread_sigmask(signal.SIG_BLOCK, [])
 
-    def retire(self, earlier: list[Runtime], relay: Relay) -> None:
-        """Finish all calls, and admit a worker of the next runtime for each one that `earlier` runtimes do not need."""
+    def retire(self, successor: Runtime) -> None:
+        """Finish all calls in the background, while `successor` takes the new ones."""
+        arguments = (successor.earlier, successor.relay)
+        threading.Thread(target=self._retire, args=arguments, name="coterie-retire", daemon=True).start()
+
+    def _retire(self, earlier: list[Runtime], relay: Relay) -> None:
+        """Finish all calls, and admit one worker of the successor for each worker that `earlier` no longer needs."""
         self.core.close()
         admitted, deadline = 0, time.monotonic() + _GRACE
         # A lazy map that still has input may never end.
         while all(feed.is_sealed for each in earlier for feed in each.open_feeds()):
             busy = sum(each.core.statistics()["waiting"] for each in earlier if each.is_alive())
-            # Idle workers get a moment to end: the initializer may need what they hold, such as a port or a GPU.
+            # Idle workers get a moment to end: the initializer may need their resources, such as a port or a GPU.
             if not busy and (self.core.is_stopped() or time.monotonic() > deadline):
                 break
             if busy and self.processes - busy > admitted:
@@ -197,7 +214,7 @@ class Runtime:
             time.sleep(0.02 if busy else 0.002)
         relay.admit(None)
         self.earlier = []
-        self._release()
+        self.release()
 
     def terminate(self) -> None:
         """End all workers at once. Results that have arrived stay readable."""
@@ -213,17 +230,17 @@ class Runtime:
     def _save_results(self) -> None:
         """Take the results of unfinished jobs from the core, which drops these jobs when it is terminated."""
         self.calls.progress()  # reads what the workers have written
-        with self._lock:
+        with self.lock:
             self._saved.update({index: self.calls.outcomes(index) for index in list(self.unread)})
         for feed in self.open_feeds():
             feed.collect()
 
-    def take_saved(self, index: int) -> list[tuple[int, bool, Any]]:
+    def take_saved(self, index: int) -> list[tuple[int, bool, object]]:
         """Return the outcome of a single call in a list, if `terminate` has saved one."""
-        with self._lock:
+        with self.lock:
             return self._saved.pop(index, [])
 
-    def open_feeds(self) -> list[Feed]:
+    def open_feeds(self) -> list[OpenFeed]:
         """Return the lazy maps that have not ended. Other threads may add some meanwhile."""
         return [feed for reference in self.feeds.valuerefs() if (feed := reference()) is not None]
 
@@ -236,15 +253,16 @@ class Runtime:
         return self.relay.ignores_ctrl_c() or any(each and each.ignores_sigint for each in statuses)
 
     def join(self) -> None:
-        """Wait until all workers have ended, and release what belongs to them."""
+        """Wait until all workers have ended, and release their resources."""
         runtimes = [*self.earlier, self]
         for runtime in runtimes:
             for feed in runtime.open_feeds() if runtime.is_alive() else ():
                 feed.exhaust()
         for runtime in runtimes:
-            runtime._release()
+            runtime.release()
 
-    def _release(self) -> None:
+    def release(self) -> None:
+        """Wait for the workers of this runtime alone, and release their resources."""
         self.host.release(self.core, waits_for_tasks=True)
         # Nothing is left for the finalizer to end.
         self.finalizer.cancel()
@@ -265,12 +283,12 @@ class Runtime:
         return placed
 
     def define_map(
-        self, func: Callable[..., Any], style: CallStyle, items: object, size: int, *, fails_once: bool
+        self, func: Function, style: CallStyle, items: object, size: int, *, fails_once: bool
     ) -> tuple[PoolFunction, Chunks | None]:
-        """Return the function of a map with chunks of `size`, and how its items share objects; None if they do not."""
+        """Return the function of a map with chunks of `size`, and its `Chunks` if items may share objects."""
         if self.cluster is not None:
             return self._function(func, style), None
-        # If each item is a chunk, none sees what others have changed in the function.
+        # If each item is its own chunk, it must not see the changes that other items make to the function's state.
         is_fresh = size <= 1 and not self.threads and not is_constant(func, self.host.starter.main)
         function = self._function(func, style, is_fresh=is_fresh, fails_once=fails_once)
         if self.threads or size <= 1:
@@ -280,7 +298,7 @@ class Runtime:
         return function, chunks if chunks.is_always or type(items) is not range else None
 
     def _function(
-        self, func: Callable[..., Any], style: CallStyle, *, is_fresh: bool = False, fails_once: bool = False
+        self, func: Function, style: CallStyle, *, is_fresh: bool = False, fails_once: bool = False
     ) -> PoolFunction:
         """Define a function that tasks call.
 
@@ -289,7 +307,7 @@ class Runtime:
         """
         core = self.core
         if self.cluster is not None:
-            return cast("PoolFunction", self.cluster.define(style, func))
+            return self.cluster.define(style, func)
         if self.threads:
             return core.define(style, func, fails_once=fails_once)
         if not is_importable(func, self.host.starter.main):
@@ -301,9 +319,9 @@ class Runtime:
             return core.define(style, bytes(dump_by_name(func)), fails_once=True)
         return self._cached_function(func, style)
 
-    def _cached_function(self, func: Callable[..., Any], style: CallStyle) -> PoolFunction:
+    def _cached_function(self, func: Function, style: CallStyle) -> PoolFunction:
         """Define a function that workers find by name, and keep it defined: it is likely to be called again."""
-        with self._lock:
+        with self.lock:
             function = self._functions.get((func, style))
             if function is None:
                 definition = func if self.threads else bytes(dump_by_name(func))
@@ -315,23 +333,23 @@ class Runtime:
 
     @property
     def expected_size(self) -> int:
-        """The number of workers for which to cut a map."""
+        """The number of workers for which a map is split."""
         return self.processes if self.cluster is None else self.cluster.expected_size
 
     def with_seeds(
-        self, func: Callable[..., Any], style: CallStyle, items: Iterable[Any]
-    ) -> tuple[Callable[..., Any], CallStyle, Iterable[Any]]:
+        self, func: Function, style: CallStyle, items: Iterable[object]
+    ) -> tuple[Function, CallStyle, Iterable[object]]:
         """With a seed, wrap `func` so that it seeds the random generators, and number the items."""
-        if self._options.seed is None:
+        if self.options.seed is None:
             return func, style, items
         from coterie._pool.seeds import call_seeded  # noqa: PLC0415 - hashlib loads slowly
 
-        call = f"{self._options.seed}/{next(self._numbers)}"
+        call = f"{self.options.seed}/{next(self.call_numbers)}"
         return functools.partial(call_seeded, func, style, call), ONE, enumerate(items)
 
     def prepare(
-        self, func: Callable[..., Any], args: Iterable[Any], kwds: Mapping[str, Any]
-    ) -> tuple[PoolFunction, Any]:
+        self, func: Function, args: Iterable[object], kwds: Mapping[str, object]
+    ) -> tuple[PoolFunction, object]:
         """Return a single call's function, and the call's item."""
         args, kwds = tuple(args), dict(kwds)
         if self.threads:
@@ -339,15 +357,20 @@ class Runtime:
             return self._cached_function(_call, ONE), (func, args, kwds)
         # A single positional argument is sent as it is, which saves pickling a pair.
         style, item = (ONE, args[0]) if len(args) == 1 and not kwds else (CALL, (args, kwds))
-        if self._options.seed is not None:
+        if self.options.seed is not None:
             func, style, (item,) = self.with_seeds(func, style, [item])
         return self._function(func, style, is_fresh=True), item
 
-    def observe_calls(self) -> Calls:
-        """Return the single calls with callbacks, whose job is opened with the first of them."""
-        with self._lock:
-            self.observed_calls = self.observed_calls or Calls(self)
+    def observe_calls(self, deliver: Callable[[T, bool, Any], None]) -> Calls[T]:
+        """Return the single calls with callbacks. The first of them opens their job."""
+        with self.lock:
+            self.observed_calls = self.observed_calls or Calls(self, deliver)
             return self.observed_calls
+
+    def notify(self, job: int) -> None:
+        """Call the listener of a job, if it has one."""
+        if (listener := self.listeners.get(job)) is not None:
+            listener(self)
 
     def interrupt(self, job: PoolJob, item: int | None) -> None:
         """End a job, or one single call: stop its running tasks within a second, and never start the others.
@@ -401,7 +424,88 @@ class Runtime:
         return TaskError(f"the pool does not work: {value}")
 
 
-def _call(call: tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]) -> Any:
-    """Run a single call. Worker threads call this for each."""
+class Calls(Generic[T]):
+    """Single calls whose results are passed on as they arrive: to callbacks, futures and event loops.
+
+    The pool's thread calls `deliver` with a call's receiver, whether the call failed, and its value or exception.
+    """
+
+    def __init__(self, runtime: Runtime, deliver: Callable[[T, bool, Any], None]) -> None:
+        self.job, self._deliver = runtime.core.open_calls(True), deliver
+        self._lock = threading.Lock()
+        self._receivers: dict[int, T] = {}
+        # Results that arrived before their receivers were registered.
+        self._early: dict[int, tuple[bool, object]] = {}
+        # Cancelled calls whose worker was killed: their results, which still arrive, are dropped.
+        self._killed: set[int] = set()
+        runtime.listeners[self.job.id] = self.notify
+
+    def register(self, runtime: Runtime, index: int, receiver: T) -> None:
+        """Set the receiver of a call that was offered to `job`."""
+        # Calls are offered outside the lock, because pickling may take long. So the result may be here already.
+        with self._lock:
+            early = self._early.pop(index, None)
+            if early is None:
+                self._receivers[index] = receiver
+        if early is not None:
+            self._deliver(receiver, *early)
+        elif not runtime.is_alive():
+            self.notify(runtime)  # the pool ended before this call was registered: fail it here
+
+    def withdraw(self, index: int, *, force: bool = False) -> bool:
+        """Cancel a call, by killing its worker if `force`; return whether the call was cancelled in time."""
+        # Under the lock, `notify` cannot pass on the result at the same time.
+        with self._lock:
+            if index not in self._receivers:
+                return False
+            if not self.job.withdraw(index):
+                if not force or not self.job.kill_runners(index):
+                    return False
+                self._killed.add(index)
+            self._receivers.pop(index, None)
+        return True
+
+    def notify(self, runtime: Runtime) -> None:
+        """Pass on the results that have arrived; if the pool has ended, fail all other calls."""
+        self._pass_on(runtime)
+        if not runtime.is_alive():
+            # While a callback ran, a closing pool may have finished its other calls and stopped.
+            self._pass_on(runtime)
+            with self._lock:
+                unfinished, self._receivers = self._receivers, {}
+            for receiver in list(unfinished.values()):
+                self._deliver(receiver, True, self._termination_error(runtime))
+
+    def _pass_on(self, runtime: Runtime) -> None:
+        outcomes = self.job.outcomes()
+        received = []
+        with self._lock:
+            for index, failed, value in outcomes:
+                receiver = self._receivers.pop(index, None)
+                if index in self._killed:
+                    self._killed.remove(index)
+                elif receiver is None:
+                    self._early[index] = (failed, value)
+                else:
+                    received.append((receiver, failed, value))
+        del outcomes
+        if received:
+            runtime.catch_up()
+        # Receivers run the user's callbacks, so the lock is released first. Values are popped one by one, so
+        # that only the receiver keeps a reference to its value.
+        received.reverse()
+        deliver = self._deliver
+        while received:
+            receiver, failed, value = received.pop()
+            deliver(receiver, failed, value)
+            del receiver, value
+        runtime.copies.release()
+
+    def _termination_error(self, runtime: Runtime) -> BaseException:
+        return runtime.termination_error()
+
+
+def _call(call: tuple[Function, tuple[object, ...], dict[str, object]]) -> object:
+    """Run a single call in a worker thread."""
     function, args, kwds = call
     return function(*args, **kwds)

@@ -25,7 +25,7 @@ from coterie._pool.worker import WorkerEnvironment, work
 REQUEST = struct.Struct("=cii")
 REPLY = struct.Struct("=i")
 START, REAP, LEAVE = b"S", b"R", b"L"
-# In place of an exit status: the process is no child of the template, so its status is unknown.
+# In place of an exit status: the process is not a child of the template, so its status is unknown.
 UNKNOWN = -(1 << 31)
 # Whether multiprocessing's forked children run `atexit` functions, as from Python 3.13. Its finalizers, which flush
 # queues, are then one of these, and no longer part of `_bootstrap`.
@@ -34,7 +34,7 @@ _RUNS_ATEXIT = hasattr(popen_fork, "atexit")
 
 # No named tuples here: each takes as long to define as a module takes to load.
 class Plan:
-    """All that a template needs: the pool's settings, and what it must know of the pool's process."""
+    """The input of a template: the pool's settings, and the identity of the pool's process."""
 
     # Set for each template: the process numbers (for names and identities) of the first workers, which it starts at
     # once, and the pipe that workers watch.
@@ -54,8 +54,12 @@ class Plan:
         self.names = names  # the format of the workers' names
         self.process = process
         current: Any = processes.current_process()
-        self.identity: tuple[int, ...] = tuple(current._identity)
+        self.identity: tuple[int, ...] = tuple(current._identity)  # noqa: SLF001 - no public way
         self.parent_id, self.parent_name = os.getpid(), current.name
+
+    def worker_name(self, number: int) -> str:
+        """Return the name of the worker that has this process number."""
+        return self.names.format(":".join(map(str, (*self.identity, number))))
 
 
 def serve(channel: socket.socket, plan: Plan) -> None:
@@ -65,13 +69,13 @@ def serve(channel: socket.socket, plan: Plan) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # see `FreshTemplate`
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # it ends with the pool's process
-    # The program's handlers are for workers only: here they would take this process for the program.
+    # The program's handlers are for workers only: here they would mistake this process for the program.
     handled = [each for each in signal.valid_signals() if callable(signal.getsignal(each))]
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, handled)
     environment = plan.environment
     environment.apply()  # once for all workers
     workers: set[int] = set()
-    # Once, and only just before a fork, which ends the threads that this starts.
+    # This runs once, and just before a fork, because the fork ends the threads that it starts.
     limit_openblas = functools.cache(limits.limit_openblas)
 
     def start(worker: int, number: int) -> None:
@@ -108,7 +112,7 @@ def serve(channel: socket.socket, plan: Plan) -> None:
 
 def fork() -> int:
     """Fork as multiprocessing does."""
-    # Recent Pythons let a child share the resource tracker only on request. One of its own would remove the shared
+    # Recent Pythons let a child share the resource tracker only on request. A child's own tracker would remove the shared
     # memory that tasks have opened when the worker ends.
     intent = getattr(sys.modules.get("multiprocessing.resource_tracker"), "_fork_intent", SimpleNamespace())
     intent.preserve_fd = True
@@ -140,13 +144,13 @@ def _start(channel: socket.socket, plan: Plan, worker: int, number: int, mask: I
         # Otherwise the pool would not see the end of file when the template dies.
         channel.close()
         if _RUNS_ATEXIT:
-            atexit._clear()
-            atexit.register(util._exit_function)  # type: ignore[attr-defined]
+            atexit._clear()  # noqa: SLF001 - as in multiprocessing's `popen_fork`
+            atexit.register(util._exit_function)  # type: ignore[attr-defined]  # noqa: SLF001 - the same
         # multiprocessing's own entry point of a child: it sets `current_process`, runs hooks, and waits for threads.
-        code = _process(plan, worker, number)._bootstrap(parent_sentinel=plan.sentinel)
+        code = _process(plan, worker, number)._bootstrap(parent_sentinel=plan.sentinel)  # noqa: SLF001 - the same
     finally:
         if _RUNS_ATEXIT:
-            atexit._run_exitfuncs()
+            atexit._run_exitfuncs()  # noqa: SLF001 - the same
         os._exit(code)
 
 
@@ -154,12 +158,11 @@ def _process(plan: Plan, worker: int, number: int) -> Any:
     arguments = (plan.files[worker], len(plan.files), worker, plan.sentinel, True, plan.environment)
     process: Any = plan.process(target=work, args=(*arguments, plan.initializer))
     # Workers appear as children of the pool's process, not of the template.
-    process._identity = (*plan.identity, number)
-    process._parent_pid = plan.parent_id
-    process._parent_name = plan.parent_name
+    process._identity = (*plan.identity, number)  # noqa: SLF001 - multiprocessing has no public way to set it
+    process._parent_pid, process._parent_name = plan.parent_id, plan.parent_name  # noqa: SLF001 - the same
     # multiprocessing lets no daemonic process have children, and tasks may start some.
-    process._config["daemon"] = False
-    process.name = plan.names.format(":".join(map(str, process._identity)))
+    process.daemon = False
+    process.name = plan.worker_name(number)
     return process
 
 

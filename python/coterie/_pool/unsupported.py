@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from concurrent.futures import Future
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from coterie.exceptions import ConfigError
 
@@ -14,7 +14,7 @@ __all__ = ["AsyncResult", "Executor", "Future", "Pool"]
 class Pool:
     """A placeholder that cannot be instantiated."""
 
-    def __new__(cls, *args: Any, **settings: Any) -> NoReturn:  # noqa: ARG004 - whatever a pool would take
+    def __new__(cls, *args: object, **settings: object) -> NoReturn:  # noqa: ARG004 - whatever a pool would take
         """Raise an error that says what to use instead."""
         raise ConfigError(
             f"coterie.{cls.__name__} needs Linux or macOS, with backend='thread' too: it is not there for {sys.platform}. "

@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from multiprocessing import util
 from multiprocessing.pool import MaybeEncodingError, RemoteTraceback  # type: ignore[attr-defined]
 from types import FrameType
-from typing import Any
 
 from coterie._coterie import PoolWorkerChannel, pool_follow
 from coterie._pool import copies, cpus, initialized, limits, notebooks
@@ -51,7 +50,7 @@ class Codec:
         return self.failure(_unencodable(why, result))
 
 
-def rebuild_error(failure: bytes, what: str, index: int | None = None) -> BaseException:
+def rebuild_error(failure: bytes, source: str, index: int | None = None) -> BaseException:
     """Return the exception that `Codec.failure` has pickled, with the worker's traceback as its cause."""
     # The exception has a pickle of its own inside, so the text survives even if it cannot be rebuilt.
     text, summary, body = loads(failure)
@@ -59,10 +58,10 @@ def rebuild_error(failure: bytes, what: str, index: int | None = None) -> BaseEx
     try:
         error = loads(body)
         if not isinstance(error, BaseException):
-            raise TypeError(f"{error!r} is not an exception")  # noqa: TRY301 - said below
+            raise TypeError(f"{error!r} is not an exception")  # noqa: TRY301 - the handler below reports it
     except Exception as why:  # noqa: BLE001 - whatever a user's class raises
         error = TaskError(
-            f"{what} raised an exception that cannot be rebuilt here ({why!r}): {summary}", index=index
+            f"{source} raised an exception that cannot be rebuilt here ({why!r}): {summary}", index=index
         )
     object.__setattr__(error, "__cause__", RemoteTraceback(text))  # its class may be frozen
     return error
@@ -113,8 +112,8 @@ class WorkerEnvironment:
         self.sharers = cpus.sharers * workers
         if threads is None:
             # A single worker may use as many threads as this process.
-            leaves = workers == 1 or limits.is_decided()
-            threads = 0 if leaves else max(1, cpus.available() // workers)
+            is_unlimited = workers == 1 or limits.is_decided()
+            threads = 0 if is_unlimited else max(1, cpus.available() // workers)
         # How many threads each numeric library may use; 0 leaves the libraries' own settings.
         self.threads = threads
         if threads:
@@ -123,7 +122,7 @@ class WorkerEnvironment:
         self.sigterm = signal.getsignal(signal.SIGTERM)
         self.sigint = None if notebooks.is_marimo() else signal.getsignal(signal.SIGINT)
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
         """Return the state for a worker that is not forked, in which None stands for a handler of the program."""
         return {name: None if callable(value) else value for name, value in vars(self).items()}
 
@@ -167,7 +166,7 @@ def work(
         initialized.initialize(initializer.function, initializer.initargs)
     except BaseException as error:  # noqa: BLE001 - it is raised in the threads that wait for a result
         failure = codec.failure(error)
-        # Before the pool is told, because it may kill this worker as soon as it knows.
+        # Flush first, because the pool may kill this worker as soon as it learns of the failure.
         _empty_queues()
         channel.give_up(failure)
         raise SystemExit(1) from None
@@ -207,13 +206,13 @@ def _end_executors() -> None:
 
     Python does so when it ends, but multiprocessing would wait for their processes before that, and forever.
     """
-    registered: list[Callable[[], None]] = threading._threading_atexits  # type: ignore[attr-defined]
+    registered: list[Callable[[], None]] = threading._threading_atexits  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
     while registered:
         registered.pop()()
 
 
 def _forget_executors() -> None:
-    """Forget the threads of executors that the parent process had: they are not here, and not to be ended here."""
+    """Forget the threads of the parent's executors. They do not exist after the fork, and must not be joined."""
     for name, threads in (
         ("concurrent.futures.thread", "_threads_queues"),
         ("concurrent.futures.process", "_threads_wakeups"),
@@ -223,18 +222,18 @@ def _forget_executors() -> None:
 
 def _empty_queues() -> None:
     """Flush multiprocessing's queues that the initializer has used: a failing pool kills workers at once."""
-    leaving = threading.Thread(target=util._run_finalizers, daemon=True)  # type: ignore[attr-defined]
-    leaving.start()
-    leaving.join(_TIMEOUT)  # a time limit, because a full queue that is never read would block forever
+    flushing = threading.Thread(target=util._run_finalizers, daemon=True)  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
+    flushing.start()
+    flushing.join(_TIMEOUT)  # a time limit, because a full queue that is never read would block forever
 
 
 def _reseed(environment: WorkerEnvironment) -> None:
     """Give NumPy's global generator new entropy, as Python's gets after a fork, unless the program has seeded it."""
-    random: Any = sys.modules.get("numpy.random")
+    random = sys.modules.get("numpy.random")
     if random is None:
         return
-    generator = random.mtrand._rand._bit_generator
+    generator = random.mtrand._rand._bit_generator  # noqa: SLF001 - older NumPy has no public way
     if not environment.inherits_seed:
         random.seed()
-    elif type(generator) is random.MT19937 and generator._seed_seq is not None:  # `seed` removes that
+    elif type(generator) is random.MT19937 and generator._seed_seq is not None:  # noqa: SLF001 - `seed` resets it to None
         random.set_state(random.MT19937().state)

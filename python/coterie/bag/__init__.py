@@ -1,19 +1,8 @@
 """Partitioned collections of Python objects, with the interface of dask.bag.
 
 Bags are lazy. Their methods only describe the work, and `compute` runs it in worker processes on all CPUs.
-
-Notes
------
-The following chains run in compiled code and give the same results as in Python. Those that read files need
-UTF-8.
-
-- Counting words: ``read_text(…).str.lower().str.split().flatten().frequencies()``. This also works with
-  ``map(str.split)`` and with other case conversions.
-- Reading JSON lines or some of their fields: ``read_json(…)`` or ``read_text(…).map(json.loads)``, followed
-  by `pluck` or ``map(itemgetter(…))``.
-- Counting the values of a field: ``read_json(…).pluck("user").frequencies()``.
-- Summing a field by key: ``read_json(…).pluck(["user", "ms"]).reduce_by_key(operator.add)``.
-- Summing ``(str, int)`` pairs from any source: ``mapreduce(f, sum, …)`` or ``reduce_by_key(operator.add)``.
+Common chains, such as counting words or summing JSON fields by key, run in compiled code. The manual's page on
+bags lists them.
 
 Examples
 --------

@@ -8,19 +8,20 @@ import itertools
 import operator
 import random
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Literal, Self, TypeAlias, Unpack
+from typing import Any, Literal, Self, TypeAlias, TypeVar, Unpack
 
 from coterie._base.exports import import_on_use
 from coterie._base.sizes import parse_bytes
 from coterie.bag import _elements as each, _keys as keys, _parquet, _plans as plans, _writing
 from coterie.bag._compression import check_compression
 from coterie.bag._elements import Function
-from coterie.bag._lazy import Item, Lazy, as_expression, as_tuple, compute, delayed_parts
-from coterie.bag._plans import positive, tree
+from coterie.bag._lazy import Item, Lazy, as_expression, as_tuple, compute, delayed_parts, expressions_of
+from coterie.bag._plans import SplitEvery, positive, tree
 from coterie.bag._running import Settings, home, running
 from coterie.bag._sharing import shared
 from coterie.bag._skipping import SkipCalls, in_step, skip_errors
-from coterie.bag._tasks import Call, Piece, Task, as_returned, call, concrete, joined, once
+from coterie.bag._storage import Options, Paths
+from coterie.bag._tasks import Call, Expression, Piece, Task, as_returned, call, concrete, joined, once
 from coterie.exceptions import ConfigError
 
 # Pickles of release 924b318 look for these names here.
@@ -35,16 +36,17 @@ __getattr__ = import_on_use(
 
 # In the class `Bag`, `str` is a property.
 String: TypeAlias = str
+B = TypeVar("B", bound="Bag")
 
 
 class _Missing:
-    """The value of an argument that was not given, where None is a value."""
+    """The default of a parameter for which None is a valid argument."""
 
     def __repr__(self) -> str:
         return "no value"
 
 
-MISSING: Any = _Missing()
+MISSING = _Missing()
 
 
 class Text:
@@ -59,7 +61,7 @@ class Text:
             raise AttributeError(name)
 
         @functools.wraps(method)
-        def apply(*args: Any, **kwds: Any) -> Bag:
+        def apply(*args: object, **kwds: object) -> Bag:
             return self._bag.map(operator.methodcaller(name, *args, **kwds))
 
         return apply
@@ -69,7 +71,7 @@ class Text:
 
     def match(self, pattern: str) -> Bag:
         """Keep the elements that match a shell-style pattern, such as ``*.txt``."""
-        import re  # noqa: PLC0415 - few need it
+        import re  # noqa: PLC0415 - seldom needed
         from fnmatch import translate  # noqa: PLC0415 - the same
 
         return self._bag.filter(re.compile(translate(pattern)).match)
@@ -94,8 +96,8 @@ class Bag(Lazy):
     [(False, 2), (True, 5)]
     """
 
-    def __init__(self, expressions: Iterable[Any]) -> None:
-        # Only calls with this mark give elements that can be stored, so only these may become shared tasks.
+    def __init__(self, expressions: Iterable[Expression]) -> None:
+        # Only calls that are marked as partitions give elements that can be stored, and may become shared tasks.
         self._expressions = tuple(
             part._replace(is_partition=True) if type(part) is Call and not part.is_partition else part
             for part in expressions
@@ -116,13 +118,9 @@ class Bag(Lazy):
             for part in run.results(parts, one_by_one=True):
                 yield from part
 
-    def _chained(self, function: Function, *args: Any, **kwds: Any) -> Self:
-        """Apply a function to each partition, as its last positional argument."""
-        return type(self)(call(function, *args, part, **kwds) for part in self._expressions)
-
     # Elements
 
-    def map(self, func: Function, /, *args: Any, **kwargs: Any) -> Bag:
+    def map(self, func: Function, /, *args: object, **kwargs: object) -> Bag:
         """Apply a function to each element.
 
         Extra arguments are passed to the function. If an argument is a bag, its elements are passed one by
@@ -139,30 +137,30 @@ class Bag(Lazy):
         """
         return map_bags(func, self, *args, **kwargs)
 
-    def starmap(self, func: Function, **kwargs: Any) -> Self:
+    def starmap(self, func: Function, **kwargs: object) -> Self:
         """Call ``func(*element)`` for each element."""
         return type(self)(call(each.starmapped, _partial(func, kwargs), part) for part in self._expressions)
 
     def filter(self, predicate: Function | None) -> Self:
         """Keep the elements for which a predicate is true."""
-        return self._chained(each.filtered, predicate)
+        return chained(self, each.filtered, predicate)
 
     def remove(self, predicate: Function | None) -> Self:
         """Keep the elements for which a predicate is false."""
-        return self._chained(each.filtered, predicate, keeps=False)
+        return chained(self, each.filtered, predicate, keeps=False)
 
     def flatten(self) -> Self:
         """Flatten one level of nesting. For example, turn a bag of word lists into a bag of words."""
-        return self._chained(each.flattened)
+        return chained(self, each.flattened)
 
     def flat_map(self, func: Function) -> Bag:
         """Apply a function that returns an iterable, and flatten the results, as in Spark."""
         return self.map(func).flatten()
 
-    def pluck(self, key: Any, default: Any = MISSING) -> Self:
+    def pluck(self, key: object, default: object = MISSING) -> Self:
         """Select ``element[key]`` from each element. A list of keys selects a tuple of items."""
-        return self._chained(
-            each.mapped, each.getter(key) if default is MISSING else each.getter(key, default)
+        return chained(
+            self, each.mapped, each.getter(key) if default is MISSING else each.getter(key, default)
         )
 
     def unzip(self, n: int) -> tuple[Self, ...]:
@@ -174,7 +172,7 @@ class Bag(Lazy):
 
         Like `reduce_by_key`, it raises `TypeError` if a partition starts with a dict, a set or a string.
         """
-        return self._chained(each.mapped, functools.partial(each.map_value, func))
+        return chained(self, each.mapped, functools.partial(each.map_value, func))
 
     @property
     def str(self) -> Text:
@@ -199,12 +197,7 @@ class Bag(Lazy):
         This applies to the preceding steps, back to the last grouping or sort. A warning reports the number
         of dropped elements, and the error, file and line of the first few.
 
-        If `errors` covers `UnicodeDecodeError`, as `ValueError` does, `read_text` and `read_json` also drop
-        lines that cannot be decoded. `read_csv` does not, because a row can span several lines. Pass it
-        ``errors="replace"`` instead.
-
-        `zip` and ``map(f, other)`` raise an error if their bags have dropped different elements. Combine the
-        bags first, then apply the functions that can fail, and then call `skip_errors`.
+        "Skipping bad records" in the manual's page on bags covers undecodable lines, and bags that are zipped.
 
         Examples
         --------
@@ -221,7 +214,7 @@ class Bag(Lazy):
 
     # Partitions
 
-    def map_partitions(self, func: Function, /, *args: Any, **kwargs: Any) -> Bag:
+    def map_partitions(self, func: Function, /, *args: object, **kwargs: object) -> Bag:
         """Apply a function to each partition. The function receives a list and returns the new elements.
 
         The function may return an array, a data frame, a mapping, or another collection with ``shape`` or
@@ -247,7 +240,7 @@ class Bag(Lazy):
         if (npartitions is None) == (partition_size is None):
             raise ValueError("repartition needs either npartitions or partition_size")
         if partition_size is not None:
-            size, parts = max(1, parse_bytes(partition_size)), self.persist()._expressions
+            size, parts = max(1, parse_bytes(partition_size)), expressions_of(self.persist())
             measured = [Item(call(getattr, part, "size")) for part in parts]
             sizes = compute(*measured, scheduler=None if home(parts) else "sync")
             return type(self)(plans.sized(parts, sizes, size))
@@ -282,7 +275,7 @@ class Bag(Lazy):
         parts = self._expressions if npartitions in (None, -1) else self._expressions[:npartitions]
         if not compute:
             return type(self)([call(itertools.islice, call(joined, *parts), k)])
-        elements: tuple[Any, ...] = ()
+        elements: tuple[object, ...] = ()
         tasks: dict[Task, Task] = {}
         with running(parts) as run:
             # One partition at a time, and lazily within it, so that a few elements of a large bag cost
@@ -303,9 +296,9 @@ class Bag(Lazy):
         self,
         perpartition: Function,
         aggregate: Function,
-        split_every: int | Literal[False] | None = None,
+        split_every: SplitEvery = None,
         out_type: type[Bag | Item] = Item,
-        name: String | None = None,  # noqa: ARG002 - dask's own; it names tasks there
+        name: String | None = None,  # noqa: ARG002 - Dask uses it to name tasks
     ) -> Any:
         """Reduce each partition with `perpartition`, and the list of those results with `aggregate`.
 
@@ -325,7 +318,7 @@ class Bag(Lazy):
         self,
         function: Function,
         aggregate: Function,
-        split_every: int | Literal[False] | None = None,
+        split_every: SplitEvery = None,
         out_type: type[Bag | Item] = Item,
     ) -> Any:
         """Like `reduction`, but pass the partition to `function` as an iterator."""
@@ -342,8 +335,8 @@ class Bag(Lazy):
         self,
         binop: Function,
         combine: Function | None = None,
-        initial: Any = MISSING,
-        split_every: int | Literal[False] | None = None,
+        initial: object = MISSING,
+        split_every: SplitEvery = None,
         out_type: type[Bag | Item] = Item,
     ) -> Any:
         """Reduce the elements with a binary function, as `functools.reduce` does.
@@ -404,11 +397,11 @@ class Bag(Lazy):
         """Return the standard deviation, the square root of `var`."""
         return self.var(ddof).apply(each.root)
 
-    def _item(self, *functions: Any) -> Item:
-        item: Item = self._reduced(*functions)
+    def _item(self, function: Function, aggregate: Function, split_every: SplitEvery = None) -> Item:
+        item: Item = self._reduced(function, aggregate, split_every)
         return item
 
-    def topk(self, k: int, key: Any = None, split_every: int | None = None) -> Bag:
+    def topk(self, k: int, key: object = None, split_every: int | None = None) -> Bag:
         """Return the `k` largest elements in descending order.
 
         `key` is a function, or an index or dict key to select from each element.
@@ -425,7 +418,7 @@ class Bag(Lazy):
         )
         return largest
 
-    def accumulate(self, binop: Function, initial: Any = MISSING) -> Self:
+    def accumulate(self, binop: Function, initial: object = MISSING) -> Self:
         """Return the running totals of a binary function, as `itertools.accumulate` does."""
         start = () if initial is MISSING else (initial,)
         # Each total needs the one before it, so a single task goes through all partitions, which are computed
@@ -447,24 +440,24 @@ class Bag(Lazy):
         >>> bag.from_sequence("banana").frequencies(sort=True).compute()
         [('a', 3), ('n', 2), ('b', 1)]
         """
-        counts = self._chained(keys.combined, keys.count)._by_key(sum, split_every, npartitions)
+        counts = by_key(chained(self, keys.combined, keys.count), sum, split_every, npartitions)
         return counts.sort(key=operator.itemgetter(1), reverse=True) if sort else counts
 
-    def distinct(self, key: Any = None, npartitions: int = 1) -> Bag:
+    def distinct(self, key: object = None, npartitions: int = 1) -> Bag:
         """Remove duplicate elements. With `key`, keep the first element for each key."""
         # Values are merged in the order of their partitions, so the first one is the first element of its
         # key.
         add = functools.partial(keys.add_first, key if key is None else each.key_function(key))
-        return self._chained(keys.combined, add)._by_key(operator.itemgetter(0), None, npartitions).pluck(1)
+        return by_key(chained(self, keys.combined, add), operator.itemgetter(0), None, npartitions).pluck(1)
 
     def foldby(
         self,
-        key: Any,
+        key: object,
         binop: Function,
-        initial: Any = MISSING,
+        initial: object = MISSING,
         combine: Function | None = None,
-        combine_initial: Any = MISSING,
-        split_every: int | Literal[False] | None = None,
+        combine_initial: object = MISSING,
+        split_every: SplitEvery = None,
         npartitions: int = 1,
     ) -> Bag:
         """Group the elements by key, reduce each group with a binary function, and return ``(key, result)`` pairs.
@@ -480,10 +473,10 @@ class Bag(Lazy):
         >>> orders.foldby(0, lambda total, order: total + order[1], 0, lambda x, y: x + y).compute()
         [('ann', 7), ('bob', 1)]
         """
-        start, again = _maker(initial), _maker(combine_initial)
+        start, combine_start = _initial_factory(initial), _initial_factory(combine_initial)
         add = functools.partial(keys.add_folded, each.key_function(key), binop, start)
-        merge = functools.partial(keys.folded, combine or binop, again)
-        return self._chained(keys.combined, add)._by_key(merge, split_every, npartitions)
+        merge = functools.partial(keys.folded, combine or binop, combine_start)
+        return by_key(chained(self, keys.combined, add), merge, split_every, npartitions)
 
     def reduce_by_key(self, func: Function, npartitions: int = 1) -> Bag:
         """Reduce the values of each key with a binary function, as in Spark.
@@ -502,11 +495,11 @@ class Bag(Lazy):
         # keys.combined() and keys.merged() recognize the functions for sums, and run them in compiled code.
         add: keys.Add = keys.add_up if func is operator.add else functools.partial(keys.add_values, func)
         merge: keys.Merge = keys.total if func is operator.add else functools.partial(each.folded, func, ())
-        return self._chained(keys.combined, add, are_pairs=True)._by_key(merge, None, npartitions)
+        return by_key(chained(self, keys.combined, add, are_pairs=True), merge, None, npartitions)
 
     def groupby(
         self,
-        grouper: Any,
+        grouper: object,
         method: None = None,
         npartitions: int | None = None,
         blocksize: int | None = None,  # noqa: ARG002 - these are settings of dask's shuffles
@@ -519,13 +512,8 @@ class Bag(Lazy):
         `max_branch` and `shuffle` are accepted for compatibility with Dask, and have no effect.
 
         This method shuffles all elements, so prefer `foldby`, `frequencies` or `reduce_by_key` where they are
-        enough. A shuffle into more than 256 partitions takes two rounds. It is fastest for elements of up to
-        4 kB that consist of dict, list, tuple, str, bytes, int, float, bool and None. Other elements are
-        pickled. Either way, a group contains copies of the elements.
-
-        Equal keys are grouped together on all machines of a cluster. If the keys are instances of your own
-        classes, one worker groups all of them within its share of `memory_limit`. A NaN key raises
-        `ValueError`. Keys are checked after grouping, so that error usually does not name a line.
+        enough. A group contains copies of the elements. "Grouping by key" in the manual's page on bags has the rules
+        for keys.
 
         Examples
         --------
@@ -535,26 +523,14 @@ class Bag(Lazy):
         """
         if method is not None:
             raise ConfigError("groupby has no method=; Dask renamed it to shuffle=")
-        pairs = self._chained(keys.keyed, each.key_function(grouper))
-        return pairs._shuffled(keys.whole, self._count(npartitions))
-
-    def _by_key(self, merge: keys.Merge, split_every: int | Literal[False] | None, npartitions: int) -> Bag:
-        """Merge the values that the partitions of a bag of pairs have for the same keys."""
-        if positive(npartitions, "npartitions") > 1:
-            return self._shuffled(merge, npartitions)
-        # A single partition needs no shuffle: the partitions' results are merged in a tree.
-        parts = [once(part) for part in self._expressions]
-        parts = tree(parts, split_every, functools.partial(call, keys.merged, merge))
-        return Bag([call(keys.merged, merge, *parts)])
-
-    def _shuffled(self, merge: keys.Merge, count: int) -> Bag:
-        return Bag(plans.shuffle(self._expressions, merge, count))
+        pairs = chained(self, keys.keyed, each.key_function(grouper))
+        return shuffled(pairs, keys.whole, self._count(npartitions))
 
     def join(
         self,
         other: Any,
-        on_self: Any,
-        on_other: Any = None,
+        on_self: object,
+        on_other: object = None,
         how: Literal["inner", "left", "right", "outer"] = "inner",
     ) -> Bag:
         """Join with another collection, and return ``(other element, own element)`` pairs that have the same key.
@@ -588,22 +564,22 @@ class Bag(Lazy):
         # A broadcast join: each partition looks its elements up in the whole of `other`. It cannot serve
         # right and outer joins, since no partition knows which of those elements found no partner anywhere.
         if other.npartitions == 1 and how in ("inner", "left"):
-            table = once(other._expressions[0])
-            return self._chained(keys.looked_up, table, others, mine, keeps=how == "left")
+            table = once(expressions_of(other)[0])
+            return chained(self, keys.looked_up, table, others, mine, keeps=how == "left")
         # A shuffle join: both bags go into one shuffle, with a mark on each element for its side.
-        left, right = self._chained(keys.sided, 1, mine), other._chained(keys.sided, 0, others)
-        sides = Bag([*right._expressions, *left._expressions])
-        groups = sides._shuffled(keys.whole, max(self.npartitions, other.npartitions))
-        return groups._chained(
-            keys.paired, keeps_mine=how in ("left", "outer"), keeps_others=how in ("right", "outer")
+        left, right = chained(self, keys.sided, 1, mine), chained(other, keys.sided, 0, others)
+        sides = Bag([*expressions_of(right), *expressions_of(left)])
+        groups = shuffled(sides, keys.whole, max(self.npartitions, other.npartitions))
+        return chained(
+            groups, keys.paired, keeps_mine=how in ("left", "outer"), keeps_others=how in ("right", "outer")
         )
 
     def product(self, other: Bag) -> Bag:
         """Return the Cartesian product of this bag and another bag, as pairs."""
         only_bags([other])
-        return Bag(call(itertools.product, a, b) for a in self._expressions for b in other._expressions)
+        return Bag(call(itertools.product, a, b) for a in self._expressions for b in expressions_of(other))
 
-    def sort(self, key: Any = None, reverse: bool = False, npartitions: int | None = None) -> Bag:
+    def sort(self, key: object = None, reverse: bool = False, npartitions: int | None = None) -> Bag:
         """Sort the elements. The sort is stable.
 
         Examples
@@ -624,12 +600,12 @@ class Bag(Lazy):
 
     def to_textfiles(
         self,
-        path: Any,
+        path: Paths,
         name_function: Callable[[int], String] | None = None,
         compression: String | None = "infer",
         encoding: String | None = "utf-8",
         compute: bool = True,
-        storage_options: Mapping[String, Any] | None = None,
+        storage_options: Options = None,
         last_endline: bool = False,
         **settings: Unpack[Settings],
     ) -> Any:
@@ -648,15 +624,8 @@ class Bag(Lazy):
 
         Notes
         -----
-        Workers write temporary files into hidden directories called ``.NAME.unfinished``. The files are
-        renamed when all of them are complete, so a failed computation changes no output. Ctrl-C waits for the
-        renaming to finish. A killed program leaves temporary files behind. Bags never read them, and the next
-        run removes them. With ``compute=False``, each file is renamed on its own.
-
-        In an object store, renaming is a copy followed by a delete, so you need both permissions. A missing
-        bucket is created, as in dask.bag. A local file that is replaced keeps its mode, and symbolic links
-        are followed. An output file cannot replace a directory or a device, and cannot be in an archive or on
-        a web server.
+        The files are renamed into place when all of them are complete, so a failed computation changes no output.
+        "Writing files" in the manual's page on bags has the details.
         """
         check_compression(compression)
         output = _writing.Output(path, self.npartitions, name_function, storage_options, ".part")
@@ -672,12 +641,12 @@ class Bag(Lazy):
 
     def to_parquet(
         self,
-        path: Any,
+        path: Paths,
         name_function: Callable[[int], String] | None = None,
         *,
-        schema: Any = None,
+        schema: object = None,
         compression: String | None = "snappy",
-        storage_options: Mapping[String, Any] | None = None,
+        storage_options: Options = None,
         **settings: Unpack[Settings],
     ) -> list[String]:
         """Write a bag of dicts to one Parquet file per partition, and return the paths.
@@ -700,7 +669,7 @@ class Bag(Lazy):
             [call(_parquet.draft, *file, schema, compression, storage_options) for file in files], **settings
         )
 
-    def to_dataframe(self, meta: Any = None, columns: Sequence[String] | None = None) -> Item:
+    def to_dataframe(self, meta: object = None, columns: Sequence[String] | None = None) -> Item:
         """Return a lazy `Item` whose `compute` returns a pandas DataFrame.
 
         The elements can be tuples, dicts or single values. `meta` gives the names and types of the columns as
@@ -715,23 +684,44 @@ class Bag(Lazy):
         return delayed_parts(self._expressions, {})
 
 
-def _maker(initial: Any) -> Function | None:
+def chained(bag: B, function: Function, *args: Expression, **kwds: Expression) -> B:
+    """Apply a function to each partition of a bag, as its last positional argument."""
+    return type(bag)(call(function, *args, part, **kwds) for part in expressions_of(bag))
+
+
+def by_key(pairs: Bag, merge: keys.Merge, split_every: SplitEvery, npartitions: int) -> Bag:
+    """Merge the values that the partitions of a bag of pairs have for the same keys."""
+    if positive(npartitions, "npartitions") > 1:
+        return shuffled(pairs, merge, npartitions)
+    # A single partition needs no shuffle: the partitions' results are merged in a tree.
+    parts = tree(
+        list(map(once, expressions_of(pairs))), split_every, functools.partial(call, keys.merged, merge)
+    )
+    return Bag([call(keys.merged, merge, *parts)])
+
+
+def shuffled(pairs: Bag, merge: keys.Merge, count: int) -> Bag:
+    """Bring the pairs of each key to one of `count` partitions, and merge their values."""
+    return Bag(plans.shuffle(expressions_of(pairs), merge, count))
+
+
+def _initial_factory(initial: Any) -> Function | None:
     """Return the function that gives each key its own initial value, which a fold may change."""
     if initial is MISSING:
         return None
     if type(initial) in (int, float):
         return functools.partial(operator.pos, initial)  # much faster than a copy
-    maker: Function = initial if callable(initial) else functools.partial(copy.deepcopy, initial)
-    return maker
+    factory: Function = initial if callable(initial) else functools.partial(copy.deepcopy, initial)
+    return factory
 
 
-def _partial(func: Function, kwargs: Mapping[str, Any]) -> Any:
+def _partial(func: Function, kwargs: Mapping[str, object]) -> Expression:
     """Return a function with some arguments, as a part of an expression."""
     named = {name: as_expression(value) for name, value in kwargs.items()}
     return call(functools.partial, func, **named) if named else func
 
 
-def map_bags(func: Function, /, *args: Any, **kwargs: Any) -> Bag:
+def map_bags(func: Function, /, *args: object, **kwargs: object) -> Bag:
     """Apply a function to the elements of one or several bags: see `Bag.map`.
 
     Examples
@@ -758,7 +748,7 @@ def map_bags(func: Function, /, *args: Any, **kwargs: Any) -> Bag:
     )
 
 
-def together(args: Iterable[Any], expression: Callable[..., Any], *, pairs: bool = False) -> Bag:
+def together(args: Iterable[object], expression: Callable[..., Expression], *, pairs: bool = False) -> Bag:
     """Return a bag whose expressions each take one partition from every bag in `args`.
 
     `pairs` says whether the expression pairs up the elements of those partitions.
@@ -770,23 +760,24 @@ def together(args: Iterable[Any], expression: Callable[..., Any], *, pairs: bool
         raise ValueError(
             f"bags must have the same number of partitions, not {[bag.npartitions for bag in bags]}"
         )
-    sides: Sequence[Sequence[Any]] = [bag._expressions for bag in bags]
+    sides: Sequence[Sequence[Expression]] = list(map(expressions_of, bags))
     if pairs:
         sides, pairing = in_step(sides)
         expression = functools.partial(expression, pairing=pairing)
     return type(bags[0])(itertools.starmap(expression, zip(*sides, strict=True)))
 
 
-def only_bags(values: Iterable[Any]) -> list[Bag]:
+def only_bags(values: Iterable[object]) -> list[Bag]:
     """Return the values as a list, or raise `TypeError` if one is not a bag."""
-    bags = list(values)
-    for bag in bags:
-        if not isinstance(bag, Bag):
-            raise TypeError(f"expected a bag, not {type(bag).__name__}: create one with from_sequence")
+    bags = []
+    for value in values:
+        if not isinstance(value, Bag):
+            raise TypeError(f"expected a bag, not {type(value).__name__}: create one with from_sequence")
+        bags.append(value)
     return bags
 
 
-def map_partitions(func: Function, /, *args: Any, **kwargs: Any) -> Bag:
+def map_partitions(func: Function, /, *args: object, **kwargs: object) -> Bag:
     """Apply a function to the partitions of one or several bags: see `Bag.map_partitions`.
 
     Examples
@@ -797,7 +788,7 @@ def map_partitions(func: Function, /, *args: Any, **kwargs: Any) -> Bag:
     """
     names = list(kwargs)
 
-    def expression(*parts: Any) -> Call:
+    def expression(*parts: Expression) -> Call:
         rest = iter(parts)
         values = [
             call(as_returned, next(rest)) if isinstance(arg, Bag) else as_expression(arg)

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, SupportsIndex
 from coterie.bag._tasks import Stored
 from coterie.exceptions import WorkerDiedError
 
-#: The most bundles into which a task divides its input.
+#: The maximum number of bundles into which a task divides its input.
 FAN_OUT = 32
 
 
@@ -42,7 +42,7 @@ class Bundle(NamedTuple):
     #: Where each pickle starts, and where the last one ends.
     offsets: array[int]
 
-    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
         # Dask and Ray send and spill such a buffer without a copy.
         data = pickle.PickleBuffer(self.data) if int(protocol) >= 5 else bytes(self.data)
         return Bundle, (data, self.streams, self.offsets)
@@ -54,7 +54,7 @@ class Bundle(NamedTuple):
             yield self.streams[index], data[self.offsets[index] : self.offsets[index + 1]]
 
 
-def bundle_of(pickles: Iterable[tuple[int, Any]]) -> Bundle:
+def bundle_of(pickles: Iterable[tuple[int, bytes | memoryview]]) -> Bundle:
     """Join pickles, each of which comes with its stream. Those of a stream keep their order."""
     ordered = sorted(pickles, key=operator.itemgetter(0))
     blobs = [blob for _, blob in ordered]
@@ -62,7 +62,7 @@ def bundle_of(pickles: Iterable[tuple[int, Any]]) -> Bundle:
     return Bundle(b"".join(blobs), array("q", [stream for stream, _ in ordered]), offsets)
 
 
-def checksum(value: Any) -> int:
+def checksum(value: object) -> int:
     """Return the checksum of a bundle or of a stored stream; 0 for anything else."""
     result = 0
     buffers: Any = value if type(value) is Bundle else value.extents if type(value) is Stored else ()
@@ -71,7 +71,9 @@ def checksum(value: Any) -> int:
     return result
 
 
-def regrouped(cuts: Sequence[int], bundles: list[Bundle], checksums: Sequence[int] = ()) -> list[Any]:
+def regrouped(
+    cuts: Sequence[int], bundles: list[Bundle], checksums: Sequence[int] = ()
+) -> list[Bundle | list[int]]:
     """Return a bundle for the streams between each two cuts, and then the sizes of these bundles."""
     if checksums and list(map(checksum, bundles)) != list(checksums):
         raise ChangedError
@@ -90,7 +92,7 @@ def stream(index: int, *bundles: Bundle) -> Stored:
 
 
 def fan_out(ranges: int) -> int:
-    """Return into how many ranges a round divides streams, so that the fewest rounds reach this number."""
+    """Return the fan-out for each round that divides the streams into `ranges` ranges in the fewest rounds."""
     rounds = next(count for count in itertools.count(1) if FAN_OUT**count >= ranges)
     return min(math.ceil(ranges ** (1 / rounds)), FAN_OUT)
 

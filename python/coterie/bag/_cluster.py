@@ -1,7 +1,7 @@
 """Bags on a cluster. Their tasks become a graph, and the stored results stay on the workers as pickles.
 
 The graph is interrupted after the senders of each shuffle. Their sizes decide how their bundles are regrouped, and
-their checksums reveal a sender that gives other elements when it is computed again.
+their checksums reveal a sender that gives different elements when it is computed again.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from coterie.bag import _bundles as bundles, _csv, _elements as each, _tasks as 
 from coterie.bag._explained import operation
 from coterie.bag._local import Run
 from coterie.bag._plans import even_cuts
-from coterie.bag._tasks import Call, Held, Piece, Stored, Task, call, leaves
+from coterie.bag._tasks import Call, Expression, Held, Piece, Stored, Task, call, leaves, map_leaves
 
 T = TypeVar("T")
 
@@ -29,9 +29,9 @@ T = TypeVar("T")
 _BUNDLED, _BUNDLED_SHARE = 1 << 25, 1 / 32
 # How often a computation starts over because the input of a shuffle has changed.
 _RESTARTS = 2
-#: The least memory that each task gets by default if its worker has room, since the workers may be hundreds.
+#: The default minimum of memory for each task, if its worker has room. An equal share is too little with many workers.
 TASK_MEMORY = 1 << 28
-# The functions of the tasks that are no shuffles.
+# The functions of the tasks that are not shuffles.
 _UNSHUFFLED = tasks.alone, each.accumulated
 
 # The elements that a task has skipped, and its warnings.
@@ -45,8 +45,24 @@ class _Column(NamedTuple):
     end: int
     sources: Sequence[graph.Source]
     sizes: Sequence[int]
-    #: Only for the senders' own bundles. Regrouping gives the same each time.
+    #: Only for the senders' own bundles. Regrouping is deterministic.
     checksums: Sequence[int] = ()
+
+
+class _Unmeasured(NamedTuple):
+    """A column of a shuffle whose sizes are not known yet: item `position` of each of the `size_lists`."""
+
+    task: Task
+    column: _Column
+    size_lists: list[graph.Output]
+    position: int
+
+
+class _Work(NamedTuple):
+    """The input of a task on a worker, except for its dependencies."""
+
+    expression: Expression
+    budget: int
 
 
 class ClusterRun(Run):
@@ -55,18 +71,18 @@ class ClusterRun(Run):
     def __init__(self, engine: graph.Engine, budget: int, progress: bool | Watcher) -> None:
         super().__init__(None, budget, shares_files=False)
         self._engine, self._progress = engine, progress
-        # For each stream of a task an expression, whose leaves are held on the workers.
-        self._streams: dict[Task, list[Any]] = {}
+        # An expression for each stream of a task. Its leaves are held on the workers.
+        self._streams: dict[Task, list[Expression]] = {}
         self._names: dict[Task, str] = {}
         self._reports: list[graph.Output] = []
         # By the ids of the arguments, which are kept so that no id is reused.
-        self._arguments: dict[tuple[int, ...], tuple[list[Any], graph.Shared]] = {}
+        self._arguments: dict[tuple[int, ...], tuple[list[object], graph.Shared]] = {}
         self._keeps_all = False
 
-    def results(self, expressions: Sequence[Any], *, one_by_one: bool = False) -> Iterator[Any]:
+    def results(self, expressions: Sequence[Expression], *, one_by_one: bool = False) -> Iterator[Any]:
         remote = list(filter(tasks.needs_workers, expressions))
 
-        def begin() -> Iterator[Any]:
+        def begin() -> Iterator[object]:
             handles = self._run(
                 [self._task(*task, _result) for task in self._named(remote)], waits=not one_by_one
             )
@@ -78,7 +94,7 @@ class ClusterRun(Run):
         for expression in expressions:
             yield next(values) if tasks.needs_workers(expression) else expression
 
-    def _fetched(self, handles: list[graph.Handle], count: int) -> Iterator[Any]:
+    def _fetched(self, handles: list[graph.Handle], count: int) -> Iterator[object]:
         """Yield results, which come `count` at a time, and are then freed on the workers."""
         while handles:
             with tasks.located():
@@ -88,26 +104,32 @@ class ClusterRun(Run):
                 yield pickle.loads(pickled)
             del handles[:count]
 
-    def prepared(self, expressions: Sequence[Any]) -> list[Any]:
+    def prepared(self, expressions: Sequence[Expression]) -> list[Expression]:
         self._keeps_all = True
         self._attempted(expressions, lambda: self._run([]))
         return list(map(self._bound, expressions))
 
-    def stored(self, expressions: Sequence[Any]) -> list[Any]:
+    def stored(self, expressions: Sequence[Expression]) -> Sequence[Stored | Held]:
         def store() -> list[graph.Handle]:
             named = self._named([call(tasks.alone, part) for part in expressions])
             return self._run([self._outputs(name, part, 1)[0] for name, part in named])
 
         return list(map(Held, self._attempted(expressions, store)))
 
+    def fixed_tasks(self, parts: Sequence[Expression]) -> list[graph.Task]:
+        """Return a task for the list of each partition's elements. The partitions must need no shuffle."""
+        self._finish(parts)
+        named = self._named([call(tasks.concrete, part) for part in parts])
+        return [self._task(name, expression, _elements) for name, expression in named]
+
     def failed(self, error: BaseException) -> None:
         # A notebook keeps the last error, whose traceback would keep the values on the workers.
         self._streams.clear()
         self._reports.clear()
-        for raised in (error, error.__context__ or error):  # the second is the cluster's own
+        for raised in (error, error.__context__ or error):  # the context is the cluster's own error
             traceback.clear_frames(raised.__traceback__)
 
-    def _attempted(self, expressions: Sequence[Any], last_step: Callable[[], T]) -> T:
+    def _attempted(self, expressions: Sequence[Expression], last_step: Callable[[], T]) -> T:
         """Run the tasks that expressions need, and then a last step. Start over if the input of a shuffle changes."""
         # After an earlier call, the caller may have elements that would not fit those of a new shuffle.
         restarts = 0 if self._names else _RESTARTS
@@ -123,7 +145,7 @@ class ClusterRun(Run):
                 self._names.clear()
 
     def _run(
-        self, sources: Sequence[graph.Source], later: Iterable[Any] = (), *, waits: bool = True
+        self, sources: Sequence[graph.Source], later: Iterable[Expression] = (), *, waits: bool = True
     ) -> list[graph.Handle]:
         """Run the graph for some values, and for the streams that `later` expressions need."""
         if not self._keeps_all:
@@ -142,10 +164,11 @@ class ClusterRun(Run):
         return handles[len(reports) + len(kept) :]
 
     def _note(self, report: Report) -> None:
-        self._skipped |= report[0]
-        self._warnings |= dict.fromkeys(report[1])
+        skipped, warnings = report
+        self._skipped |= skipped
+        self._warnings |= dict.fromkeys(warnings)
 
-    def _finish(self, expressions: Iterable[Any]) -> None:
+    def _finish(self, expressions: Iterable[Expression]) -> None:
         """Add the tasks that expressions need to the graph, and run it up to the last shuffle."""
         expressions = list(expressions)
         steps = list(tasks.steps(expressions, self._streams))
@@ -164,17 +187,20 @@ class ClusterRun(Run):
                 later = [task.expression for step in steps for task in step if task not in self._names]
                 self._shuffle(self._send(sent, expressions + later), expressions + later)
 
-    def _send(self, sent: dict[Task, list[graph.Task]], later: list[Any]) -> list[tuple[Task, _Column]]:
+    def _send(
+        self, sent: dict[Task, list[graph.Task]], later: list[Expression]
+    ) -> list[tuple[Task, _Column]]:
         """Run the senders of shuffles, and return their bundles."""
         senders = list(itertools.chain(*sent.values()))
         handles = self._run([sender[output] for output in (0, 1) for sender in senders], later)
         outcomes = zip(handles, self._engine.fetch(handles[len(senders) :]), strict=False)
-        columns, versions = [], dict[Any, int]()
+        columns, versions = [], dict[object, int]()
         for task, own in sent.items():
             rows = []
             for sender, (handle, (size, checksum, inputs, report)) in zip(own, outcomes, strict=False):
-                # Senders must agree on what they share, such as the bounds of a sort.
-                if list(map(versions.setdefault, sender.args[1], inputs)) != inputs:
+                # Senders must agree on their shared inputs, such as the bounds of a sort.
+                _, dependencies = sender.args
+                if list(map(versions.setdefault, dependencies, inputs)) != inputs:
                     raise bundles.ChangedError
                 self._note(report)
                 rows.append((handle, size, checksum))
@@ -182,7 +208,7 @@ class ClusterRun(Run):
             columns.append((task, _Column(0, task.count, *zip(*rows, strict=True))))
         return columns
 
-    def _shuffle(self, columns: list[tuple[Task, _Column]], later: list[Any]) -> None:
+    def _shuffle(self, columns: list[tuple[Task, _Column]], later: list[Expression]) -> None:
         """Regroup bundles in rounds, until each column is a single stream or is small enough for one task.
 
         Each round but the last runs at once. The next one is planned with its sizes, because they may be very uneven:
@@ -204,16 +230,16 @@ class ClusterRun(Run):
                 for index, (first, last) in enumerate(itertools.pairwise(cuts)):
                     column = _Column(first, last, [part[index] for part in parts], ())
                     if width < ranges:
-                        unfinished.append((task, column, [part[width] for part in parts], index))
+                        unfinished.append(_Unmeasured(task, column, [part[width] for part in parts], index))
                     else:
                         self._streams[task][first:last] = _streams_of(name, column)
             columns, spread = self._measured(unfinished, later) if unfinished else [], 1
 
-    def _measured(self, unfinished: list[Any], later: list[Any]) -> list[tuple[Task, _Column]]:
+    def _measured(self, unfinished: list[_Unmeasured], later: list[Expression]) -> list[tuple[Task, _Column]]:
         """Run a round of a shuffle, and return its columns without their empty bundles."""
-        reports = list({report: None for _, _, own, _ in unfinished for report in own})
+        reports = list({report: None for one in unfinished for report in one.size_lists})
         handles = self._run(
-            [*reports, *(one for _, column, _, _ in unfinished for one in column.sources)], later
+            [*reports, *(source for one in unfinished for source in one.column.sources)], later
         )
         sizes = dict(zip(reports, self._engine.fetch(handles[: len(reports)]), strict=True))
         remaining, columns = iter(handles[len(reports) :]), []
@@ -234,7 +260,7 @@ class ClusterRun(Run):
                 totals.append(own)
                 carry = Held(last)
             return totals
-        if _has_remarks(expression):
+        if _may_report(expression):
             task = self._task(name, expression, _reported, outputs=count + 1)
             self._reports.append(task[count])
         elif count == 1:
@@ -243,71 +269,55 @@ class ClusterRun(Run):
             task = self._task(name, expression, _several, outputs=count)
         return [task[index] for index in range(count)]
 
-    def _named(self, expressions: list[Any]) -> list[tuple[str, Any]]:
+    def _named(self, expressions: Sequence[Expression]) -> list[tuple[str, Any]]:
         """Return the name and the expression for each task of a step."""
         names = [operation(expression, self._names) for expression in expressions]
         return list(zip(names, self._sharing(expressions), strict=True))
 
     def _task(
-        self, name: str, expression: Any, function: Callable[..., Any], outputs: int | None = None
+        self, name: str, expression: Expression, function: each.Function, outputs: int | None = None
     ) -> graph.Task:
         """Return the task in which one of the functions below evaluates an expression."""
-        slots: dict[Any, int] = {}
+        slots: dict[object, int] = {}
 
-        def slotted(part: Any) -> Any:
-            if type(part) is Call:
-                return part.changed(slotted)
+        def slotted(part: Expression) -> Expression:
             if type(part) is Stored:  # persisted here, in a file that the workers cannot open
                 return Stored(None, list(part.pickles()))
             source = part.source if type(part) is Held else part
             is_input = isinstance(source, (graph.Source, graph.Shared))
             return tasks.Slot(slots.setdefault(source, len(slots))) if is_input else part
 
-        # In a tuple, as a graph looks into lists.
-        work = slotted(self._bound(expression)), self._budget
+        work = _Work(map_leaves(slotted, self._bound(expression)), self._budget)
         return graph.Task(name, function, work, list(slots), outputs=outputs)
 
-    def _bound(self, expression: Any) -> Any:
-        if type(expression) is Piece:
-            return self._streams[expression.task][expression.stream]
-        return expression.changed(self._bound) if type(expression) is Call else expression
+    def _result_of(self, piece: Piece) -> Expression:
+        return self._streams[piece.task][piece.stream]
 
-    def _sharing(self, expressions: list[Any]) -> list[Any]:
+    def _sharing(self, expressions: Sequence[Expression]) -> Sequence[Expression]:
         """Take arguments out of the expressions that have them in common, so that they are pickled once."""
-        users, objects = defaultdict[int, set[int]](set), {}
-        for index, expression in enumerate(expressions):
-            for leaf in leaves([expression]):
-                if type(leaf) not in (Piece, Held, Stored, int, bool, type(None)):
-                    users[id(leaf)].add(index)
-                    objects[id(leaf)] = leaf
-        # Those of the same tasks are pickled together, so that what they share stays one object.
-        groups = defaultdict[frozenset[int], list[int]](list)
-        for address, indexes in users.items():
-            if len(indexes) > 1:
-                groups[frozenset(indexes)].append(address)
+        # Arguments of the same tasks are pickled together, so that an object that they share stays one object.
+        groups = defaultdict[frozenset[int], list[object]](list)
+        for leaf, users in tasks.common_leaves(expressions):
+            if type(leaf) not in (Piece, Held, Stored, int, bool, type(None)):
+                groups[users].append(leaf)
         calls: dict[int, Call] = {}
-        for addresses in map(tuple, groups.values()):
+        for values in groups.values():
+            addresses = tuple(map(id, values))
             if addresses not in self._arguments:
-                values = [objects[address] for address in addresses]
                 self._arguments[addresses] = values, graph.Shared(values)
             _, shared = self._arguments[addresses]
             calls |= {address: call(operator.getitem, shared, at) for at, address in enumerate(addresses)}
-
-        def changed(part: Any) -> Any:
-            return part.changed(changed) if type(part) is Call else calls.get(id(part), part)
-
-        return list(map(changed, expressions)) if calls else expressions
+        if not calls:
+            return expressions
+        return [map_leaves(lambda leaf: calls.get(id(leaf), leaf), expression) for expression in expressions]
 
 
-def fixed_graph(parts: Sequence[Any]) -> list[graph.Task] | None:
+def fixed_graph(parts: Sequence[Expression]) -> list[graph.Task] | None:
     """Return a task for the list of each partition's elements; None if a shuffle would have to interrupt the graph."""
     if any(task.expression.function not in _UNSHUFFLED for step in tasks.steps(parts) for task in step):
         return None
     run = ClusterRun(cast("graph.Engine", None), TASK_MEMORY, progress=False)  # only shuffles use the engine
-    run._finish(parts)
-    return [
-        run._task(*task, _elements) for task in run._named([call(tasks.concrete, part) for part in parts])
-    ]
+    return run.fixed_tasks(parts)
 
 
 def _streams_of(name: str, column: _Column) -> list[Call]:
@@ -319,54 +329,56 @@ def _streams_of(name: str, column: _Column) -> list[Call]:
     return [call(bundles.stream, index, *held) for index in range(start, end)]
 
 
-def _has_remarks(expression: Any) -> bool:
+def _may_report(expression: Expression) -> bool:
     """Return whether an expression may skip elements, or warn."""
     return type(expression) is Call and (
         "skips" in expression.kwds
         or expression.function is _csv.rows
-        or any(map(_has_remarks, (*expression.args, *expression.kwds.values())))
+        or any(map(_may_report, (*expression.args, *expression.kwds.values())))
     )
 
 
-# What workers run
+# Functions that run on the workers
 
 
-def _reported(work: tuple[Any, int], inputs: list[Any]) -> list[Any]:
+def _reported(work: _Work, inputs: list[object]) -> list[Any]:
     """Return the streams of an expression, and then a report."""
     warnings: list[str] = []
-    extents, skipped = tasks.work(inputs, None, work[1], call(tasks.store, work[0]), warnings)
+    extents, skipped = tasks.work(inputs, None, work.budget, call(tasks.store, work.expression), warnings)
     # A stream that was passed on unchanged may be a view of a bundle.
     return [*(Stored(None, list(map(bytes, stream))) for stream in extents), (skipped, warnings)]
 
 
-def _several(work: tuple[Any, int], inputs: list[Any]) -> list[Any]:
+def _several(work: _Work, inputs: list[object]) -> list[object]:
     return _reported(work, inputs)[:-1]
 
 
-def _single(work: tuple[Any, int], inputs: list[Any]) -> Any:
+def _single(work: _Work, inputs: list[object]) -> object:
     return _reported(work, inputs)[0]
 
 
-def _sent(work: tuple[Any, int], inputs: list[Any]) -> list[Any]:
+def _sent(work: _Work, inputs: list[object]) -> list[object]:
     """Return the bundle of a sender; and its size, its checksum, the checksums of the inputs, and a report."""
     *streams, report = _reported(work, inputs)
     bundle = bundles.bundle_of((index, blob) for index, one in enumerate(streams) for blob in one.extents)
     return [bundle, (len(bundle.data), bundles.checksum(bundle), list(map(bundles.checksum, inputs)), report)]
 
 
-def _result(work: tuple[Any, int], inputs: list[Any]) -> tuple[bytes, Report]:
+def _result(work: _Work, inputs: list[object]) -> tuple[bytes, Report]:
     warnings: list[str] = []
-    value, skipped = tasks.work(inputs, None, work[1], work[0], warnings)
+    value, skipped = tasks.work(inputs, None, work.budget, work.expression, warnings)
     # Pickled here, because Dask and Ray would return arrays that are read-only.
     return bytes(tasks.dump(value)), (skipped, warnings)
 
 
-def _elements(work: tuple[Any, int], inputs: list[Any]) -> Any:
+def _elements(work: _Work, inputs: list[object]) -> object:
     with tasks.located():
-        return tasks.work(inputs, None, work[1], work[0])[0]
+        return tasks.work(inputs, None, work.budget, work.expression)[0]
 
 
-def _continued(function: each.Function, carry: Any, part: Any, is_later: bool) -> tuple[list[Any], list[Any]]:
+def _continued(
+    function: each.Function, carry: Iterable[object], part: Iterable[object], is_later: bool
+) -> tuple[list[object], list[object]]:
     """Return the running totals of a partition, and the last one for the next partition."""
     start = tuple(carry)
     (totals,) = each.accumulated(function, start, part)

@@ -12,11 +12,12 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from importlib import import_module
 from pathlib import PurePath
-from typing import Any
+from types import ModuleType
+from typing import IO, Any
 
 from coterie.exceptions import ConfigError
 
-# How the files of each compression start. The second form of zstd is a skippable frame.
+# The magic number of each compression format. The second form of zstd is a skippable frame.
 _MAGIC = {
     "gzip": rb"\x1f\x8b",
     "bz2": rb"BZh[1-9](1AY&SY|\x17rE8P\x90)",
@@ -24,7 +25,7 @@ _MAGIC = {
     "zstd": rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18",
 }
 _ENDINGS = {".gz": "gzip", ".gzip": "gzip", ".bz2": "bz2", ".xz": "xz", ".zst": "zstd", ".zstd": "zstd"}
-# The beginnings of those, as in a file that is truncated within them.
+# Prefixes of the magic numbers, to recognize a file that is truncated within its magic number.
 _STUBS = (b"\x1f", b"\xfd7zXZ", b"\x28\xb5\x2f", *(b"BZh%d1AY&S" % level for level in range(1, 10)))
 _CHUNK = 1 << 16
 
@@ -44,7 +45,7 @@ def without_ending(path: str) -> str:
     return path.rpartition(".")[0] if _named(path) else path
 
 
-def _library(kind: str) -> Any:
+def _library(kind: str) -> ModuleType:
     if kind != "zstd":
         return {"gzip": gzip, "bz2": bz2, "xz": lzma}[kind]
     for name in ("compression.zstd", "backports.zstd", "zstandard"):
@@ -57,16 +58,16 @@ def _library(kind: str) -> Any:
     )
 
 
-def compressing(file: Any, kind: str | None, path: str) -> Any:
+def compressing(file: IO[bytes], kind: str | None, path: str) -> Any:
     """Return a file that writes to another one; ``"infer"`` takes the compression from the ending of `path`."""
     kind = _named(path) if kind == "infer" else kind
     if kind == "gzip":
-        # Its header would have the name of the draft.
+        # The empty name keeps the draft's name out of the header.
         return gzip.GzipFile("", "wb", fileobj=file)
     return file if kind is None else _library(kind).open(file, "wb")
 
 
-def decompressed(file: Any, kind: str | None, path: str) -> Any:
+def decompressed(file: IO[bytes], kind: str | None, path: str) -> IO[bytes]:
     """Return the content of a file; ``"infer"`` takes the compression from its first bytes."""
     if kind == "infer":
         head, file = peeked(file, 10)
@@ -76,15 +77,15 @@ def decompressed(file: Any, kind: str | None, path: str) -> Any:
     return file if kind is None else stream_of(_content(file, kind, path))
 
 
-def _content(file: Any, kind: str, path: str) -> Iterator[bytes]:
+def _content(file: IO[bytes], kind: str, path: str) -> Iterator[bytes]:
     library = _library(kind)
     try:
         if kind == "gzip":
             with gzip.open(file) as members:
                 yield from chunks_of(members.read)
         else:
-            # The files of these libraries end without an error at padding or a damaged later frame, and those
-            # of zstandard also where a frame is truncated.
+            # The file classes of these libraries stop silently at padding or at a damaged later frame, and
+            # zstandard's also where a frame is truncated.
             name = {"bz2": "BZ2Decompressor", "xz": "LZMADecompressor", "zstd": "ZstdDecompressor"}[kind]
             yield from _frames(chunks_of(file.read), getattr(library, name))
     except Exception as error:
@@ -109,7 +110,7 @@ def _frames(chunks: Iterator[bytes], decompressor: Callable[[], Any]) -> Iterato
             return
 
 
-def peeked(file: Any, count: int) -> tuple[bytes, Any]:
+def peeked(file: IO[bytes], count: int) -> tuple[bytes, IO[bytes]]:
     """Return the first bytes of a newly opened file, and a file object that still yields all bytes."""
     head = file.read(count)
     if not file.seekable():
@@ -123,7 +124,7 @@ def chunks_of(read: Callable[[int], bytes]) -> Iterator[bytes]:
     return iter(functools.partial(read, _CHUNK), b"")
 
 
-def stream_of(chunks: Iterable[bytes]) -> Any:
+def stream_of(chunks: Iterable[bytes]) -> IO[bytes]:
     """Return pieces as a file that is not seekable."""
     return io.BufferedReader(_Chunks(chunks), _CHUNK)
 

@@ -5,11 +5,10 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Iterable
-from typing import Any
 
 from coterie.bag import _elements as each
 from coterie.bag._bag import Bag, only_bags, together
-from coterie.bag._lazy import as_expression
+from coterie.bag._lazy import as_expression, expressions_of
 from coterie.bag._plans import even_cuts, positive
 from coterie.bag._tasks import call
 
@@ -35,11 +34,11 @@ def concat(bags: Iterable[Bag]) -> Bag:
     >>> bag.concat([bag.range(2, npartitions=1), bag.from_sequence("ab")]).compute()
     [0, 1, 'a', 'b']
     """
-    return Bag(part for bag in only_bags(bags) for part in bag._expressions)
+    return Bag(part for bag in only_bags(bags) for part in expressions_of(bag))
 
 
 def from_sequence(
-    seq: Iterable[Any], partition_size: int | None = None, npartitions: int | None = None
+    seq: Iterable[object], partition_size: int | None = None, npartitions: int | None = None
 ) -> Bag:
     """Create a bag from a sequence.
 
@@ -76,7 +75,7 @@ def bag_range(n: int, npartitions: int) -> Bag:
     return Bag(range(start, end) for start, end in itertools.pairwise(cuts))
 
 
-def from_delayed(values: Any) -> Bag:
+def from_delayed(values: object) -> Bag:
     """Create a bag from `dask.delayed` objects. Each object computes the elements of one partition.
 
     Futures of a `distributed.Client` are accepted, too. The bag is then computed on their cluster.

@@ -7,16 +7,22 @@ import csv
 import itertools
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coterie.bag._files import Text, counted_back, cut, lines
 from coterie.bag._tasks import here, warn
 
+if TYPE_CHECKING:
+    from _csv import Reader
+
+# The settings of `csv.reader`.
+Dialect = dict[str, Any]
+
 _DELIMITERS = ",;\t|"
 # How many lines show the layout of a file.
 _SAMPLE = 100
-# The most characters in a cell. Without a limit, an unclosed quote would load a file of any size.
+# The maximum length of a cell. Without a limit, an unclosed quote would load a file of any size.
 _CELL = 1 << 27
 
 
@@ -24,16 +30,15 @@ class Format(NamedTuple):
     """The caller's settings for the files."""
 
     skiprows: int
-    fieldnames: list[Any] | None
-    restkey: Any
-    restval: Any
-    #: The settings of `csv.reader`.
-    dialect: dict[str, Any]
+    fieldnames: list[object] | None
+    restkey: object
+    restval: object
+    dialect: Dialect
 
 
 class _Layout(NamedTuple):
-    names: list[Any]
-    dialect: dict[str, Any]
+    names: Sequence[object]
+    dialect: Dialect
     #: The lines before the first row.
     header: list[str]
 
@@ -53,7 +58,7 @@ def blocks(
     return [(first, given, layout), *((part, given, layout._replace(header=[])) for part in later)]
 
 
-def rows(text: Text, given: Format, layout: _Layout | None = None) -> Iterator[dict[Any, Any]]:
+def rows(text: Text, given: Format, layout: _Layout | None = None) -> Iterator[dict[object, object]]:
     """Yield the rows of a file, or of a block, as dicts."""
     source = lines(text)
     if layout is None:
@@ -64,10 +69,10 @@ def rows(text: Text, given: Format, layout: _Layout | None = None) -> Iterator[d
     if list(itertools.islice(source, len(header))) != header:
         raise OSError(f"{text.shown} has another header than when the bag was created: create the bag again")
     for cells in _records(source, dialect, text):
-        # A blank line. One with delimiters is a record whose cells are empty.
+        # Skip a blank line. A line with only delimiters is a record with empty cells.
         if not cells or (len(cells) == 1 < width and not _filled(cells)):
             continue
-        row: dict[Any, Any] = dict(zip(names, cells, strict=False))
+        row: dict[object, object] = dict(zip(names, cells, strict=False))
         if len(cells) < width:
             row |= dict.fromkeys(names[len(cells) :], given.restval)
         elif len(cells) > width and _filled(cells) > width:
@@ -83,15 +88,15 @@ def _recounted(head: list[str], text: Text) -> Iterator[str]:
     here.location = location
 
 
-def _reader(source: Iterable[str], dialect: dict[str, Any]) -> Any:
+def _reader(source: Iterable[str], dialect: Dialect) -> Reader:
     csv.field_size_limit(max(csv.field_size_limit(), _CELL))
     return csv.reader(source, **dialect)
 
 
-def _records(source: Iterable[str], dialect: dict[str, Any], text: Text) -> Iterator[list[str]]:
+def _records(source: Iterable[str], dialect: Dialect, text: Text) -> Iterator[list[str]]:
     """Yield the cells of each row. Raise an error if an unclosed quote swallows the following rows."""
     taken: list[str] = []
-    # With the added line, a quote that is open in the last line spans several, too.
+    # The added line makes an unclosed quote in the last line span several lines, like any other.
     for cells in _reader(itertools.filterfalse(taken.append, itertools.chain(source, ["\n"])), dialect):
         # Only such rows are read strictly: within a line, `"12" pizza` loses no data.
         if len(taken) > 1:
@@ -120,7 +125,7 @@ def _layout(head: list[str], given: Format, text: Text) -> _Layout:
         else [dialect | {"delimiter": each} for each in _DELIMITERS if each not in dialect.values()]
     )
     tables = [_Table(head[start:], choice) for choice in choices]
-    # Of equals the first one wins, which is the comma.
+    # In a tie, the first delimiter wins, which is the comma.
     table = max(tables, key=_Table.score)
     if given.fieldnames is not None:
         width = len(given.fieldnames)
@@ -166,18 +171,19 @@ def _check_doubts(table: _Table, tables: list[_Table], given: Format, start: int
 class _Table:
     """The first rows of a file that are not empty, as one dialect reads them."""
 
-    def __init__(self, head: list[str], dialect: dict[str, Any]) -> None:
+    def __init__(self, head: list[str], dialect: Dialect) -> None:
         self.dialect, self.header_end = dialect, len(head)
         self.rows: list[list[str]] = []
-        self._starts: list[int] = []
+        # The line on which each row starts.
+        self.starts: list[int] = []
         reader, start = _reader(head, dialect), 0
-        # A strict dialect refuses a sample that ends within quotes. Real errors come again with the rows.
+        # A strict dialect refuses a sample that ends within quotes. Real errors are raised again when the rows are read.
         with contextlib.suppress(csv.Error, ValueError):
             for cells in reader:
                 if _filled(cells):
                     self.header_end = self.header_end if self.rows else reader.line_num
                     self.rows.append(cells)
-                    self._starts.append(start)
+                    self.starts.append(start)
                 start = reader.line_num
         self.width = len(self.rows[0]) if self.rows else 0
 
@@ -186,7 +192,7 @@ class _Table:
         return sum(len(cells) == width for cells in self.rows)
 
     def score(self) -> int:
-        """Return how many rows fit the header; none if the delimiter divides only the header, or not even that."""
+        """Return how many rows fit the header; 0 if the delimiter splits no row, or only the header."""
         divides = self.width > 1 and (len(self.rows) == 1 or self.count(1) < len(self.rows) - 1)
         return self.count(self.width) if divides else 0
 
@@ -197,22 +203,22 @@ class _Table:
         if usual <= 1:
             # A title may have more lines than its table.
             wide = len(list(itertools.takewhile(lambda width: width > 1, reversed(widths))))
-            return self._starts[-wide] if wide > 1 and chosen.width == 1 else None
-        line = self._starts[widths.index(usual)]
+            return self.starts[-wide] if wide > 1 and chosen.width == 1 else None
+        line = self.starts[widths.index(usual)]
         if self is chosen:
             # A spreadsheet fills a title's row with empty cells.
             return line if usual > self.width or widths[0] == 1 else None
         # The first row chose its delimiter, but the real header has another one.
-        is_one_cell = line in chosen._starts and _filled(chosen.rows[chosen._starts.index(line)]) == 1
+        is_one_cell = line in chosen.starts and _filled(chosen.rows[chosen.starts.index(line)]) == 1
         return line if is_one_cell and usual > widths[0] and count > max(1, len(widths) / 3) else None
 
 
-def _filled(cells: list[Any]) -> int:
+def _filled(cells: Sequence[object]) -> int:
     """Return the number of cells up to the last one that is not empty."""
     return next((count for count in range(len(cells), 0, -1) if str(cells[count - 1]).strip()), 0)
 
 
-def _distinct(names: list[Any], path: str) -> list[Any]:
+def _distinct(names: Sequence[object], path: str) -> Sequence[object]:
     for name, count in Counter(names).items():
         if count > 1:
             raise csv.Error(

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set as AbstractSet, Sized
 from enum import Enum, auto
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from coterie._base.exports import import_on_use
 from coterie.bag._files import Text, lines
@@ -27,6 +27,9 @@ from coterie.exceptions import ConfigError
 __getattr__ = import_on_use(
     __name__, dict.fromkeys(("cuts", "ordered", "ranges", "sample"), "coterie.bag._sorting")
 )
+
+
+T = TypeVar("T")
 
 
 class Skips(NamedTuple):
@@ -41,13 +44,13 @@ class Skips(NamedTuple):
 class Pairing(Enum):
     """How `zipped` makes sure that skipped elements do not shift one partition against another."""
 
-    #: None skips on its own.
+    #: No partition skips independently of the others.
     PLAIN = auto()
-    #: One does, which the lengths show. They are compared before a doubtful pair is given out, as `take` stops early.
+    #: One partition skips, so the lengths differ. They are compared at the first gap, because `take` may stop early.
     LENGTHS_AT_GAP = auto()
-    #: The same, but it is not known where it skips.
+    #: One partition skips at unknown positions, so the lengths are compared before the first pair.
     LENGTHS_FIRST = auto()
-    #: Several do, and have to skip at the same positions.
+    #: Several partitions skip, and must do so at the same positions.
     SAME_GAPS = auto()
 
 
@@ -56,17 +59,17 @@ Function = Callable[..., Any]
 
 
 def mapped(
-    function: Function, elements: Iterable[Any], *more: Iterable[Any], skips: Skips = NONE
-) -> Iterable[Any]:
+    function: Function, elements: Iterable[object], *more: Iterable[object], skips: Skips = NONE
+) -> Iterable[object]:
     """Apply a function to each element. Leave out elements for which it raises one of the errors in `skips`."""
     if skips.errors:
         return starmapped(function, zip(elements, *more, strict=False), skips)
-    # Lines of files collect the functions that compiled code can do, and run none of them yet.
+    # `Lines` only records the functions that have a compiled version, and runs them later.
     known = elements.then(function) if isinstance(elements, Lines) and not more else None
     return known or _applied(map, function, elements, *more)
 
 
-def starmapped(function: Function, elements: Iterable[Any], skips: Skips = NONE) -> Iterable[Any]:
+def starmapped(function: Function, elements: Iterable[object], skips: Skips = NONE) -> Iterable[object]:
     """Like `mapped`, but unpack each element into the arguments of the call."""
     if skips.errors:
         return _loop(functools.partial(unpacked, function), elements, skips)
@@ -74,12 +77,12 @@ def starmapped(function: Function, elements: Iterable[Any], skips: Skips = NONE)
 
 
 def _applied(
-    apply: Callable[..., Iterator[Any]],
+    apply: Callable[..., Iterator[object]],
     function: Function | None,
-    elements: Iterable[Any],
-    *more: Iterable[Any],
-) -> Iterator[Any]:
-    """Return the result of a built-in such as `map` or `filter`, which keeps no element longer than needed.
+    elements: Iterable[object],
+    *more: Iterable[object],
+) -> Iterator[object]:
+    """Apply a function through a built-in such as `map` or `filter`, which keeps no element longer than needed.
 
     These built-ins mistake a StopIteration from the function for the end of the input. Here it is an error.
     """
@@ -87,11 +90,11 @@ def _applied(
     # function that ended the iteration.
     ends: list[bool] = []
 
-    def end() -> Iterator[Any]:
+    def end() -> Iterator[object]:
         ends.append(True)
         yield from ()
 
-    def check() -> Iterator[Any]:
+    def check() -> Iterator[object]:
         if not ends:
             raise RuntimeError(f"{function} raised StopIteration, as next() does on an exhausted iterator")
         yield from ()
@@ -99,7 +102,7 @@ def _applied(
     return itertools.chain(apply(function, itertools.chain(elements, end()), *more), check())
 
 
-def _loop(function: Function, elements: Iterable[Any], skips: Skips) -> Iterator[Any]:
+def _loop(function: Callable[..., T], elements: Iterable[object], skips: Skips) -> Iterator[T]:
     for element in elements:
         try:
             value = function(element)
@@ -112,15 +115,15 @@ def _loop(function: Function, elements: Iterable[Any], skips: Skips) -> Iterator
 def mapped_together(
     function: Function,
     slots: Sequence[int | str],
-    args: tuple[Any, ...],
-    kwds: dict[str, Any],
-    *parts: Iterable[Any],
+    args: tuple[object, ...],
+    kwds: dict[str, object],
+    *parts: Iterable[object],
     skips: Skips = NONE,
     pairing: Pairing = Pairing.PLAIN,
-) -> Iterable[Any]:
+) -> Iterable[object]:
     """Apply a function to the elements of several partitions at once; `slots` says which arguments they are."""
 
-    def call(*row: Any) -> Any:
+    def call(*row: object) -> object:
         values, named = list(args), dict(kwds)
         for slot, value in zip(slots, row, strict=True):
             if isinstance(slot, str):
@@ -133,8 +136,8 @@ def mapped_together(
 
 
 def filtered(
-    predicate: Function | None, elements: Iterable[Any], *, keeps: bool = True, skips: Skips = NONE
-) -> Iterable[Any]:
+    predicate: Function | None, elements: Iterable[object], *, keeps: bool = True, skips: Skips = NONE
+) -> Iterable[object]:
     """Yield the elements for which a predicate is true; with `keeps=False` the others."""
     if isinstance(elements, Lines) and predicate is str.strip and keeps and not skips.errors:
         return elements.then(not_blank) or filter(not_blank, elements)
@@ -143,7 +146,9 @@ def filtered(
     return _passed(predicate or bool, elements, keeps=keeps, skips=skips)
 
 
-def _passed(predicate: Function, elements: Iterable[Any], *, keeps: bool, skips: Skips) -> Iterator[Any]:
+def _passed(
+    predicate: Function, elements: Iterable[object], *, keeps: bool, skips: Skips
+) -> Iterator[object]:
     for element in elements:
         try:
             passes = bool(predicate(element)) is keeps
@@ -154,12 +159,12 @@ def _passed(predicate: Function, elements: Iterable[Any], *, keeps: bool, skips:
             yield element
 
 
-def flattened(elements: Iterable[Iterable[Any]], skips: Skips = NONE) -> Iterable[Any]:
+def flattened(elements: Iterable[Iterable[object]], skips: Skips = NONE) -> Iterable[object]:
     """Yield the elements of the elements."""
     if not skips.errors:
         known = elements.then(FLAT) if isinstance(elements, Lines) else None
         return known or FLAT(elements)
-    # A generator may fail midway: then nothing that it has given before is kept.
+    # A generator may fail midway: then the elements that it has already yielded are dropped too.
     return itertools.chain.from_iterable(_loop(list, elements, skips))
 
 
@@ -168,7 +173,7 @@ _UNDECODED = "\udcff"
 codecs.register_error("coterie.mark", lambda error: (_UNDECODED, error.end))
 
 
-def decoded(*texts: Text, skips: Skips) -> Iterator[Any]:
+def decoded(*texts: Text, skips: Skips) -> Iterator[object]:
     """Yield the lines of files, without those that cannot be decoded."""
     for text in texts:
         if text.errors != "strict":
@@ -186,7 +191,7 @@ def decoded(*texts: Text, skips: Skips) -> Iterator[Any]:
 SKIPPING = (mapped, mapped_together, starmapped, filtered, flattened, decoded)
 
 
-def getter(key: Any, *default: Any) -> Function:
+def getter(key: object, *default: object) -> Function:
     """Return the function that takes an item from an element, or a tuple of items if `key` is a list."""
     # itemgetter() of a single key returns the item, and not a tuple of it.
     if not default and isinstance(key, list) and len(key) > 1 and list not in map(type, key):
@@ -196,7 +201,7 @@ def getter(key: Any, *default: Any) -> Function:
     return itemgetter(key)
 
 
-def _item(key: Any, default: tuple[Any, ...], element: Any) -> Any:
+def _item(key: object, default: tuple[object, ...], element: Any) -> object:
     if isinstance(key, list):
         return tuple(_item(each, default, element) for each in key)
     try:
@@ -207,12 +212,12 @@ def _item(key: Any, default: tuple[Any, ...], element: Any) -> Any:
         raise
 
 
-def key_function(key: Any) -> Function:
+def key_function(key: object) -> Function:
     """Return `key` if it is callable, or else a function that selects `key` from each element."""
     return key if callable(key) else getter(key)
 
 
-def takes_several(function: Any) -> bool:
+def takes_several(function: Function) -> bool:
     """Return whether a function needs more than one argument."""
     try:
         parameters = inspect.signature(function).parameters.values()
@@ -222,12 +227,12 @@ def takes_several(function: Any) -> bool:
     return sum(each.kind in kinds and each.default is each.empty for each in parameters) > 1
 
 
-def unpacked(function: Function, element: Any) -> Any:
+def unpacked(function: Function, element: Iterable[object]) -> object:
     """Call a function with the items of an element as its arguments."""
     return function(*element)
 
 
-def check_pair(element: Any) -> None:
+def check_pair(element: object) -> None:
     """Raise an error for a value that is not a pair, but that Python would unpack like one."""
     # A dict of two fields, or a string of two letters, would be unpacked without an error.
     if type(element) is not list and isinstance(element, (Mapping, AbstractSet, str, bytes)):
@@ -237,7 +242,7 @@ def check_pair(element: Any) -> None:
         )
 
 
-def as_pairs(part: Iterable[Any]) -> Iterator[Any]:
+def as_pairs(part: Iterable[T]) -> Iterator[T]:
     """Return elements that must be pairs. For speed, only the first element is checked."""
     iterator = iter(part)
     first = list(itertools.islice(iterator, 1))
@@ -246,7 +251,7 @@ def as_pairs(part: Iterable[Any]) -> Iterator[Any]:
     return itertools.chain(first, iterator)
 
 
-def map_value(function: Function, pair: tuple[Any, Any]) -> tuple[Any, Any]:
+def map_value(function: Function, pair: Iterable[object]) -> tuple[object, object]:
     """Apply a function to the value of a pair."""
     if type(pair) is not tuple:
         check_pair(pair)
@@ -254,12 +259,12 @@ def map_value(function: Function, pair: tuple[Any, Any]) -> tuple[Any, Any]:
     return key, function(value)
 
 
-def applied(function: Function, *args: Any, **kwds: Any) -> Iterable[Any]:
+def applied(function: Function, *args: object, **kwds: object) -> Iterable[object]:
     """Apply a function to partitions."""
     return partition(function(*args, **kwds))
 
 
-def partition(result: Any) -> Iterable[Any]:
+def partition(result: object) -> Iterable[object]:
     """Convert the result of a user's function into a partition."""
     if not isinstance(result, Iterable) or isinstance(result, (str, bytes)):
         return [result]
@@ -277,7 +282,7 @@ UNPAIRED = (
 )
 
 
-def zipped(*parts: Iterable[Any], pairing: Pairing = Pairing.PLAIN) -> Iterator[tuple[Any, ...]]:
+def zipped(*parts: Iterable[object], pairing: Pairing = Pairing.PLAIN) -> Iterator[tuple[object, ...]]:
     """Zip partitions, which must have the same length and must skip the same positions."""
     try:
         if pairing is Pairing.PLAIN:
@@ -301,7 +306,7 @@ def zipped(*parts: Iterable[Any], pairing: Pairing = Pairing.PLAIN) -> Iterator[
         ) from error
 
 
-def _with_gaps(part: Iterable[Any]) -> Iterator[tuple[Any, int]]:
+def _with_gaps(part: Iterable[T]) -> Iterator[tuple[T, int]]:
     """Yield each element, and how many were skipped just before it."""
     before = here.skip_count
     for element in part:
@@ -309,20 +314,22 @@ def _with_gaps(part: Iterable[Any]) -> Iterator[tuple[Any, int]]:
         before = here.skip_count
 
 
-def sampled(part: Iterable[Any], probability: float, seed: int) -> Iterator[Any]:
+def sampled(part: Iterable[T], probability: float, seed: int) -> Iterator[T]:
     """Yield each element with a probability."""
     draw = random.Random(seed).random  # noqa: S311 - not for secrets
     return (element for element in part if draw() < probability)
 
 
-def halved(part: Iterable[Any], count: int) -> Iterator[list[Any]]:
+def halved(part: Iterable[T], count: int) -> Iterator[list[T]]:
     """Divide a partition into `count` lists of about the same length."""
     elements = list(part)
     for index in range(count):
         yield elements[len(elements) * index // count : len(elements) * (index + 1) // count]
 
 
-def accumulated(function: Function, initial: tuple[Any, ...], *parts: Iterable[Any]) -> Iterator[list[Any]]:
+def accumulated(
+    function: Function, initial: tuple[object, ...], *parts: Iterable[object]
+) -> Iterator[list[object]]:
     """Yield the running totals in each partition; the first one starts with the initial value, if there is one."""
     totals = list(initial)
     # The total is a tuple of one value or of none, since None may be a value.
@@ -338,64 +345,66 @@ def accumulated(function: Function, initial: tuple[Any, ...], *parts: Iterable[A
 # Reductions
 
 
-def folded(function: Function, initial: tuple[Any, ...], part: Iterable[Any]) -> Any:
+def folded(function: Function, initial: tuple[object, ...], part: Iterable[object]) -> object:
     """Reduce elements with a function of two arguments."""
     # A copy, because the function may change its first argument.
     return functools.reduce(function, part, *copy.deepcopy(initial))
 
 
-def reduced(function: Function, part: Iterable[Any]) -> Iterator[Any]:
+def reduced(function: Function, part: Iterable[object]) -> Iterator[object]:
     """Yield the result for a partition; nothing if that is empty."""
     iterator = iter(part := unstored(part))
     for first in itertools.islice(iterator, 1):
-        # Some collections can be read only once, although they are no iterators.
+        # Some collections can be read only once, although they are not iterators.
         is_whole = type(part) is Whole and isinstance(part.value, Sized)
         yield function(part if is_whole else itertools.chain((first,), iterator))
 
 
-def on_list(function: Function, part: Iterable[Any]) -> Any:
-    """Call a function with a partition as a list, so that it can go over it several times, or as it was returned."""
+def on_list(function: Function, part: Iterable[object]) -> object:
+    """Call a function with a partition as a list, which it may read several times, or with the value of a `Whole`."""
     return function(part.value if type(part) is Whole else list(part))
 
 
-def merged_results(function: Function, *parts: Iterable[Any], empty: Function | None = None) -> Iterator[Any]:
+def merged_results(
+    function: Function, *parts: Iterable[object], empty: Function | None = None
+) -> Iterator[object]:
     """Yield the merged result of several partitions. If there are no results, yield that of `empty`."""
     results = list(itertools.chain.from_iterable(parts))
     if results or empty is not None:
         yield function(results or [empty([])])  # type: ignore[misc]
 
 
-def only(part: Iterable[Any]) -> Any:
+def only(part: Iterable[T]) -> T:
     """Return the only element."""
     (element,) = part
     return element
 
 
-def length(part: Iterable[Any]) -> int:
+def length(part: Iterable[object]) -> int:
     """Return the number of elements."""
     if type(part) is Whole:
         return len(part.value)  # the rows of a DataFrame
-    # A deque without room consumes the elements without a loop in Python, and keeps none of them.
+    # A deque of length 0 consumes the elements without a loop in Python, and keeps none of them.
     numbers = itertools.count()
     deque(zip(part, numbers), maxlen=0)  # noqa: B905 - `zip` takes a number only for an element
     return next(numbers)
 
 
-def largest(count: int, key: Function | None, part: Iterable[Any]) -> list[Any]:
+def largest(count: int, key: Function | None, part: Iterable[Any]) -> list[object]:
     """Return the largest elements, the largest first."""
     return heapq.nlargest(count, part, key)
 
 
-def largest_of_all(count: int, key: Function | None, parts: Iterable[Iterable[Any]]) -> list[Any]:
+def largest_of_all(count: int, key: Function | None, parts: Iterable[Iterable[Any]]) -> list[object]:
     """Return the largest elements among the largest of each partition."""
     return heapq.nlargest(count, itertools.chain.from_iterable(parts), key)
 
 
-# The sums of a number of values, of their differences from the first one, and of the squares of these.
+# A base value, the number of values, the sum of their differences from the base, and the sum of the squared differences.
 Moments = tuple[Any, int, Any, Any]
 
 
-def moments(part: Iterable[Any]) -> Moments:
+def moments(part: Iterable[object]) -> Moments:
     """Return the sums that the mean and the variance of a partition need.
 
     Using differences from the first value preserves the digits that squares of large values would lose.
@@ -403,22 +412,22 @@ def moments(part: Iterable[Any]) -> Moments:
     base, count, total, squares = None, 0, 0, 0
     for value in map(_widened, part):
         base = value if base is None else base
-        apart = value - base
+        offset = value - base
         count += 1
-        total += apart
-        squares += apart * apart
+        total += offset
+        squares += offset * offset
     return base, count, total, squares
 
 
 def all_moments(parts: Sequence[Moments]) -> Moments:
     """Merge the moments of partitions."""
     base, count, total, squares = parts[0]
-    for other, more, apart, apart_squares in parts[1:]:
+    for other, more, offset, offset_squares in parts[1:]:
         # The sums of this partition are moved to the base of the first one: (d + s)² = d² + 2ds + s².
         shift = other - base
         count += more
-        total += apart + more * shift
-        squares += apart_squares + 2 * shift * apart + more * shift * shift
+        total += offset + more * shift
+        squares += offset_squares + 2 * shift * offset + more * shift * shift
     return base, count, total, squares
 
 
@@ -436,7 +445,7 @@ def root(value: Any) -> Any:
     return math.sqrt(value) if type(value) is float else value**0.5
 
 
-def summed(part: Iterable[Any]) -> Moments:
+def summed(part: Iterable[object]) -> Moments:
     """Return only the sums that the mean needs. The base is 0, since differences from infinity are NaN."""
     numbers = itertools.count(1)
     total = sum(map(_widened, itertools.compress(part, numbers)))
@@ -450,12 +459,12 @@ def _widened(value: Any) -> Any:
     return value.astype("c16" if kind == "c" else "f8") if value.ndim else value.item()
 
 
-def _kind(array: Any) -> str:
+def _kind(array: object) -> str:
     # A DataFrame has no dtype.
     return getattr(getattr(array, "dtype", None), "kind", "f")
 
 
-def mean(sums: Moments) -> Any:
+def mean(sums: Moments) -> object:
     """Return the mean of values with these moments."""
     base, count, total, _ = sums
     if not count:
@@ -467,7 +476,7 @@ def mean(sums: Moments) -> Any:
 # Data frames
 
 
-def frame(part: Iterable[Any], meta: Any, columns: Sequence[str] | None) -> Any:
+def frame(part: Iterable[object], meta: Any, columns: Sequence[str] | None) -> object:
     """Return a pandas DataFrame of elements."""
     import pandas as pd  # type: ignore[import-untyped,unused-ignore]  # noqa: PLC0415 - optional
 

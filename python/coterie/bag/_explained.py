@@ -5,11 +5,10 @@ from __future__ import annotations
 import functools
 from collections import Counter
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 from coterie.bag._keys import combined
 from coterie.bag._sharing import shared
-from coterie.bag._tasks import Call, Piece, Task, alone, needs_workers, senders, steps
+from coterie.bag._tasks import Call, Expression, Piece, Task, alone, needs_workers, senders, steps
 
 # The operations that functions in expressions belong to.
 _OPERATIONS = {
@@ -42,13 +41,13 @@ _OPERATIONS = {
 }
 
 
-def operation(expression: Any, names: Mapping[Task, str]) -> str:
+def operation(expression: Expression, names: Mapping[Task, str]) -> str:
     """Return the name of the last operation in an expression, for a cluster's dashboard; `names` has those of tasks."""
     if type(expression) is Piece:
         return names[expression.task]
     if type(expression) is not Call:
         return "bag"
-    # What is done with the keys is the first argument of `combined`.
+    # The first argument of `combined` is the function that identifies the operation.
     function = expression.args[0] if expression.function is combined else expression.function
     function = function.func if type(function) is functools.partial else function
     inner = (operation(arg, names) for arg in expression.args)
@@ -56,7 +55,7 @@ def operation(expression: Any, names: Mapping[Task, str]) -> str:
     return own or next((name for name in inner if name != "bag"), "bag")
 
 
-def explained(expressions: Iterable[Any]) -> str:
+def explained(expressions: Iterable[Expression]) -> str:
     """Return a line for each step: how many tasks there are, and what each does with its elements."""
     expressions = shared(expressions)
     before = [[one for task in tasks for one in senders(task)] for tasks in steps(expressions)]
@@ -67,7 +66,7 @@ def explained(expressions: Iterable[Any]) -> str:
     )
 
 
-def _text(expression: Any) -> str:
+def _text(expression: Expression) -> str:
     if type(expression) is not Call:
         return "results" if isinstance(expression, Piece) else "elements"
     function, args, kwds, _ = expression
@@ -80,7 +79,7 @@ def _text(expression: Any) -> str:
     return f"{before}{' → ' * bool(before)}{function.__name__}{f'({own})' * bool(own)}"
 
 
-def _name(function: Any) -> str:
+def _name(function: object) -> str:
     if isinstance(function, functools.partial):
         inner = [_name(part) for part in function.args if callable(part)]
         return ", ".join(inner) or _name(function.func)

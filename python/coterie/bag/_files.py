@@ -15,12 +15,12 @@ from typing import IO, Any, NamedTuple
 from coterie._base.exports import import_on_use
 from coterie.bag._compression import decompressed, peeked
 from coterie.bag._storage import Options, opened
-from coterie.bag._tasks import here
+from coterie.bag._tasks import closed_on_error, here
 
 # Pickles of release 924b318 look for it here.
 __getattr__ = import_on_use(__name__, {"write": "coterie.bag._writing"})
 
-# How files start that are given to readers of text by mistake, and what to say.
+# The magic numbers of binary formats that are often mistaken for text, each with advice for the error message.
 _FOREIGN = {
     rb"PK\x03\x04": "a zip archive or a spreadsheet: read the members of an archive with 'zip://*::ARCHIVE'",
     rb"(?s).{257}ustar(\x0000|  \x00)": "a tar archive: read its members with 'tar://*::ARCHIVE'",
@@ -34,7 +34,7 @@ _MARKS = {
     b"\xff\xfe": "utf-16",
     b"\xfe\xff": "utf-16",
 }
-# How many bytes show what kind of file it is.
+# How many bytes are read to detect the kind of a file.
 _HEAD = 512
 # How many bytes are read at a time when a file is searched.
 _STEP = 1 << 16
@@ -68,12 +68,10 @@ class Text(NamedTuple):
         return (self.delimiter or "\n").encode(encoding).removeprefix("".encode(encoding))
 
     @contextlib.contextmanager
-    def open(self) -> Iterator[Any]:
+    def open(self) -> Iterator[IO[bytes]]:
         """Open the whole file as decompressed bytes."""
-        # A part asks for its bytes all at once.
-        with contextlib.ExitStack() as stack:
-            file = stack.enter_context(opened(self.path, self.options, *[_STEP] * (self.end is not None)))
-            vars(here).get("files", []).append(stack)
+        # A part reads all its bytes in one request, so it needs little read-ahead.
+        with closed_on_error(opened(self.path, self.options, *[_STEP] * (self.end is not None))) as file:
             yield decompressed(file, self.compression, self.shown)
 
 
@@ -83,7 +81,7 @@ def cut(text: Text, length: int | None, size: int) -> list[Text]:
         return [text]
     delimiter = text.delimiter or "\n"
     if any(delimiter.startswith(delimiter[at:]) for at in range(1, len(delimiter))):
-        return [text._replace(end=length, is_last=True)]  # in $$$$ only the start tells which $$ ends a line
+        return [text._replace(end=length, is_last=True)]  # a cut could split "$$$$" at the wrong "$$"
     starts = range(0, length, size)
     # The cuts are plain offsets. Each worker moves both of its own on to the next start of a line, so
     # neighbors agree without anyone reading the file now.
@@ -95,7 +93,7 @@ def cut(text: Text, length: int | None, size: int) -> list[Text]:
 
 def _is_cuttable(text: Text) -> bool:
     """Return whether each line can be read alone: the file is seekable, and the end of a line is always the same."""
-    # To seek in an archive is to decompress all that comes before.
+    # Seeking in an archive decompresses everything before the offset.
     if text.path.startswith(("zip://", "tar://")):
         return False
     with text.open() as file:
@@ -120,9 +118,9 @@ def _encoding(text: Text, start: bytes) -> str:
             raise UnicodeError(
                 f"{text.shown} seems to be UTF-16 without a byte-order mark: set encoding='utf-16-{order}'"
             )
-        for magic, what in _FOREIGN.items():
+        for magic, advice in _FOREIGN.items():
             if re.match(magic, start):
-                raise UnicodeError(f"{text.shown} is not a text file, but {what}")
+                raise UnicodeError(f"{text.shown} is not a text file, but {advice}")
     if text.encoding is None:
         return mark or "utf-8"
     if codecs.lookup(text.encoding).name in ("utf-8", "utf-8-sig"):
@@ -136,7 +134,7 @@ def lines(*texts: Text) -> Iterator[Any]:
     return itertools.chain.from_iterable(map(_lines, texts))
 
 
-def _lines(text: Text) -> Iterator[Any]:
+def _lines(text: Text) -> Iterator[str | tuple[str, str]]:
     with text.open() as whole:
         file, encoding = _part(text, whole)
         delimiter = text.delimiter
@@ -159,11 +157,11 @@ def _lines(text: Text) -> Iterator[Any]:
 
 def counted(text: Text, numbers: Iterator[int]) -> Callable[[], str]:
     """Return the function that says which line was read last; `numbers` are counted as lines are read."""
-    # The next number is part of the text of a `count`; asking for it would change it.
+    # The `repr` of a `count` shows its next number without advancing it.
     return lambda: _location(text, int(repr(numbers)[6:-1]) - 1)
 
 
-def counted_back(text: Text, count: int, unread: Iterator[Any]) -> Callable[[], str]:
+def counted_back(text: Text, count: int, unread: Iterator[object]) -> Callable[[], str]:
     """Like `counted`, but without counting. `unread` iterates over a list that ends at line `count`."""
     return lambda: _location(text, count - operator.length_hint(unread))
 
@@ -189,7 +187,7 @@ def blocks(text: Text, size: int) -> Iterator[bytes | None]:
             yield b"".join(rest)
 
 
-def _part(text: Text, file: Any) -> tuple[Any, str]:
+def _part(text: Text, file: IO[bytes]) -> tuple[IO[bytes], str]:
     """Return the lines that start between the start and the end of a part, as a file of bytes, and their encoding."""
     if text.end is not None:
         if (length := file.seek(0, os.SEEK_END)) < text.end:
@@ -222,7 +220,7 @@ def _next_line(file: IO[bytes], at: int, text: Text) -> int:
         before = data[-len(delimiter) :]
 
 
-def _divided(file: Any, delimiter: str) -> Iterator[str]:
+def _divided(file: IO[str], delimiter: str) -> Iterator[str]:
     """Yield the text between delimiters, each with the delimiter at its end."""
     rest = ""
     while text := file.read(_STEP + len(rest)):

@@ -1,7 +1,7 @@
 """Grouping by key: combining a partition's elements, and the shuffle that brings all values of a key to one partition.
 
-Keys are equal if Python says so, whichever worker has them: `stable_hash` is the same for 1, 1.0 and True. Python's own hash of
-a text differs from process to process.
+Keys are equal if Python says so, on any worker: `stable_hash` is the same for 1, 1.0 and True. Python's own hash of
+a string differs from process to process.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from enum import Enum
 from ipaddress import IPv4Address, IPv6Address
 from numbers import Number
 from pathlib import PurePath
-from typing import Any
+from typing import Any, TypeVar
 from uuid import UUID
 
 from coterie._coterie import bag_packed, bag_sums, bag_unpacked
@@ -28,12 +28,15 @@ from coterie.bag._sorting import ordered
 from coterie.bag._spilling import GROWTH, divided, pickled_size
 from coterie.bag._tasks import Batched, Spill, Stored, here
 
-# A group of values, or what a partition has made of it, with its key.
-Pair = tuple[Any, Any]
-# Adds elements of a partition to a dict, which has one value for each key.
-Add = Callable[[dict[Any, Any], Iterable[Any]], None]
-# Makes one value of those that several partitions have for a key.
-Merge = Callable[[list[Any]], Any]
+T = TypeVar("T")
+# A key with its value: an element, a list of elements, or a partial result.
+Pair = tuple[object, Any]
+# One partial result for each key.
+Groups = dict[object, object]
+# Adds elements of a partition to its groups.
+Add = Callable[[Groups, Iterable[Any]], None]
+# Merges the values that several partitions have for a key.
+Merge = Callable[[list[Any]], object]
 # How many keys a partition combines in memory before it passes them on.
 _KEYS = 1 << 18
 # How many values are reduced at a time.
@@ -43,10 +46,10 @@ _LEVELS = 3
 _PARTS = 256
 
 
-def check(key: Any, *, is_last_read: bool = False) -> None:
+def check(key: object, *, is_last_read: bool = False) -> None:
     """Raise an error for a key that is not equal to itself, because its values could never be grouped."""
     # Tuples compare their items by identity first, so one with NaN in it equals itself until it is pickled.
-    if key != key or (isinstance(key, tuple) and any(part != part for part in key)):  # noqa: PLR0124 - that is NaN
+    if key != key or (isinstance(key, tuple) and any(part != part for part in key)):  # noqa: PLR0124 - the test for NaN
         if not is_last_read:  # keys are checked after grouping, when other lines have been read
             here.location = None
         raise ValueError(
@@ -54,7 +57,7 @@ def check(key: Any, *, is_last_read: bool = False) -> None:
         )
 
 
-def combined(add: Add, elements: Iterable[Any], *, are_pairs: bool = False) -> Iterable[Pair]:
+def combined(add: Add, elements: Iterable[object], *, are_pairs: bool = False) -> Iterable[Pair]:
     """Combine the elements of a partition, and return each key with its value."""
     if isinstance(elements, Lines) and add in (count, add_up):
         if add is count and (words := elements.counts()) is not None:
@@ -64,16 +67,16 @@ def combined(add: Add, elements: Iterable[Any], *, are_pairs: bool = False) -> I
     return _combined(add, elements, are_pairs=are_pairs)
 
 
-def _combined(add: Add, elements: Iterable[Any], *, are_pairs: bool) -> Iterator[Pair]:
+def _combined(add: Add, elements: Iterable[object], *, are_pairs: bool) -> Iterator[Pair]:
     iterator = iter(elements)
-    groups: dict[Any, Any] = {}
+    groups: Groups = {}
     # Elements are added in batches, so that the loop over them stays inside `add`. A key may then be yielded
     # more than once, which is harmless, as the next step merges equal keys.
     for first in iterator:
         if are_pairs:
             check_pair(first)
         if add in (bag_sums, add_up) and type(first) is tuple and list(map(type, first)) == [str, int]:
-            # Its fast path needs an empty dict, so it gets no batches. Such pairs are small.
+            # The fast path of `bag_sums` needs an empty dict, so it gets all pairs at once. Such pairs are small.
             bag_sums(groups, itertools.chain((first,), iterator), from_zero=add is bag_sums, most=_KEYS)
         else:
             add(groups, itertools.chain((first,), itertools.islice(iterator, min(_KEYS, here.budget >> 12))))
@@ -83,7 +86,7 @@ def _combined(add: Add, elements: Iterable[Any], *, are_pairs: bool) -> Iterator
     yield from groups.items()
 
 
-def _is_too_large(groups: dict[Any, Any]) -> bool:
+def _is_too_large(groups: Groups) -> bool:
     # A few keys have to fit anyway, and their values may be too large to pickle for each batch.
     if len(groups) < _PARTS:
         return False
@@ -94,12 +97,12 @@ def _is_too_large(groups: dict[Any, Any]) -> bool:
 def merged(merge: Merge, *parts: Stored) -> Iterable[Pair]:
     """Merge the values that partitions have for the same keys, in the order in which the keys come."""
     pairs = itertools.chain.from_iterable(parts)
-    # Counted words are merged in compiled code, without a Python object for each. Stored parts can be read
-    # again if there is anything else.
+    # Counted words are merged in compiled code, without a Python object for each. If the parts hold other pairs,
+    # they are simply read again.
     batches = itertools.chain.from_iterable(part.batches() for part in parts)
     if merge in (sum, total) and (words := merged_words(batches)) is not None:
         return Batched([words])
-    # Less than GROWTH, because the parts mostly have the same keys.
+    # The factor is less than GROWTH, because the parts mostly have the same keys.
     if 2 * sum(part.size for part in parts) > here.budget:
         groups = _regrouped((key, (number, value)) for number, (key, value) in enumerate(pairs))
         return _in_order(
@@ -107,23 +110,23 @@ def merged(merge: Merge, *parts: Stored) -> Iterable[Pair]:
         )
     if merge not in (sum, total):
         return _merged(merge, _grouped(pairs))
-    totals: dict[Any, Any] = {}
+    totals: Groups = {}
     # sum() starts from 0, whereas reduce_by_key() starts from the first value, which may be a string or a list.
     bag_sums(totals, pairs, from_zero=merge is sum)
     deque(map(check, totals), maxlen=0)
     return totals.items()
 
 
-def _merged(merge: Merge, groups: dict[Any, list[Any]]) -> Iterator[Pair]:
+def _merged(merge: Merge, groups: dict[object, list[object]]) -> Iterator[Pair]:
     # Each group is dropped as soon as it is merged, so that its memory is free for the results.
     for key in list(groups):
         check(key)
         yield key, merge(groups.pop(key))
 
 
-def _grouped(pairs: Iterable[Pair]) -> dict[Any, list[Any]]:
+def _grouped(pairs: Iterable[Pair]) -> dict[object, list[object]]:
     """Return the list of values of each key."""
-    groups = defaultdict[Any, list[Any]](list)
+    groups = defaultdict[object, list[object]](list)
     for key, value in pairs:
         groups[key].append(value)
     return groups
@@ -135,7 +138,7 @@ def _grouped(pairs: Iterable[Pair]) -> dict[Any, list[Any]]:
 def scatter(
     pairs: Iterable[Pair], count: int, starts: Sequence[int] = (), *, is_packed: bool = False
 ) -> list[Stored]:
-    """Divide pairs among `count` partitions by their keys; a stream has the partitions from one of `starts` on.
+    """Divide pairs among `count` partitions by their keys. `starts` gives the first partition of each stream.
 
     Each stored pair has several values: see `bag_packed`.
     """
@@ -160,7 +163,7 @@ def gather(merge: Merge, *parts: Stored, level: int = 0) -> Iterator[Pair]:
         return _merged(lambda packed: merge(bag_unpacked(packed)), _grouped(pairs))
     count = min(size // here.budget + 2, _PARTS)
     # With the level in the hash, keys that came to the same part are spread. One process has them all, so
-    # Python's hash serves for any type. The file is their own, and its room is free as soon as they are merged.
+    # Python's hash serves for any type. They get a separate file, which is freed as soon as they are merged.
     smaller = divided(
         pairs, lambda pair: hash((stable_hash(pair[0], hash), level + 1)) % count, count, Spill()
     )
@@ -172,18 +175,18 @@ def _regrouped(pairs: Iterable[Pair]) -> Iterator[Pair]:
     return gather(whole, *divided(pairs, lambda _: 0, 1, Spill(), _packed))
 
 
-def _in_order(numbered: Iterable[tuple[int, Any]]) -> Iterator[Any]:
-    """Return elements in the order of their numbers, which is the one that they would have had in memory."""
+def _in_order(numbered: Iterable[tuple[int, T]]) -> Iterator[T]:
+    """Sort elements by their numbers, which restores the order that an in-memory grouping would give."""
     return map(operator.itemgetter(1), ordered(operator.itemgetter(0), False, numbered))
 
 
-def stable_hash(key: Any, unknown: Callable[[Any], int] = lambda _: 0) -> int:
+def stable_hash(key: Any, unknown: Callable[[object], int] = lambda _: 0) -> int:
     """Return a hash that is the same for equal keys in every process.
 
     If a key's type has unknown equality rules, `unknown` supplies its hash. By default, one worker groups all
     such keys.
     """
-    method: Any = type(key).__hash__
+    method: object = type(key).__hash__
     if (hasher := _BY_HASH.get(method)) is not None:
         return hasher(key)
     if method is tuple.__hash__ or method is frozenset.__hash__:
@@ -197,8 +200,8 @@ def stable_hash(key: Any, unknown: Callable[[Any], int] = lambda _: 0) -> int:
     return stable_hash(key.item(), unknown) if is_value else unknown(key)
 
 
-def _number(key: Any) -> int:
-    """Return the hash of a number: equal numbers have the same, whatever their types."""
+def _number(key: object) -> int:
+    """Return the hash of a number: equal numbers have equal hashes, whatever their types."""
     check(key)
     return hash(key)
 
@@ -211,7 +214,7 @@ def _moment(key: datetime) -> int:
 
 
 # A subclass that compares its values in its own way also has its own method `__hash__`.
-_BY_HASH: dict[Any, Callable[[Any], int]] = {
+_BY_HASH: dict[object, Callable[[Any], int]] = {
     int.__hash__: hash,
     str.__hash__: lambda key: zlib.crc32(key.encode("utf-8", "surrogatepass")),
     bytes.__hash__: zlib.crc32,
@@ -222,22 +225,22 @@ _BY_HASH: dict[Any, Callable[[Any], int]] = {
     date.__hash__: date.toordinal,
     Enum.__hash__: lambda key: stable_hash(key.name),
 }
-_BY_TYPE: tuple[tuple[Any, Callable[[Any], int]], ...] = (
+_BY_TYPE: tuple[tuple[type, Callable[[Any], int]], ...] = (
     (Number, _number),
     (datetime, _moment),
     (timedelta, hash),
 )
 
 
-# What partitions do with the elements of a key
+# Combining the elements of a key
 
 
-def count(groups: dict[Any, Any], elements: Iterable[Any]) -> None:
+def count(groups: Groups, elements: Iterable[object]) -> None:
     """Count the occurrences of each element."""
     Counter.update(groups, elements)  # type: ignore[call-overload]  # it takes any dict, and counts fastest
 
 
-def add_first(key: Function | None, groups: dict[Any, Any], elements: Iterable[Any]) -> None:
+def add_first(key: Function | None, groups: Groups, elements: Iterable[object]) -> None:
     """Keep the first element of each key."""
     for element in elements:
         groups.setdefault(element if key is None else key(element), element)
@@ -247,8 +250,8 @@ def add_folded(
     key: Function,
     function: Function,
     initial: Function | None,
-    groups: dict[Any, Any],
-    elements: Iterable[Any],
+    groups: Groups,
+    elements: Iterable[object],
 ) -> None:
     """Reduce the elements of each key with a function of two arguments."""
     new = object()
@@ -265,22 +268,22 @@ def add_folded(
             groups[name] = element if initial is None else function(initial(), element)
 
 
-def folded(function: Function, initial: Function | None, values: list[Any]) -> Any:
+def folded(function: Function, initial: Function | None, values: list[object]) -> object:
     """Merge the per-partition results of `add_folded` for one key."""
     return functools.reduce(function, values, *(() if initial is None else (initial(),)))
 
 
-def add_up(groups: dict[Any, Any], pairs: Iterable[Pair]) -> None:
+def add_up(groups: Groups, pairs: Iterable[Pair]) -> None:
     """Add up the values of pairs, which need not be numbers."""
     bag_sums(groups, pairs, from_zero=False)
 
 
-def total(values: list[Any]) -> Any:
+def total(values: list[object]) -> object:
     """Merge the per-partition results of `add_up` for one key."""
     return functools.reduce(operator.add, values)
 
 
-def add_values(function: Function, groups: dict[Any, Any], pairs: Iterable[Pair]) -> None:
+def add_values(function: Function, groups: Groups, pairs: Iterable[Pair]) -> None:
     """Reduce the values of pairs by key with a binary function."""
     for key, value in pairs:
         groups[key] = function(groups[key], value) if key in groups else value
@@ -294,12 +297,12 @@ def reduced(function: Function, pairs: Iterable[Pair]) -> Iterator[Pair]:
             yield key, function(values)
 
 
-def keyed(key: Function, part: Iterable[Any]) -> Iterator[Pair]:
+def keyed(key: Function, part: Iterable[object]) -> Iterator[Pair]:
     """Yield each element with its key."""
     return ((key(element), element) for element in part)
 
 
-def whole(values: list[Any]) -> list[Any]:
+def whole(values: list[T]) -> list[T]:
     """Return the values of a key as they are."""
     return values
 
@@ -308,9 +311,9 @@ def whole(values: list[Any]) -> list[Any]:
 
 
 def looked_up(
-    table: Stored, others: Function, key: Function, part: Iterable[Any], *, keeps: bool
+    table: Stored, others: Function, key: Function, part: Iterable[object], *, keeps: bool
 ) -> Iterator[Pair]:
-    """Yield each element with those of a table that have the same key; if there are none and `keeps`, with None."""
+    """Pair each element with the table's rows that have its key. With `keeps`, pair an unmatched element with None."""
     if table.size * GROWTH > here.budget:
         # Both sides are grouped on disk.
         sides = itertools.chain(sided(0, others, table), sided(1, lambda row: key(row[1]), enumerate(part)))
@@ -330,7 +333,7 @@ def looked_up(
             yield other, element
 
 
-def sided(side: int, key: Function, part: Iterable[Any]) -> Iterator[Pair]:
+def sided(side: int, key: Function, part: Iterable[object]) -> Iterator[Pair]:
     """Yield the key of each element, and the element with the side of the join that it is on."""
     return ((key(element), (side, element)) for element in part)
 

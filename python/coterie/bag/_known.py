@@ -16,12 +16,13 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
 from operator import itemgetter, methodcaller
-from typing import Any
+from typing import Any, TypeVar
 
 from coterie._coterie import bag_json, bag_json_sums, bag_merged_words, bag_words
 from coterie.bag import _files
 from coterie.bag._tasks import here
 
+T = TypeVar("T")
 Step = Callable[..., Any]
 
 
@@ -30,7 +31,7 @@ def not_blank(line: str) -> str:
     return line.strip()
 
 
-#: Puts the elements of the elements in a row.
+#: Flattens one level of nesting.
 FLAT: Step = itertools.chain.from_iterable
 
 
@@ -46,7 +47,7 @@ class Stage(Enum):
     JSON_ITEMS = auto()
 
 
-# These give the same before and after words are counted, so they are applied to each distinct word only once.
+# These give the same result before and after words are counted, so they are applied to each distinct word only once.
 _RECASING = (str.lower, str.upper, str.casefold, str.strip)
 # The functions that may follow each stage, and the stage that they lead to.
 _NEXT: dict[Stage, list[tuple[tuple[Step, ...], Stage]]] = {
@@ -63,9 +64,9 @@ _NEXT: dict[Stage, list[tuple[tuple[Step, ...], Stage]]] = {
 }
 # How many bytes are read at a time.
 _BLOCK = 1 << 20
-# The same where they become objects, which should still be in the CPU cache when they are used.
+# The block size for JSON. It is small, so that the parsed objects are still in the CPU cache when they are used.
 _VALUES_BLOCK = 1 << 15
-# How many different words are counted in memory before they are passed on; where only Python can read them, how many words.
+# How many different words are counted in memory before they are passed on, and how many words in the Python fallback.
 _WORDS_MAX, _PLAIN_WORDS_MAX = 1 << 18, 1 << 20
 
 
@@ -82,7 +83,7 @@ class CountedWords:
         return zip(self.text.split(), memoryview(self.counts).cast("Q"), strict=True)
 
 
-def merged_words(batches: Iterable[Iterable[Any]]) -> CountedWords | None:
+def merged_words(batches: Iterable[Iterable[object]]) -> CountedWords | None:
     """Merge the words that partitions have counted; None if there are other pairs among them."""
     counted = []
     for batch in batches:
@@ -130,13 +131,13 @@ class Lines:
             )
         return iter(elements)
 
-    def counts(self) -> Iterator[Iterable[tuple[Any, int]]] | None:
+    def counts(self) -> Iterator[Iterable[tuple[str, int]]] | None:
         """Return (word, count) pairs, in which a word may repeat. Return None if the elements are not words."""
         if self._stage is not Stage.WORDS:
             return None
         return itertools.chain.from_iterable(map(self._words, self._texts))
 
-    def _words(self, text: _files.Text) -> Iterator[Iterable[tuple[Any, int]]]:
+    def _words(self, text: _files.Text) -> Iterator[Iterable[tuple[str, int]]]:
         cases = [step for step in self._steps if _next_stage(Stage.WORDS, step)]
         blocks = _files.blocks(text, _BLOCK)
         first = next(blocks, b"")
@@ -154,7 +155,7 @@ class Lines:
                 counted = bag_merged_words([(words, counted[1])])
             yield CountedWords(*counted)
 
-    def sums(self, most: int, *, counts: bool) -> list[tuple[Any, Any]] | None:
+    def sums(self, most: int, *, counts: bool) -> list[tuple[object, object]] | None:
         """Return the sums by key for pairs of JSON fields, or the counts for a single field.
 
         Return None if only Python can compute them, or if there are more than `most` keys.
@@ -167,24 +168,24 @@ class Lines:
         with contextlib.closing(blocks):
             return bag_json_sums(blocks, *names, most=most, skips_blank=not_blank in self._steps)
 
-    def _names(self) -> list[Any] | None:
+    def _names(self) -> list[str] | None:
         """Return the names of the items that are taken from JSON objects; None if the elements are something else."""
         return list(self._steps[-1].__reduce__()[1]) if self._stage is Stage.JSON_ITEMS else None
 
-    def _values(self, text: _files.Text) -> Iterator[Iterable[Any]]:
+    def _values(self, text: _files.Text) -> Iterator[Iterable[object]]:
         """Yield the values of each block of lines: a generator of single values would be slower."""
         keys, count = self._names(), 0
         for lines in map(_unified, _files.blocks(text, _VALUES_BLOCK)):
             if lines is None:
                 yield self._plain(text)
                 return
-            rows, is_complete = _read(bag_json(lines, keys), text)
-            count += len(rows)
-            rows = iter(rows)
+            values, is_complete = _read(bag_json(lines, keys), text)
+            count += len(values)
+            rows = iter(values)
             here.location = _files.counted_back(text, count, rows)
             yield rows if is_complete else self._completed(rows)
 
-    def _completed(self, rows: Iterable[Any]) -> Iterator[Any]:
+    def _completed(self, rows: Iterable[object]) -> Iterator[object]:
         for row in rows:
             # No JSON value is bytes, so bytes stand for a line that only Python can read, or has to refuse.
             if type(row) is not bytes:
@@ -194,7 +195,7 @@ class Lines:
                 yield self._steps[-1](value) if self._stage is Stage.JSON_ITEMS else value
 
 
-def _loaded(line: str) -> Any:
+def _loaded(line: str) -> object:
     try:
         return json.loads(line)
     except ValueError:
@@ -208,10 +209,10 @@ def _unified(data: bytes | None) -> bytes | None:
     return data.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if data and b"\r" in data else data
 
 
-def _read(result: Any, text: _files.Text) -> Any:
-    """Return what the compiled module has returned; None stands for a file that is not in UTF-8."""
+def _read(result: T | None, text: _files.Text) -> T:
+    """Return a result of the compiled module, or raise an error for None, which means that the file is not UTF-8."""
     if result is not None:
         return result
-    # Python says which line it is.
+    # Reading the file in Python raises an error that names the line.
     deque(_files.lines(text), maxlen=0)
     raise OSError(f"{text.shown} has changed since the computation started")

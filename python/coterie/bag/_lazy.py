@@ -6,26 +6,29 @@ import functools
 import itertools
 import os
 import weakref
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Unpack, cast
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Unpack, cast
 
 from coterie._engine import choice, layers
 from coterie._engine.scope import is_instance
-from coterie.bag import _elements as each
+from coterie.bag import _elements as each, _tasks
 from coterie.bag._explained import explained
 from coterie.bag._running import Settings, home, running
 from coterie.bag._sharing import in_order, shared
-from coterie.bag._tasks import Call, Held, Stored, Task, as_returned, call, concrete, leaves, once
+from coterie.bag._tasks import Expression, Held, Stored, Task, as_returned, call, concrete, leaves, once
 from coterie.exceptions import ConfigError
 
-# What the objects of `delayed_parts` compute, by their keys. Their graphs keep the items alive.
+if TYPE_CHECKING:
+    from coterie._engine.graph import Task as GraphTask
+
+# The item behind each object of `delayed_parts`, by the object's key. Their graphs keep the items alive.
 _DELAYED: weakref.WeakValueDictionary[str, Item] = weakref.WeakValueDictionary()
 
 
 class Lazy:
     """The base class of bags and items, which are computed on demand."""
 
-    _expressions: tuple[Any, ...]
+    _expressions: tuple[Expression, ...]
 
     def compute(self, **settings: Unpack[Settings]) -> Any:
         """Compute the value. See `coterie.bag.compute` for the settings."""
@@ -53,14 +56,19 @@ class Lazy:
     def __dask_graph__(self) -> Any:
         return _Partitions(self).graph(self._name)
 
-    def __dask_postcompute__(self) -> tuple[Callable[..., Any], tuple[bool]]:
+    def __dask_postcompute__(self) -> tuple[each.Function, tuple[bool]]:
         return _joined, (isinstance(self, Item),)
 
-    def __dask_postpersist__(self) -> tuple[Callable[..., Any], tuple[Lazy]]:
+    def __dask_postpersist__(self) -> tuple[Callable[..., Lazy], tuple[Lazy]]:
         return _rebuilt, (self,)
 
     __dask_scheduler__ = property(layers.threaded_scheduler)
     __dask_optimize__ = property(layers.optimizer)
+
+
+def expressions_of(lazy: Lazy) -> tuple[Expression, ...]:
+    """Return the expression of each partition of a bag, or the single expression of an item."""
+    return lazy._expressions  # noqa: SLF001 - the package's one way into bags and items
 
 
 class Item(Lazy):
@@ -79,7 +87,7 @@ class Item(Lazy):
     46
     """
 
-    def __init__(self, expression: Any) -> None:
+    def __init__(self, expression: Expression) -> None:
         self._expressions = (expression,)
 
     def apply(self, func: each.Function) -> Item:
@@ -92,7 +100,7 @@ class Item(Lazy):
         return _delayed()(self.compute)(scheduler=None if home(self._expressions) else "sync")
 
     @staticmethod
-    def from_delayed(value: Any) -> Item:
+    def from_delayed(value: object) -> Item:
         """Return the value of a `dask.delayed` object as an item."""
         expression = as_expression(value)
         return Item(call(each.only, call(as_tuple, expression)) if type(expression) is Held else expression)
@@ -113,7 +121,7 @@ class Item(Lazy):
         return "coterie.bag.Item"
 
 
-def compute(*args: Any, **settings: Unpack[Settings]) -> tuple[Any, ...]:
+def compute(*args: object, **settings: Unpack[Settings]) -> tuple[Any, ...]:
     """Compute bags and items together. Return a list for each bag, and other arguments unchanged.
 
     A step that several results need is computed once, and its elements are kept in a temporary file
@@ -149,7 +157,7 @@ def compute(*args: Any, **settings: Unpack[Settings]) -> tuple[Any, ...]:
     >>> bag.compute(numbers, numbers.sum())
     ([0, 1, 2, 3], 6)
     """
-    nested: list[Any] = []
+    nested: list[object] = []
     _mapped(nested.append, [arg for arg in args if not _is_lazy(arg)])
     if any(map(_is_lazy, nested)):
         nested.clear()
@@ -162,22 +170,22 @@ def compute(*args: Any, **settings: Unpack[Settings]) -> tuple[Any, ...]:
         part if type(part) is list or isinstance(arg, Item) else call(concrete, part)
         for arg in args
         if isinstance(arg, Lazy)
-        for part in arg._expressions
+        for part in expressions_of(arg)
     ]
     with running(wanted, **settings) as run:
         results = run.results(shared(wanted))
         return tuple(_value(arg, results) for arg in args)
 
 
-def _is_lazy(value: Any) -> bool:
+def _is_lazy(value: object) -> bool:
     return hasattr(value, "__dask_graph__")
 
 
-def _is_dasks(value: Any) -> bool:
+def _is_dasks(value: object) -> bool:
     return _is_lazy(value) and not isinstance(value, Lazy)
 
 
-def _mapped(function: Callable[[Any], Any], value: Any) -> Any:
+def _mapped(function: Callable[[object], object], value: Any) -> Any:
     """Apply a function to everything in nested lists, tuples and dicts."""
     if type(value) is dict:
         return {key: _mapped(function, item) for key, item in value.items()}
@@ -188,22 +196,22 @@ def _mapped(function: Callable[[Any], Any], value: Any) -> Any:
     )
 
 
-def _value(arg: Any, results: Iterator[Any]) -> Any:
+def _value(arg: object, results: Iterator[Any]) -> object:
     """Return the value of an argument of `compute`; `results` yields those of the expressions."""
     if isinstance(arg, Item):
         return next(results)
-    parts = itertools.islice(results, len(arg._expressions)) if isinstance(arg, Lazy) else None
+    parts = itertools.islice(results, len(expressions_of(arg))) if isinstance(arg, Lazy) else None
     return arg if parts is None else list(itertools.chain.from_iterable(parts))
 
 
-def as_expression(value: Any) -> Any:
+def as_expression(value: Any) -> Expression:
     """Return an argument as a part of an expression."""
     if isinstance(value, Item):
         # A task of its own, so that it is computed once for all partitions.
-        return call(each.only, once(call(as_tuple, *value._expressions)))
-    # Through dask, each of them would repeat the shuffle that they share.
+        return call(each.only, once(call(as_tuple, *expressions_of(value))))
+    # Unwrap the results of `to_delayed`. Computed through Dask, each would repeat the shuffle that they share.
     if _is_dasks(value) and type(key := getattr(value, "key", None)) is str and key in _DELAYED:
-        return _DELAYED[key]._expressions[0]
+        return expressions_of(_DELAYED[key])[0]
     if is_instance(value := layers.started(value), "distributed.client.Future"):
         from coterie._engine.graph import Handle  # noqa: PLC0415 - it loads slowly
 
@@ -212,11 +220,11 @@ def as_expression(value: Any) -> Any:
     return call(_computed, value) if _is_dasks(value) else value
 
 
-def _computed(value: Any) -> Any:
+def _computed(value: Any) -> object:
     return value.compute(scheduler="sync")
 
 
-def delayed_parts(parts: Sequence[Any], settings: Settings) -> list[Any]:
+def delayed_parts(parts: Sequence[Expression], settings: Settings) -> list[Any]:
     """Return a `dask.delayed` object for each partition. Shared work, such as a shuffle, is a separate object."""
     has_settings = bool(settings)
     # Dask runs these in workers of its own, which should not start further pools.
@@ -239,26 +247,24 @@ def delayed_parts(parts: Sequence[Any], settings: Settings) -> list[Any]:
 class _Prepared:
     """Partitions whose tasks have run."""
 
-    def __init__(self, parts: list[Any]) -> None:
+    def __init__(self, parts: list[Expression]) -> None:
         self._parts = parts
 
-    def compute(self, index: int, **settings: Unpack[Settings]) -> Any:
+    def compute(self, index: int, **settings: Unpack[Settings]) -> object:
         return Item(self._parts[index]).compute(**settings)
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         # The temporary file ends with this process, and another machine cannot open it.
         inline = functools.cache(lambda stored: Stored(None, list(stored.pickles())))
 
-        def portable(expression: Any) -> Any:
-            if type(expression) is Call:
-                return expression.changed(portable)
-            return inline(expression) if type(expression) is Stored else expression
+        def portable(leaf: Expression) -> Expression:
+            return inline(leaf) if type(leaf) is Stored else leaf
 
-        return _Prepared, (list(map(portable, self._parts)),)
+        return _Prepared, ([_tasks.map_leaves(portable, part) for part in self._parts],)
 
 
 def _prepare(items: list[Item], settings: Settings) -> _Prepared:
-    parts = [item._expressions[0] for item in items]
+    parts = [expressions_of(item)[0] for item in items]
     with running(parts, **settings) as run:
         return _Prepared(run.prepared(shared(parts)))
 
@@ -267,11 +273,11 @@ class _Partitions(layers.Layer):
     """The tasks of a bag or an item for Dask's functions. Each gives a list of elements."""
 
     def __init__(self, lazy: Lazy) -> None:
-        self._keys, self._parts = lazy.__dask_keys__(), lazy._expressions
+        self._keys, self._parts = lazy.__dask_keys__(), expressions_of(lazy)
         if isinstance(lazy, Item):
             self._parts = (call(as_tuple, *self._parts),)
 
-    def local(self) -> dict[Any, Any]:
+    def local(self) -> dict[Hashable, object]:
         parts = delayed_parts(self._parts, {})
         tasks = {key: task for part in parts for key, task in part.dask.items()}
         tasks |= {key: (concrete, part.key) for key, part in zip(self._keys, parts, strict=True)}
@@ -279,8 +285,8 @@ class _Partitions(layers.Layer):
         references = (leaf.source.reference for leaf in leaves(self._parts) if type(leaf) is Held)
         return tasks | {one.key: one for one in references if is_instance(one, "distributed.client.Future")}
 
-    def remote(self) -> Any:
-        from coterie.bag._cluster import fixed_graph  # noqa: PLC0415 - few need it
+    def remote(self) -> Mapping[Hashable, GraphTask] | str:
+        from coterie.bag._cluster import fixed_graph  # noqa: PLC0415 - seldom needed
 
         engine = home(self._parts)
         is_reachable = engine is None or is_instance(engine, "coterie._engine.dask.DaskCluster")
@@ -291,14 +297,17 @@ class _Partitions(layers.Layer):
         return "Dask's client cannot run a shuffle, so one worker computes this bag"
 
 
-def _joined(parts: list[list[Any]], is_item: bool) -> Any:
+def _joined(parts: list[list[object]], is_item: bool) -> object:
     return parts[0][0] if is_item else list(itertools.chain.from_iterable(parts))
 
 
-def _rebuilt(results: Any, lazy: Lazy, rename: Any = None) -> Lazy:
+def _rebuilt(
+    results: Mapping[tuple[str, int], object], lazy: Lazy, rename: Mapping[str, str] | None = None
+) -> Lazy:
     """Return a bag or an item for the results of its tasks: lists, futures, or Dask's new graph of them."""
-    name = (rename or {}).get(lazy._name, lazy._name)
-    values = [results[name, index] for index in range(len(lazy._expressions))]
+    (name,) = lazy.__dask_layers__()
+    name = (rename or {}).get(name, name)
+    values = [results[name, index] for index in range(len(expressions_of(lazy)))]
     if not all(type(one) is list or is_instance(one, "distributed.client.Future") for one in values):
         from dask.delayed import Delayed  # noqa: PLC0415 - only Dask's functions call this
 
@@ -316,6 +325,6 @@ def _delayed() -> Any:
     return delayed
 
 
-def as_tuple(*values: Any) -> tuple[Any, ...]:
+def as_tuple(*values: object) -> tuple[object, ...]:
     """Return the arguments."""
     return values

@@ -5,33 +5,17 @@ from __future__ import annotations
 import functools
 import itertools
 import warnings
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar
 
+from coterie.bag import _tasks as tasks
 from coterie.bag._plans import rounds
-from coterie.bag._tasks import (
-    REASONS,
-    Call,
-    Piece,
-    Skipped,
-    Slot,
-    Spill,
-    Stored,
-    Task,
-    alone,
-    call,
-    exchanged,
-    leaves,
-    located,
-    needs_workers,
-    steps,
-    store,
-    work,
-)
+from coterie.bag._tasks import REASONS, Expression, Held, Piece, Slot, Spill, Stored, Task, call, map_leaves
 
 if TYPE_CHECKING:
     from coterie._pool.pool import Pool
+
+T = TypeVar("T")
 
 
 class Run:
@@ -42,40 +26,38 @@ class Run:
         self._file = Spill() if shares_files else None
         self._done: dict[Task, list[Stored]] = {}
         # By the number of a partition's `Skips`, because a partition may be computed several times.
-        self._skipped: Skipped = {}
+        self._skipped: tasks.Skipped = {}
         self._warnings: dict[str, None] = {}
 
-    def results(self, expressions: Sequence[Any], *, one_by_one: bool = False) -> Iterator[Any]:  # noqa: ARG002 - a pool always does
-        """Evaluate expressions on the workers, and yield their values in order; `one_by_one` each as soon as it exists."""
-        if not any(map(needs_workers, expressions)):
+    def results(self, expressions: Sequence[Expression], *, one_by_one: bool = False) -> Iterator[Any]:  # noqa: ARG002 - a pool always streams
+        """Evaluate expressions on the workers, and yield their values in order.
+
+        With `one_by_one`, each value is yielded as soon as it exists.
+        """
+        if not any(map(tasks.needs_workers, expressions)):
             yield from expressions
             return
         self._finish(expressions)
         yield from self._values(expressions)
 
-    def prepared(self, expressions: Sequence[Any]) -> list[Any]:
+    def prepared(self, expressions: Sequence[Expression]) -> list[Expression]:
         """Run the tasks that expressions need, and return expressions that have their results instead."""
         self._finish(expressions)
         return list(map(self._bound, expressions))
 
-    def _values(self, expressions: Iterable[Any]) -> Iterator[Any]:
+    def _values(self, expressions: Iterable[Expression]) -> Iterator[Any]:
         shared, expressions = _share([self._bound(each) for each in expressions])
-        worker = functools.partial(
-            work, shared, None if self._file is None else self._file.path, self._budget
-        )
-        values = (
-            map(worker, expressions)
-            if self._pool is None
-            else self._pool._imap_on_demand(worker, expressions)
-        )
-        with located():
+        path = None if self._file is None else self._file.path
+        worker = functools.partial(tasks.work, shared, path, self._budget)
+        values = map(worker, expressions) if self._pool is None else _imap(self._pool, worker, expressions)
+        with tasks.located():
             for value, skipped in values:
                 self._skipped |= skipped
                 yield value
 
-    def stored(self, expressions: Sequence[Any]) -> list[Any]:
+    def stored(self, expressions: Sequence[Expression]) -> Sequence[Stored | Held]:
         """Evaluate partitions, and store them."""
-        results = self.results([call(store, call(alone, expression)) for expression in expressions])
+        results = self.results([call(tasks.store, call(tasks.alone, part)) for part in expressions])
         return [Stored(self._file, extents) for (extents,) in results]
 
     def failed(self, error: BaseException) -> None:  # noqa: ARG002 - a cluster needs it
@@ -89,50 +71,48 @@ class Run:
         count = sum(skipped for skipped, _ in self._skipped.values())
         if count:
             reasons = [reason for _, some in self._skipped.values() for reason in some]
-            what = "1 element was" if count == 1 else f"{count} elements were"
-            text = "\n".join([f"{what} skipped:", *reasons[:REASONS], *["…"] * (count > REASONS)])
+            subject = "1 element was" if count == 1 else f"{count} elements were"
+            text = "\n".join([f"{subject} skipped:", *reasons[:REASONS], *["…"] * (count > REASONS)])
             warnings.warn(text, stacklevel=4)
 
-    def _finish(self, expressions: Iterable[Any]) -> None:
+    def _finish(self, expressions: Iterable[Expression]) -> None:
         """Run the tasks whose results these expressions need, after those that they need themselves."""
         # A task may be on several levels. It runs on the deepest one, before everything that needs it.
-        for tasks in reversed(list(steps(expressions, self._done))):
-            for task in tasks:
-                if task.expression.function is exchanged and task not in self._done:
+        for step in reversed(list(tasks.steps(expressions, self._done))):
+            for task in step:
+                if task.expression.function is tasks.exchanged and task not in self._done:
                     self._done[task] = self._exchanged(task)
-            due = [task for task in tasks if task not in self._done]
-            results = self._values([call(store, task.expression) for task in due]) if due else ()
+            due = [task for task in step if task not in self._done]
+            results = self._values([call(tasks.store, task.expression) for task in due]) if due else ()
             for task, streams in zip(due, results, strict=True):
                 self._done[task] = [Stored(self._file, extents) for extents in streams]
 
     def _exchanged(self, shuffle: Task) -> list[Stored]:
         columns = list(rounds(shuffle))
         self._finish(itertools.chain.from_iterable(columns))
+        streams = ([self._done[piece.task][piece.stream] for piece in pieces] for pieces in columns)
         return [
-            Stored(self._file, [extent for piece in pieces for extent in self._bound(piece).extents])
-            for pieces in columns
+            Stored(self._file, [extent for part in parts for extent in part.extents]) for parts in streams
         ]
 
-    def _bound(self, expression: Any) -> Any:
+    def _bound(self, expression: Expression) -> Expression:
         """Replace the pieces of tasks by their results."""
-        if type(expression) is Piece:
-            return self._done[expression.task][expression.stream]
-        return expression.changed(self._bound) if type(expression) is Call else expression
+        return map_leaves(lambda leaf: self._result_of(leaf) if type(leaf) is Piece else leaf, expression)
+
+    def _result_of(self, piece: Piece) -> Expression:
+        return self._done[piece.task][piece.stream]
 
 
-def _share(expressions: list[Any]) -> tuple[tuple[Any, ...], list[Any]]:
-    """Take the arguments that several expressions have out of them: functions, and large objects."""
-    objects = {id(leaf): leaf for leaf in leaves(expressions)}
-    # An argument counts once for each expression. They go by id, since many cannot be hashed.
-    seen = Counter(
-        id(leaf) for expression in expressions for leaf in {id(x): x for x in leaves([expression])}.values()
-    )
-    slots = {address: slot for slot, address in enumerate(each for each in objects if seen[each] > 1)}
+def _imap(pool: Pool, worker: Callable[[Expression], T], expressions: list[Expression]) -> Iterator[T]:
+    """Return a map that advances only while it is read, and is cancelled when it is dropped."""
+    from coterie._pool.lazy import Feed, IMapIterator  # noqa: PLC0415 - multiprocessing loads slowly
+    from coterie._pool.pool import runtime_for_call  # noqa: PLC0415 - the same
 
-    def shared(expression: Any) -> Any:
-        if type(expression) is Call:
-            return expression.changed(shared)
-        slot = slots.get(id(expression))
-        return expression if slot is None else Slot(slot)
+    return IMapIterator(Feed(runtime_for_call(pool), worker, expressions))
 
-    return tuple(objects[address] for address in slots), list(map(shared, expressions))
+
+def _share(expressions: list[Expression]) -> tuple[tuple[object, ...], list[Expression]]:
+    """Replace the arguments that several expressions share by slots. Return those arguments, and the expressions."""
+    shared = tuple(leaf for leaf, _ in tasks.common_leaves(expressions))
+    slots = {id(leaf): Slot(index) for index, leaf in enumerate(shared)}
+    return shared, [map_leaves(lambda leaf: slots.get(id(leaf), leaf), each) for each in expressions]

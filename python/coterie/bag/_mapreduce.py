@@ -9,7 +9,7 @@ from typing import Any, TypeVar, Unpack
 from coterie._coterie import bag_sums
 from coterie._pool import cpus
 from coterie.bag import _files, _keys as keys
-from coterie.bag._bag import Bag
+from coterie.bag._bag import Bag, by_key, chained, shuffled
 from coterie.bag._creation import from_sequence
 from coterie.bag._elements import as_pairs
 from coterie.bag._known import Lines
@@ -24,10 +24,10 @@ Value = TypeVar("Value")
 Result = TypeVar("Result")
 
 # Functions that may reduce the values of a key step by step, and how to merge their results.
-_STEPWISE: dict[Any, Callable[..., Any]] = {min: min, max: max, any: any, all: all, len: sum}
+_STEPWISE: dict[object, keys.Merge] = {min: min, max: max, any: any, all: all, len: sum}
 # How many sums of partitions are merged at a time: more than usual, because compiled code does it.
 _MERGED = 32
-# The least and the largest part of a file that is a task, in bytes.
+# The minimum and maximum bytes of a file that one task reads.
 _PART = (1 << 18, 1 << 24)
 
 
@@ -77,11 +77,11 @@ def mapreduce(
     """
     pairs = _bag(inputs, storage_options).flat_map(map)
     if reduce is sum:
-        grouped = pairs._chained(keys.combined, bag_sums, are_pairs=True)._by_key(sum, _MERGED, 1)
+        grouped = by_key(chained(pairs, keys.combined, bag_sums, are_pairs=True), sum, _MERGED, 1)
     elif reduce in _STEPWISE:
-        grouped = pairs._chained(as_pairs)._chained(keys.reduced, reduce)._by_key(_STEPWISE[reduce], None, 1)
+        grouped = by_key(chained(chained(pairs, as_pairs), keys.reduced, reduce), _STEPWISE[reduce], None, 1)
     else:
-        grouped = pairs._chained(as_pairs)._shuffled(keys.whole, pairs.npartitions).map_values(reduce)
+        grouped = shuffled(chained(pairs, as_pairs), keys.whole, pairs.npartitions).map_values(reduce)
     return dict(grouped.compute(**settings))
 
 
@@ -98,7 +98,7 @@ def _bag(inputs: Any, options: Options) -> Bag:
     size = min(max(sum(file.size or 0 for file in files) // (4 * cpus.available()), _PART[0]), _PART[1])
     parts = []
     for path, name, length in files:
-        # Into equal parts: a sliver at the end of each file would cost as much to merge as a whole part.
+        # The parts are equal: a sliver at the end of each file would cost as much to merge as a whole part.
         count = round((length or 0) / size) or 1
         parts += _files.cut(_files.Text(path, options=options, name=name), length, -(-(length or 0) // count))
     return Bag(call(Lines, part) for part in parts)

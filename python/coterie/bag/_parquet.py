@@ -9,12 +9,19 @@ import itertools
 import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import IO, TYPE_CHECKING, Any
 from urllib.parse import unquote
 
 from coterie.bag._compression import decompressed
 from coterie.bag._storage import Options, opened
+from coterie.bag._tasks import closed_on_error
 from coterie.bag._writing import draft_of
+
+if TYPE_CHECKING:
+    from pyarrow import DataType, Schema
+    from pyarrow.parquet import ParquetFile
+
+Row = dict[str, object]
 
 # How many rows become a row group.
 _ROWS = 1 << 16
@@ -30,7 +37,7 @@ def arrow() -> Any:
     return pyarrow
 
 
-def partition_columns(paths: Sequence[str]) -> list[dict[str, Any]]:
+def partition_columns(paths: Sequence[str]) -> list[Row]:
     """Return the columns that each file has in the names of its directories, such as ``day=mon``.
 
     A column has integers if all of its values are written as Python writes these: 01234 is a string.
@@ -55,7 +62,7 @@ def partition_columns(paths: Sequence[str]) -> list[dict[str, Any]]:
     ]
 
 
-def _parquet_file(file: Any, path: str) -> Any:
+def _parquet_file(file: IO[bytes], path: str) -> ParquetFile:
     file = decompressed(file, "infer", path)
     try:
         # The metadata are at the end.
@@ -82,19 +89,18 @@ def records(
     path: str,
     columns: Sequence[str] | None,
     options: Options = None,
-    constants: Mapping[str, Any] | None = None,
+    constants: Mapping[str, object] | None = None,
     groups: slice | None = None,
-) -> Iterator[dict[str, Any]]:
+) -> Iterator[Row]:
     """Yield the rows of a file, or of some of its row groups; `constants` are further columns."""
-    with opened(path, options, 1 << 16) as file:
+    with closed_on_error(opened(path, options, 1 << 16)) as file:
         table = _parquet_file(file, path)
         counted = _range_indices(table.schema_arrow)
         names = [*table.schema_arrow.names, *counted]
         constants = {name: value for name, value in (constants or {}).items() if name not in names}
         for column in columns or ():
-            if (
-                column not in [*names, *constants] and column.split(".")[0] not in names
-            ):  # a.b is a field of a
+            # The column a.b is a field of the column a.
+            if column not in [*names, *constants] and column.split(".")[0] not in names:
                 raise ValueError(f"{path} has no column {column!r}, only {', '.join([*names, *constants])}")
         if columns is not None:
             constants = {name: value for name, value in constants.items() if name in columns}
@@ -110,7 +116,7 @@ def records(
             yield from (row | constants for row in rows) if constants else rows
 
 
-def _range_indices(schema: Any) -> dict[str, range]:
+def _range_indices(schema: Schema) -> dict[str, range]:
     """Return the named indices that pandas has stored only in the metadata, because their integers are evenly spaced."""
     indices = (schema.pandas_metadata or {}).get("index_columns", ())
     named = [
@@ -119,7 +125,7 @@ def _range_indices(schema: Any) -> dict[str, range]:
     return {index["name"]: range(index["start"], index["stop"], index["step"]) for index in named}
 
 
-def _batches(rows: Iterable[Any]) -> Iterator[list[Any]]:
+def _batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
     iterator = iter(rows)
     while batch := list(itertools.islice(iterator, _ROWS)):
         if not all(isinstance(row, dict) for row in batch):
@@ -127,7 +133,7 @@ def _batches(rows: Iterable[Any]) -> Iterator[list[Any]]:
         yield batch
 
 
-def schemas(rows: Iterable[Any]) -> Iterator[Any]:
+def schemas(rows: Iterable[Row]) -> Iterator[Schema]:
     """Yield schemas that together have all fields of all rows."""
     for batch in _batches(rows):
         types = {}
@@ -148,7 +154,7 @@ def _naming(column: str) -> Iterator[None]:
         raise
 
 
-def _check_kinds(values: list[Any], has_integers: bool, kind: Any) -> None:
+def _check_kinds(values: list[Any], has_integers: bool, kind: DataType) -> None:
     """Refuse values that pyarrow would silently turn into something else."""
     types = arrow().types
     if types.is_temporal(kind) and values and has_integers:
@@ -159,8 +165,8 @@ def _check_kinds(values: list[Any], has_integers: bool, kind: Any) -> None:
         raise ValueError(f"as {kind}, a number would become infinite")
 
 
-def _check_exact(values: Iterable[Any], kind: Any) -> None:
-    """Refuse values of which pyarrow would silently keep a part: 1.7 as an integer, or a time as a date."""
+def _check_exact(values: Iterable[Any], kind: DataType) -> None:
+    """Refuse values that pyarrow would silently truncate, such as 1.7 as an integer, or a time as a date."""
     types = arrow().types
     given = [value for value in values if value is not None]
     # Plain integers are exact, or refused by pyarrow.
@@ -186,12 +192,12 @@ def _check_exact(values: Iterable[Any], kind: Any) -> None:
                 raise ValueError(f"as {kind}, {value!r} would become {stored!r}")
 
 
-def unified(*parts: Iterable[Any]) -> Any:
+def unified(*parts: Iterable[Schema]) -> Schema:
     """Return a schema that fits the rows of all partitions."""
     return arrow().unify_schemas([arrow().schema([]), *itertools.chain(*parts)], promote_options="permissive")
 
 
-def draft(rows: Iterable[Any], path: str, schema: Any, compression: str | None, options: Options) -> str:
+def draft(rows: Iterable[Row], path: str, schema: Schema, compression: str | None, options: Options) -> str:
     """Write rows to a draft, and return its path."""
     with (
         draft_of(path, options) as (file, name),

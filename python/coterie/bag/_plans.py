@@ -5,14 +5,15 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Literal
+from typing import Literal
 
 from coterie.bag import _elements as each, _keys as keys, _sorting as sorting
-from coterie.bag._tasks import Call, Piece, Task, call, exchanged, joined, once
+from coterie.bag._tasks import Call, Expression, Piece, Task, call, exchanged, joined, once, senders
 
-# How many results are merged at a time.
+# How many results are merged at a time: False means all, and None means `_SPLIT`.
+SplitEvery = int | Literal[False] | None
 _SPLIT = 8
-# The most streams that the tasks of a shuffle write in all, and that each writes. The caller keeps track of every stream.
+# The maximum number of streams for a whole shuffle, and for each of its tasks. The caller tracks every stream.
 _STREAMS, _FAN_OUT = 1 << 14, 256
 
 
@@ -29,9 +30,7 @@ def even_cuts(length: int, count: int) -> list[int]:
     return [-(-length * index // count) for index in range(count + 1)]
 
 
-def tree(
-    parts: list[Piece], split_every: int | Literal[False] | None, merge: Callable[..., Call]
-) -> list[Piece]:
+def tree(parts: list[Piece], split_every: SplitEvery, merge: Callable[..., Call]) -> list[Piece]:
     """Merge results in parallel, some at a time, until few are left."""
     width = len(parts) if split_every is False else split_every or _SPLIT
     if width < 2 <= len(parts):
@@ -41,7 +40,7 @@ def tree(
     return parts
 
 
-def repartition(parts: Sequence[Any], count: int) -> list[Any]:
+def repartition(parts: Sequence[Expression], count: int) -> list[Expression]:
     """Join or divide partitions, so that there are `count`."""
     if count < len(parts):
         return [call(joined, *parts[a:b]) for a, b in itertools.pairwise(even_cuts(len(parts), count))]
@@ -49,17 +48,17 @@ def repartition(parts: Sequence[Any], count: int) -> list[Any]:
     return list(itertools.chain.from_iterable(_divided(parts, shares)))
 
 
-def _divided(parts: Sequence[Any], shares: Sequence[int]) -> Iterator[list[Any]]:
+def _divided(parts: Sequence[Expression], shares: Sequence[int]) -> Iterator[list[Expression]]:
     """Divide each partition into a number of parts."""
     for part, share in zip(parts, shares, strict=True):
         task = Task(call(each.halved, part, share), share)
         yield [part] if share == 1 else [Piece(task, index) for index in range(share)]
 
 
-def sized(parts: Sequence[Any], sizes: Sequence[int], size: int) -> list[Call]:
+def sized(parts: Sequence[Expression], sizes: Sequence[int], size: int) -> list[Call]:
     """Divide and join partitions whose pickles have `sizes`, until they have about `size`."""
     shares = [max(1, -(-whole // size)) for whole in sizes]
-    groups: list[list[Any]] = []
+    groups: list[list[Expression]] = []
     room = 0.0
     # Large partitions are divided first. Then neighbors are joined while they fit, which keeps the order.
     for whole, share, pieces in zip(sizes, shares, _divided(parts, shares), strict=True):
@@ -73,7 +72,7 @@ def sized(parts: Sequence[Any], sizes: Sequence[int], size: int) -> list[Call]:
     return [call(joined, *pieces) for pieces in groups]
 
 
-def shuffle(parts: Sequence[Any], merge: keys.Merge, count: int) -> list[Call]:
+def shuffle(parts: Sequence[Expression], merge: keys.Merge, count: int) -> list[Call]:
     """Bring the pairs of each key to one of `count` partitions, and merge their values."""
     task = Task(
         call(exchanged, *(call(keys.scatter, part, count=count) for part in parts), is_packed=True), count
@@ -81,7 +80,7 @@ def shuffle(parts: Sequence[Any], merge: keys.Merge, count: int) -> list[Call]:
     return [call(keys.gather, merge, Piece(task, index)) for index in range(count)]
 
 
-def sort(parts: Sequence[Any], key: each.Function | None, reverse: bool, count: int) -> list[Call]:
+def sort(parts: Sequence[Expression], key: each.Function | None, reverse: bool, count: int) -> list[Call]:
     """Sort the elements of all partitions into `count` new ones."""
     if count == len(parts) == 1:
         return [call(sorting.ordered, key, reverse, *parts)]
@@ -101,13 +100,16 @@ def rounds(shuffle: Task) -> Iterator[list[Piece]]:
     A stream from each of n partitions to each of n others would take time and memory of n². So neighbors are joined,
     and many new partitions are reached in two rounds, of about √n streams for each task.
     """
-    count, (function, (*arguments, _), keywords, _) = shuffle.count, shuffle.expression.args[0]
+    # The senders differ only in their last argument, the partition.
+    count, (first, *_) = shuffle.count, senders(shuffle)
 
-    def divided(part: Any, starts: Sequence[int], **more: Any) -> Task:
-        return Task(call(function, *arguments, part, starts=starts, **keywords, **more), len(starts))
+    def divided(part: Expression, starts: Sequence[int], **more: object) -> Task:
+        return Task(
+            call(first.function, *first.args[:-1], part, starts=starts, **first.kwds, **more), len(starts)
+        )
 
     starts = even_cuts(count, count if count <= _FAN_OUT else math.isqrt(count))[:-1]
-    parts, most = [sender.args[-1] for sender in shuffle.expression.args], max(1, _STREAMS // len(starts))
+    parts, most = [sender.args[-1] for sender in senders(shuffle)], max(1, _STREAMS // len(starts))
     tasks = [divided(part, starts) for part in (parts if len(parts) <= most else repartition(parts, most))]
     for stream, (start, end) in enumerate(itertools.pairwise([*starts, count])):
         pieces = [Piece(task, stream) for task in tasks]

@@ -7,7 +7,7 @@ import itertools
 import json
 import re
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from operator import methodcaller
 from typing import Any
 
@@ -16,9 +16,10 @@ from coterie.bag import _csv, _files, _parquet
 from coterie.bag._bag import Bag
 from coterie.bag._compression import check_compression
 from coterie.bag._known import Lines
+from coterie.bag._lazy import expressions_of
 from coterie.bag._plans import positive
-from coterie.bag._storage import File, Paths, find
-from coterie.bag._tasks import call, here
+from coterie.bag._storage import File, Options, Paths, find
+from coterie.bag._tasks import Call, call, here
 
 # Pickles of release 924b318 look for it here.
 _records = _parquet.records
@@ -32,7 +33,7 @@ def read_text(
     errors: str = "strict",
     linedelimiter: str | None = None,
     collection: bool = True,
-    storage_options: Mapping[str, Any] | None = None,
+    storage_options: Options = None,
     files_per_partition: int | None = None,
     include_path: bool = False,
 ) -> Any:
@@ -41,7 +42,8 @@ def read_text(
     Parameters
     ----------
     urlpath : path or list of paths
-        Files, directories or patterns, such as ``"logs/*.gz"``. See Notes.
+        Files, directories or patterns, such as ``"logs/*.gz"``, URLs, or members of archives. "Paths" in the
+        manual's page on bags has the rules.
     blocksize : int or str, optional
         Split larger files at line endings into partitions of about this size, such as ``"64 MiB"``. By
         default, each file is one partition. A file stays whole, with a warning, if it is compressed, in an
@@ -63,27 +65,6 @@ def read_text(
         The number of files in each partition.
     include_path : bool
         If True, each element is a ``(line, path)`` pair.
-
-    Notes
-    -----
-    All readers accept these kinds of paths:
-
-    - A file, such as ``a.txt``, ``~/a.txt`` or ``file:///data/a.txt``.
-    - A pattern, such as ``logs/*.gz`` or ``logs/**/*.gz``. Hidden files and files in ``_temporary`` are
-      skipped. If only directories and markers such as ``_SUCCESS`` match, the files in those directories are
-      read.
-    - A directory, which is read recursively. Names that start with ``.`` or ``_`` are skipped, except for
-      partition directories such as ``_day=1``. Finding both ``0.json`` and ``0.json.gz`` is an error, because
-      they are probably the same data.
-    - A URL, such as ``s3://bucket/logs`` or ``https://…``. URLs need fsspec, together with s3fs or aiohttp.
-    - Members of an archive, such as ``zip://*.txt::logs.zip``. Archives need fsspec too.
-
-    Files are listed when the bag is created, and never from a cache. A later ``chdir`` has no effect on them.
-    If a file grows afterward, its last block extends to the new end. If a file that was split into blocks
-    shrinks, reading it raises an error.
-
-    A compressed file can have several frames and padding. A truncated compressed file raises an error, but a
-    file of 0 bytes counts as empty.
 
     Examples
     --------
@@ -157,14 +138,14 @@ def read_json(urlpath: Paths, *, lines: bool = True, **settings: Any) -> Bag:
         raise ValueError("with lines=False files are read whole: leave out blocksize and linedelimiter")
     texts: Bag = read_text(urlpath, **settings)
     if not lines:
-        return Bag(call(_documents, *part.args) for part in texts._expressions)
+        return Bag(call(_documents, *part.args) for part in expressions_of(texts) if type(part) is Call)
     if delimiter := settings.get("linedelimiter"):
         # The parser skips white space, but would refuse any other delimiter.
         texts = texts.map(methodcaller("removesuffix", delimiter))
     return texts.filter(str.strip).map(json.loads)
 
 
-def _documents(*texts: _files.Text) -> Iterator[Any]:
+def _documents(*texts: _files.Text) -> Iterator[object]:
     """Yield the JSON values that follow each other in files; of an array, its elements."""
     decode, start_of_value = json.JSONDecoder().raw_decode, re.compile(r"\S").search
     for text in texts:
@@ -180,13 +161,13 @@ def read_csv(
     encoding: str | None = None,
     errors: str = "strict",
     compression: str | None = "infer",
-    storage_options: Mapping[str, Any] | None = None,
+    storage_options: Options = None,
     *,
     blocksize: float | str | None = None,
     skiprows: int = 0,
-    fieldnames: Sequence[Any] | None = None,
-    restkey: Any = None,
-    restval: Any = None,
+    fieldnames: Sequence[object] | None = None,
+    restkey: object = None,
+    restval: object = None,
     **settings: Any,
 ) -> Bag:
     r"""Create a bag of the rows of CSV files, as dicts of strings.
@@ -195,25 +176,8 @@ def read_csv(
     before that row. The arguments up to `blocksize` work as in `read_text`, and all others as in
     `csv.DictReader`.
 
-    Notes
-    -----
-    Unless you pass `delimiter`, the reader detects commas, semicolons, tabs and ``|``, and honors a first
-    line such as ``sep=;``. If two delimiters fit all of the first 100 lines, it asks for `delimiter`. When
-    one of the two is the comma, it uses the comma and warns. Otherwise it raises `csv.Error`.
-
-    - Blank lines and unnamed empty columns at the end are dropped.
-    - A row of empty cells, such as ``,,``, is kept. To drop it, use
-      ``.filter(lambda row: any(row.values()))``.
-    - A title above the header raises a `csv.Error` that suggests a value for `skiprows`. The reader only
-      warns if the file could be correct as it is: when you pass `delimiter`, when it could be one column
-      without commas, or when its rows could have extra cells. A title with as many cells as the table is
-      mistaken for the header.
-    - An unclosed quote or a duplicate column name raises `csv.Error`.
-    - A short row is filled with `restval`, and extra cells are listed under `restkey`. Both default to None.
-    - A cell can contain line breaks. With `blocksize`, a block that ends inside a cell raises `csv.Error`.
-    - Spaces around cells and numbers such as ``1,5`` are kept as they are. ``skipinitialspace=True`` drops
-      the spaces after a delimiter.
-    - With `blocksize`, a header that has changed since the bag was created raises an error.
+    Unless you pass `delimiter`, the reader detects it. If a file is ambiguous, an error or a warning names the
+    argument to set. "CSV files" in the manual's page on bags lists how irregular files are read.
 
     Examples
     --------
@@ -251,7 +215,7 @@ def read_parquet(
     columns: Sequence[str] | None = None,
     *,
     blocksize: float | str | None = None,
-    storage_options: Mapping[str, Any] | None = None,
+    storage_options: Options = None,
 ) -> Bag:
     """Create a bag of the rows of Parquet files, as dicts. This needs pyarrow.
 

@@ -12,7 +12,7 @@ from coterie._base.sizes import parse_bytes
 from coterie._engine import choice
 from coterie.bag._local import Run
 from coterie.bag._sharing import in_order, inputs
-from coterie.bag._tasks import Held, held
+from coterie.bag._tasks import Expression, Held, held
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Settings", "home", "running"]
 
-# The memory that all workers together may use for grouping, unless the user says something else.
+# The memory that all workers together may use for grouping, by default.
 _MEMORY = 1 << 30
 # How many times a partition is retried after its worker died.
 _RETRIES = 2
@@ -41,16 +41,16 @@ class Settings(TypedDict, total=False):
     num_workers: int | None
     memory_limit: float | str | None
     progress: bool | Callable[[int, int | None], object]
-    engine: Any
+    engine: object
     scheduler: Any
     retries: int
     resources: Mapping[str, float] | None
 
 
 @contextlib.contextmanager
-def running(expressions: Sequence[Any], /, **settings: Unpack[Settings]) -> Iterator[Run]:
+def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) -> Iterator[Run]:
     """Provide workers for the computation of expressions."""
-    from coterie._pool.pool import Pool  # noqa: PLC0415 - multiprocessing loads slowly
+    from coterie._pool.pool import Pool, runtime_of  # noqa: PLC0415 - multiprocessing loads slowly
 
     if unknown := settings.keys() - Settings.__annotations__:
         raise TypeError(
@@ -66,12 +66,15 @@ def running(expressions: Sequence[Any], /, **settings: Unpack[Settings]) -> Iter
             raise ConfigError(
                 "this bag was persisted on a cluster, and cannot be computed elsewhere: leave out engine= and scheduler="
             )
-        if workers is None or isinstance(workers, Pool):
-            budget = max(1 << 20, memory // (1 if workers is None else workers._processes))
+        if workers is None:
+            run = Run(None, memory)
+        elif isinstance(workers, Pool):
+            runtime = runtime_of(workers)
+            budget = max(1 << 20, memory // runtime.processes)
             # Workers of a cluster cannot open this machine's temporary file, so their results travel in messages.
-            run = Run(workers, budget, shares_files=workers is None or workers._cluster is None)
+            run = Run(workers, budget, shares_files=runtime.cluster is None)
         else:
-            from coterie.bag._cluster import TASK_MEMORY, ClusterRun  # noqa: PLC0415 - few need it
+            from coterie.bag._cluster import TASK_MEMORY, ClusterRun  # noqa: PLC0415 - seldom needed
 
             budget = max(memory // workers.size, TASK_MEMORY if limit is None else 1 << 20)
             if limit is None:
@@ -86,7 +89,7 @@ def running(expressions: Sequence[Any], /, **settings: Unpack[Settings]) -> Iter
         run.warn()
 
 
-def home(expressions: Sequence[Any]) -> Engine | None:
+def home(expressions: Sequence[Expression]) -> Engine | None:
     """Return the cluster on which parts of expressions were persisted, if there is one."""
     if not held:
         return None
@@ -131,7 +134,7 @@ def _workers(settings: Settings, persisted_on: Engine | None) -> Iterator[Engine
 
 def _opened(engine: Any, processes: int | None) -> Engine | Pool:
     """Return the cluster, or the pool, that runs the tasks for `engine=`."""
-    from coterie._pool.pool import Pool  # noqa: PLC0415 - multiprocessing loads slowly
+    from coterie._pool.pool import Pool, runtime_of  # noqa: PLC0415 - multiprocessing loads slowly
 
     if processes is not None and not isinstance(engine, str):
         raise ConfigError(
@@ -141,9 +144,9 @@ def _opened(engine: Any, processes: int | None) -> Engine | Pool:
     if processes is not None and "://" in engine:
         warnings.warn(f"all workers of {engine} are used: leave out the number of processes", stacklevel=7)
     if isinstance(engine, Pool):
-        if engine._cluster is None:
+        if (cluster := runtime_of(engine).cluster) is None:
             return engine
-        if engine._cluster.own_settings:
+        if cluster.own_settings:
             warnings.warn(
                 "only a pool's own tasks get its initializer, seed and resources, so the data of shuffles and of persist "
                 "go through this process: pass the cluster's address as engine= to keep them on the workers",

@@ -8,13 +8,13 @@ from typing import Any
 
 from coterie.bag._elements import filtered, flattened, mapped
 from coterie.bag._known import Lines
-from coterie.bag._tasks import Call, Piece, Task, evaluate, once
+from coterie.bag._tasks import Call, Expression, Piece, Task, evaluate, once
 
 # How many functions in a row a worker applies at once. Each takes some of the interpreter's stack.
 _DEPTH = 100
 
 
-def shared(expressions: Iterable[Any], tasks: dict[Task, Task] | None = None) -> list[Any]:
+def shared(expressions: Iterable[Expression], tasks: dict[Task, Task] | None = None) -> list[Expression]:
     """Turn partitions that occur several times in the expressions into tasks.
 
     Otherwise their functions would run once per occurrence, and could give different elements if they draw
@@ -24,48 +24,50 @@ def shared(expressions: Iterable[Any], tasks: dict[Task, Task] | None = None) ->
     expressions = list(expressions)
     tasks = {} if tasks is None else tasks
     nodes, uses = in_order(expressions, tasks)
-    # Calls go by id: they are tuples, whose hash would walk the whole expression and fail at a list or dict.
+    # Calls are identified by `id`: they are tuples, whose hash would walk the whole expression and fail at a list or dict.
     # `nodes` keeps them alive, so no id is reused.
     made: dict[int, Any] = {}
     depths: dict[int, int] = {}
 
-    def new(expression: Any) -> Any:
+    def new(expression: Expression) -> Expression:
         if type(expression) is Piece:
             return Piece(tasks[expression.task], expression.stream)
         return made[id(expression)] if type(expression) is Call else expression
 
     for node in nodes:
-        if type(node) is Task:
-            tasks[node] = Task(new(node.expression), node.count)
+        if isinstance(node, Task):
+            tasks[node] = Task(made[id(node.expression)], node.count)
             continue
-        again = node.changed(new)
+        rebuilt: Call | Piece = node.changed(new)
         depth = 1 + max((depths[id(arg)] for arg in inputs(node) if type(arg) is Call), default=0)
-        if node.is_partition and (depth > _DEPTH or (uses[id(node)] > 1 and not _is_known(again))):
+        if node.is_partition and (depth > _DEPTH or (uses[id(node)] > 1 and not _is_known(rebuilt))):
             # A stored partition is a leaf, so the chain of calls starts again.
-            again, depth = once(again), 0
-        made[id(node)], depths[id(node)] = again, depth
+            rebuilt, depth = once(rebuilt), 0
+        made[id(node)], depths[id(node)] = rebuilt, depth
     return list(map(new, expressions))
 
 
-def inputs(node: Call | Task) -> list[Any]:
+def inputs(node: Call | Task) -> list[Expression]:
     """Return the arguments of a call, or the expression of a task."""
     return [node.expression] if isinstance(node, Task) else [*node.args, *node.kwds.values()]
 
 
-def in_order(expressions: Iterable[Any], known: Container[Task] = ()) -> tuple[list[Any], Counter[int]]:
+def in_order(
+    expressions: Iterable[Expression], known: Container[Task] = ()
+) -> tuple[list[Call | Task], Counter[int]]:
     """Return the calls and tasks of expressions in dependency order, and how often each is needed."""
-    nodes: list[Any] = []
+    nodes: list[Call | Task] = []
     uses = Counter[int]()
     # A stack replaces recursion, as a chain may be longer than Python's recursion limit. A node is pushed a
     # second time, marked as complete, beneath its inputs.
     waiting = [(expression, False) for expression in expressions]
     while waiting:
         node, is_complete = waiting.pop()
+        node = node.task if type(node) is Piece else node
+        if not isinstance(node, (Call, Task)) or (type(node) is Task and node in known):
+            continue
         if is_complete:
             nodes.append(node)
-            continue
-        node = node.task if type(node) is Piece else node
-        if type(node) not in (Call, Task) or (type(node) is Task and node in known):
             continue
         uses[id(node)] += 1
         if uses[id(node)] == 1:
@@ -74,7 +76,7 @@ def in_order(expressions: Iterable[Any], known: Container[Task] = ()) -> tuple[l
     return nodes, uses
 
 
-def _is_known(expression: Any) -> bool:
+def _is_known(expression: Expression) -> bool:
     """Return whether compiled code reads these elements from files, which is faster than storing them."""
     source = expression
     while type(source) is Call and source.function in (mapped, filtered, flattened):

@@ -4,23 +4,22 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator, Sequence
-from typing import Any
 
 from coterie.bag import _elements as each
 from coterie.bag._known import Lines
 from coterie.bag._sharing import in_order, inputs
-from coterie.bag._tasks import Call, Held, Piece, Stored, joined
+from coterie.bag._tasks import Call, Expression, Held, Piece, Stored, joined
 from coterie.exceptions import ConfigError
 
 _numbers = itertools.count(1)
-# The number of the last call of `skip_errors`. As long as there is none, no expression has to be searched.
+# The number of the last call of `skip_errors`. Before the first call, no expression has to be searched.
 _last_call = [0]
 _PAIRING = (each.zipped, each.mapped_together)
-# These take an element only when they need it, so `each.zipped` sees where one is skipped below them.
+# These read their input lazily, so `each.zipped` sees the positions at which that input skips elements.
 _LAZY = (*each.SKIPPING, each.zipped, each.sampled, joined)
 
 
-def skip_errors(parts: Sequence[Any], errors: tuple[type[Exception], ...]) -> list[Any]:
+def skip_errors(parts: Sequence[Expression], errors: tuple[type[Exception], ...]) -> list[Expression]:
     """Return partitions that leave out the elements for which their functions raise some errors."""
     for error in errors:
         if not (isinstance(error, type) and issubclass(error, Exception)):
@@ -34,14 +33,14 @@ def skip_errors(parts: Sequence[Any], errors: tuple[type[Exception], ...]) -> li
     return [_skipping(part, each.Skips(errors or (Exception,), next(_numbers), call)) for part in parts]
 
 
-def _skipping(expression: Any, skips: each.Skips) -> Any:
+def _skipping(expression: Expression, skips: each.Skips) -> Expression:
     if type(expression) is not Call:
         return expression
     changed = expression.changed(lambda part: _skipping(part, skips))
     if changed.function in _PAIRING:
         sides = [arg for arg in expression.args if _can_skip(arg)]
         hidden = [{id(source) for source in _sources(side) if _can_skip(source)} for side in sides]
-        # An earlier skip_errors() may have asked for more.
+        # An earlier skip_errors() may have required a stricter check.
         choices = changed.kwds.get("pairing", each.Pairing.PLAIN), _pairing(len(sides), hidden)
         changed = changed._replace(
             kwds={**changed.kwds, "pairing": max(choices, key=lambda choice: choice.value)}
@@ -55,15 +54,15 @@ def _skipping(expression: Any, skips: each.Skips) -> Any:
     return changed._replace(kwds={**changed.kwds, "skips": skips._replace(errors=(*before, *skips.errors))})
 
 
-def _can_skip(expression: Any) -> bool:
+def _can_skip(expression: Expression) -> bool:
     """Return whether `skip_errors` changes an expression."""
     return type(expression) is Call and (
         expression.function in (*each.SKIPPING, Lines) or any(map(_can_skip, expression.args))
     )
 
 
-def _sources(expression: Any) -> Iterator[Any]:
-    """Yield what the lazy functions at the end of an expression read."""
+def _sources(expression: Expression) -> Iterator[Expression]:
+    """Yield the inputs of the chain of lazy functions at the end of an expression."""
     if type(expression) is Call and expression.function in _LAZY:
         for arg in expression.args:
             yield from _sources(arg)
@@ -72,15 +71,14 @@ def _sources(expression: Any) -> Iterator[Any]:
 
 
 def _pairing(skipping: int, hidden: list[set[int]]) -> each.Pairing:
-    """Return the check for a number of sides that skip on their own; `hidden` has what each skips out of its sight."""
+    """Return the check for `skipping` sides that skip independently.
+
+    `hidden` identifies, for each side, the skipping steps whose positions `each.zipped` cannot see.
+    """
     if skipping <= 1:
-        return (
-            each.Pairing.LENGTHS_FIRST
-            if any(hidden)
-            else each.Pairing.LENGTHS_AT_GAP
-            if skipping
-            else each.Pairing.PLAIN
-        )
+        if any(hidden):
+            return each.Pairing.LENGTHS_FIRST
+        return each.Pairing.LENGTHS_AT_GAP if skipping else each.Pairing.PLAIN
     if sum(bool(side - set.intersection(*hidden)) for side in hidden) > 1:
         raise ConfigError(each.UNPAIRED)
     return each.Pairing.SAME_GAPS
@@ -89,13 +87,13 @@ def _pairing(skipping: int, hidden: list[set[int]]) -> each.Pairing:
 class SkipCalls:
     """The calls of `skip_errors` that expressions have gone through."""
 
-    def __init__(self, expressions: Sequence[Any]) -> None:
+    def __init__(self, expressions: Sequence[Expression]) -> None:
         self._calls: dict[int, frozenset[int]] = {}
         for node in in_order(expressions if _last_call[0] else ())[0]:
             own = getattr(node, "kwds", {}).get("skips")
             self._calls[id(node)] = self.of(inputs(node)) | ({own.call} if type(own) is each.Skips else set())
 
-    def of(self, expressions: Sequence[Any]) -> frozenset[int]:
+    def of(self, expressions: Sequence[Expression]) -> frozenset[int]:
         """Return the calls of `skip_errors` for some of the expressions, or for their parts."""
         nodes = (part.task if type(part) is Piece else part for part in expressions)
         return frozenset().union(
@@ -106,7 +104,7 @@ class SkipCalls:
         )
 
 
-def in_step(bags: Sequence[Sequence[Any]]) -> tuple[Sequence[Sequence[Any]], each.Pairing]:
+def in_step(bags: Sequence[Sequence[Expression]]) -> tuple[Sequence[Sequence[Expression]], each.Pairing]:
     """Return the partitions of bags that are to be paired, and the check that they need."""
     calls = SkipCalls([part for parts in bags for part in parts])
     each_bag = list(map(calls.of, bags))
@@ -114,8 +112,8 @@ def in_step(bags: Sequence[Sequence[Any]]) -> tuple[Sequence[Sequence[Any]], eac
     if all(own == common for own in each_bag):
         return bags, each.Pairing.PLAIN
 
-    def unshared(expression: Any) -> Any:
-        # What another result needs as well would be stored, and skip out of sight.
+    def unshared(expression: Expression) -> Expression:
+        # A partition that another result also needs would be stored, which hides the positions of its skips.
         if type(expression) is Call and expression.function in _LAZY and calls.of([expression]) - common:
             return expression.changed(unshared)._replace(is_partition=False)
         return expression

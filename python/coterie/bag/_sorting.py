@@ -14,7 +14,7 @@ from coterie.bag._tasks import Spill, Stored, here
 Key = Callable[[Any], Any] | None
 # How many sorted runs are merged at a time. Each has an open file and a batch in memory.
 _RUNS = 64
-# The most keys in the sample of a partition.
+# The maximum number of keys in the sample of a partition.
 _SAMPLE = 128
 
 
@@ -42,10 +42,10 @@ def _spilled(run: Iterable[Any], file: Spill) -> Stored:
     return divided(run, lambda _: 0, 1, file, batch_size=max(1 << 13, here.budget // GROWTH // _RUNS))[0]
 
 
-def sample(key: Key, part: Iterable[Any]) -> list[Any]:
+def sample(key: Key, part: Iterable[object]) -> list[object]:
     """Return the keys of some elements of a partition, evenly spaced."""
     elements, step = iter(part), 1
-    kept: list[Any] = []
+    kept: list[object] = []
     while more := list(itertools.islice(elements, 0, (_SAMPLE - len(kept)) * step, step)):
         kept += more
         if len(kept) == _SAMPLE:
@@ -53,16 +53,21 @@ def sample(key: Key, part: Iterable[Any]) -> list[Any]:
     return kept if key is None else [key(element) for element in kept]
 
 
-def cuts(count: int, *samples: Iterable[Any]) -> list[Any]:
+def cuts(count: int, *samples: Iterable[Any]) -> list[object]:
     """Return the keys at which sorted elements are divided into `count` parts of about the same length."""
     keys = sorted(itertools.chain.from_iterable(samples))
     return [keys[len(keys) * index // count] for index in range(1, count)] if keys else []
 
 
 def ranges(
-    key: Key, reverse: bool, count: int, cuts: Iterable[Any], part: Iterable[Any], starts: Sequence[int] = ()
+    key: Key,
+    reverse: bool,
+    count: int,
+    cuts: Iterable[Any],
+    part: Iterable[object],
+    starts: Sequence[int] = (),
 ) -> list[Stored]:
-    """Divide a partition among `count` parts of the sorted whole; a stream has the parts from one of `starts` on."""
+    """Divide a partition among `count` parts of the sorted whole. `starts` gives the first part of each stream."""
     keys, starts = list(cuts), list(starts or range(count))
 
     def stream_of(element: Any) -> int:

@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any
+from typing import TypeVar
 
-from coterie.bag._tasks import Spill, Stored, batches, dump, here, keep
+from coterie.bag._tasks import Extent, Spill, Stored, batches, dump, here, keep
+
+T = TypeVar("T")
 
 #: How much more memory objects take than their pickles.
 GROWTH = 8
 
 
-def pickled_size(elements: Sequence[Any]) -> int:
-    """Estimate the bytes of the pickles of elements from some of them; 0 if they cannot be pickled, and so not spilled."""
+def pickled_size(elements: Sequence[object]) -> int:
+    """Estimate the pickled size of elements from a sample. Return 0 if they cannot be pickled, so that they stay in memory."""
     # A prime, so that the sample does not follow a pattern in the elements.
     sample = elements[::13]
     try:
@@ -22,9 +24,9 @@ def pickled_size(elements: Sequence[Any]) -> int:
         return 0
 
 
-def fill(elements: Iterator[Any]) -> tuple[list[Any], bool]:
-    """Take as many elements as fit into memory; also return whether it is full, so that there may be more."""
-    taken: list[Any] = []
+def fill(elements: Iterator[T]) -> tuple[list[T], bool]:
+    """Take as many elements as fit into memory; also return whether memory is full, in which case more may follow."""
+    taken: list[T] = []
     room = here.budget // GROWTH
     for batch, learn in batches(elements, room // 8):
         more = list(batch)
@@ -36,18 +38,18 @@ def fill(elements: Iterator[Any]) -> tuple[list[Any], bool]:
 
 
 def divided(
-    elements: Iterable[Any],
-    stream_of: Callable[[Any], int],
+    elements: Iterable[T],
+    stream_of: Callable[[T], int],
     count: int,
     file: Spill | str | None,
-    pack: Callable[[Iterable[Any]], Iterable[Any]] = iter,
+    pack: Callable[[Iterable[T]], Iterable[T]] = iter,
     batch_size: int | None = None,
 ) -> list[Stored]:
     """Divide elements among `count` stored streams, after `pack` has changed each batch of them."""
-    extents: list[list[Any]] = [[] for _ in range(count)]
+    extents: list[list[Extent]] = [[] for _ in range(count)]
     path = None if file is None else str(file)
     for batch, learn in batches(elements, batch_size or here.budget // 32):
-        parts = defaultdict[int, list[Any]](list)
+        parts = defaultdict[int, list[T]](list)
         for element in pack(batch):
             parts[stream_of(element)].append(element)
         blobs = list(map(dump, parts.values()))

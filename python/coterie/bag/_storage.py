@@ -14,12 +14,17 @@ import re
 import shutil
 import stat
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
 
 from coterie.bag._compression import chunks_of, decompressed, stream_of, without_ending
 from coterie.exceptions import ConfigError
 
+if TYPE_CHECKING:
+    from fsspec import AbstractFileSystem  # type: ignore[import-untyped,unused-ignore]
+
+# The description of a file in fsspec's form, with its "type" and "size".
+Info = dict[str, Any]
 Paths = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
 Options = Mapping[str, Any] | None
 
@@ -47,21 +52,21 @@ class Disk:
     protocol = "file"
     exists, makedirs, mv = staticmethod(os.path.exists), staticmethod(os.makedirs), staticmethod(os.replace)
 
-    def open(self, path: str, mode: str, **_: Any) -> Any:
+    def open(self, path: str, mode: str, **_: object) -> IO[bytes]:
         return open(path, mode)
 
-    def info(self, path: str) -> dict[str, Any]:
+    def info(self, path: str) -> Info:
         status = os.stat(path)
         kind = {stat.S_IFDIR: "directory", stat.S_IFREG: "file"}.get(stat.S_IFMT(status.st_mode))
         return {"type": kind, "size": status.st_size}
 
-    def ls(self, path: str, **_: Any) -> list[str]:
+    def ls(self, path: str, **_: object) -> list[str]:
         return os.listdir(path)
 
-    def glob(self, pattern: str, **_: Any) -> dict[str, Any]:
+    def glob(self, pattern: str, **_: object) -> dict[str, Info]:
         return {path: self.info(path) for path in glob.glob(pattern, recursive=True) if os.path.exists(path)}
 
-    def find(self, path: str, **_: Any) -> dict[str, Any]:
+    def find(self, path: str, **_: object) -> dict[str, Info]:
         # Unlike glob(), this raises an error for a directory that cannot be read.
         names = (name for name in os.listdir(path) if not _is_hidden(f"{name}/", (".", "_")))
         paths = [os.path.join(path, name) for name in names]
@@ -70,14 +75,14 @@ class Disk:
             entries |= self.find(each)
         return entries
 
-    def rm(self, path: str, **_: Any) -> None:
+    def rm(self, path: str, **_: object) -> None:
         (shutil.rmtree if os.path.isdir(path) else os.unlink)(path)
 
 
 class Location(NamedTuple):
-    """A path within a file system, and the text around it in its URL."""
+    """A path within a file system, which may be a `Disk`, and the text around it in its URL."""
 
-    system: Any
+    system: AbstractFileSystem
     path: str
     before: str = ""
     after: str = ""
@@ -129,8 +134,8 @@ def locate(path: str, options: Options) -> Location:
 
 
 @contextlib.contextmanager
-def opened(path: str, options: Options, read_ahead: int = 1 << 23) -> Iterator[Any]:
-    """Open a file for reading bytes. That of a web server without range requests is not seekable."""
+def opened(path: str, options: Options, read_ahead: int = 1 << 23) -> Iterator[IO[bytes]]:
+    """Open a file for reading bytes. It is not seekable if it is on a web server without range requests."""
     system, inner, *_ = locate(path, options)
     is_web = "http" in system.protocol
     if is_web and not _has_ranges(system, inner):
@@ -143,7 +148,7 @@ def opened(path: str, options: Options, read_ahead: int = 1 << 23) -> Iterator[A
         yield file
 
 
-def _download(system: Any, url: str) -> Generator[bytes]:
+def _download(system: AbstractFileSystem, url: str) -> Generator[bytes]:
     # aiohttp does not notice that a gzip stream is truncated.
     with system.open(url, "rb", block_size=0, auto_decompress=False) as file:
         encoding = file.r.headers.get("Content-Encoding", "").lower()
@@ -156,7 +161,7 @@ def _download(system: Any, url: str) -> Generator[bytes]:
 
 
 def _whole_range(fetch: Callable[[int, int], bytes], size: int, url: str, start: int, end: int) -> bytes:
-    """Request a range until it is complete. A server may send less, which fsspec would treat as all."""
+    """Request a range until it is complete. A server may send less, which fsspec would not notice."""
     pieces = []
     while start < min(end, size):
         if not (piece := fetch(start, min(end, size))):
@@ -166,8 +171,8 @@ def _whole_range(fetch: Callable[[int, int], bytes], size: int, url: str, start:
     return b"".join(pieces)
 
 
-def _has_ranges(system: Any, url: str) -> bool:
-    # Many servers that have them do not say so.
+def _has_ranges(system: AbstractFileSystem, url: str) -> bool:
+    # Many servers support range requests without announcing it, so try one.
     try:
         with system.open(url, "rb", block_size=1) as file:
             file.seek(1)
@@ -177,9 +182,9 @@ def _has_ranges(system: Any, url: str) -> bool:
 
 
 def find(paths: Paths, options: Options = None, hidden: tuple[str, ...] = (".", "_temporary/")) -> list[File]:
-    """Return the files of paths, directories and patterns; those of each in the order of their names.
+    """Return the files of paths, directories and patterns. The files of each are sorted by name.
 
-    A pattern matches names that start with one of `hidden` only if it spells that out.
+    A pattern matches names that start with one of `hidden` only if it contains that prefix literally.
     """
     names = [os.fspath(path) for path in ([paths] if isinstance(paths, (str, os.PathLike)) else paths)]
     files = [file for name in names for file in _files(name, options, hidden)]
@@ -194,7 +199,7 @@ def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[Fil
     # A cache would look for a file in the listing of its directory, which a web server may forbid.
     while any(kind.__name__ == "CachingFileSystem" for kind in type(system).__mro__):
         system = system.fs
-    # The working directory, if the name is relative: it is no part of a pattern or of the files' names.
+    # The working directory, if the name is relative: it is not part of a pattern or of the files' names.
     base = "" if "://" in path else path.removesuffix(os.path.expanduser(name))
     own = inner.removeprefix(base)
     # Some web servers answer to any URL, and `?` starts a query.
@@ -231,18 +236,18 @@ def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[Fil
             yield File(url, url.removeprefix(base), info["size"])
 
 
-def _is_directory(system: Any, path: str, info: Mapping[str, Any]) -> bool:
+def _is_directory(system: AbstractFileSystem, path: str, info: Info) -> bool:
     # In an object store, an empty object may have the name of a directory.
     if info["type"] == "file" and info["size"] == 0 and OBJECT_STORE.match(f"{_scheme(system)}://"):
         return any(each.startswith(f"{path}/") for each in system.find(path))
     return bool(info["type"] == "directory")
 
 
-def _scheme(system: Any) -> str:
+def _scheme(system: AbstractFileSystem) -> str:
     return str(system.protocol if isinstance(system.protocol, str) else system.protocol[0])
 
 
-def _below(system: Any, directory: str) -> dict[str, Any]:
+def _below(system: AbstractFileSystem, directory: str) -> dict[str, Info]:
     """Return the files in a directory and below, without markers such as Spark's `_SUCCESS`."""
     entries = _visible(system.find(directory, detail=True), directory, (".", "_"))
     parents = set(map(os.path.dirname, entries))
@@ -260,8 +265,8 @@ def _below(system: Any, directory: str) -> dict[str, Any]:
     return entries
 
 
-def _visible(entries: dict[str, Any], directory: str, hidden: tuple[str, ...]) -> dict[str, Any]:
-    def names(path: str, info: Mapping[str, Any]) -> list[str]:
+def _visible(entries: dict[str, Info], directory: str, hidden: tuple[str, ...]) -> dict[str, Info]:
+    def names(path: str, info: Info) -> list[str]:
         return re.findall(r"[^/]+/?", path[len(directory) :] + "/" * (info["type"] == "directory"))
 
     return {

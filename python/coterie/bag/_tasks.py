@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import itertools
 import os
 import pickle
@@ -19,12 +20,16 @@ import threading
 import warnings
 import weakref
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, NoReturn, TypeAlias, TypeVar
 
 from coterie._pool.functions import Main, dump_by_name, dump_by_value
 
+T = TypeVar("T")
+#: A `Call`, a `Piece`, a `Slot`, stored elements, or a plain value.
+Expression: TypeAlias = object
+
 # A part of a stored stream: its pickle, or its offset in the file and its length.
-_Extent = bytes | memoryview | tuple[int, int]
+Extent = bytes | memoryview | tuple[int, int]
 # Pickles that are together shorter than this are not worth a file.
 _SMALL = 1 << 12
 # Linux writes at most about 2 GiB in one call, so pickles of half that size or more stay in memory.
@@ -34,26 +39,26 @@ _PICKLE = 1 << 20
 _NO_CALLS = frozenset[int]()
 # How many of the skipped elements are described.
 REASONS = 3
-#: For each number of `Skips` how many elements were left out, and why some of them.
+#: For each `Skips.number`: how many elements were skipped, and the errors of the first few.
 Skipped = dict[int, tuple[int, list[str]]]
 
 
 class Call(NamedTuple):
     """A function call that a worker makes, after those among its arguments."""
 
-    function: Callable[..., Any]
+    function: Callable[..., object]
     args: tuple[Any, ...]
     kwds: Mapping[str, Any]
     #: Whether it gives the elements of a partition, which several results may need.
     is_partition: bool = False
 
-    def changed(self, change: Callable[[Any], Any]) -> Call:
+    def changed(self, change: Callable[[Expression], Expression]) -> Call:
         """Return the same call with changed arguments."""
         kwds = {name: change(value) for name, value in self.kwds.items()}
         return self._replace(args=tuple(map(change, self.args)), kwds=kwds)
 
 
-def call(function: Callable[..., Any], /, *args: Any, **kwds: Any) -> Call:
+def call(function: Callable[..., object], /, *args: Expression, **kwds: Expression) -> Call:
     """Return the expression of a function call."""
     return Call(function, args, kwds)
 
@@ -74,27 +79,27 @@ class Piece(NamedTuple):
     stream: int = 0
 
 
-def once(expression: Any) -> Piece:
-    """Return the elements of an expression as those that a task of its own has stored."""
+def once(expression: Expression) -> Piece:
+    """Wrap an expression in its own task, so that it is evaluated once and its elements are stored."""
     return Piece(Task(call(alone, expression)))
 
 
 class Slot(NamedTuple):
-    """An argument that reaches the worker beside the expression, such as one that several tasks have."""
+    """An argument that reaches the worker separately from the expression, such as one that several tasks share."""
 
     slot: int
 
 
-def joined(*parts: Iterable[Any]) -> Iterator[Any]:
+def joined(*parts: Iterable[T]) -> Iterator[T]:
     """Return the elements of all parts. In an expression, a part is evaluated only when its elements are needed."""
     return itertools.chain.from_iterable(parts)
 
 
-def exchanged(*_senders: Any, **_second_round: Any) -> Any:
-    """Stand for a shuffle, as the expression of a task. Its streams are those of all senders, joined in order.
+def exchanged(*_senders: Call, **_second_round: object) -> NoReturn:
+    """Mark the expression of a task as a shuffle. Its streams are those of all senders, joined in order.
 
     It is never called: one machine and a cluster each plan the exchange in their own way. A sender is a call whose
-    last argument is a partition. The keywords are for a sender that divides what another one has divided.
+    last argument is a partition. The keywords are passed to the senders of a second round.
     """
     raise NotImplementedError
 
@@ -107,7 +112,7 @@ def senders(task: Task) -> Sequence[Call]:
 class _Here(threading.local):
     """The state of the task that a worker is running."""
 
-    shared: Sequence[Any] = ()
+    shared: Sequence[object] = ()
     #: The file for large results; None if there is none that all workers reach.
     path: str | None = None
     #: How many bytes this worker may hold in memory.
@@ -115,9 +120,9 @@ class _Here(threading.local):
     #: Returns the file and line that were read last.
     location: Callable[[], str] | None = None
     skipped: Skipped
-    #: What closes each file that was opened. After an error, the traceback would keep their readers alive.
-    files: list[contextlib.ExitStack]
-    #: The warnings for the caller, if this worker's own would not be seen.
+    #: The exit stack of each file that the task has opened; None outside a task.
+    files: list[contextlib.ExitStack] | None = None
+    #: Collects warnings for the caller, if the caller cannot see this worker's output.
     warnings: list[str] | None = None
     #: The total number of skipped elements.
     skip_count: int = 0
@@ -126,7 +131,7 @@ class _Here(threading.local):
 here = _Here()
 
 
-def evaluate(expression: Any) -> Any:
+def evaluate(expression: Expression) -> Any:
     """Evaluate an expression in this process."""
     if type(expression) is Slot:
         return here.shared[expression.slot]
@@ -136,7 +141,7 @@ def evaluate(expression: Any) -> Any:
     # The parts are evaluated one by one as they are reached, so only one is in memory at a time.
     if function is joined:
         return itertools.chain.from_iterable(evaluate(arg) for arg in args)
-    # No `map` here: it would take a StopIteration of a user's function for the end of the arguments.
+    # No `map` here: it would mistake a StopIteration from a user's function for the end of the arguments.
     return function(
         *[evaluate(arg) for arg in args], **{name: evaluate(value) for name, value in kwds.items()}
     )
@@ -157,31 +162,45 @@ class Failure(Exception):  # noqa: N818 - it carries an error
 
 
 def work(
-    shared: Sequence[Any], path: str | None, budget: int, expression: Any, warnings: list[str] | None = None
+    shared: Sequence[object],
+    path: str | None,
+    budget: int,
+    expression: Expression,
+    warnings: list[str] | None = None,
 ) -> tuple[Any, Skipped]:
     """Evaluate an expression in a worker. Return its value, and which elements were skipped."""
-    mine = vars(here)
-    before = mine.copy()  # a function of a bag may compute a bag itself
-    mine.clear()
-    mine.update(shared=shared, path=path, budget=budget, skipped={}, files=[], warnings=warnings)
+    state, files = vars(here), list[contextlib.ExitStack]()
+    before = state.copy()  # a function of a bag may compute a bag itself
+    state.clear()
+    state.update(shared=shared, path=path, budget=budget, skipped={}, files=files, warnings=warnings)
     try:
         return evaluate(expression), here.skipped
-    except Exception as error:
-        for file in here.files:
-            with contextlib.suppress(Exception):  # the first error counts
+    except BaseException as error:
+        # The traceback keeps suspended readers alive, so their files would stay open until it is collected.
+        for file in files:
+            with contextlib.suppress(Exception):  # the task's error matters more
                 file.close()
         if isinstance(error, StopIteration):
-            # The caller would take it for their end.
+            # The caller would mistake it for the end of the results.
             raised = RuntimeError("a function raised StopIteration, as next() does where nothing is left")
             if here.location is not None:
                 raised.add_note(here.location())
             raise raised from error
-        if here.location is None:
+        if here.location is None or not isinstance(error, Exception):
             raise
         raise Failure(error, here.location()) from error
     finally:
-        mine.clear()
-        mine.update(before)
+        state.clear()
+        state.update(before)
+
+
+@contextlib.contextmanager
+def closed_on_error(opening: contextlib.AbstractContextManager[T]) -> Iterator[T]:
+    """Enter the context of a file, and also leave it if the running task fails while a generator holds it."""
+    with contextlib.ExitStack() as stack:
+        if here.files is not None:
+            here.files.append(stack)
+        yield stack.enter_context(opening)
 
 
 @contextlib.contextmanager
@@ -222,7 +241,7 @@ def skip(error: Exception, number: int) -> None:
 # Stored results
 
 
-def dump(thing: Any) -> bytes | memoryview:
+def dump(thing: object) -> bytes | memoryview:
     """Pickle data for another worker. Objects that the worker cannot import are pickled by value."""
     try:
         return dump_by_name(thing)
@@ -230,7 +249,7 @@ def dump(thing: Any) -> bytes | memoryview:
         return dump_by_value(thing, Main())
 
 
-def keep(path: str | None, blobs: Sequence[bytes | memoryview]) -> list[_Extent]:
+def keep(path: str | None, blobs: Sequence[bytes | memoryview]) -> list[Extent]:
     """Store pickles, together and with one write to a file if they are large, and return where they are."""
     lengths = list(map(len, blobs))
     # A huge write would be cut short, and in two writes another worker could come between them.
@@ -242,13 +261,12 @@ def keep(path: str | None, blobs: Sequence[bytes | memoryview]) -> list[_Extent]
 
 def _append(path: str, data: bytes) -> int:
     """Append data to a file that workers may share, and return where it starts."""
-    # A write to a file that is open for appending goes to its end at once, whoever else writes.
+    # With O_APPEND, each write goes to the end of the file atomically, even if other workers write too.
     file = os.open(path, os.O_WRONLY | os.O_APPEND)
     try:
         if os.write(file, data) < len(data):
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))  # noqa: TRY301 - with the same remedy
-        # The descriptor is this call's own, so its offset is the end of this write, whatever others have
-        # appended since.
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))  # noqa: TRY301 - it needs the same note
+        # No other call uses this descriptor, so its offset is the end of this write, even after other appends.
         return os.lseek(file, 0, os.SEEK_CUR) - len(data)
     except OSError as error:
         error.add_note("TMPDIR names the directory for temporary files: choose one with more free space.")
@@ -257,10 +275,10 @@ def _append(path: str, data: bytes) -> int:
         os.close(file)
 
 
-def batches(elements: Iterable[Any], size: int) -> Iterator[tuple[Iterator[Any], Callable[[int], None]]]:
+def batches(elements: Iterable[T], size: int) -> Iterator[tuple[Iterator[T], Callable[[int], None]]]:
     """Divide elements into batches whose pickles have about `size` bytes.
 
-    Each has to be read to its end, and comes with a function that has to be called with the size that the pickle had.
+    Each batch comes with a callback. Read the batch to its end, then call the callback with the size of its pickle.
     """
     iterator, count = iter(elements), 8
 
@@ -273,10 +291,10 @@ def batches(elements: Iterable[Any], size: int) -> Iterator[tuple[Iterator[Any],
         yield itertools.chain((first,), itertools.islice(iterator, count - 1)), learn
 
 
-def store(streams: Iterable[Iterable[Any]]) -> list[list[_Extent]]:
+def store(streams: Iterable[Iterable[object]]) -> list[list[Extent]]:
     """Store streams of elements, and return where they are."""
     return [
-        # What a shuffle gives is stored there already.
+        # The output of a shuffle is already stored in this file.
         list(stream.extents)
         if type(stream) is Stored and (stream.file and str(stream.file)) == here.path
         else list(_stored(stream))
@@ -292,17 +310,17 @@ def concrete(part: Iterable[Any]) -> list[Any]:
     return elements
 
 
-def alone(stream: Iterable[Any]) -> tuple[Iterable[Any]]:
+def alone(stream: Iterable[T]) -> tuple[Iterable[T]]:
     """Return the only stream that a task gives."""
     return (stream,)
 
 
 class Batched:
-    """A stream in batches that are pickled as they are, because that takes less than the elements one by one."""
+    """A stream in batches that are pickled as they are, which is cheaper than pickling their elements."""
 
     __slots__ = ("batches",)
 
-    def __init__(self, batches: Iterable[Iterable[Any]]) -> None:
+    def __init__(self, batches: Iterable[Iterable[object]]) -> None:
         self.batches = batches
 
     def __iter__(self) -> Iterator[Any]:
@@ -310,30 +328,30 @@ class Batched:
 
 
 class Whole:
-    """An array or a data frame that a function of `map_partitions` has returned: the next such function gets it as it is."""
+    """An array or a data frame that a function of `map_partitions` has returned. The next such function gets it unchanged."""
 
     __slots__ = ("value",)
 
     def __init__(self, value: Any) -> None:
         self.value = value
 
-    def __iter__(self) -> Iterator[Any]:
-        elements: Iterator[Any] = iter(self.value)
+    def __iter__(self) -> Iterator[object]:
+        elements: Iterator[object] = iter(self.value)
         return elements
 
 
-def unstored(part: Iterable[Any]) -> Iterable[Any]:
-    """Return the `Whole` that a partition was before it was stored, if it was one; else its elements."""
+def unstored(part: Iterable[object]) -> Iterable[object]:
+    """Return the original `Whole` if a stored partition was one; otherwise return its elements."""
     return next(part.batches()) if type(part) is Stored and len(part.extents) == 1 else part
 
 
-def as_returned(part: Iterable[Any]) -> Any:
+def as_returned(part: Iterable[object]) -> object:
     """Return a partition for a function of `map_partitions`: as the previous one has returned it, or as a list."""
     part = unstored(part)
     return part.value if type(part) is Whole else concrete(part)
 
 
-def _stored(stream: Iterable[Any]) -> Iterator[_Extent]:
+def _stored(stream: Iterable[object]) -> Iterator[Extent]:
     stream = unstored(stream)
     if type(stream) is Whole:
         try:
@@ -358,12 +376,12 @@ class Stored:
 
     __slots__ = ("extents", "file", "skip_calls")
 
-    def __init__(self, file: Spill | str | None, extents: Sequence[_Extent]) -> None:
+    def __init__(self, file: Spill | str | None, extents: Sequence[Extent]) -> None:
         self.file, self.extents = file, extents
         #: The calls of `skip_errors` that a persisted partition has gone through.
         self.skip_calls = _NO_CALLS
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         # An open file cannot be pickled, so workers get its path. The original keeps the `Spill` open.
         return Stored, (None if self.file is None else str(self.file), self.extents)
 
@@ -371,7 +389,7 @@ class Stored:
         return itertools.chain.from_iterable(self.batches())
 
     def __sizeof__(self) -> int:
-        # Dask decides by this where tasks run, and what is moved to disk.
+        # Dask uses this size to place tasks and to choose which values to spill.
         return sum(map(sys.getsizeof, self.extents))
 
     @property
@@ -379,7 +397,7 @@ class Stored:
         """The number of bytes of its pickles."""
         return sum(extent[1] if isinstance(extent, tuple) else len(extent) for extent in self.extents)
 
-    def batches(self) -> Iterator[Iterable[Any]]:
+    def batches(self) -> Iterator[Iterable[object]]:
         """Return the elements as they are stored, many at a time."""
         return map(pickle.loads, self.pickles())
 
@@ -405,7 +423,7 @@ class Held:
         held.add(self)
 
 
-#: All that exist. As long as there is none, no expression has to be searched.
+#: All `Held` objects. While it is empty, no expression has to be searched for them.
 held = weakref.WeakSet[Held]()
 
 
@@ -421,11 +439,11 @@ class Spill:
 
     def __init__(self) -> None:
         # Not /tmp, which may be in memory.
-        directory = os.environ.get("TMPDIR") or ("/var/tmp" if os.path.isdir("/var/tmp") else None)  # noqa: PTH112, S108 - quicker
+        directory = os.environ.get("TMPDIR") or ("/var/tmp" if os.path.isdir("/var/tmp") else None)  # noqa: PTH112, S108 - a str; the file is private
         self._file: IO[bytes] = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115 - open as long as this object exists
         # A file without a name is gone with the process, even if that is killed.
         self.path = f"/proc/{os.getpid()}/fd/{self._file.fileno()}"
-        if not os.path.exists(self.path):  # noqa: PTH110 - not Linux: there it needs a name
+        if not os.path.exists(self.path):  # noqa: PTH110 - without /proc, the file needs a name
             self._file = tempfile.NamedTemporaryFile(dir=directory)  # noqa: SIM115 - the same
             self.path = self._file.name
 
@@ -439,12 +457,12 @@ class Spill:
 # Searching expressions
 
 
-def needs_workers(expression: Any) -> bool:
+def needs_workers(expression: Expression) -> bool:
     """Return whether an expression is more than data of this process."""
     return type(expression) in (Call, Piece, Stored, Held)
 
 
-def leaves(expressions: Iterable[Any]) -> Iterator[Any]:
+def leaves(expressions: Iterable[Expression]) -> Iterator[object]:
     """Yield the arguments in expressions that are not calls."""
     for expression in expressions:
         if type(expression) is Call:
@@ -454,8 +472,25 @@ def leaves(expressions: Iterable[Any]) -> Iterator[Any]:
             yield expression
 
 
-def steps(expressions: Iterable[Any], done: Container[Task] = ()) -> Iterator[list[Task]]:
-    """Yield the tasks that expressions need, then those that these need, and so on, except those that are done."""
+def common_leaves(expressions: Iterable[Expression]) -> list[tuple[object, frozenset[int]]]:
+    """Return each leaf that occurs in several expressions, with the indices of those expressions."""
+    # Leaves are identified by `id`, since many cannot be hashed.
+    users: dict[int, tuple[object, set[int]]] = {}
+    for index, expression in enumerate(expressions):
+        for leaf in leaves([expression]):
+            users.setdefault(id(leaf), (leaf, set()))[1].add(index)
+    return [(leaf, frozenset(indices)) for leaf, indices in users.values() if len(indices) > 1]
+
+
+def map_leaves(change: Callable[[Expression], Expression], expression: Expression) -> Expression:
+    """Return an expression in which `change` has replaced each argument that is not a call."""
+    if type(expression) is Call:
+        return expression.changed(functools.partial(map_leaves, change))
+    return change(expression)
+
+
+def steps(expressions: Iterable[Expression], done: Container[Task] = ()) -> Iterator[list[Task]]:
+    """Yield the unfinished tasks that expressions need, level by level, starting with the direct dependencies."""
     while tasks := list(
         dict.fromkeys(
             leaf.task for leaf in leaves(expressions) if type(leaf) is Piece and leaf.task not in done

@@ -13,16 +13,21 @@ import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, Unpack
+from typing import IO, TYPE_CHECKING, Any, Unpack
 
 from coterie._base.interrupts import Uninterrupted
 from coterie.bag._compression import compressing
 from coterie.bag._lazy import Item, compute
 from coterie.bag._running import Settings
-from coterie.bag._storage import DRAFTS, Disk, Options, absolute, locate
+from coterie.bag._storage import DRAFTS, Disk, Options, Paths, absolute, locate
 from coterie.bag._tasks import Call
 from coterie.exceptions import ConfigError
 
+if TYPE_CHECKING:
+    from fsspec import AbstractFileSystem  # type: ignore[import-untyped,unused-ignore]
+
+# Returns the text that replaces the `*` of a pattern for a partition's number.
+NameFunction = Callable[[int], str] | None
 # How many drafts are renamed at a time: an object store takes two requests for each.
 _RENAMES = 16
 # The names that Dask, Spark, pandas or another pattern give to the parts of a table.
@@ -33,7 +38,7 @@ class Output:
     """The files for the partitions of a bag: `path` is a pattern with a `*`, a directory, or a list of paths."""
 
     def __init__(
-        self, path: Any, count: int, name_function: Callable[[int], str] | None, options: Options, ending: str
+        self, path: Paths, count: int, name_function: NameFunction, options: Options, ending: str
     ) -> None:
         self._options = options
         # The names that a run with any number of partitions would write.
@@ -52,20 +57,18 @@ class Output:
             self._directories[directory].add(name)
         for directory in self._directories:
             system, inner, *_ = locate(directory, options)
-            # In an object store this makes only the bucket, which few may do.
+            # In an object store this only creates the bucket, which many users are not allowed to do.
             with contextlib.suppress(*[PermissionError] * (type(system) is not Disk)):
                 system.makedirs(inner, exist_ok=True)
 
-    def _named(
-        self, pattern: str, count: int, name_function: Callable[[int], str] | None, ending: str
-    ) -> list[str]:
+    def _named(self, pattern: str, count: int, name_function: NameFunction, ending: str) -> list[str]:
         if is_directory := "*" not in pattern:
             pattern = posixpath.join(pattern, f"*{ending}")
         if pattern.count("*") > 1:
             raise ConfigError(f"{pattern!r} has more than one *")
         if name_function is not None:
             return [pattern.replace("*", name_function(index)) for index in range(count)]
-        # With zeros in front, so that the names are in the order of the partitions.
+        # Leading zeros make the names sort in the order of the partitions.
         numbers = [str(index).zfill(len(str(count - 1))) for index in range(count)]
         start, end = absolute(pattern).rsplit("*", 1)
         (directory, prefix), (suffix, slash, below) = posixpath.split(start), end.partition("/")
@@ -108,7 +111,7 @@ class Output:
                     _remove(system, f"{inner}/{draft[0]}")
 
 
-def _writable(path: Any) -> str:
+def _writable(path: object) -> str:
     if not isinstance(path, (str, os.PathLike)):
         raise TypeError(f"a path, a pattern with a * or a list of paths is needed, not {path!r}")
     name: str = os.fspath(path)
@@ -132,27 +135,27 @@ def _target(name: str) -> str:
     return os.path.realpath(path) if Path(path).is_symlink() else path
 
 
-def _listed(system: Any, directory: str) -> set[str]:
-    """Return the names in a directory; none if it is not there, or may only be written to."""
+def _listed(system: AbstractFileSystem, directory: str) -> set[str]:
+    """Return the names in a directory; none if it is missing or write-only."""
     try:
         return {posixpath.basename(path.rstrip("/")) for path in system.ls(directory, detail=False)}
     except (FileNotFoundError, PermissionError):
         return set()
 
 
-def _remove(system: Any, path: str) -> None:
-    # An error here must not hide that of the computation. Drafts that stay are never read.
+def _remove(system: AbstractFileSystem, path: str) -> None:
+    # An error here must not hide the computation's error. Leftover drafts are never read.
     with contextlib.suppress(OSError):
         if type(system) is Disk or not glob.has_magic(path):
             system.rm(path, recursive=True)
-        else:  # rm() would take it for a pattern
+        else:  # rm() would treat the path as a pattern
             for file in system.find(path):
                 system.rm_file(file)
 
 
 def _rename(draft: str, path: str, options: Options) -> None:
     system, inner, *_ = locate(path, options)
-    # The mv() that object stores inherit does the same, but takes names for patterns, and lists directories.
+    # The mv() that object stores inherit does the same, but treats names as patterns, and lists directories.
     if system.mv.__qualname__ == "AbstractFileSystem.mv":
         system.cp_file(draft, inner)
         system.rm_file(draft)
@@ -165,12 +168,16 @@ def _rename(draft: str, path: str, options: Options) -> None:
         system.mv(draft, inner)
 
 
+def _draft_directory(path: str) -> str:
+    # It is hidden, so no pattern for the output matches the drafts. It is beside the file, so renaming is atomic.
+    return "{}/.{}.unfinished".format(*posixpath.split(path))
+
+
 @contextlib.contextmanager
-def draft_of(path: str, options: Options) -> Iterator[tuple[Any, str]]:
+def draft_of(path: str, options: Options) -> Iterator[tuple[IO[bytes], str]]:
     """Open a draft for writing; also give its path within its file system."""
     system, inner, *_ = locate(path, options)
-    # A hidden directory beside the file: no pattern of the output matches what is in it, and renaming is atomic.
-    directory = "{}/.{}.unfinished".format(*posixpath.split(inner))
+    directory = _draft_directory(inner)
     # A cluster may compute a partition on two workers at once.
     draft = f"{directory}/{os.urandom(8).hex()}"
     try:
@@ -180,14 +187,14 @@ def draft_of(path: str, options: Options) -> Iterator[tuple[Any, str]]:
         file = system.open(draft, "wb")
     with file:
         if type(system) is Disk:
-            # Before anything is written, as the file may be private. Some file systems have no modes.
+            # Set the mode before writing, as the file may be private. Some file systems have no modes.
             with contextlib.suppress(OSError):
                 shutil.copymode(inner, draft)
         yield file, draft
 
 
 def draft_text(
-    elements: Iterable[Any],
+    elements: Iterable[str | bytes],
     path: str,
     compression: str | None,
     encoding: str | None,
@@ -211,12 +218,12 @@ def draft_text(
     return draft
 
 
-def write(elements: Iterable[Any], path: str, *settings: Any, name: str | None = None) -> list[str]:
-    """Write a single text file, without waiting for others; `settings` are the further ones of `draft_text`."""
+def write(elements: Iterable[str | bytes], path: str, *settings: Any, name: str | None = None) -> list[str]:
+    """Write a single text file, without waiting for others; `settings` are the remaining arguments of `draft_text`."""
     options, path = settings[-1], absolute(path)
     try:
         _rename(draft_text(elements, path, *settings), path, options)
     finally:
         system, inner, *_ = locate(path, options)
-        _remove(system, "{}/.{}.unfinished".format(*posixpath.split(inner)))
+        _remove(system, _draft_directory(inner))
     return [name or path]

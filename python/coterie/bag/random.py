@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable
-from typing import Any
+from typing import TypeVar
 
-from coterie.bag._bag import Bag
+from coterie.bag._bag import Bag, chained
+from coterie.bag._lazy import expressions_of
 from coterie.bag._tasks import call
 
 __all__ = ["sample"]
+
+_T = TypeVar("_T")
 
 
 def sample(
@@ -29,15 +32,15 @@ def sample(
         raise ValueError(f"a sample cannot have {k} elements")
     state = random.Random(random_state)  # noqa: S311 - not for secrets
     # Each element draws a number, and the largest numbers win.
-    drawn = Bag(call(_drawn, part, state.getrandbits(64)) for part in population._expressions)
-    return drawn.topk(k, key=0, split_every=split_every)._chained(_exactly, k)
+    drawn = Bag(call(_drawn, part, state.getrandbits(64)) for part in expressions_of(population))
+    return chained(drawn.topk(k, key=0, split_every=split_every), _exactly, k)
 
 
-def _drawn(part: Iterable[Any], seed: int) -> Iterable[tuple[float, Any]]:
+def _drawn(part: Iterable[_T], seed: int) -> Iterable[tuple[float, _T]]:
     return zip(iter(random.Random(seed).random, None), part, strict=False)  # noqa: S311 - the same
 
 
-def _exactly(k: int, winners: Iterable[tuple[float, Any]]) -> list[Any]:
+def _exactly(k: int, winners: Iterable[tuple[float, _T]]) -> list[_T]:
     elements = [element for _, element in winners]
     if len(elements) < k:
         raise ValueError(f"a sample of {k} is larger than the bag, which has {len(elements)} elements")

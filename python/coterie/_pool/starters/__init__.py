@@ -2,7 +2,7 @@
 
 - `templates.ForkedTemplate`: workers are forked from a template process, which was itself forked from this process
   when the pool was made, so they see all objects as they were then. `forks` says when that is possible.
-- `templates.FreshTemplate`: workers are forked from a template that is a new interpreter and has only what it is sent.
+- `templates.FreshTemplate`: workers are forked from a template that is a new interpreter and inherits no objects.
 - `contexts.ByContext`: multiprocessing starts the workers (spawn, forkserver).
 - `threads.Threads`: workers are threads of this process.
 """
@@ -31,7 +31,7 @@ class Starter:
         """Start a worker, and return its process id; 0 for a thread."""
         raise NotImplementedError
 
-    def reap(self, worker: int) -> int | None:  # noqa: ARG002 - a thread ends in one way
+    def reap(self, worker: int) -> int | None:  # noqa: ARG002 - a thread has no exit code
         """Collect a worker that has ended, and return its exit code; None if unknown."""
         return 0
 
@@ -49,7 +49,7 @@ class Starter:
             worker.join()
 
     def stop_now(self) -> None:
-        """Do the same without waiting for a task that cannot be ended."""
+        """Like `stop`, but do not wait for a task that cannot be ended."""
         self.stop()
 
     def leave(self) -> None:

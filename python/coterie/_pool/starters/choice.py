@@ -19,18 +19,18 @@ from coterie._pool.worker import WorkerEnvironment
 # Creating a lock or a queue (as tqdm does) fixes the default start method, and sets `_actual_context` to the
 # same object as a call of `set_start_method` with that method would. With a new object as the default context, the
 # two differ from now on.
-_state: Any = contexts._default_context
-_default = _state._default_context = type(_state._default_context)()
+_state: Any = contexts._default_context  # noqa: SLF001 - multiprocessing has no public way to tell
+_default = _state._default_context = type(_state._default_context)()  # noqa: SLF001 - the same
 # The context that may have been fixed by default before this module was loaded. That is only possible if
 # `multiprocessing.synchronize` is loaded, which contains the locks; otherwise the user has chosen the method.
-_before = _state._actual_context if "multiprocessing.synchronize" in sys.modules else None
+_before = _state._actual_context if "multiprocessing.synchronize" in sys.modules else None  # noqa: SLF001 - the same
 
 
 def chosen_method(context: contexts.BaseContext | None) -> str | None:
     """Return the start method that the user has chosen; None if the pool may choose."""
     if context is not None:
         return context.get_start_method()
-    actual = _state._actual_context
+    actual = _state._actual_context  # noqa: SLF001 - `get_start_method` cannot tell a choice from the default
     # marimo's kernel has inherited the method by which it was started itself.
     if actual is None or actual is _default or notebooks.is_marimo():
         return None
@@ -66,7 +66,7 @@ def choose_starter(
         try:
             return ForkedTemplate(plan, is_checked=True)
         except forks.ImportStartedError:
-            continue  # wait until the module is there
+            continue  # try again when that import has finished
         except forks.StuckError:
             obstacle = "another thread that held a lock without which workers cannot start"
             break

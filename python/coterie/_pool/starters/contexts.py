@@ -19,12 +19,12 @@ from coterie._pool.worker import WorkerEnvironment, work
 
 
 class _Work:
-    """What a worker runs. multiprocessing pickles it while it starts the worker: only then can descriptors be passed."""
+    """A worker's target. multiprocessing pickles it while it starts the worker: only then can descriptors be passed."""
 
     def __init__(self, starter: ByContext, worker: int) -> None:
         self._starter, self._worker = starter, worker
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         starter, worker = self._starter, self._worker
         passed = [reduction.DupFd(each) for each in (starter.sentinel, *starter.files[worker])]
         # By value where a new interpreter could not import the initializer or its arguments.
@@ -61,9 +61,9 @@ def _importable_main() -> Iterator[None]:
 def _allowed_children() -> Iterator[None]:
     """Let a daemonic process have children.
 
-    multiprocessing forbids it, because they would outlive a process that is killed. Workers do not.
+    multiprocessing forbids it, because the children would outlive a killed parent. Workers end with their parent.
     """
-    config: dict[str, Any] = processes.current_process()._config  # type: ignore[attr-defined]
+    config: dict[str, object] = processes.current_process()._config  # type: ignore[attr-defined]  # noqa: SLF001 - `daemon` is read-only once a process runs
     daemon = config.get("daemon")
     config["daemon"] = False
     try:
@@ -87,7 +87,7 @@ class ByContext(Starter):
         self.main = Main() if notebooks.is_marimo() else ImportedMain()
         self._context, self._kind = context, kind
         self.files, self.environment, self.begin = files, environment, begin
-        # Blocking no signal only reads this thread's mask, which workers are to inherit.
+        # Blocking an empty set only reads this thread's mask, which workers should inherit.
         self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
         self.sentinel, self._alive = os.pipe()
 

@@ -20,8 +20,15 @@ from coterie._pool.relay import READY
 from coterie._pool.starters import Starter
 from coterie._pool.template import LEAVE, REAP, REPLY, REQUEST, START, UNKNOWN, Plan
 
-# Its private `_children` is what `active_children` looks through, and `_process_counter` numbers the children.
-_processes: Any = process
+
+def _children() -> set[object]:
+    """Return the set that `multiprocessing.active_children` looks through. A forked child has a new one."""
+    return process._children  # type: ignore[attr-defined,no-any-return]  # noqa: SLF001 - no public way to add a child
+
+
+def _next_number() -> int:
+    """Return the number of this process's next child."""
+    return int(next(process._process_counter))  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
 
 
 class WorkerProcess:
@@ -66,14 +73,14 @@ class WorkerProcess:
         return f"<{type(self).__name__} name={self.name!r} pid={self.pid} {state}>"
 
 
-# What a child reports in place of `READY`: another thread was importing a module, so it has half of it.
+# A child sends this instead of `READY` if another thread was importing a module, which is now half initialized.
 _IMPORT = b"I"
 
 
 class _FirstWorkers:
-    """Stands for a template's first workers among multiprocessing's children until their process ids are asked for.
+    """A placeholder for a template's first workers among multiprocessing's children, until their ids are needed.
 
-    Nobody would otherwise wait for these when a pool is opened.
+    It lets a pool open without waiting for those process ids.
     """
 
     def __init__(self, template: _Template) -> None:
@@ -105,7 +112,7 @@ class _Template(Starter, abc.ABC):
         # Process ids of first workers that were read from the channel before `start` asked for them.
         self._begun: dict[int, int] = {}
         # This pool's entries in multiprocessing's set of children.
-        self._listed: set[Any] = set()
+        self._listed: set[object] = set()
 
     def _connect(self) -> None:
         self._channel, self._theirs = socket.socketpair()
@@ -118,7 +125,7 @@ class _Template(Starter, abc.ABC):
         """Start the template's process."""
 
     def renew(self) -> None:
-        """Start another template in place of one that has died, as when memory was short. Its workers go on."""
+        """Start another template in place of one that has died, for lack of memory, say. The old workers keep running."""
         with self._lock:
             self._channel.close()
             with contextlib.suppress(OSError):
@@ -131,7 +138,7 @@ class _Template(Starter, abc.ABC):
 
     def _number_first_workers(self) -> None:
         count = len(self._plan.files) if self.starts_early else 0
-        self._plan.numbers = tuple(next(_processes._process_counter) for _ in range(count))
+        self._plan.numbers = tuple(_next_number() for _ in range(count))
         self._numbers.extend(enumerate(self._plan.numbers))
         if count:
             self._list(_FirstWorkers(self))
@@ -142,7 +149,7 @@ class _Template(Starter, abc.ABC):
                 self._read_first_pid()
             pid = self._begun.pop(worker, None)
             if pid is None:
-                number = next(_processes._process_counter)
+                number = _next_number()
                 pid = self._register_worker(worker, number, self._ask(START, worker, number))
         # The template answers a failed fork with the negated errno.
         if pid < 0:
@@ -156,14 +163,13 @@ class _Template(Starter, abc.ABC):
 
     def _register_worker(self, worker: int, number: int, pid: int) -> int:
         if pid > 0:
-            name = self._plan.names.format(":".join(map(str, (*self._plan.identity, number))))
-            self._workers[worker] = WorkerProcess(pid, name)
+            self._workers[worker] = WorkerProcess(pid, self._plan.worker_name(number))
             self._list(self._workers[worker])
         return pid
 
-    def _list(self, child: Any) -> None:
+    def _list(self, child: object) -> None:
         self._listed.add(child)
-        _processes._children.add(child)
+        _children().add(child)
 
     def reap(self, worker: int) -> int | None:
         with self._lock:
@@ -176,7 +182,7 @@ class _Template(Starter, abc.ABC):
             # then, too.
             child.exitcode = 255 if status == UNKNOWN else status
             self._listed.discard(child)
-            _processes._children.discard(child)
+            _children().discard(child)
             return None if status == UNKNOWN else status
 
     def dismiss(self) -> None:
@@ -223,7 +229,7 @@ class _Template(Starter, abc.ABC):
             self._pid = 0
 
     def leave(self) -> None:
-        _processes._children.difference_update(self._listed)
+        _children().difference_update(self._listed)
         self._listed.clear()
         self._channel.close()
         while self._alive:
@@ -233,8 +239,9 @@ class _Template(Starter, abc.ABC):
 class ForkedTemplate(_Template):
     """Workers are forked from a copy of this process, as it was when the pool was made.
 
-    With `is_checked` the first worker must report that it can work, which takes a moment, if this process has other
-    threads; otherwise `forks.StuckError` or `forks.ImportStartedError` is raised, and nothing is left of the workers.
+    With `is_checked`, if this process has other threads, the constructor waits until the first worker reports that it
+    can work. All workers start from the same state, so one report is enough. Without the report, all workers are
+    killed, and `forks.StuckError` or `forks.ImportStartedError` is raised.
     """
 
     def __init__(self, plan: Plan, *, is_checked: bool = False, starts_early: bool = True) -> None:
@@ -249,7 +256,7 @@ class ForkedTemplate(_Template):
         if is_checked:
             reports, initializer.report = os.pipe()
         # Text that is still buffered would be written again by each worker.
-        util._flush_std_streams()  # type: ignore[attr-defined]
+        util._flush_std_streams()  # type: ignore[attr-defined]  # noqa: SLF001 - as in multiprocessing's `popen_fork`
         self._pid = template.fork()
         if self._pid == 0:
             with template.until_exit():
@@ -314,7 +321,7 @@ class ForkedTemplate(_Template):
 
 
 class FreshTemplate(_Template):
-    """Workers are forked from a new interpreter, which has only what this process sends to it."""
+    """Workers are forked from a new interpreter, which has only the objects that this process sends to it."""
 
     def __init__(self, plan: Plan) -> None:
         plan.initializer.replaces_fork = True
@@ -328,7 +335,7 @@ class FreshTemplate(_Template):
         data, pipe = os.pipe()
         self._number_first_workers()
         preparation = spawn.get_preparation_data("template")
-        # The template must not run the user's script again: what it needs of ``__main__`` is sent by value.
+        # The template must not run the user's script again: definitions of ``__main__`` are sent by value.
         for key in ("init_main_from_name", "init_main_from_path"):
             preparation.pop(key, None)
         preparation["start_method"] = "fork"
@@ -346,7 +353,7 @@ class FreshTemplate(_Template):
         finally:
             set_spawning_popen(None)
         command = os.fsencode(spawn.get_executable())
-        flags: list[str] = util._args_from_interpreter_flags()  # type: ignore[attr-defined]
+        flags: list[str] = util._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001 - as in multiprocessing's `spawn`
         code = f"from coterie._pool.template import main; main({self._theirs.fileno()}, {data})"
         arguments = [command, *map(os.fsencode, flags), b"-c", code.encode()]
         # Sockets and files in the plan are inherited under the same descriptor numbers.
@@ -366,11 +373,11 @@ class FreshTemplate(_Template):
             out.write(sent)
 
     @staticmethod
-    def DupFd(descriptor: int) -> Any:  # noqa: N802 - multiprocessing's name
+    def DupFd(descriptor: int) -> object:  # noqa: N802 - multiprocessing's name
         """Return the pickled form of a descriptor; multiprocessing's reducers call this."""
         from multiprocessing import popen_spawn_posix  # noqa: PLC0415 - a pool that forks does not need it
 
-        return popen_spawn_posix._DupFd(descriptor)
+        return popen_spawn_posix._DupFd(descriptor)  # noqa: SLF001 - as multiprocessing's own starter does
 
     def duplicate_for_child(self, descriptor: int) -> int:
         """Have the child inherit a descriptor under the same number; multiprocessing's reducers call this."""
