@@ -37,7 +37,7 @@ TESTS_MIN = {"fork": 40, "spawn": 40, "forkserver": 40, "thread": 20}
 
 
 class Listed(NamedTuple):
-    """What `exceptions.toml` says of a test."""
+    """A test's entry in `exceptions.toml`."""
 
     why: str
     always: bool = True
@@ -188,7 +188,7 @@ def result(said: str, code: int) -> str:
 
 
 def module_path() -> str:
-    """The module path for the tests' interpreters: this directory, and what their own ``test`` package lacks."""
+    """The module path for the tests' interpreters: this directory, and the modules that their own ``test`` package lacks."""
     if importlib.util.find_spec("test.test_concurrent_futures") is not None:
         return str(HERE)
     version, root = f"3.{sys.version_info.minor}", HERE.resolve().parents[1]

@@ -117,7 +117,7 @@ else:
     if multiprocessing.parent_process() is not None and MODE != "fork":
         multiprocessing.Pool = coterie.Pool
 
-# Tests of how child processes find the program (scripts, folders, zip files, packages). All use a pool.
+# Tests of how child processes find the program (scripts, directories, zip files, packages). All use a pool.
 
 
 def with_our_pool(module: ModuleType) -> None:
@@ -166,7 +166,7 @@ def add_executors(module: ModuleType) -> None:
             continue
         executor = getattr(case, "executor_type", None)
         if executor in ours and getattr(case, "ctx", "thread") == MODE:
-            # The new name leaves out the start method, which the mode tells already.
+            # The new name leaves out the start method, because the mode implies it.
             name = re.sub(r"^ProcessPool(Fork|Spawn|Forkserver)(?=[A-Z])", "", name)  # noqa: PLW2901
             add(name, case, executor_type=ours[executor])
     if hasattr(module, "assert_python_ok"):

@@ -7,14 +7,13 @@ import json
 import os
 import random
 import shutil
-import subprocess
-import sys
 from collections import Counter
 from pathlib import Path
 from typing import Any
 
 import distributed
 import pytest
+from programs import output_of
 from waiting import eventually
 
 import coterie
@@ -133,4 +132,4 @@ assert tracemalloc.get_traced_memory()[1] < 3_000_000, tracemalloc.get_traced_me
 
 
 def test_a_script_groups_its_own_classes_and_50_mb_without_holding_them(dask_address: str) -> None:
-    subprocess.run([sys.executable, "-c", SCRIPT, dask_address], check=True, timeout=100)
+    output_of("-c", SCRIPT, dask_address)

@@ -70,7 +70,7 @@ def test_a_mistyped_bucket_is_not_created(store: Store, member: coterie.Member) 
         assert b"daat" not in store.ask("")
 
 
-def test_a_store_that_is_away_is_waited_for_and_that_time_comes_back(
+def test_an_archive_waits_out_an_s3_outage_and_can_restore_its_period(
     store: Store, member: coterie.Member
 ) -> None:
     def wait_for(words: str) -> None:
@@ -89,7 +89,7 @@ def test_a_store_that_is_away_is_waited_for_and_that_time_comes_back(
                 wait_for("works again, and has revision")
             member.kv["key"] = "meanwhile"
             wait_for("until the location works again")
-            time.sleep(2)  # a time may lack the changes of that long before it
+            time.sleep(2)  # a restore to a time may miss the changes of this interval before it
             moment = datetime.now().astimezone().isoformat()
             member.kv["key"] = "the mistake"
             with store.serving():

@@ -49,7 +49,7 @@ class Machine:
         )
 
     def output(self, *command: str, env: Mapping[str, str] = {}) -> str:
-        """Return what a command prints. It must succeed."""
+        """Return a command's output. It must succeed."""
         done = self.run(*command, env=env)
         assert done.returncode == 0, done.stderr
         return done.stdout.strip()

@@ -28,6 +28,7 @@ import numpy as np
 import psutil
 import pytest
 from hypothesis import given, settings, strategies as st
+from programs import output_of
 
 import coterie
 from coterie import bag
@@ -46,7 +47,7 @@ def groups_of(key: Callable[[Any], Any], elements: Iterable[Any]) -> dict[Any, l
     return dict(groups)
 
 
-# What a bag of integers gives, and what plain Python gives for their list.
+# Each operation on a bag of integers, and its equivalent on a list.
 SAME: dict[str, tuple[Callable[[Bag], Any], Callable[[list[int]], Any]]] = {
     "map": (lambda b: b.map(str), lambda xs: list(map(str, xs))),
     "map with arguments": (lambda b: b.map(max, 3), lambda xs: [max(x, 3) for x in xs]),
@@ -240,15 +241,7 @@ def test_equal_keys_have_the_same_hash_in_every_process() -> None:
     assert all(len(found) == 1 for found in places)
     assert len(set(map(tuple, places))) >= 8
     program = "from coterie.bag._keys import stable_hash; print(*map(stable_hash, ['red', b'red', ('a', None), frozenset('ab')]))"
-    said = {
-        subprocess.run(
-            [sys.executable, "-c", program],
-            env={**os.environ, "PYTHONHASHSEED": seed},
-            capture_output=True,
-            check=True,
-        ).stdout
-        for seed in "12"
-    }
+    said = {output_of("-c", program, env={"PYTHONHASHSEED": seed}) for seed in "12"}
     assert len(said) == 1
 
 
@@ -279,7 +272,9 @@ def test_a_shuffle_that_does_not_fit_into_memory_goes_through_files() -> None:
 
 
 @pytest.mark.slow
-def test_the_parts_of_a_shuffle_lie_in_a_file_however_small_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_parts_of_a_shuffle_are_stored_in_a_file_however_small_they_are(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     stored = list[int]()
     keep = _spilling.keep
 
@@ -320,7 +315,7 @@ def test_a_persisted_bag_is_computed_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_what_several_results_need_is_computed_once() -> None:
+def test_a_step_that_several_results_need_is_computed_once() -> None:
     seen: list[int] = []
 
     def draw(number: int) -> float:
@@ -537,7 +532,7 @@ def test_a_pool_can_compute_many_bags() -> None:
 
 
 def test_a_file_in_utf_8_sig_is_cut_into_blocks(tmp_path: Path) -> None:
-    lines = ["one\n", "two\n", "\ufeffsix\n"]  # only the mark at the start of the file is no text
+    lines = ["one\n", "two\n", "\ufeffsix\n"]  # only the mark at the start of the file is not text
     path = tmp_path / "a.txt"
     path.write_text("".join(lines), "utf-8-sig")
     parts = bag.read_text(path, blocksize=4, encoding="utf-8-sig").map_partitions(lambda part: [part])
@@ -571,7 +566,7 @@ def test_compiled_code_counts_as_python_does(
     path = tmp_path_factory.mktemp("text") / "a.txt"
     path.write_bytes(text.encode())
     ours = PROGRAMS[name](bag.read_text(path, blocksize=size))
-    # A function that is not known makes Python do all of it.
+    # A function without a compiled version makes the whole chain run in Python.
     plain = PROGRAMS[name](bag.read_text(path, blocksize=size).map(lambda line: line))
     assert ours.compute(scheduler="sync") == plain.compute(scheduler="sync")
 
@@ -653,7 +648,7 @@ def test_compiled_code_adds_up_json_as_python_does(
     path.write_bytes("".join(json.dumps(record) + end for record in records).encode())
     lines = bag.read_text(path, blocksize=size)
     for some in (lines, lines.filter(str.strip)):
-        plain = SUMS[name](some.map(lambda line: json.loads(line)))  # noqa: PLW0108 - so that it is not known
+        plain = SUMS[name](some.map(lambda line: json.loads(line)))  # noqa: PLW0108 - so that no compiled code runs
         assert outcome(SUMS[name](some.map(json.loads))) == outcome(plain)
 
 
@@ -680,7 +675,7 @@ def test_a_shuffle_changes_no_value(pairs: list[tuple[int, Any]], count: int) ->
     def typed(values: list[Any]) -> str:
         return repr([(type(value), value) for value in values])
 
-    # Copies, because what other objects refer to is always pickled.
+    # Copies, because a value with other references is always pickled.
     copies = bag.from_sequence(pairs, npartitions=count).map(copy.deepcopy)
     found = coterie.mapreduce(lambda pair: [pair], typed, copies, scheduler="sync")
     groups = groups_of(operator.itemgetter(0), pairs)
@@ -809,7 +804,7 @@ def test_stop_iteration_is_an_error_wherever_it_is_raised(scheduler: str) -> Non
 
 
 @pytest.mark.parametrize("element", [{"user": "ann", "ms": 3}, {"ann", "bob"}, "ab", b"ab"])
-def test_what_merely_has_two_parts_is_no_pair(element: Any) -> None:
+def test_a_dict_or_string_of_length_two_is_not_a_pair(element: Any) -> None:
     elements = bag.from_sequence([element])
     for wrong in (
         elements.reduce_by_key(operator.add),
@@ -825,7 +820,7 @@ def test_what_merely_has_two_parts_is_no_pair(element: Any) -> None:
     assert bag.from_sequence([["a", 1]]).reduce_by_key(max).compute(scheduler="sync") == [("a", 1)]
 
 
-def test_the_error_for_a_nan_key_names_no_innocent_line(tmp_path: Path) -> None:
+def test_the_error_for_a_nan_key_names_no_unrelated_line(tmp_path: Path) -> None:
     good = '{"k": "a"}\n' * 100
     (tmp_path / "a").write_text(good + '{"k": NaN}\n' + good)
     records = bag.read_json(tmp_path / "a")
@@ -923,5 +918,25 @@ def test_an_error_leaves_no_file_open(tmp_path: Path, parse: Any) -> None:
         bag.read_text(path).map(parse).pluck(["id", "name"]).reduce_by_key(operator.add).compute(
             scheduler="sync"
         )
+    assert raised.traceback
+    assert str(path) not in [file.path for file in psutil.Process().open_files()]
+
+
+@pytest.mark.parametrize("error", [KeyError, KeyboardInterrupt])
+@pytest.mark.parametrize("kind", ["text", "csv", "parquet"])
+def test_no_reader_leaves_its_file_open_after_an_error_or_ctrl_c(
+    tmp_path: Path, kind: str, error: Any
+) -> None:
+    def fail(_: object) -> None:
+        raise error
+
+    path = tmp_path / "data"
+    if kind == "parquet":
+        pytest.importorskip("pyarrow")
+        bag.from_sequence([{"a": 1}] * 9, npartitions=1).to_parquet([path], scheduler="sync")
+    else:
+        path.write_text("a,b\n" + "1,2\n" * 999)
+    with pytest.raises(error) as raised:
+        getattr(bag, f"read_{kind}")(path).map(fail).compute(scheduler="sync")
     assert raised.traceback
     assert str(path) not in [file.path for file in psutil.Process().open_files()]

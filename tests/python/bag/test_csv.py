@@ -62,7 +62,7 @@ def test_a_title_is_reported_with_the_lines_to_skip(title: str, delimiter: str, 
         ("Staff\na,b\n", "skiprows=1"),
     ],
 )
-def test_what_would_lose_data_is_refused(text: str, cause: str, tmp_path: Path) -> None:
+def test_a_file_that_would_lose_data_is_refused(text: str, cause: str, tmp_path: Path) -> None:
     with pytest.raises(csv.Error, match=cause):
         read(tmp_path, text)
 

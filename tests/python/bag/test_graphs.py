@@ -61,7 +61,7 @@ def digest(value: Any) -> int:
     return sum(index * ord(letter) for index, letter in enumerate(repr(value), 1)) % 61
 
 
-# Each makes a bag of integers of another one. It gets a number of partitions, and a function that persists.
+# Each step turns a bag of integers into another one. It gets a number of partitions, and a function that persists.
 STEPS: dict[str, Callable[[Bag, int, Callable[[Bag], Bag]], Bag]] = {
     "map": lambda b, n, _: b.map(operator.add, n),
     "map with an item": lambda b, *_: b.map(operator.add, b.count()),
@@ -108,7 +108,7 @@ def test_a_random_chain_gives_what_it_gives_on_one_machine(
     assert chain(seed, engine=engine) == chain(seed, **SYNC)
 
 
-def test_what_a_shuffle_and_another_result_need_is_computed_once(engine: graph.Engine) -> None:
+def test_an_input_of_a_shuffle_and_another_result_is_computed_once(engine: graph.Engine) -> None:
     drawn = bag.range(90, npartitions=9).map(lambda _: os.urandom(4))
     ordered, again, plain = bag.compute(
         drawn.sort(), drawn.groupby(0).pluck(1).flatten(), drawn, engine=engine

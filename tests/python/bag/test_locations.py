@@ -82,7 +82,7 @@ def test_older_parts_in_directories_of_their_own_are_refused() -> None:
     assert len(bag.from_sequence("ab").to_textfiles("out/part-*/b.txt", **SYNC)) == 2
 
 
-def test_what_is_no_text_is_refused_with_the_cause() -> None:
+def test_a_binary_file_is_refused_with_the_cause() -> None:
     put("a.txt", "one\ntwo\n".encode("utf-16-le"))
     put("a.parquet", files("parquet")["plain.parquet"])
     with zipfile.ZipFile("a.zip", "w") as archive, tarfile.open("a.tar.gz", "w:gz") as tar:
@@ -103,7 +103,7 @@ def lines(path: str) -> list[str]:
     return list(bag.read_text(path).compute(**SYNC))
 
 
-def test_markers_and_uncommitted_files_are_no_data() -> None:
+def test_markers_and_uncommitted_files_are_skipped() -> None:
     for name in ("_SUCCESS", "_day=1/a.txt", "_temporary/0/a.txt"):
         put(f"t/{name}", name.encode())
     assert lines("t") == lines("t/*") == lines("t/**/*.txt") == ["_day=1/a.txt"]

@@ -40,7 +40,7 @@ def test_words_of_several_files_are_counted_in_the_order_in_which_they_come(tmp_
 @pytest.mark.parametrize("pack", [bytes, gzip.compress, bz2.compress, lzma.compress])
 @pytest.mark.parametrize("end", ["\n", "\r\n"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_files_are_read_as_people_have_them(
+def test_common_encodings_and_line_endings_are_read(
     pack: Callable[[bytes], bytes], end: str, encoding: str, tmp_path: Path
 ) -> None:
     text = "grüße an alle\nan alle" + "\nohne ende"  # no line end at the end
@@ -88,7 +88,7 @@ def test_any_function_gets_all_values_of_a_key(reduce: Callable[[Any], Any]) -> 
 
 
 @pytest.mark.slow
-def test_texts_that_are_no_paths_are_refused_unless_they_are_in_a_bag() -> None:
+def test_strings_that_are_not_paths_are_refused_unless_they_are_in_a_bag() -> None:
     with pytest.raises(FileNotFoundError, match="to be or not"):
         mapreduce(words, sum, ["to be or not"])
     assert mapreduce(words, sum, bag.from_sequence(["to be", "be"])) == {"to": 1, "be": 2}

@@ -75,7 +75,7 @@ def test_map_partitions_passes_on_what_the_function_returned(first: Any, second:
 
 
 @pytest.mark.parametrize(("first", "wanted"), [(tuple, [1, 2]), (set, [1, 2]), (len, [2])])
-def test_what_is_no_array_is_passed_on_as_a_list(first: Any, wanted: list[int]) -> None:
+def test_a_result_other_than_an_array_is_passed_on_as_a_list(first: Any, wanted: list[int]) -> None:
     made = bag.from_sequence([1, 2], npartitions=1).map_partitions(first)
     assert made.map_partitions(lambda part: [part]).compute(**SYNC) == [wanted]
 

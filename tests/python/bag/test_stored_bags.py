@@ -47,7 +47,7 @@ def programs():
     ]
 
 
-def test_they_give_what_new_bags_give(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_old_pickles_give_the_results_of_new_bags(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     for new, old in zip(programs(), pickle.loads(PICKLES.read_bytes()), strict=True):
         assert old.compute(scheduler="sync") == new.compute(scheduler="sync")

@@ -25,7 +25,7 @@ def run(main: Any) -> Any:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_it_answers_as_the_pool_does(backend: Any) -> None:
+def test_results_match_those_of_the_synchronous_pool(backend: Any) -> None:
     async def main() -> None:
         async with aio.Pool(2, backend=backend) as pool:
             assert await pool.map(lambda x: x * x, range(1000)) == [x * x for x in range(1000)]
@@ -42,7 +42,7 @@ def test_it_answers_as_the_pool_does(backend: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_errors_are_raised_where_they_belong(backend: Any) -> None:
+def test_an_error_is_raised_in_the_task_that_awaits_it(backend: Any) -> None:
     async def main() -> None:
         async with aio.Pool(2, backend=backend) as pool:
             for awaited in (pool.apply(lambda: 1 / 0), pool.map(lambda x: 1 / x, [1, 0])):
@@ -103,7 +103,7 @@ def test_many_results_reach_the_loop_in_few_calls() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["map", "apply", "imap"])
-def test_a_cancelled_task_cancels_what_has_not_begun(way: str, tmp_path: Path) -> None:
+def test_a_cancelled_task_cancels_its_waiting_items(way: str, tmp_path: Path) -> None:
     def work(x: int) -> None:
         (tmp_path / f"item-{x}").touch()
         wait_for_file(tmp_path / "go")
@@ -136,7 +136,7 @@ def test_a_cancelled_task_cancels_what_has_not_begun(way: str, tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_what_is_cancelled_leaves_room_for_others(tmp_path: Path) -> None:
+def test_cancelled_calls_leave_room_for_others(tmp_path: Path) -> None:
     async def main() -> None:
         async with aio.Pool(1) as pool:
             first = asyncio.ensure_future(pool.apply(wait_for_file, (tmp_path / "go",)))
@@ -157,7 +157,7 @@ def test_what_is_cancelled_leaves_room_for_others(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_dead_worker_costs_its_call_alone() -> None:
+def test_a_dead_worker_fails_only_its_own_call() -> None:
     async def main() -> None:
         async with aio.Pool(2) as pool:
             asked = [pool.apply(abs, (x,)) for x in range(20)] + [pool.apply(os._exit, (1,))]
@@ -172,7 +172,7 @@ def test_a_dead_worker_costs_its_call_alone() -> None:
 
 
 @pytest.mark.slow
-def test_a_terminated_pool_answers_everybody() -> None:
+def test_terminate_fails_every_waiting_task() -> None:
     async def main() -> None:
         pool = aio.Pool(2)
         asked = [
@@ -192,7 +192,7 @@ def test_a_terminated_pool_answers_everybody() -> None:
 
 
 @pytest.mark.slow
-def test_a_pool_that_closes_does_what_it_was_given() -> None:
+def test_a_closed_pool_finishes_its_accepted_work() -> None:
     async def main() -> None:
         pool = aio.Pool(2)
         asked = asyncio.ensure_future(pool.map(abs, range(-100, 0)))
@@ -250,7 +250,7 @@ def test_one_pool_serves_many_loops() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_a_callable_hears_how_far_a_map_is(backend: Any, tmp_path: Path) -> None:
+def test_a_progress_callback_follows_a_map(backend: Any, tmp_path: Path) -> None:
     heard: list[tuple[int, int | None]] = []
 
     def hear(done: int, total: int | None) -> None:
@@ -273,7 +273,7 @@ def test_a_callable_hears_how_far_a_map_is(backend: Any, tmp_path: Path) -> None
 
 
 @pytest.mark.slow
-def test_with_tqdm_it_draws(capsys: pytest.CaptureFixture[str]) -> None:
+def test_progress_is_drawn_with_tqdm(capsys: pytest.CaptureFixture[str]) -> None:
     async def main() -> None:
         async with aio.Pool(2, progress=True, name="squares") as pool:
             await pool.map(abs, range(300))

@@ -5,14 +5,13 @@ import multiprocessing
 import os
 import pickle
 import resource
-import subprocess
-import sys
 import time
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from programs import run_python
 from waiting import eventually
 
 from coterie import ConfigError, Pool, WorkerDiedError
@@ -117,7 +116,7 @@ def _same(thing: Any) -> Any:
 @pytest.mark.slow
 @pytest.mark.parametrize("length", [32 * KIB - 1, 32 * KIB, 64 * KIB, MIB, 8 * MIB])
 @pytest.mark.parametrize("kind", [bytes, bytearray, str])
-def test_large_bytes_and_texts_come_as_themselves(kind: Any, length: int) -> None:
+def test_large_bytes_and_strings_keep_their_types(kind: Any, length: int) -> None:
     thing = "x" * length if kind is str else kind(os.urandom(length))
     with Pool(1) as pool:
         copy = pool.apply(_same, (thing,))
@@ -137,7 +136,7 @@ def test_a_worker_that_keeps_every_argument_finds_all_of_them_intact() -> None:
 
 
 @pytest.mark.slow
-def test_a_worker_that_is_killed_gives_back_what_it_held() -> None:
+def test_a_killed_workers_shared_memory_is_freed() -> None:
     with Pool(1, memory_limit=8 * MIB) as pool:
         for number in range(4):
             assert pool.apply(keep, (np.full(MIB // 8, number),))
@@ -178,7 +177,7 @@ def test_without_room_buffers_are_copied(limit: int) -> None:
         assert pool.stats().memory_limit <= limit
 
 
-def test_a_limit_that_is_none_is_refused() -> None:
+def test_an_invalid_memory_limit_is_refused() -> None:
     with pytest.raises(ConfigError, match="memory_limit"):
         Pool(1, memory_limit=-1)
 
@@ -257,7 +256,7 @@ def _nested(array: Any) -> list[int]:
 
 
 @pytest.mark.slow
-def test_what_is_shared_is_placed_once_and_read_only() -> None:
+def test_a_shared_object_is_copied_once_and_is_read_only() -> None:
     array = np.arange(MIB, dtype=np.float64)
     with Pool(2) as pool:
         shared = pool.share(array)
@@ -291,7 +290,7 @@ def test_shared_memory_is_free_when_the_last_handle_goes_wherever_it_is() -> Non
         wait_until_used(pool, 0)
 
 
-def test_a_worker_that_dies_looks_at_nothing() -> None:
+def test_a_dead_worker_keeps_no_shared_object_alive() -> None:
     with Pool(1) as pool:
         shared = pool.share(bytearray(b"abcd" * MIB))
         pool.apply(look, (shared,))
@@ -301,7 +300,7 @@ def test_a_worker_that_dies_looks_at_nothing() -> None:
         wait_until_used(pool, 0)
 
 
-def test_what_is_no_buffer_cannot_be_shared() -> None:
+def test_an_object_without_a_buffer_cannot_be_shared() -> None:
     with Pool(1, memory_limit=MIB) as pool:
         with pytest.raises(TypeError, match="no buffer"):
             pool.share({"a": 1})
@@ -345,13 +344,11 @@ if __name__ == "__main__":
         assert pool.stats().memory_used == 1 << 20
         print(pool.apply(bytes, (pool.share(b"abc"),)))
 """
-    done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False
-    )
+    done = run_python("-c", code, timeout=60)
     assert (done.returncode, done.stdout) == (0, "b'abc'\n"), done.stderr
 
 
-def test_a_map_of_more_than_memory_holds_only_what_is_in_flight() -> None:
+def test_a_map_larger_than_memory_holds_only_the_items_in_flight() -> None:
     array = np.ones(MIB // 8)
     with Pool(1, memory_limit=64 * MIB) as pool:
         before = peak()
@@ -376,7 +373,7 @@ def test_an_idle_pool_gives_its_memory_back() -> None:
         kept_result = results[5]
         del results
         assert shared_memory() > 16 * MIB
-        # What remains: one result, the rings, and the index of a large arena.
+        # The remaining memory holds one result, the rings, and the index of a large arena.
         eventually(lambda: shared_memory() <= 8 * MIB)
         assert (kept_result == 5).all()
         assert pool.map(filled, [3])[0][-1] == 3

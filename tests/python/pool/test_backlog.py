@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -12,6 +11,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
+from programs import output_of
 from waiting import TIMEOUT, eventually, wait_for_file
 
 import coterie
@@ -54,19 +54,13 @@ with Pool(2) as pool:
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 @pytest.mark.parametrize("way", ["calls", "map"])
-def test_memory_follows_what_is_done_and_not_what_was_asked_for(way: str) -> None:
-    done = subprocess.run(
-        [sys.executable, "-W", "ignore", "-c", PROGRAM, way],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=True,
-    )
-    assert int(done.stdout) < 200, "40 times 20 MB wait"
+def test_waiting_calls_take_little_memory(way: str) -> None:
+    output = output_of("-W", "ignore", "-c", PROGRAM, way, timeout=60)
+    assert int(output) < 200, "40 times 20 MB wait"
 
 
 @pytest.mark.slow
-def test_what_waits_is_done_in_its_order_and_fails_by_itself() -> None:
+def test_deferred_calls_run_in_order_and_fail_one_by_one() -> None:
     with Pool(2) as pool:
         heard: list[Any] = []
         results = [pool.apply_async(take, (TABLE, number), callback=heard.append) for number in range(30)]
@@ -80,7 +74,7 @@ def test_what_waits_is_done_in_its_order_and_fails_by_itself() -> None:
 
 
 @pytest.mark.slow
-def test_a_pool_that_closes_does_what_waits() -> None:
+def test_close_finishes_deferred_calls() -> None:
     pool = Pool(2)
     call = [pool.apply_async(take, (TABLE, number)) for number in range(20)]
     several = pool.starmap_async(take, [(TABLE, number) for number in range(30)])
@@ -93,7 +87,7 @@ def test_a_pool_that_closes_does_what_waits() -> None:
 
 
 @pytest.mark.slow
-def test_a_pool_that_is_terminated_drops_what_waits() -> None:
+def test_terminate_drops_deferred_calls() -> None:
     pool = Pool(1)
     results = [pool.apply_async(time.sleep, (60,)), *(pool.apply_async(take, (TABLE, n)) for n in range(20))]
     pool.terminate()

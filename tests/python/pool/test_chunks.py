@@ -1,4 +1,4 @@
-"""The items of a chunk share objects as in multiprocessing, so results do not depend on which worker runs what."""
+"""The items of a chunk share objects as in multiprocessing, so results do not depend on which worker runs an item."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def test_functions_by_value_start_anew_with_each_chunk() -> None:
 
 
 @pytest.mark.slow
-def test_a_death_costs_one_item_of_a_chunk() -> None:
+def test_a_dead_worker_fails_only_one_item_of_a_chunk() -> None:
     def work(seen: list[int], number: int) -> list[int]:
         if number == 3:
             os._exit(1)
@@ -138,7 +138,7 @@ def test_a_death_costs_one_item_of_a_chunk() -> None:
 
 
 @pytest.mark.slow
-def test_an_item_that_cannot_be_pickled_has_this_error(tmp_path: Any) -> None:
+def test_an_unpicklable_item_fails_with_the_pickling_error(tmp_path: Any) -> None:
     seen: list[int] = []
     with (tmp_path / "file").open("w") as file, Pool(2) as pool:
         outcomes = list(pool.imap(len, [seen, [seen, file], seen, [seen]], 4, outcomes=True))

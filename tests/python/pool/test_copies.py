@@ -1,4 +1,4 @@
-"""Large data that several calls use lies in shared memory once, and no call sees what another one writes."""
+"""Large data that several calls use is stored in shared memory once, and no call sees another call's writes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What programs and libraries rely on in the standard library's pools, beyond the results of maps."""
+"""The behavior of the standard library's pools that programs and libraries rely on, beyond the results of maps."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import decimal
 import inspect
 import io
 import multiprocessing.pool
-import subprocess
 import sys
 import threading
 import time
@@ -16,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from programs import output_of
 from tqdm.contrib.concurrent import process_map
 from waiting import TIMEOUT, eventually, wait_for_file
 
@@ -25,18 +25,7 @@ from coterie import ConfigError, Executor, Pool
 
 def run(source: str, directory: Path) -> str:
     (directory / "program.py").write_text(source)
-    command = [sys.executable, "program.py"]
-    done = subprocess.run(
-        command,
-        cwd=directory,
-        capture_output=True,
-        text=True,
-        timeout=TIMEOUT,
-        check=False,
-        start_new_session=True,
-    )
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+    return output_of("program.py", cwd=directory, timeout=TIMEOUT, start_new_session=True)
 
 
 @pytest.mark.slow
@@ -85,7 +74,7 @@ def test_threads_are_named_by_their_prefix() -> None:
         Executor(1, thread_name_prefix="loader")
 
 
-def test_a_thread_keeps_what_its_initializer_has_set_and_not_the_callers_context() -> None:
+def test_a_thread_keeps_its_initializers_context_and_not_the_callers() -> None:
     with (
         decimal.localcontext(prec=9),
         Pool(1, decimal.setcontext, [decimal.Context(4)], backend="thread") as pool,

@@ -13,7 +13,6 @@ import multiprocessing
 import os
 import pickle
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -25,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from programs import run_python
 from waiting import TIMEOUT, eventually, state_of, wait_for_file
 
 import coterie
@@ -65,19 +65,19 @@ def test_calls_are_answered_each_by_its_own_future(executor: Executor) -> None:
     assert (sorted(future.result() for future in done), left) == ([1, 2], set())
 
 
-def test_an_exception_is_its_futures_and_says_where_it_came_from(executor: Executor) -> None:
+def test_a_future_holds_its_exception_with_the_workers_traceback(executor: Executor) -> None:
     def fails() -> None:
         raise KeyError("told")
 
     error = executor.submit(fails).exception(TIMEOUT)
     assert isinstance(error, KeyError)
     assert error.args == ("told",)
-    if not executor._works.pool._runtime.threads:
+    if not executor._calls.pool._runtime.threads:
         assert "in fails" in str(error.__cause__)
     assert executor.submit(abs, -1).result(TIMEOUT) == 1
 
 
-def test_callbacks_run_and_one_that_raises_harms_nobody(
+def test_a_callback_that_raises_does_not_stop_the_others(
     executor: Executor, caplog: pytest.LogCaptureFixture
 ) -> None:
     heard = threading.Event()
@@ -92,7 +92,7 @@ def test_callbacks_run_and_one_that_raises_harms_nobody(
 @pytest.mark.slow
 def test_a_call_that_ends_during_a_slow_callback_and_a_shutdown_has_its_result(tmp_path: Path) -> None:
     executor = Executor(1)
-    core = executor._works.runtime.core
+    core = executor._calls.runtime.core
 
     def outlast_the_pool(_: object) -> None:
         (tmp_path / "second").touch()
@@ -120,7 +120,7 @@ def test_a_second_sigint_does_not_end_the_worker_whose_call_was_interrupted(
         future = executor.submit(sleep_after_touching, tmp_path / "begun")
         wait_for_file(tmp_path / "begun")
         eventually(lambda: state_of(pid) == "S")
-        executor._works.interrupt()
+        executor._calls.interrupt()
         assert isinstance(future.exception(TIMEOUT), KeyboardInterrupt)
         eventually(lambda: state_of(pid) == "S")
         os.kill(pid, signal.SIGINT)
@@ -154,9 +154,9 @@ def accept_directly(executor: Executor, accept: Callable[[Any, Any], bool]) -> A
 
     def is_offered() -> bool:
         # If the call ends before this thread waits for it, the pool's thread gets the result.
-        future, works = executor.submit(echo_later, 7), executor._works
+        future, calls = executor.submit(echo_later, 7), executor._calls
         with contextlib.suppress(KeyboardInterrupt):
-            works.wait_directly(future, lambda value: offered.append(future) or accept(future, value))
+            calls.wait_directly(future._index, lambda value: offered.append(future) or accept(future, value))
         return bool(offered) or not future.result(TIMEOUT)
 
     eventually(is_offered)
@@ -177,7 +177,7 @@ def test_a_result_that_was_accepted_directly_leaves_nothing_behind(patient: Exec
     future = accept_directly(patient, lambda future, value: future._accept(value))
     assert (future.done(), future.result(0)) == (True, 7)
     assert patient.submit(set, [1]).result() == {1}
-    assert (patient._works._receivers, patient._works._early) == ({}, {})
+    assert (patient._calls._receivers, patient._calls._early) == ({}, {})
 
 
 def test_ctrl_c_while_a_result_is_accepted_does_not_lose_it(patient: Executor) -> None:
@@ -233,7 +233,7 @@ def test_callbacks_may_submit(executor: Executor) -> None:
     assert second[0].result(TIMEOUT) == 5
 
 
-def test_map_answers_like_the_builtin(executor: Executor) -> None:
+def test_map_gives_the_results_of_the_builtin(executor: Executor) -> None:
     for columns in [([3, 1, 2],), ([1, 2, 3], [4, 5]), ([],), (range(1000), range(5000))]:
         expected = list(map(lambda *row: sum(row), *columns))
         assert list(executor.map(lambda *row: sum(row), *columns, chunksize=7)) == expected
@@ -273,19 +273,19 @@ def test_map_draws_no_more_than_its_buffer(executor: Executor) -> None:
         executor.map(abs, [1], buffersize=0)
     with pytest.raises(TypeError, match="buffersize"):
         executor.map(abs, [1], buffersize=1.5)  # type: ignore[arg-type]
-    if not isinstance(executor, concurrent.futures.ThreadPoolExecutor):  # which ignores it
+    if not isinstance(executor, concurrent.futures.ThreadPoolExecutor):  # threads ignore the chunk size
         with pytest.raises(ValueError, match="chunksize"):
             executor.map(abs, [1], chunksize=0)
 
 
 @pytest.mark.slow
-def test_a_map_that_nobody_looks_at_is_done_all_the_same(tmp_path: Path) -> None:
+def test_an_unread_map_still_runs(tmp_path: Path) -> None:
     with Executor(2) as executor:
         executor.map(lambda x: (tmp_path / str(x)).touch(), range(20))
     assert len(list(tmp_path.iterdir())) == 20
 
 
-def test_what_has_not_begun_can_be_cancelled(executor: Executor, tmp_path: Path) -> None:
+def test_a_waiting_call_can_be_cancelled(executor: Executor, tmp_path: Path) -> None:
     blockers = [executor.submit(wait_for_file, tmp_path / "go") for _ in range(2)]
     eventually(lambda: all(future.running() for future in blockers))
     waiting = [executor.submit(abs, x) for x in range(10)]
@@ -303,7 +303,7 @@ def test_what_has_not_begun_can_be_cancelled(executor: Executor, tmp_path: Path)
 
 
 @pytest.mark.slow
-def test_what_runs_is_cancelled_by_force_and_its_worker_replaced(processes: Executor) -> None:
+def test_a_forced_cancel_replaces_the_worker_of_a_running_call(processes: Executor) -> None:
     workers = set(processes._processes)
     futures = [processes.submit(time.sleep, 600) for _ in range(2)]
     eventually(lambda: all(future.running() for future in futures))
@@ -319,7 +319,7 @@ def test_what_runs_is_cancelled_by_force_and_its_worker_replaced(processes: Exec
 
 @pytest.fixture
 def held_interpreter() -> Iterator[None]:
-    """Other threads run only while this one waits, so the pool's threads do not hear of new workers."""
+    """Other threads run only while this one waits, so the pool's threads cannot register new workers."""
     interval = sys.getswitchinterval()
     sys.setswitchinterval(60)
     yield
@@ -328,7 +328,7 @@ def held_interpreter() -> Iterator[None]:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("held_interpreter")
-def test_what_runs_is_ended_though_the_pool_does_not_know_its_worker_yet() -> None:
+def test_a_running_call_is_killed_before_its_worker_is_registered() -> None:
     with Executor(1) as executor:
         future = executor.submit(time.sleep, 600)
         while not future.running():
@@ -425,7 +425,7 @@ def test_workers_that_only_die_break_the_executor() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_shutdown_waits_for_what_was_submitted(backend: Any) -> None:
+def test_shutdown_waits_for_submitted_calls(backend: Any) -> None:
     executor = Executor(2, backend=backend)
     futures = [executor.submit(time.sleep, 0.01) for _ in range(20)]
     executor.shutdown()
@@ -439,7 +439,7 @@ def test_shutdown_waits_for_what_was_submitted(backend: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_shutdown_may_cancel_what_has_not_begun(backend: Any, tmp_path: Path) -> None:
+def test_shutdown_can_cancel_waiting_calls(backend: Any, tmp_path: Path) -> None:
     def release_the_workers(_: object) -> None:
         if sum(future.cancelled() for future in futures) > 20:
             (tmp_path / "go").touch()
@@ -457,7 +457,7 @@ def test_shutdown_may_cancel_what_has_not_begun(backend: Any, tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_an_executor_that_is_dropped_finishes_what_it_was_given() -> None:
+def test_a_dropped_executor_finishes_its_calls() -> None:
     executor = Executor(2)
     futures = [executor.submit(time.sleep, 0.02) for _ in range(20)]
     processes = executor._processes
@@ -470,7 +470,7 @@ def test_an_executor_that_is_dropped_finishes_what_it_was_given() -> None:
         assert not process.is_alive()
 
 
-def test_results_are_kept_by_nobody_else(executor: Executor) -> None:
+def test_only_the_future_keeps_its_result_alive(executor: Executor) -> None:
     class Thing:
         pass
 
@@ -497,20 +497,14 @@ if __name__ == "__main__":
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
 @pytest.mark.parametrize("last", ["", "executor.shutdown(wait=False)", "del executor"])
-def test_the_interpreter_ends_when_all_is_done(backend: str, last: str) -> None:
+def test_the_interpreter_waits_for_all_calls_at_exit(backend: str, last: str) -> None:
     program = PROGRAM.format(backend=backend, last=last)
-    done = subprocess.run(
-        [sys.executable, "-W", "error", "-c", program],
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=TIMEOUT,
-    )
+    done = run_python("-W", "error", "-c", program, timeout=TIMEOUT)
     assert (done.returncode, done.stdout, done.stderr) == (0, "apple\n", "")
 
 
 @pytest.mark.slow
-def test_a_forked_child_is_told_to_make_its_own(processes: Executor) -> None:
+def test_a_forked_child_cannot_use_its_parents_executor(processes: Executor) -> None:
     assert processes.submit(abs, -1).result(TIMEOUT) == 1
     ours, theirs = os.pipe()
     child = os.fork()
@@ -552,7 +546,7 @@ def test_many_threads_submit_at_once(executor: Executor) -> None:
 
 
 @pytest.mark.slow
-def test_workers_are_replaced_after_the_calls_that_they_may_do() -> None:
+def test_workers_are_replaced_after_max_tasks_per_child() -> None:
     with Executor(1, max_tasks_per_child=3) as executor:
         workers = [executor.submit(os.getpid).result(TIMEOUT) for _ in range(7)]
     assert [len(set(workers[start : start + 3])) for start in (0, 3, 6)] == [1, 1, 1]
@@ -568,13 +562,13 @@ def test_settings_that_are_wrong_are_refused() -> None:
         Executor(1, backend="thread", task_timeout=1.0)
 
 
-def test_nobody_keeps_what_a_thread_has_called() -> None:
+def test_a_thread_keeps_no_reference_to_a_finished_call() -> None:
     class Thing:
         def method(self) -> None:
             pass
 
     with Executor(1, backend="thread") as executor:
-        for ask in (executor.submit, executor._works.pool.apply_async):
+        for ask in (executor.submit, executor._calls.pool.apply_async):
             thing = Thing()
             freed = threading.Event()
             weakref.finalize(thing, freed.set)
@@ -594,7 +588,7 @@ def test_nobody_keeps_what_a_thread_has_called() -> None:
     ],
     ids=["lock", "exit", "PicklingError"],
 )
-def test_a_result_that_cannot_be_pickled_fails_with_what_pickle_said(
+def test_an_unpicklable_result_fails_with_pickles_own_error(
     make: Any, kind: type[BaseException], processes: Executor
 ) -> None:
     error = processes.submit(make).exception(TIMEOUT)
@@ -615,7 +609,7 @@ class Unpicklable:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
-def test_what_a_failing_initializer_put_into_a_queue_arrives(method: str) -> None:
+def test_a_failing_initializers_queues_are_flushed(method: str) -> None:
     context = multiprocessing.get_context(method)
     queue = context.Queue()
 
@@ -714,9 +708,7 @@ with Executor(2) as executor, Executor(2):
     forks.obstacle = lambda: "native threads"
     print(executor.submit(lambda: getattr(string, "LEVEL", None)).result())
 """
-    done = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False
-    )
+    done = run_python("-c", program, timeout=60)
     assert (done.stdout, done.stderr) == ("changed\n", "")
 
 

@@ -1,4 +1,4 @@
-"""What a pool reports while it works: outcomes, progress, statistics, and its workers' logs and output."""
+"""The reports of a running pool: outcomes, progress, statistics, and its workers' logs and output."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ import inspect
 import logging
 import multiprocessing
 import os
-import subprocess
 import sys
 import threading
 import time
@@ -17,6 +16,7 @@ from multiprocessing.pool import MaybeEncodingError  # type: ignore[attr-defined
 from typing import Any
 
 import pytest
+from programs import run_python
 from waiting import eventually
 
 from coterie import Executor, Outcome, Pool, StoppedError, WorkerDiedError, aio
@@ -47,14 +47,14 @@ def test_each_item_has_an_outcome(pool: Pool) -> None:
 
 
 @pytest.mark.slow
-def test_outcomes_that_come_as_they_come_say_whose_they_are(pool: Pool) -> None:
+def test_unordered_outcomes_carry_their_indices(pool: Pool) -> None:
     outcomes = list(pool.imap_unordered(lambda x: x * x, range(2000), outcomes=True))
     assert sorted(outcome.index for outcome in outcomes) == list(range(2000))
     assert all(outcome.value == outcome.index**2 for outcome in outcomes)
 
 
 @pytest.mark.slow
-def test_an_exception_as_a_value_is_no_error(pool: Pool) -> None:
+def test_a_returned_exception_is_not_an_error(pool: Pool) -> None:
     (outcome,) = pool.imap(lambda _: ValueError("told"), [0], outcomes=True)
     assert outcome.ok
     assert isinstance(outcome.value, ValueError)
@@ -90,7 +90,7 @@ def test_a_lazy_map_that_was_terminated_does_not_look_finished() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_a_callable_hears_how_far_a_map_is(backend: Any) -> None:
+def test_a_progress_callback_follows_a_map(backend: Any) -> None:
     heard: list[tuple[int, int | None]] = []
     with Pool(2, backend=backend, progress=lambda *counts: heard.append(counts)) as pool:
         pool.map(time.sleep, [0.02] * 20)
@@ -108,14 +108,14 @@ def test_a_callable_hears_how_far_a_map_is(backend: Any) -> None:
         assert pool.apply(abs, (-1,)) == 1
 
 
-def test_a_callable_hears_how_far_the_map_of_an_executor_is() -> None:
+def test_a_progress_callback_follows_the_map_of_an_executor() -> None:
     heard: list[tuple[int, int | None]] = []
     with Executor(2, backend="thread", progress=lambda *counts: heard.append(counts)) as executor:
         assert list(executor.map(abs, range(100))) == list(range(100))
     assert heard[-1] == (100, 100)
 
 
-def test_without_tqdm_a_line_tells_it(
+def test_progress_is_a_plain_line_without_tqdm(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "tqdm.auto", None)
@@ -126,7 +126,7 @@ def test_without_tqdm_a_line_tells_it(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_with_tqdm_it_draws(backend: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_progress_is_drawn_with_tqdm(backend: Any, capsys: pytest.CaptureFixture[str]) -> None:
     before = threading.enumerate()
     with Pool(2, backend=backend, progress=True, name="squares") as pool:
         assert pool.map(abs, range(300)) == list(range(300))
@@ -151,7 +151,7 @@ def test_with_tqdm_it_draws(backend: Any, capsys: pytest.CaptureFixture[str]) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_figures_are_what_was_done(backend: Any) -> None:
+def test_stats_count_finished_items(backend: Any) -> None:
     with Pool(2, backend=backend, name="counted") as pool:
         pool.map(time.sleep, [0.05] * 10)
         pool.map(abs, range(990))
@@ -170,14 +170,14 @@ def test_figures_are_what_was_done(backend: Any) -> None:
 
 
 @pytest.mark.slow
-def test_figures_count_what_runs_and_what_waits() -> None:
+def test_stats_count_running_and_waiting_items() -> None:
     with Pool(1) as pool:
         pool.map_async(time.sleep, [120] * 5)
         eventually(lambda: pool.stats().user_code >= 0.2)
         assert (pool.stats().done, pool.stats().waiting) == (0, 5)
 
 
-def test_figures_count_workers_that_died_and_what_they_had_done() -> None:
+def test_stats_count_dead_workers_and_their_finished_items() -> None:
     with Pool(1) as pool:
         pool.map(time.sleep, [0.1])
         with pytest.raises(WorkerDiedError):
@@ -231,7 +231,7 @@ def test_records_of_workers_without_handlers_are_handled_here(
 ) -> None:
     caplog.set_level(logging.INFO, logger="work")
     context = None if method == "fresh" else multiprocessing.get_context(method)
-    # A worker in place of a fork has this process's levels.
+    # A worker that was started instead of a fork has this process's log levels.
     with Pool(2, context and _lower_level, context=context) as pool:
         pool.map(_logs, range(20))
     assert sorted(record.getMessage() for record in caplog.records) == sorted(f"item {x}" for x in range(20))
@@ -256,7 +256,7 @@ def test_an_exception_that_is_logged_keeps_its_traceback(caplog: pytest.LogCaptu
 
 
 @pytest.mark.usefixtures("unforked")
-def test_what_was_said_before_the_end_is_heard(caplog: pytest.LogCaptureFixture) -> None:
+def test_records_logged_before_the_pool_ends_are_delivered(caplog: pytest.LogCaptureFixture) -> None:
     with Pool(1) as pool:
         pool.apply(logging.warning, ("the last words",))
         pool.close()
@@ -284,17 +284,12 @@ if __name__ == "__main__":
 
 @pytest.mark.slow
 @pytest.mark.parametrize("logs", [True, False])
-def test_what_workers_print_comes_out_line_by_line(logs: bool) -> None:
-    said = subprocess.run(
-        [sys.executable, "-c", PROGRAM.format(logs=logs)],
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=60,
-    )
-    assert said.stdout == "printed 0\nprinted 1\n"
-    assert {f"complained {x}" for x in range(2)} <= set(said.stderr.splitlines())
-    assert sum("logged" in line for line in said.stderr.splitlines()) == 2, "once, whoever handles it"
+def test_output_of_workers_is_line_buffered(logs: bool) -> None:
+    done = run_python("-c", PROGRAM.format(logs=logs), timeout=60)
+    assert done.returncode == 0, done.stderr
+    assert done.stdout == "printed 0\nprinted 1\n"
+    assert {f"complained {x}" for x in range(2)} <= set(done.stderr.splitlines())
+    assert sum("logged" in line for line in done.stderr.splitlines()) == 2, "once, whoever handles it"
 
 
 @pytest.mark.slow
@@ -314,7 +309,7 @@ def test_a_notebook_shows_what_workers_print() -> None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("unforked")
-def test_a_record_of_any_size_is_heard(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_record_of_any_size_is_delivered(caplog: pytest.LogCaptureFixture) -> None:
     def speak(size: int) -> None:
         logging.getLogger("long").warning("a" * size, extra={"more": "b" * size})
 
@@ -343,7 +338,7 @@ def test_a_result_that_can_neither_be_pickled_nor_printed_says_so() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [Pool, aio.Pool, Executor])
-def test_a_setting_that_there_is_not_is_refused_without_noise(
+def test_an_unknown_setting_is_refused_without_further_errors(
     kind: Any, capfd: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(TypeError, match="worker_count"):
@@ -352,7 +347,7 @@ def test_a_setting_that_there_is_not_is_refused_without_noise(
     assert capfd.readouterr().err == ""
 
 
-def test_each_face_of_a_pool_takes_all_of_its_settings() -> None:
+def test_each_pool_interface_takes_all_settings() -> None:
     def settings(kind: type) -> dict[str, Any]:
         parameters = inspect.signature(kind).parameters.values()
         return {each.name: each.default for each in parameters if each.kind is each.KEYWORD_ONLY}

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from programs import run_python
 from waiting import TIMEOUT, eventually, is_running, wait_until_busy
 
 import coterie
@@ -42,7 +43,7 @@ def pool() -> Iterator[Pool]:
 @pytest.mark.parametrize(
     ("ending", "number"), [("kill", signal.SIGKILL), ("exit", None), ("segfault", signal.SIGSEGV)]
 )
-def test_a_dead_worker_costs_its_item_and_is_named(method: str, ending: str, number: int | None) -> None:
+def test_a_dead_worker_fails_its_item_and_is_named(method: str, ending: str, number: int | None) -> None:
     def work(x: int) -> int:
         if x == 7:
             if ending == "exit":
@@ -127,7 +128,7 @@ def test_random_kills_lose_double_and_reorder_nothing(outcomes_under_kills: list
     ],
     ids=["lost", "doubled", "reordered"],
 )
-def test_the_judge_sees_a_planted_bug(
+def test_the_checker_detects_a_planted_bug(
     bug: Callable[[Sequence[Any]], Sequence[Any]], outcomes_under_kills: list[Any]
 ) -> None:
     with pytest.raises(AssertionError):
@@ -257,9 +258,7 @@ with coterie.Pool(1, task_timeout=0.3) as pool:
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the call is Linux's")
 def test_a_dead_worker_is_noticed_where_the_kernel_has_no_pidfd_open() -> None:
-    ended = subprocess.run(
-        [sys.executable, "-c", WITHOUT_PIDFD], capture_output=True, text=True, timeout=60, check=False
-    )
+    ended = run_python("-c", WITHOUT_PIDFD, timeout=60)
     assert (ended.stdout, ended.returncode) == ("seen\n", 0), ended.stderr
 
 
@@ -332,7 +331,7 @@ def test_errors_arrive_whole_though_tblib_pickles_them(method: str, monkeypatch:
         assert caught.value.code == 5
 
 
-def test_what_cannot_be_pickled_or_rebuilt_is_its_items_error(pool: Pool) -> None:
+def test_a_pickling_error_fails_only_its_item(pool: Pool) -> None:
     def awkward(x: Any) -> Any:
         if x == 1:
             return CannotBePickled()
@@ -371,7 +370,7 @@ def test_what_cannot_be_pickled_or_rebuilt_is_its_items_error(pool: Pool) -> Non
         pool.map(awkward, [0, 2])
 
 
-def test_a_function_that_cannot_travel_is_an_error_at_once(pool: Pool) -> None:
+def test_an_unpicklable_function_fails_at_once(pool: Pool) -> None:
     held = sys.stdout
     with pytest.raises((TypeError, pickle.PicklingError)):
         pool.map(lambda x: held and x, [1])
@@ -411,7 +410,7 @@ def test_an_initializer_that_raises_is_raised_where_results_are_awaited(method: 
 
 @pytest.mark.slow
 def test_an_item_that_runs_too_long_is_ended_and_the_others_go_on() -> None:
-    # The initializer imports what the lambda needs, which would otherwise count as time of the first item.
+    # The initializer imports the lambda's modules, or their import would count against the first item's timeout.
     with Pool(2, importlib.import_module, ("cloudpickle",), task_timeout=1) as pool:
         outcomes: list[Any] = []
         results = pool.imap(lambda seconds: time.sleep(seconds) or seconds, [0.0, 60, 0.01, 0.0])
@@ -437,7 +436,7 @@ def test_an_exit_code_before_the_first_task_fails_the_pool_at_once(tmp_path: Pat
         "pool = coterie.Pool(2, context=multiprocessing.get_context('spawn'))\n"
         "print(pool.map(abs, [1]))\n"
     )
-    done = subprocess.run([sys.executable, script], capture_output=True, text=True, check=False, timeout=60)
+    done = run_python(script, timeout=60)
     assert done.returncode == 1
     assert "before it could work" in done.stderr
     assert "freeze_support" in done.stderr
@@ -472,7 +471,8 @@ def run_parent(then: str, tmp_path: Path) -> tuple[subprocess.Popen[str], list[i
     )
     assert parent.stdout is not None
     line = b""
-    while not line.endswith(b"\n"):  # byte by byte: `communicate` would miss what a buffer had read ahead
+    # Byte by byte: `communicate` would miss the bytes that a buffer had read ahead.
+    while not line.endswith(b"\n"):
         line += os.read(parent.stdout.fileno(), 1)
     return parent, [int(pid) for pid in line.split()]
 
@@ -512,7 +512,7 @@ def test_an_interpreter_that_ends_with_a_live_pool_ends_it(then: str, tmp_path: 
 
 
 @pytest.mark.slow
-def test_ctrl_c_interrupts_what_runs_and_leaves_no_storm_of_tracebacks(tmp_path: Path) -> None:
+def test_ctrl_c_interrupts_running_tasks_without_a_flood_of_tracebacks(tmp_path: Path) -> None:
     then = "pool.map(work, [120] * 4)"
     parent, workers = run_parent(then, tmp_path)
     wait_until_busy(tmp_path, 2)
@@ -563,7 +563,7 @@ def test_a_task_that_ignores_the_interrupt_is_ended_after_a_second(tmp_path: Pat
     assert_they_end(workers)
 
 
-def test_a_child_of_the_users_program_has_no_pool_and_does_not_keep_its_alive(tmp_path: Path) -> None:
+def test_a_forked_child_cannot_use_its_parents_pool_or_keep_it_alive(tmp_path: Path) -> None:
     then = """
     child = os.fork()
     if child == 0:
@@ -598,7 +598,7 @@ def test_nothing_is_left_of_a_pool() -> None:
         with Pool(2) as pool:
             pool.map(abs, range(10))
 
-    gc.collect()  # removes what other tests have left
+    gc.collect()  # removes the garbage of other tests
     before = {path.name for path in Path("/proc/self/fd").iterdir()}
     # joblib's backend keeps idle workers for its next call.
     children = multiprocessing.active_children()
@@ -618,7 +618,7 @@ def test_a_stopped_pool_says_so() -> None:
 
 @pytest.mark.slow
 def test_garbage_of_an_earlier_pool_harms_no_worker_of_the_next(request: pytest.FixtureRequest) -> None:
-    # Otherwise each collection would go through all that pytest has loaded.
+    # Otherwise each collection would traverse all objects that pytest has loaded.
     gc.freeze()
     request.addfinalizer(gc.unfreeze)
 
@@ -632,7 +632,7 @@ def test_garbage_of_an_earlier_pool_harms_no_worker_of_the_next(request: pytest.
         earlier.join()
         earlier.itself = earlier  # type: ignore[attr-defined]
         del earlier
-        # The new workers inherit that garbage, and their memory lies at the addresses of the earlier pool's
+        # The new workers inherit that garbage, and their memory is mapped at the addresses of the earlier pool's
         # memory.
         with Pool(2) as pool:
             pool.map(collect, range(10), 1)

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from programs import run_python
 from waiting import TIMEOUT, eventually, is_running, state_of, wait_until_busy
 
 from coterie import ConfigError, Pool, StoppedError, WorkerDiedError
@@ -33,14 +34,7 @@ def pool() -> Iterator[Pool]:
 
 
 def run(program: str, *arguments: str, timeout: float = 100) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-W", "ignore", *arguments],
-        input=program,
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=timeout,
-    )
+    return run_python("-W", "ignore", *arguments, input=program, timeout=timeout)
 
 
 # Start
@@ -85,7 +79,7 @@ with coterie.Pool(2) as busy:
 
 
 @pytest.mark.slow
-def test_a_lock_of_multiprocessing_is_no_wish_for_a_start_method() -> None:
+def test_creating_a_multiprocessing_lock_does_not_choose_a_start_method() -> None:
     # Making such a lock fixes the default start method, which up to Python 3.13 is fork, even if the process
     # has native threads that a fork does not survive.
     program = """
@@ -150,7 +144,7 @@ def test_a_lock_that_a_thread_holds_at_the_start_does_not_reach_the_workers(
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
 @pytest.mark.parametrize("error", ["LookupError", "SystemExit"])
-def test_an_initializer_that_raises_is_no_storm(method: str, error: str, tmp_path: Path) -> None:
+def test_an_initializer_that_raises_causes_no_restart_loop(method: str, error: str, tmp_path: Path) -> None:
     def begin(name: str) -> None:
         (tmp_path / str(os.getpid())).touch()
         raise {"LookupError": LookupError, "SystemExit": SystemExit}[name](3)
@@ -233,7 +227,7 @@ def test_a_worker_that_is_stopped_holds_up_its_item_alone_and_goes_on(pool: Pool
     assert [worker.pid for worker in pool._pool] == pids
 
 
-def test_a_worker_that_is_stopped_over_its_time_is_replaced() -> None:
+def test_a_worker_that_is_stopped_past_its_timeout_is_replaced() -> None:
     with Pool(1, task_timeout=1) as pool:
         result = pool.apply_async(signal.raise_signal, (int(signal.SIGSTOP),))
         with pytest.raises(TimeoutError, match="longer than it may"):
@@ -243,7 +237,7 @@ def test_a_worker_that_is_stopped_over_its_time_is_replaced() -> None:
 
 def test_memory_that_runs_out_is_the_items_error() -> None:
     def limit() -> None:
-        # A forked worker has all that the tests before have mapped.
+        # A forked worker inherits all mappings of earlier tests.
         mapped = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
         resource.setrlimit(resource.RLIMIT_AS, (mapped + (1 << 30), resource.RLIM_INFINITY))
 
@@ -253,7 +247,7 @@ def test_memory_that_runs_out_is_the_items_error() -> None:
         assert pool.map(len, [b"1"]) == [1]
 
 
-def test_the_killer_of_processes_costs_one_item_and_is_named(pool: Pool, tmp_path: Path) -> None:
+def test_the_oom_killer_fails_one_item_and_its_signal_is_named(pool: Pool, tmp_path: Path) -> None:
     # The kernel does the same when memory runs out: it sends SIGKILL to the largest process.
     def work(x: int) -> int:
         if x == 1:
@@ -317,7 +311,7 @@ def test_a_callback_that_raises_is_shown_and_the_pool_goes_on(
 
 
 @pytest.mark.slow
-def test_huge_results_wait_for_nobody_who_does_not_read(pool: Pool) -> None:
+def test_huge_unread_results_do_not_block_the_pool(pool: Pool) -> None:
     results = [pool.apply_async(bytes, (20_000_000,)) for _ in range(6)]
     assert pool.apply_async(abs, (-1,)).get(60) == 1, "it comes through behind them"
     assert [len(result.get(60)) for result in results] == [20_000_000] * 6
@@ -325,7 +319,7 @@ def test_huge_results_wait_for_nobody_who_does_not_read(pool: Pool) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["generator", "unhashable", "function"])
-def test_an_input_that_is_bad_half_way_costs_what_came_before_nothing(kind: str, pool: Pool) -> None:
+def test_an_input_that_fails_halfway_keeps_the_earlier_results(kind: str, pool: Pool) -> None:
     def numbers() -> Iterator[Any]:
         yield from range(100)
         if kind == "generator":
@@ -407,7 +401,7 @@ if __name__ == "__main__":
 
 @pytest.mark.slow
 @pytest.mark.parametrize("times", [1, 2, 3])
-def test_ctrl_c_as_often_as_it_may_come_ends_everything(times: int, tmp_path: Path) -> None:
+def test_any_number_of_ctrl_c_ends_all_processes(times: int, tmp_path: Path) -> None:
     script = tmp_path / "stubborn.py"
     script.write_text(STUBBORN)
     parent = subprocess.Popen(
@@ -486,7 +480,7 @@ def test_pools_in_workers_go_three_deep_and_no_deeper() -> None:
             pool.apply(nested, (3,))
 
 
-def test_the_pool_of_a_worker_that_is_killed_leaves_nobody(tmp_path: Path) -> None:
+def test_the_pool_of_a_killed_worker_leaves_no_process(tmp_path: Path) -> None:
     def holds(directory: Path) -> None:
         inner = Pool(2)
         (directory / "pids").write_text(" ".join(str(worker.pid) for worker in inner._pool))

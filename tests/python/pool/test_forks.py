@@ -1,4 +1,4 @@
-"""Workers see what the program has set up, whatever threads it has; where that is impossible, the pool says so."""
+"""Workers inherit the program's state, whatever threads it has; where that is impossible, the pool warns."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from programs import run_python
 from waiting import TIMEOUT, wait_until_busy
 
 from coterie import Pool
@@ -21,8 +22,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere worke
 
 def run(program: str) -> subprocess.CompletedProcess[str]:
     # Python 3.12 and later warn of the programs' own forks.
-    command = [sys.executable, "-W", "ignore:This process:DeprecationWarning", "-c", program]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    return run_python("-W", "ignore:This process:DeprecationWarning", "-c", program, timeout=TIMEOUT)
 
 
 # A thread without any Python code, which waits until the program ends.
@@ -161,7 +161,7 @@ class Service:
         self.pool, self.itself = Pool(1), self
 gc.collect()
 gc.freeze()
-gc.collect()  # now the collector takes few objects for old, and looks at those often
+gc.collect()  # the oldest generation is now small, so the collector examines it often
 for _ in range(3):
     gc.set_threshold(0)
     assert Service().pool.map(abs, [-1]) == [1]
@@ -173,7 +173,7 @@ print("done")
 
 @pytest.mark.slow
 def test_a_forked_process_keeps_nothing_of_a_pool_that_its_garbage_collector_finds_first() -> None:
-    # What it kept open would make the pool's end wait for that process.
+    # If that process kept the pool's descriptors open, the pool's end would wait for it.
     program = """
 import gc, os, warnings
 os.register_at_fork(after_in_child=gc.collect)  # runs before Coterie's own function
@@ -327,7 +327,7 @@ if __name__ == "__main__":
     process.start()
     process.join()
 """)
-    done = subprocess.run([sys.executable, script], capture_output=True, text=True, timeout=100, check=False)
+    done = run_python(script)
     assert (done.stdout, done.stderr) == ("[1]\n", "")
 
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import os
 import random
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from programs import run_python
 from waiting import TIMEOUT
 
 SEEDS = int(os.environ.get("COTERIE_POOL_SEEDS", "12"))
@@ -84,7 +84,7 @@ class Program:
         is_pool = kind.endswith("Pool")
         end = chance.choice(["join", "terminate", "with"]) if is_pool else "shutdown"
         logs = chance.choice(["nowhere", "program", "initializer"])
-        # A stuck process is killed, and which workers get to say goodbye then is a matter of timing.
+        # A stuck process is killed, and timing then decides which workers run their exit handlers.
         options = f"initializer=begin, initargs=({logs == 'initializer'}, {end in ('join', 'shutdown')})"
         self.lines = [
             "logging.basicConfig(filename='program.log')" if logs == "program" else "",
@@ -159,10 +159,7 @@ def run(directory: Path, source: str) -> dict[str, list[str]]:
     """Run a program, and return the lines of its output and of its files."""
     directory.mkdir()
     (directory / "program.py").write_text(source)
-    command = [sys.executable, "-W", "ignore::DeprecationWarning", "program.py"]
-    done = subprocess.run(
-        command, cwd=directory, capture_output=True, text=True, timeout=TIMEOUT, check=False
-    )
+    done = run_python("-W", "ignore::DeprecationWarning", "program.py", cwd=directory, timeout=TIMEOUT)
     assert done.returncode == 0, f"{directory}: {done.stderr}"
     files = {path.name: path.read_text() for path in directory.iterdir() if path.suffix != ".py"}
     unordered = {name: sorted(text.splitlines()) for name, text in {**files, "stderr": done.stderr}.items()}

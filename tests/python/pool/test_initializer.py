@@ -1,16 +1,15 @@
-"""Tasks see what the initializer has set, however they are sent to the workers."""
+"""Tasks see the state that the initializer has set, however they are sent to the workers."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import resource
-import subprocess
-import sys
 import threading
 from pathlib import Path
 
 import pytest
+from programs import output_of, run_python
 
 import coterie
 
@@ -57,7 +56,7 @@ if __name__ == "__main__":
         print(pool.apply(look), pool.apply(lambda: (models, fresh, Holder.model)))
         print([pool.apply(count) for _ in range(3)], pool.apply(lambda: calls))
         print([pool.map(lambda _: (count(), calls), range(2)) for _ in range(2)], pool.apply(count))
-        # What the initializer has not changed still comes from the caller.
+        # Globals that the initializer has not changed still come from the caller.
         offset, settings["unit"] = 5, "km"
         print(pool.apply(lambda: (factor + offset, settings)))
     with coterie.Executor(1, context, lambda: set_up("b")) as executor:
@@ -70,9 +69,7 @@ if __name__ == "__main__":
 def test_tasks_see_the_globals_that_the_initializer_has_set(how: str, tmp_path: Path) -> None:
     script = tmp_path / "program.py"
     script.write_text(PROGRAM)
-    done = subprocess.run(
-        [sys.executable, script, how], capture_output=True, text=True, timeout=100, check=False
-    )
+    done = run_python(script, how)
     assert done.stdout.splitlines() == [
         "[0, 10, 20] [0, 10, 20]",
         "({'a': 2}, 'm', 'loaded', True) ({'a': 2}, 'm', 'loaded')",
@@ -121,7 +118,7 @@ store, fetch = closures()
 with coterie.{kind}, {settings}) as pool:
     print(list(pool.map({task}, [0])))
 """
-    assert subprocess.check_output([sys.executable, "-c", program], text=True, timeout=100) == "[5]\n"
+    assert output_of("-c", program) == "[5]\n"
 
 
 @pytest.mark.slow
@@ -146,7 +143,7 @@ if __name__ == "__main__":
     with coterie.Pool(1, set_up, context=context) as pool:
         print(pool.map(count, range(2)), pool.map(count, range(2)), pool.apply(look), pool.apply(closures(6)[2]))
 """)
-    output = subprocess.check_output([sys.executable, script], text=True, timeout=100)
+    output = output_of(script)
     assert output == "[1, 2] [3, 4] ({'m': 5}, 4, 5) ({}, None, 6)\n"
 
 
@@ -171,7 +168,7 @@ if __name__ == "__main__":
         context or pool.apply(make)  # a function that comes back does not bring the worker's globals here
     print(model)
 """)
-    output = subprocess.check_output([sys.executable, script], text=True, timeout=100)
+    output = output_of(script)
     assert output.splitlines() == ["[(11, 1), (21, 1)]", "[(12, 1), (22, 1)]", "None"]
 
 
@@ -188,7 +185,7 @@ with coterie.Executor(1, None, begin) as executor:
 begin()
 assert drawn == [draw() for _ in range(3)], drawn
 """
-    subprocess.run([sys.executable, "-c", program], timeout=100, check=True)
+    output_of("-c", program)
 
 
 @pytest.mark.slow
@@ -206,7 +203,7 @@ def set_up():
 with coterie.Pool(1, set_up) as pool:
     pool.apply(abs, [1])
 """
-    output = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=100)
+    output = output_of("-c", program)
     assert output.splitlines()[-1] == "set up"
     assert "__reduce_ex__" not in output
 
@@ -216,7 +213,7 @@ def run_at_prompt(program):
 import coterie, multiprocessing, sys, threading, numpy as np
 sys.ps1 = ">>> "
 """
-    subprocess.run([sys.executable, "-c", start + program], timeout=100, check=True)
+    output_of("-c", start + program)
 
 
 @pytest.mark.slow

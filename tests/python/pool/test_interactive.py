@@ -61,7 +61,7 @@ def tell(shell: Any, *lines: str) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", BACKENDS)
-def test_at_a_prompt_what_is_defined_there_goes_to_workers_made_before(backend: str, prompt: Any) -> None:
+def test_definitions_at_a_prompt_reach_older_workers(backend: str, prompt: Any) -> None:
     tell(prompt, "import coterie, time")
     tell(prompt, f"pool = coterie.Pool(2, backend={backend!r})")
     assert tell(prompt, "pool.map(lambda x: x * x, range(5))") == "[0, 1, 4, 9, 16]\n"
@@ -87,9 +87,7 @@ def test_at_a_prompt_what_is_defined_there_goes_to_workers_made_before(backend: 
         "with coterie.Executor(2) as executor: executor.submit(nap, 0).result()",
     ],
 )
-def test_ctrl_c_at_a_prompt_ends_what_was_asked_and_nothing_else(
-    line: str, prompt: Any, tmp_path: Path
-) -> None:
+def test_ctrl_c_at_a_prompt_ends_only_the_current_call(line: str, prompt: Any, tmp_path: Path) -> None:
     tell(prompt, "import coterie")
     tell(prompt, nap_in(tmp_path))
     tell(prompt, "pool = coterie.Pool(2)")

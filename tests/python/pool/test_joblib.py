@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 import joblib
 import numpy as np
 import pytest
+from programs import run_python
 from sklearn.datasets import make_classification
 from sklearn.ensemble import RandomForestClassifier
 from sklearn.linear_model import LogisticRegression
@@ -32,7 +32,7 @@ def on_the_pool() -> Iterator[None]:
 
 
 @pytest.mark.slow
-def test_scikit_learn_finds_the_same_as_alone() -> None:
+def test_scikit_learn_gives_the_same_results_as_without_a_pool() -> None:
     samples, labels = make_classification(400, 10, random_state=0)
 
     def learn() -> list[Any]:
@@ -46,7 +46,7 @@ def test_scikit_learn_finds_the_same_as_alone() -> None:
         assert learn() == together
 
 
-def test_workers_are_other_processes_and_stay() -> None:
+def test_workers_are_separate_processes_and_are_reused() -> None:
     def workers() -> set[int]:
         return set(joblib.Parallel()(joblib.delayed(os.getpid)() for _ in range(20)))
 
@@ -55,7 +55,7 @@ def test_workers_are_other_processes_and_stay() -> None:
     assert first & workers()
 
 
-def test_what_runs_in_a_worker_may_be_parallel_itself() -> None:
+def test_parallel_calls_can_be_nested() -> None:
     def inner(number: int) -> int:
         return sum(joblib.Parallel(n_jobs=2)(joblib.delayed(pow)(number, power) for power in range(3)))
 
@@ -180,7 +180,5 @@ coterie.joblib.register(make_default=True)
 if __name__ == "__main__":
     print(joblib.Parallel(n_jobs=2)(joblib.delayed(abs)(number) for number in (-1, 1)))
 """
-    ended = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False
-    )
+    ended = run_python("-c", program, timeout=60)
     assert (ended.returncode, ended.stdout, ended.stderr) == (0, "[1, 1]\n", "")

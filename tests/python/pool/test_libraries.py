@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from programs import run_python
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="elsewhere workers are not forked by default")
 
@@ -69,10 +70,7 @@ def run(program: str, directory: Path) -> subprocess.CompletedProcess[str]:
     script = directory / "program.py"
     script.write_text(program)
     # Two threads, also on a machine with one physical core.
-    environment = os.environ | {"OMP_NUM_THREADS": "2"}
-    return subprocess.run(
-        [sys.executable, script], capture_output=True, text=True, timeout=100, env=environment, check=False
-    )
+    return run_python(script, env={"OMP_NUM_THREADS": "2"})
 
 
 @pytest.mark.slow

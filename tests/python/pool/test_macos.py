@@ -1,4 +1,4 @@
-"""What a pool does differently on macOS, as far as other systems can test it.
+"""The pool's special behavior on macOS, as far as other systems can test it.
 
 `make test-portable-pool` runs the rest, and all other tests of pools, on the pipes that macOS has.
 """
@@ -9,8 +9,6 @@ import errno
 import logging
 import pickle
 import socket
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -18,6 +16,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from programs import run_python
 
 from coterie._pool import relay
 from coterie._pool.relay import Relay, _parts, _send, _send_record
@@ -48,10 +47,10 @@ if __name__ == "__main__":
 
 
 @pytest.mark.slow
-def test_workers_are_spawned_and_heard(tmp_path: Path) -> None:
+def test_workers_are_spawned_and_their_records_arrive(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)
-    done = subprocess.run([sys.executable, program], capture_output=True, text=True, timeout=100, check=False)
+    done = run_python(program)
     assert done.stderr == ""
     assert done.stdout.splitlines() == [
         "ByContext spawn [0, 1, 4, 9]",
@@ -90,7 +89,7 @@ def record(text: str) -> tuple[str, str, dict[str, Any]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [socket.SOCK_DGRAM, relay._KIND])
-def test_all_that_was_said_before_the_end_is_heard(
+def test_all_records_sent_before_the_end_are_delivered(
     monkeypatch: pytest.MonkeyPatch, keep: _Keep, kind: int
 ) -> None:
     monkeypatch.setattr(relay, "_KIND", kind)
@@ -115,7 +114,7 @@ def test_all_that_was_said_before_the_end_is_heard(
         ]
 
 
-def test_a_handler_that_does_not_return_keeps_no_pool_from_its_end(
+def test_a_blocked_handler_does_not_keep_the_pool_from_ending(
     monkeypatch: pytest.MonkeyPatch, keep: _Keep
 ) -> None:
     monkeypatch.setattr(relay, "_KIND", socket.SOCK_DGRAM)
@@ -136,7 +135,7 @@ def test_a_handler_that_does_not_return_keeps_no_pool_from_its_end(
     assert keep.heard == []
 
 
-class _Mouth:
+class _FullSocket:
     """A datagram socket as on BSD: when there is no room, `send` fails instead of waiting."""
 
     def __init__(self, refusals: int) -> None:
@@ -149,7 +148,7 @@ class _Mouth:
         return len(said) + flags
 
 
-def test_who_finds_no_room_waits_for_it_but_not_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert _send(cast("socket.socket", _Mouth(5)), b"word")
+def test_a_sender_retries_on_a_full_socket_until_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert _send(cast("socket.socket", _FullSocket(5)), b"word")
     monkeypatch.setattr(relay, "_TIMEOUT", 0.05)
-    assert not _send(cast("socket.socket", _Mouth(1_000_000)), b"word")
+    assert not _send(cast("socket.socket", _FullSocket(1_000_000)), b"word")

@@ -8,7 +8,6 @@ import itertools
 import multiprocessing
 import os
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -22,6 +21,7 @@ from typing import Any
 import numpy as np
 import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
+from programs import output_of
 from waiting import TIMEOUT, eventually, wait_for_file
 
 import coterie
@@ -54,7 +54,7 @@ class Number(int):
     pass
 
 
-# Plain values travel without pickle. Each must come back with its own type, and no other value may be taken
+# Plain values travel without pickle. Each must come back with its own type, and no other value may be mistaken
 # for one of them.
 VALUES = [
     *[0, 1, -1, 2**63 - 1, -(2**63), 2**63, -(2**63) - 1, 2**200],
@@ -110,7 +110,7 @@ def test_containers_come_back_as_they_were(processes: Pool, items: list[Any]) ->
     assert _kinds(returned) == _kinds(items)
 
 
-def test_what_an_item_holds_twice_stays_one_object(processes: Pool) -> None:
+def test_an_object_that_an_item_holds_twice_stays_one_object(processes: Pool) -> None:
     def change(item: Any) -> Any:
         item["first"].append(2)
         return item
@@ -434,7 +434,7 @@ def test_a_process_with_threads_gets_workers_from_a_new_interpreter() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.0, 0.02])
-def test_workers_are_replaced_after_the_tasks_that_they_may_do(seconds: float) -> None:
+def test_workers_are_replaced_after_maxtasksperchild(seconds: float) -> None:
     with Pool(2, maxtasksperchild=1) as pool:
         workers = pool.map(lambda _: (time.sleep(seconds), os.getpid())[1], range(12), 3)
     assert len(set(workers)) == 4
@@ -488,7 +488,7 @@ def test_the_default_size_is_what_affinity_and_control_group_allow(tmp_path: Pat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("platform", ["freebsd14", "win32"])
-def test_where_there_is_no_pool_it_says_so_when_it_is_called(platform: str) -> None:
+def test_on_an_unsupported_system_creating_a_pool_raises(platform: str) -> None:
     program = f"""
 import asyncio, concurrent.futures, multiprocessing, sys
 sys.platform = {platform!r}
@@ -500,16 +500,16 @@ for make in (Pool, Executor, aio.Pool, lambda: Pool(2, backend="thread")):
     except ConfigError as error:
         print(str(error)[:40])
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    output = output_of("-c", program)
     names = ["Pool", "Executor", "Pool", "Pool"]
-    assert done.stdout.splitlines() == [
+    assert output.splitlines() == [
         f"coterie.{name} needs Linux or macOS, with backend"[:40] for name in names
     ]
 
 
 def test_importing_the_package_loads_no_pool() -> None:
     program = "import coterie, sys; assert 'coterie._pool' not in sys.modules; coterie.Pool"
-    subprocess.run([sys.executable, "-c", program], check=True)
+    output_of("-c", program)
 
 
 SCRIPT = """
@@ -553,9 +553,7 @@ def test_a_pool_that_is_closed_at_once_runs_the_initializer_of_each_worker(tmp_p
 def test_functions_of_a_script_share_its_globals_with_the_initializer(method: str, tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT.format(context=f"multiprocessing.get_context({method!r})"))
-    said = subprocess.run(
-        [sys.executable, script], capture_output=True, text=True, check=True, timeout=60
-    ).stdout.splitlines()
+    said = output_of(script, timeout=60).splitlines()
     assert said[0] == "[0, 3, 6, 9]"
     # Functions under the `__main__` guard do not exist in spawned workers, so they are pickled by value; the
     # functions that they call are found by name.
@@ -566,9 +564,7 @@ def test_functions_of_a_script_share_its_globals_with_the_initializer(method: st
 @pytest.mark.parametrize("method", METHODS)
 def test_a_program_from_standard_input_runs(method: str) -> None:
     program = SCRIPT.format(context=f"multiprocessing.get_context({method!r})")
-    said = subprocess.run(
-        [sys.executable, "-"], input=program, capture_output=True, text=True, check=True, timeout=60
-    ).stdout.splitlines()
+    said = output_of("-", input=program, timeout=60).splitlines()
     # Spawned workers cannot import the program. Its functions come by value, and see what the initializer has set.
     assert said == ["[0, 3, 6, 9]", "[1, 4, 7, 10]"]
 
@@ -621,7 +617,7 @@ class Liar:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("says", "has"), [(3, 5), (5, 3), (0, 2), (2, 0)])
-def test_an_input_need_not_have_the_length_that_it_says(says: int, has: int) -> None:
+def test_an_input_may_report_a_wrong_length(says: int, has: int) -> None:
     with Pool(2) as pool:
         assert pool.map(abs, Liar(says, has)) == list(range(has))
 
@@ -639,7 +635,7 @@ def test_an_input_that_raises_half_way_fails_the_map_and_nothing_else() -> None:
         assert pool.map(abs, [-1]) == [1]
 
 
-def test_the_first_failure_that_comes_is_the_maps() -> None:
+def test_a_map_raises_the_failure_that_arrives_first() -> None:
     with Pool(1) as pool:
         with pytest.raises(ZeroDivisionError) as caught:
             pool.map(_one_over, [1, 0, 2, "text"])

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+from programs import run_python
 
 SCRIPT = """
 import asyncio
@@ -40,15 +39,8 @@ ENDS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("last", ENDS.values(), ids=ENDS.keys())
-def test_what_a_program_wrote_is_in_its_file(tmp_path: Path, last: str) -> None:
-    ended = subprocess.run(
-        [sys.executable, "-c", SCRIPT + last],
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+def test_a_programs_files_are_flushed_at_exit(tmp_path: Path, last: str) -> None:
+    ended = run_python("-c", SCRIPT + last, cwd=tmp_path, timeout=60)
     assert ended.returncode == 0, ended.stderr
     assert (tmp_path / "out.txt").read_text() == "written"
 
@@ -61,15 +53,13 @@ with coterie.Cluster(1) as cluster:
     for _ in range(20):
         client = cluster.connect()
         client.kv.put("a", "1")
-        del client  # its thread says so while this one waits for it, and has the interpreter
+        del client  # its thread logs a record while this thread waits for it and holds the GIL
         gc.collect()
 """
 
 
 @pytest.mark.slow
-def test_what_threads_of_ours_log_arrives_and_holds_nobody_up() -> None:
-    ended = subprocess.run(
-        [sys.executable, "-c", LOGS], capture_output=True, text=True, timeout=60, check=False
-    )
+def test_records_of_coteries_threads_arrive_without_blocking_the_exit() -> None:
+    ended = run_python("-c", LOGS, timeout=60)
     assert ended.returncode == 0, ended.stderr
     assert "coterie" in ended.stdout

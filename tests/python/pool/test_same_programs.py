@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from programs import output_of
 from waiting import TIMEOUT
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="workers must be forked")]
@@ -183,8 +183,6 @@ def test_a_program_prints_the_same(name: str, tmp_path: Path) -> None:
         script = tmp_path / "program.py"
         script.write_text(_COMMON + pools + PROGRAMS[name])
         # In a session of its own, because some programs signal their whole group.
-        return subprocess.check_output(
-            [sys.executable, script], text=True, timeout=TIMEOUT, start_new_session=True
-        )
+        return output_of(script, timeout=TIMEOUT, start_new_session=True)
 
     assert printed(_OURS) == printed(_STANDARD) != ""

@@ -27,7 +27,7 @@ import coterie
 from coterie import Pool
 
 SECONDS = float(os.environ.get("COTERIE_SOAK_SECONDS", "2"))
-# What a process may have more than at the start, such as the descriptors of a thread that is about to end.
+# The allowed growth of each count since the start, such as for the descriptors of a thread that is about to end.
 SLACK = 2
 
 
@@ -167,7 +167,7 @@ def live(seconds: float, seed: int) -> None:
     warnings.simplefilter("ignore", ResourceWarning)
     chance = random.Random(seed)
     threading.Thread(target=threading.Event().wait, daemon=True).start()
-    for each in LIVES:  # loads what stays loaded
+    for each in LIVES:  # loads the modules that stay loaded
         each(chance)
     before, lives = settled(Counter()), Counter[str]()
     end = time.monotonic() + seconds
@@ -188,7 +188,7 @@ def leaked(before: Counter[str], after: Counter[str]) -> dict[str, int]:
 
 
 def settled(before: Counter[str]) -> Counter[str]:
-    """Collect the garbage, and count what is left once it no longer gets less."""
+    """Collect the garbage, and count the remaining resources once their number stops falling."""
     end = time.monotonic() + 60
     while True:
         gc.collect()

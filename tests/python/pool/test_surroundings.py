@@ -6,7 +6,6 @@ import asyncio
 import multiprocessing
 import os
 import random
-import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from programs import output_of, run_python
 from threadpoolctl import threadpool_info
 
 from coterie import ConfigError, Executor, Pool, aio
@@ -24,7 +24,7 @@ METHODS = ["fork", "spawn", "forkserver"]
 
 
 def draw(_: int) -> tuple[float, float]:
-    return random.random(), float(np.random.random())  # noqa: NPY002 - the global one is meant
+    return random.random(), float(np.random.random())  # noqa: NPY002 - the test is about the global generator
 
 
 def draws(workers: int, seed: int | None, method: str | None = None) -> list[list[Any]]:
@@ -41,7 +41,7 @@ def draws(workers: int, seed: int | None, method: str | None = None) -> list[lis
 
 @pytest.mark.slow
 @pytest.mark.parametrize("method", METHODS)
-def test_a_seed_gives_the_same_numbers_whoever_works(method: str) -> None:
+def test_a_seed_gives_the_same_numbers_on_any_worker(method: str) -> None:
     first = draws(1, 7)
     assert draws(3, 7, method) == first
     assert draws(2, 8) != first
@@ -70,7 +70,7 @@ def test_a_seed_survives_the_deaths_of_workers(tmp_path: Path) -> None:
 def test_without_a_seed_workers_draw_different_numbers(kind: type[Pool]) -> None:
     np.random.set_bit_generator(np.random.MT19937())  # as after the import
     if kind is UnseededPool:
-        np.random.seed(5)  # noqa: NPY002 - the workers of joblib and of bags must not all go on from here
+        np.random.seed(5)  # noqa: NPY002 - the workers of joblib and of bags must not all continue from this seed
     random.seed(5)
     with kind(4) as pool:
         every = pool.map(lambda x: (draw(x), os.getpid()), range(400), 1)
@@ -125,17 +125,19 @@ def test_the_limit_of_openblas_starts_no_threads_in_forked_workers() -> None:
 
 
 @pytest.mark.slow
-def test_what_a_pool_may_never_need_is_not_imported_to_start_one() -> None:
+def test_starting_a_pool_imports_no_slow_optional_module() -> None:
     program = """
-import sys
+import multiprocessing.pool, sys
+# On Python 3.14, the pool's base class loads it through `traceback`. Another import would bring it back.
+sys.modules.pop("dataclasses", None)
 import coterie
 with coterie.Pool(2) as pool:
     assert pool.map(abs, [-1, -2]) == [1, 2]
 slow = {"cloudpickle", "multiprocessing.spawn", "dataclasses", "hashlib", "numpy", "asyncio"}
 print(sorted(slow & set(sys.modules)))
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert done.stdout == "[]\n", done.stderr
+    output = output_of("-c", program)
+    assert output == "[]\n"
 
 
 PROGRAMS = {
@@ -190,9 +192,7 @@ if __name__ == "__main__":
 @pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS.keys())
 def test_programs_work_as_with_multiprocessing(program: str, tmp_path: Path) -> None:
     (tmp_path / "__main__.py").write_text(program)
-    done = subprocess.run(
-        [sys.executable, tmp_path], capture_output=True, text=True, check=False, timeout=100
-    )
+    done = run_python(tmp_path)
     assert (done.returncode, done.stdout) == (0, "[1]\n"), done.stderr
 
 
@@ -205,15 +205,8 @@ def test_python_may_be_told_how_many_cpus_there_are(
     variable: str, flags: list[str], expected: str | None
 ) -> None:
     program = "import os; from coterie._pool import cpus; print(cpus.available())"
-    done = subprocess.run(
-        [sys.executable, *flags, "-c", program],
-        env={**os.environ, "PYTHON_CPU_COUNT": variable},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=True,
-    )
-    assert done.stdout.strip() == (expected or str(cpus.available()))
+    output = output_of(*flags, "-c", program, env={"PYTHON_CPU_COUNT": variable}, timeout=60)
+    assert output.strip() == (expected or str(cpus.available()))
 
 
 def test_dask_computes_on_a_pool() -> None:
@@ -240,18 +233,12 @@ with coterie.Pool(1) as pool:
     print(pool.map(lambda _: getattr(string, "LEVEL", None), [1]))
 """
     for first in (False, True):
-        done = subprocess.run(
-            [sys.executable, "-W", "ignore", "-c", program.format(first=first)],
-            capture_output=True,
-            text=True,
-            timeout=60,
-            check=True,
-        )
-        assert done.stdout == "['set at run time']\n"
+        output = output_of("-W", "ignore", "-c", program.format(first=first), timeout=60)
+        assert output == "['set at run time']\n"
 
 
 @pytest.mark.slow
-def test_every_face_of_the_pool_limits_numeric_libraries() -> None:
+def test_each_pool_interface_limits_numeric_libraries() -> None:
     async def asynchronously() -> str | None:
         async with aio.Pool(2, blas_threads=3) as pool:
             return await pool.apply(os.getenv, ("OMP_NUM_THREADS",))
@@ -261,7 +248,7 @@ def test_every_face_of_the_pool_limits_numeric_libraries() -> None:
         assert executor.submit(os.getenv, "OMP_NUM_THREADS").result(60) == "3"
 
 
-def test_gevents_patch_is_refused_with_the_way_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gevents_patch_is_refused_with_an_alternative(monkeypatch: pytest.MonkeyPatch) -> None:
     patch = SimpleNamespace(is_module_patched=lambda name: name == "socket")
     monkeypatch.setitem(sys.modules, "gevent.monkey", patch)  # type: ignore[arg-type]
     for make in Pool, Executor:
