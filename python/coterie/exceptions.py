@@ -73,7 +73,7 @@ class CoterieError(Exception):
     EmptyRingError
     """
 
-    def __init__(self, message: str = "", **fields: Any) -> None:
+    def __init__(self, message: str = "", **fields: object) -> None:
         super().__init__(message)
         self.__dict__.update(fields)
 
@@ -81,12 +81,12 @@ class CoterieError(Exception):
         # KeyError, a base class of some exceptions here, would print the message in quotes.
         return str(self.args[0]) if self.args else ""
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         # Without a call of `__init__`, so that it works for all subclasses, whatever their constructors take.
         return _rebuild, (type(self), self.args, self.__dict__.copy())
 
 
-def _rebuild(kind: type[CoterieError], args: tuple[Any, ...], fields: dict[str, Any]) -> CoterieError:
+def _rebuild(kind: type[CoterieError], args: tuple[object, ...], fields: dict[str, object]) -> CoterieError:
     error = kind.__new__(kind, *args)
     error.args = args
     error.__dict__.update(fields)
@@ -354,7 +354,7 @@ class TaskError(CoterieError):
 
     index: int | None
 
-    def __init__(self, message: str = "", *, index: int | None = None, **fields: Any) -> None:
+    def __init__(self, message: str = "", *, index: int | None = None, **fields: object) -> None:
         super().__init__(message, index=index, **fields)
 
 
@@ -432,7 +432,7 @@ class InvariantViolated(CoterieError):  # noqa: N818 - it reports a finding, not
     trace: Any
 
     def __init__(
-        self, message: str = "", *, seed: int = 0, step: int = 0, invariant: str = "", trace: Any = ()
+        self, message: str = "", *, seed: int = 0, step: int = 0, invariant: str = "", trace: object = ()
     ) -> None:
         super().__init__(message, seed=seed, step=step, invariant=invariant, trace=trace)
 
@@ -448,7 +448,7 @@ if TYPE_CHECKING:
         """An item ran longer than `task_timeout` allows."""
 
 
-def __getattr__(name: str) -> Any:
+def __getattr__(name: str) -> object:
     if name != "TaskTimeoutError":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     import multiprocessing  # noqa: PLC0415 - slow to import, so the class is defined on first use

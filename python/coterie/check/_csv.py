@@ -5,12 +5,11 @@ from __future__ import annotations
 import csv
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from datetime import datetime
 from decimal import Decimal
-from typing import Any
 
-from coterie.check._formats import COLUMNS, DEFAULTS, REQUIRED
+from coterie.check._formats import COLUMNS, DEFAULTS, REQUIRED, Record
 from coterie.exceptions import ConfigError
 
 OUTCOMES = ("ok", "fail", "unknown")
@@ -18,18 +17,18 @@ NUMBER = re.compile(r"[+-]?\d+(?:([.,])\d+)?(?:[eE][+-]?\d+)?")
 DATE = re.compile(r"(\d{1,2})\.(\d{1,2})\.(\d{4})(?:\s+(\d{1,2}:\d{2}(?::\d{2}(?:[.,]\d+)?)?))?")
 # Pandas saves a column of whole numbers that has gaps as 7.0, and other programs as 7,0.
 WHOLE = re.compile(r"(-?(?:0|[1-9]\d*))(?:[.,]0+)?")
-# What databases and scripts save where there is no value.
+# The words that databases and scripts write for a missing value.
 MISSING = {"null", "none", "nan"}
 # Spreadsheets save the words of their user's language.
 TRUE = {"true", "wahr", "vrai", "verdadero", "vero"}
 FALSE = {"false", "falsch", "faux", "falso"}
 
 
-def read(text: str) -> Iterator[tuple[int, Mapping[str, Any]]]:
+def read(text: str) -> Iterator[tuple[int, Record]]:
     """Yield the records of a table with their lines. Other columns, and rows above the header, are left out."""
     rows, columns = _table(text)
     times = _Times()
-    reads: dict[str, Callable[[str], Any]] = {
+    reads: dict[str, Callable[[str], object]] = {
         "start": times.read,
         "end": times.read,
         "operation": str,
@@ -38,7 +37,7 @@ def read(text: str) -> Iterator[tuple[int, Mapping[str, Any]]]:
     for line, cells in rows:
         if not any(cell.strip() for cell in cells):
             continue
-        record: dict[str, Any] = {}
+        record: dict[str, object] = {}
         for name, column in columns.items():
             cell = cells[column].strip() if column < len(cells) else ""
             # In a required column, such a word is a name: a process may be called None.
@@ -58,7 +57,7 @@ def read(text: str) -> Iterator[tuple[int, Mapping[str, Any]]]:
 
 
 def _table(text: str) -> tuple[Iterator[tuple[int, list[str]]], dict[str, int]]:
-    """Return the rows below the header with their line numbers, and the place of each column."""
+    """Return the rows below the header with their line numbers, and the index of each column."""
     # The separator is the one with which some line splits into the required titles.
     for separator in ",;\t|":
         reader = csv.reader(text.splitlines(keepends=True), delimiter=separator)
@@ -81,8 +80,8 @@ def _outcome(cell: str) -> str:
     return cell.casefold()
 
 
-def _value(cell: str) -> Any:
-    # Other numbers stay text, because values such as 1e3 and 1000 may be different texts.
+def _value(cell: str) -> object:
+    # Other numbers stay text, because values such as 1e3 and 1000 may be different strings.
     if whole := WHOLE.fullmatch(cell):
         return int(whole[1])
     if cell.casefold() in TRUE | FALSE:
@@ -95,7 +94,7 @@ def _value(cell: str) -> Any:
         raise ValueError(f"{cell!r} is not a list in JSON, such as [1, 2]") from None
 
 
-def _check_seconds(cell: str, record: Mapping[str, Any]) -> None:
+def _check_seconds(cell: str, record: Record) -> None:
     """Raise an error for an operation that took no time because its times have been cut to minutes."""
     if record["start"] == record["end"]:
         raise ValueError(
@@ -107,8 +106,8 @@ class _Times:
     """Reads the times of one table, whose numbers must be written alike."""
 
     def __init__(self) -> None:
-        # By the form of a number, its first example: with this decimal mark; without any; with a mark before three
-        # digits, which may separate thousands; with a mark that cannot.
+        # The first example of each form of number: "," or "." for that decimal mark, "whole" for none, "thousands"
+        # for a mark that may separate thousands, and "decimal" for a mark that cannot.
         self.seen: dict[str, str] = {}
 
     def read(self, cell: str) -> Decimal | datetime:

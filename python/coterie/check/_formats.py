@@ -17,9 +17,11 @@ from coterie.exceptions import ConfigError
 
 COLUMNS = ("process", "operation", "value", "result", "start", "end", "outcome", "key")
 REQUIRED = ("process", "operation", "start")
-DEFAULTS: dict[str, Any] = {"value": None, "result": None, "end": None, "outcome": "ok", "key": None}
+DEFAULTS: dict[str, object] = {"value": None, "result": None, "end": None, "outcome": "ok", "key": None}
 
 Columns = dict[str, list[Any]]
+#: The fields of an operation, by name.
+Record = Mapping[str, object]
 
 
 def text_of(source: str | os.PathLike[str], *, otherwise: str | None = None) -> str:
@@ -56,9 +58,9 @@ def lines_of(text: str) -> Iterator[tuple[int, str]]:
 _BREAK = re.compile(r"\r\n|\r|\n")
 
 
-def columns_of_rows(rows: Iterable[Any], operation: type) -> Columns:
+def columns_of_rows(rows: Iterable[object], operation: type) -> Columns:
     """Return the columns of a list of objects of the class `operation`, tuples (in the order of the columns) or mappings."""
-    fields: Callable[[Any], Sequence[Any]] = attrgetter(*COLUMNS)
+    fields: Callable[[object], Sequence[object]] = attrgetter(*COLUMNS)
     columns: Columns = {name: [] for name in COLUMNS}
     appends = [columns[name].append for name in COLUMNS]
     for number, row in enumerate(rows):
@@ -74,19 +76,19 @@ def columns_of_rows(rows: Iterable[Any], operation: type) -> Columns:
 
 
 def _wrong_names(names: Collection[str], kind: str, whole: str) -> str | None:
-    """Return what is wrong with these names of fields or columns, if anything is."""
-    faults = [f"{name!r} is not a {kind} of {whole}" for name in names if name not in COLUMNS]
-    faults += [f"the {kind} {name!r} is missing" for name in REQUIRED if name not in names]
-    return f"{faults[0]}; the {kind}s are {', '.join(COLUMNS)}" if faults else None
+    """Return the first problem with these names of fields or columns; None if there is none."""
+    problems = [f"{name!r} is not a {kind} of {whole}" for name in names if name not in COLUMNS]
+    problems += [f"the {kind} {name!r} is missing" for name in REQUIRED if name not in names]
+    return f"{problems[0]}; the {kind}s are {', '.join(COLUMNS)}" if problems else None
 
 
-def _of_mapping(number: int, row: Mapping[str, Any]) -> list[Any]:
-    if fault := _wrong_names(row, "field", "an operation"):
-        raise ConfigError(f"record {number}: {fault}")
+def _of_mapping(number: int, row: Record) -> list[object]:
+    if problem := _wrong_names(row, "field", "an operation"):
+        raise ConfigError(f"record {number}: {problem}")
     return [row[name] if name in row else DEFAULTS[name] for name in COLUMNS]
 
 
-def _of_tuple(number: int, row: Any) -> list[Any]:
+def _of_tuple(number: int, row: object) -> list[object]:
     if not isinstance(row, Sequence) or isinstance(row, str | bytes):
         raise ConfigError(
             f"record {number}: expected an Operation, a tuple or a mapping, not {type(row).__name__}"
@@ -101,8 +103,8 @@ def _of_tuple(number: int, row: Any) -> list[Any]:
 def columns_of_table(table: Any) -> Columns:
     """Return the columns of a mapping of lists or of a data frame."""
     names = [str(name) for name in (table if isinstance(table, Mapping) else table.columns)]
-    if fault := _wrong_names(names, "column", "a history"):
-        raise ConfigError(fault)
+    if problem := _wrong_names(names, "column", "a history"):
+        raise ConfigError(problem)
     columns = {name: _column(table[name]) for name in names}
     length = len(columns["process"])
     for name in COLUMNS:
@@ -113,7 +115,7 @@ def columns_of_table(table: Any) -> Columns:
     return {name: columns[name] for name in COLUMNS}
 
 
-def _column(column: Any) -> list[Any]:
+def _column(column: Iterable[object]) -> list[object]:
     if isinstance(column, list | tuple):
         return list(column)
     # A column of a data frame: convert its scalars to Python objects, and its missing values to None.
@@ -121,7 +123,7 @@ def _column(column: Any) -> list[Any]:
     return [None if _is_missing(value) else value for value in values]
 
 
-def _is_missing(value: Any) -> bool:
+def _is_missing(value: object) -> bool:
     """Return whether a value is NaN, NaT or pandas' NA. The truth value of ``NA != NA`` is a TypeError."""
     try:
         return bool(value != value)  # noqa: PLR0124 - true only for NaN and NaT
@@ -132,8 +134,8 @@ def _is_missing(value: Any) -> bool:
 
 
 def without_empty_cells(columns: Columns) -> Columns:
-    """In a table of texts, as `csv.DictReader` reads it, replace empty cells by the default values."""
-    # If the times are no texts, the table has types, and an empty text is a real value.
+    """In a table of strings, as `csv.DictReader` reads it, replace empty cells by the default values."""
+    # If the times are not strings, the table has types, and an empty string is a real value.
     if not any(isinstance(time, str) for time in columns["start"]):
         return columns
     return {
@@ -143,7 +145,7 @@ def without_empty_cells(columns: Columns) -> Columns:
 
 
 def ranked(times: Sequence[Any]) -> Sequence[Any]:
-    """Return numeric times as they are, and all other times (datetimes, fractions, texts) as their ranks."""
+    """Return numeric times as they are, and all other times (datetimes, fractions, strings) as their ranks."""
     # The check needs only the order of the times, and the core takes only numbers.
     if all(time is None or isinstance(time, int | float) for time in times):
         return times
@@ -189,7 +191,7 @@ def to_json(columns: Columns) -> str:
     return "".join(f"{line}\n" for line in lines)
 
 
-def _encoded(value: Any) -> dict[str, Any]:
+def _encoded(value: object) -> dict[str, object]:
     if isinstance(value, set | frozenset):
         # Sorted, so that equal histories give equal text; by `repr`, because the types may be mixed.
         return {"$set": sorted(value, key=repr)}
@@ -200,8 +202,8 @@ def _encoded(value: Any) -> dict[str, Any]:
     )
 
 
-def from_json(text: str) -> Iterator[tuple[int, Mapping[str, Any]]]:
-    """Parse one JSON object per line, or an array of objects. Yield them with their lines, or with their places."""
+def from_json(text: str) -> Iterator[tuple[int, Record]]:
+    """Parse one JSON object per line, or an array of objects. Yield each with its line number, or with its index."""
     if text.lstrip().startswith("["):
         yield from enumerate(_from_array(text))
         return
@@ -215,7 +217,7 @@ def from_json(text: str) -> Iterator[tuple[int, Mapping[str, Any]]]:
         yield number, record
 
 
-def _from_array(text: str) -> Sequence[Mapping[str, Any]]:
+def _from_array(text: str) -> Sequence[Record]:
     try:
         records = json.loads(text, object_hook=_decoded)
     except ValueError as error:
@@ -223,11 +225,10 @@ def _from_array(text: str) -> Sequence[Mapping[str, Any]]:
     for number, record in enumerate(records):
         if not isinstance(record, dict):
             raise ConfigError(f"item {number} is not a JSON object with the fields of an operation")
-    mappings: list[Mapping[str, Any]] = records
-    return mappings
+    return list(records)
 
 
-def _decoded(value: dict[str, Any]) -> Any:
+def _decoded(value: dict[str, object]) -> object:
     match value:
         case {"$set": list(members), **rest} if not rest:
             # Tuples were written as lists, which cannot be in a set.

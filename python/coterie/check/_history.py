@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, Self, SupportsIndex, TypeAlias, overload
+from typing import Any, Literal, NamedTuple, Self, SupportsIndex, TypeAlias, overload
 
 from coterie import _coterie
 from coterie.check import _csv, _formats, _jepsen
@@ -57,9 +57,18 @@ class Operation:
     key: Any = None
 
 
+class Records(NamedTuple):
+    """The operations of a history, as columns and as the compiled table."""
+
+    columns: _formats.Columns
+    table: _coterie.CheckHistory
+    #: The location of each record in the text from which it was read, such as "line 7".
+    locations: Sequence[str] = ()
+
+
 @contextmanager
 def located(locations: Sequence[str]) -> Iterator[None]:
-    """In errors about a record, name its place in the text that it came from instead of its number."""
+    """In errors about a record, replace its number with its location in the text that it came from."""
     try:
         yield
     except ConfigError as error:
@@ -111,27 +120,24 @@ class History(Sequence[Operation]):
     True
     """
 
-    def __init__(self, operations: Iterable[Any] | Mapping[str, Sequence[Any]] | Any) -> None:
-        self._columns: _formats.Columns
-        self._table: _coterie.CheckHistory
-        # Where the records stand in the text from which they were read, such as "line 7".
-        self._locations: Sequence[str] = ()
+    _records: Records
+
+    def __init__(self, operations: Iterable[object] | Mapping[str, Sequence[object]] | Any) -> None:
         if isinstance(operations, History):
-            self._columns, self._table = operations._columns, operations._table
-            self._locations = operations._locations
+            self._records = records_of(operations)
             return
         is_table = isinstance(operations, Mapping) or hasattr(operations, "columns")
-        # A text is iterable, and would be reported as a malformed first record.
+        # A string is iterable, and would be reported as a malformed first record.
         if isinstance(operations, str) or not (is_table or isinstance(operations, Iterable)):
             raise ConfigError(
                 f"expected operations or columns, not {type(operations).__name__}; a text or a file is read with "
                 "History.from_csv, from_json or from_jepsen"
             )
         if is_table:
-            self._columns = _formats.columns_of_table(operations)
+            columns = _formats.columns_of_table(operations)
         else:
-            self._columns = _formats.columns_of_rows(operations, Operation)
-        columns = self._columns = _formats.without_empty_cells(self._columns)
+            columns = _formats.columns_of_rows(operations, Operation)
+        columns = _formats.without_empty_cells(columns)
         # Starts and ends are ranked together, because they are compared with each other.
         times = [*columns["start"], *columns["end"]]
         ranks, count = _formats.ranked(times), len(columns["start"])
@@ -143,7 +149,8 @@ class History(Sequence[Operation]):
                     raise ConfigError(
                         f"record {number}: it ends at {times[count + number]}, before it starts at {times[number]}"
                     )
-        self._table = _coterie.CheckHistory(*(columns | {"start": starts, "end": ends}).values())
+        table = _coterie.CheckHistory(*(columns | {"start": starts, "end": ends}).values())
+        self._records = Records(columns, table)
 
     @classmethod
     def from_json(cls, source: str | os.PathLike[str]) -> Self:
@@ -182,7 +189,7 @@ class History(Sequence[Operation]):
         -------
         History
             Whole numbers are ints, ``true`` and ``false`` are bools, and ``[1, 2]`` is a list; all other
-            values are texts. Times are numbers or dates. An empty cell, ``null``, ``None`` or ``NaN`` means that
+            values are strings. Times are numbers or dates. An empty cell, ``null``, ``None`` or ``NaN`` means that
             there is no value.
 
         Raises
@@ -207,13 +214,13 @@ class History(Sequence[Operation]):
         return cls._of_lines(_csv.read(_formats.text_of(source, otherwise="latin-1")), "line")
 
     @classmethod
-    def _of_lines(cls, records: Iterable[tuple[int, Any]], unit: str) -> Self:
+    def _of_lines(cls, records: Iterable[tuple[int, _formats.Record]], unit: str) -> Self:
         """Create a history whose errors name the line of a record, or another `unit` of a text."""
         numbered = list(records)
         locations = [f"{unit} {number}" for number, _ in numbered]
         with located(locations):
             history = cls([record for _, record in numbered])
-        history._locations = locations
+        history._records = history._records._replace(locations=locations)
         return history
 
     @classmethod
@@ -272,17 +279,17 @@ class History(Sequence[Operation]):
         ConfigError
             A value cannot be written as JSON.
         """
-        text = _formats.to_json(self._columns)
+        text = _formats.to_json(self._records.columns)
         if path is not None:
             Path(path).write_text(text, encoding="utf-8")
         return text
 
     def columns(self) -> dict[str, list[Any]]:
         """Return each field of :class:`Operation` as a list: ``pandas.DataFrame(history.columns())``."""
-        return {name: list(values) for name, values in self._columns.items()}
+        return {name: list(values) for name, values in self._records.columns.items()}
 
     def __len__(self) -> int:
-        return len(self._table)
+        return len(self._records.table)
 
     @overload
     def __getitem__(self, index: SupportsIndex) -> Operation: ...
@@ -291,16 +298,16 @@ class History(Sequence[Operation]):
     def __getitem__(self, index: SupportsIndex | slice) -> Operation | list[Operation]:
         if isinstance(index, slice):
             return [self[position] for position in range(*index.indices(len(self)))]
-        return Operation(*(column[index] for column in self._columns.values()))
+        return Operation(*(column[index] for column in self._records.columns.values()))
 
     def __iter__(self) -> Iterator[Operation]:
-        return (Operation(*row) for row in zip(*self._columns.values(), strict=True))
+        return (Operation(*row) for row in zip(*self._records.columns.values(), strict=True))
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, History):
             return NotImplemented
         return len(self) == len(other) and all(
-            _plain(one) == _plain(two) for one, two in zip(self, other, strict=True)
+            _comparable(one) == _comparable(two) for one, two in zip(self, other, strict=True)
         )
 
     __hash__ = None  # type: ignore[assignment]
@@ -308,13 +315,18 @@ class History(Sequence[Operation]):
     def __repr__(self) -> str:
         return f"History({len(self)} operations)"
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         # The compiled table is built again from the columns.
-        return type(self), (self._columns,)
+        return type(self), (self._records.columns,)
 
 
-def _plain(operation: Operation) -> tuple[Any, ...]:
-    def thawed(value: Any) -> Any:
+def records_of(history: History) -> Records:
+    """Return the columns and the compiled table of a history."""
+    return history._records  # noqa: SLF001 - the one way into this public class
+
+
+def _comparable(operation: Operation) -> tuple[object, ...]:
+    def thawed(value: object) -> object:
         return tuple(thawed(item) for item in value) if isinstance(value, list | tuple) else value
 
     return tuple(thawed(value) for value in vars(operation).values())

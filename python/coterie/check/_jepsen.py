@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import Any
 
-from coterie.check._formats import lines_of
+from coterie.check._formats import Record, lines_of
 from coterie.exceptions import ConfigError
 
 
@@ -19,16 +19,16 @@ class Event:
 
     # The line number in the text.
     line: int
-    process: Any
+    process: object
     kind: str
     operation: str
     value: Any = None
-    key: Any = None
+    key: object = None
     # Whether the event contains an error, which says why the operation ended this way.
     has_error: bool = False
 
 
-def read(text: str, independent: bool | None) -> Sequence[Mapping[str, Any]]:
+def read(text: str, independent: bool | None) -> Sequence[Record]:
     """Return the operations of a log. Their times are line numbers, increased where events share a line."""
     events = [event for event in _events(text) if isinstance(event.process, int)]  # without the nemesis
     if independent is None:
@@ -38,9 +38,9 @@ def read(text: str, independent: bool | None) -> Sequence[Mapping[str, Any]]:
     return _operations(events)
 
 
-def _operations(events: Sequence[Event]) -> Sequence[Mapping[str, Any]]:
-    records: list[dict[str, Any]] = []
-    pending: dict[int, dict[str, Any]] = {}
+def _operations(events: Sequence[Event]) -> Sequence[Record]:
+    records: list[dict[str, object]] = []
+    pending: dict[object, dict[str, object]] = {}
     time = 0
     for event in events:
         # Events on one line must keep their order, or their operations would overlap.
@@ -67,7 +67,7 @@ def _operations(events: Sequence[Event]) -> Sequence[Mapping[str, Any]]:
     return records
 
 
-def _answer(record: dict[str, Any], time: int, event: Event) -> None:
+def _answer(record: dict[str, object], time: int, event: Event) -> None:
     # The operation may take effect at any later time, so it gets no end.
     if event.kind == "info":
         return
@@ -81,7 +81,7 @@ def _answer(record: dict[str, Any], time: int, event: Event) -> None:
         # A swap that fails without an error has returned a result: the value was not the expected one.
         record["result"] = event.kind == "ok"
     elif record["operation"] in _READS:
-        # Jepsen reports what was read as the value of the completion.
+        # Jepsen reports the result of a read as the value of the completion.
         record["result"], record["value"] = event.value, None
     elif record["operation"] == "txn":
         record["result"] = event.value
@@ -95,11 +95,11 @@ _READS = frozenset({"read", "get", "dequeue"})
 
 def _is_independent(events: Sequence[Event]) -> bool:
     """Return whether each value is `[key value]`, as `jepsen.independent` writes it, with nil for reads."""
-    asked = [event for event in events if event.kind == "invoke"]
-    if any(event.key is not None or not _is_pair(event.value) for event in asked):
+    calls = [event for event in events if event.kind == "invoke"]
+    if any(event.key is not None or not _is_pair(event.value) for event in calls):
         return False
-    reads = [event for event in asked if event.operation in _READS]
-    swaps = [event for event in asked if event.operation == "cas"]
+    reads = [event for event in calls if event.operation in _READS]
+    swaps = [event for event in calls if event.operation == "cas"]
     # Pairs alone prove nothing, because a swap's value is one anyway. Only a read of [key nil] does.
     return (
         bool(reads)
@@ -108,7 +108,7 @@ def _is_independent(events: Sequence[Event]) -> bool:
     )
 
 
-def _is_pair(value: Any) -> bool:
+def _is_pair(value: object) -> bool:
     return isinstance(value, tuple) and len(value) == 2
 
 
@@ -134,7 +134,7 @@ _MAPS = re.compile(r"(?:\s|,|;[^\n]*(?:\n|$))*(?:[\[({]|#[a-z])")
 
 def _events(text: str) -> Iterator[Event]:
     if _MAPS.match(text):
-        for first, value in _values(text):
+        for first, value in _EdnReader(text):
             for event in value if isinstance(value, tuple) else (value,):
                 yield _of_map(first, event)
         return
@@ -166,7 +166,7 @@ def _of_map(line: int, event: Any) -> Event:
 
 def _of_line(number: int, match: re.Match[str]) -> Event:
     process, kind, operation, rest = match.groups(default="")
-    values = _values(rest, number)
+    values = _EdnReader(rest, number)
     value = next(values, (number, None))[1]
     # The error is free text and need not be EDN, so only its presence is checked.
     has_error = bool(rest[values.end :].strip())
@@ -199,7 +199,7 @@ _INTEGER, _DECIMAL = re.compile(r"[+-]?\d+N?"), re.compile(r"[+-]?\d+(?:\.\d*)?(
 _RATIO = re.compile(r"[+-]?\d+/\d+")
 
 
-class _MapWithLine(dict[str, Any]):
+class _MapWithLine(dict[str, object]):
     """A map with the number of the line on which it begins."""
 
     line = 0
@@ -211,20 +211,20 @@ class _Open:
 
     token: str
     line: int
-    items: list[Any]
+    items: list[object]
 
 
-class _values:  # noqa: N801 - it is called like a generator
+class _EdnReader:
     """Iterates over the values in an EDN text, with their line numbers; the last value ended at `end`."""
 
     def __init__(self, text: str, line: int = 1) -> None:
         self._text, self._line = text, line
         self.end = 0
 
-    def __iter__(self) -> Iterator[tuple[int, Any]]:
+    def __iter__(self) -> Iterator[tuple[int, object]]:
         return self
 
-    def __next__(self) -> tuple[int, Any]:
+    def __next__(self) -> tuple[int, object]:
         # A stack and no recursion, so that deep nesting cannot exceed Python's limit.
         opened: list[_Open] = []
         whole = _Open("", self._line, [])
@@ -268,7 +268,7 @@ class _values:  # noqa: N801 - it is called like a generator
         (opened[-1] if opened else whole).items.append(value)
 
 
-def _closed(collection: _Open) -> Any:
+def _closed(collection: _Open) -> object:
     items = collection.items
     if collection.token == "{":  # noqa: S105 - a bracket
         if len(items) % 2:
@@ -292,7 +292,7 @@ def _text(line: int, token: str) -> str:
         raise ConfigError(f"line {line}: {token[:40]} is not an EDN string: {error}") from error
 
 
-def _atom(token: str) -> Any:
+def _atom(token: str) -> object:
     if token in _WORDS:
         return _WORDS[token]
     if _INTEGER.fullmatch(token):

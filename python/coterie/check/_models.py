@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final, NamedTuple, Protocol, runtime_checkable
+from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
 from coterie.exceptions import ConfigError
 
@@ -24,7 +24,7 @@ __all__ = [
 ]
 
 
-class _Word:
+class _Constant:
     """A constant that equals only itself, also after pickling."""
 
     def __init__(self, name: str) -> None:
@@ -34,24 +34,18 @@ class _Word:
         return f"check.{self._name}"
 
     def __reduce__(self) -> str:
-        # For pickle, a text is the name of a global in this module.
+        # For pickle, a string is the name of a global in this module.
         return self._name
 
 
-REFUSED: Final = _Word("REFUSED")
+REFUSED: Final = _Constant("REFUSED")
 """The value that :meth:`Model.step` returns if an operation cannot have its result in the given state."""
-UNHEARD: Final = _Word("UNHEARD")
+UNHEARD: Final = _Constant("UNHEARD")
 """The result that :meth:`Model.step` gets for an operation whose outcome is unknown. Any result is possible."""
 
 
 class BuiltInModel:
     """A model that is implemented in Rust."""
-
-    _kind: ClassVar[str]
-
-    @property
-    def _settings(self) -> tuple[Any, ...]:
-        return tuple(vars(self).values())  # the fields of the dataclass
 
 
 @dataclass(frozen=True)
@@ -77,7 +71,6 @@ class Register(BuiltInModel):
     """
 
     initial: Any = None
-    _kind = "register"
 
 
 @dataclass(frozen=True)
@@ -101,7 +94,6 @@ class CasRegister(BuiltInModel):
     """
 
     initial: Any = None
-    _kind = "cas-register"
 
 
 @dataclass(frozen=True)
@@ -131,7 +123,6 @@ class KeyValue(BuiltInModel):
     """
 
     initial: Any = None
-    _kind = "key-value"
 
 
 @dataclass(frozen=True)
@@ -149,8 +140,6 @@ class Queue(BuiltInModel):
     >>> check.linearizable(overtaken, "queue").outcome
     'violation'
     """
-
-    _kind = "queue"
 
 
 @dataclass(frozen=True)
@@ -181,11 +170,6 @@ class Lock(BuiltInModel):
     """
 
     expires: bool = False
-    _kind = "lock"
-
-    @property
-    def _settings(self) -> tuple[Any, ...]:
-        return (bool(self.expires),)
 
 
 @dataclass(frozen=True)
@@ -212,7 +196,6 @@ class Counter(BuiltInModel):
     """
 
     initial: int = 0
-    _kind = "counter"
 
 
 @dataclass(frozen=True)
@@ -232,8 +215,6 @@ class Set(BuiltInModel):
     'violation'
     """
 
-    _kind = "set"
-
 
 @dataclass(frozen=True)
 class SharedList(BuiltInModel):
@@ -252,8 +233,6 @@ class SharedList(BuiltInModel):
     >>> check.linearizable(history, "list").outcome
     'linearizable'
     """
-
-    _kind = "list"
 
 
 @runtime_checkable
@@ -319,7 +298,7 @@ class Chosen(NamedTuple):
     """A model in the form that the Rust core takes."""
 
     kind: str
-    settings: tuple[Any, ...]
+    settings: tuple[object, ...]
     name: str
 
 
@@ -352,7 +331,7 @@ class MultiRegister:
     'violation'
     """
 
-    def __init__(self, initial: Any = None) -> None:
+    def __init__(self, initial: object = None) -> None:
         self._initial = initial
 
     def __repr__(self) -> str:
@@ -362,7 +341,9 @@ class MultiRegister:
         """Return the empty set of written registers: all registers have the initial value."""
         return frozenset()
 
-    def step(self, state: frozenset[tuple[Any, Any]], operation: str, value: Any, result: Any) -> Any:
+    def step(
+        self, state: frozenset[tuple[Hashable, Hashable]], operation: str, value: Any, result: Any
+    ) -> Any:
         """Return the written registers with their values, or :data:`REFUSED` if a read does not match."""
         if operation != "txn":
             raise ConfigError(f"a multi-register has no operation {operation!r}; it has txn")
@@ -380,13 +361,20 @@ class MultiRegister:
         return frozenset(registers.items())
 
 
-_BY_NAME: Final[dict[str, Any]] = {
-    **{kind._kind: kind for kind in (Register, CasRegister, KeyValue, Queue, Lock, Counter, Set, SharedList)},
+_BY_NAME: Final[dict[str, type]] = {
+    "register": Register,
+    "cas-register": CasRegister,
+    "key-value": KeyValue,
+    "queue": Queue,
+    "lock": Lock,
+    "counter": Counter,
+    "set": Set,
+    "list": SharedList,
     "multi-register": MultiRegister,
 }
 
 
-def choose(model: Any) -> Chosen:
+def choose(model: object) -> Chosen:
     """Return a model, or the one with a name, in the form that the Rust core takes."""
     if isinstance(model, str):
         if model not in _BY_NAME:
@@ -395,7 +383,9 @@ def choose(model: Any) -> Chosen:
     if isinstance(model, BuiltInModel):
         if isinstance(model, Counter) and not isinstance(model.initial, int):
             raise ConfigError(f"initial is {model.initial!r}; the initial value of a counter must be an int")
-        return Chosen(model._kind, model._settings, model._kind)
+        name = next(name for name, kind in _BY_NAME.items() if isinstance(model, kind))
+        settings = (bool(model.expires),) if isinstance(model, Lock) else tuple(vars(model).values())
+        return Chosen(name, settings, name)
     # A class has the two methods, too, and would pass for a model.
     if isinstance(model, type) or not isinstance(model, Model):
         hint = "; pass an instance instead of the class" if isinstance(model, type) else ""

@@ -7,17 +7,42 @@ import time
 from collections.abc import Callable
 from typing import Any, Literal, Self, final
 
+from coterie.check._formats import COLUMNS
 from coterie.check._history import History, Outcome
 from coterie.exceptions import StoppedError
 
 
-def _copied(value: Any) -> Any:
+def _copied(value: Any) -> object:
     """Return a copy of a container, because the recorded system may go on to change it."""
     if type(value) in {list, tuple, set}:
         return type(value)(map(_copied, value))
     if type(value) is dict:
         return {key: _copied(content) for key, content in value.items()}
     return bytes(value) if type(value) is bytearray else value
+
+
+class _RecorderState:
+    """The operations of a recorder. A row has the fields of `Operation` in their order."""
+
+    def __init__(self, clock: Callable[[], object]) -> None:
+        self.clock = clock
+        self.lock = threading.Lock()
+        self.rows: list[dict[str, object]] = []
+
+    def begin(self, row: dict[str, object]) -> None:
+        row["value"] = _copied(row["value"])
+        # Add the row before the client sends its request, because from then on the operation may take effect.
+        row["start"] = self.clock()
+        with self.lock:
+            self.rows.append(row)
+
+    def end(self, row: dict[str, object], outcome: Outcome, result: object) -> None:
+        # Copy first, because changes to the result after the end of the operation must not be recorded.
+        result = _copied(result)
+        now = self.clock()
+        # Under the lock, so that `history` never sees an outcome without its result and its end.
+        with self.lock:
+            row.update(result=result, outcome=outcome, end=None if outcome == "unknown" else now)
 
 
 @final
@@ -34,11 +59,13 @@ class Recording:
     1
     """
 
-    def __init__(self, recorder: Recorder, row: list[Any], failures: tuple[type[BaseException], ...]) -> None:
+    def __init__(
+        self, recorder: _RecorderState, row: dict[str, object], failures: tuple[type[BaseException], ...]
+    ) -> None:
         self._recorder, self._row, self._failures = recorder, row, failures
         self._state: Literal["new", "open", "ended"] = "new"
 
-    def ok(self, result: Any = None) -> None:
+    def ok(self, result: object = None) -> None:
         """Record that the operation has returned now.
 
         Parameters
@@ -56,13 +83,13 @@ class Recording:
         """Record that the operation may have taken effect, as after a timeout or a lost connection."""
         self._end("unknown")
 
-    def _end(self, outcome: Outcome, result: Any = None) -> None:
+    def _end(self, outcome: Outcome, result: object = None) -> None:
         if self._state != "open":
             raise StoppedError(
                 f"this operation {'has already ended' if self._state == 'ended' else 'has not begun'}"
             )
         self._state = "ended"
-        self._recorder._end(self._row, outcome, result)
+        self._recorder.end(self._row, outcome, result)
 
     def begin(self) -> Self:
         """Begin the operation without a ``with`` block. It ends with `ok`, `fail` or `unknown`."""
@@ -72,7 +99,7 @@ class Recording:
         if self._state != "new":
             raise StoppedError("this operation has already begun; call recorder.operation() again")
         self._state = "open"
-        self._recorder._begin(self._row)
+        self._recorder.begin(self._row)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -81,7 +108,7 @@ class Recording:
         if kind is None:
             self._end("ok")
         else:
-            # Unknown is the safe choice: calling an operation failed that took effect would give a false
+            # Unknown is the safe choice: recording a failure for an operation that took effect would give a false
             # violation.
             self._end("fail" if issubclass(kind, self._failures) else "unknown")
 
@@ -114,14 +141,14 @@ class Recorder:
     def __init__(
         self,
         *,
-        clock: Callable[[], Any] = time.monotonic_ns,
+        clock: Callable[[], object] = time.monotonic_ns,
         failures: tuple[type[BaseException], ...] = (),
     ) -> None:
-        self._clock, self._failures = clock, failures
-        self._lock = threading.Lock()
-        self._rows: list[list[Any]] = []
+        self._state, self._failures = _RecorderState(clock), failures
 
-    def operation(self, process: Any, operation: str, *, value: Any = None, key: Any = None) -> Recording:
+    def operation(
+        self, process: object, operation: str, *, value: object = None, key: object = None
+    ) -> Recording:
         """Return a context manager that records one operation, from when the block is entered.
 
         If an exception leaves the block, the operation has failed if it is one of `failures`, else its
@@ -144,33 +171,19 @@ class Recorder:
         Recording
             The context manager, with methods to record the outcome.
         """
-        # The fields are those of `Operation`, in order. The outcome is unknown until the operation ends.
-        return Recording(self, [process, operation, value, None, None, None, "unknown", key], self._failures)
+        row: dict[str, object] = dict.fromkeys(COLUMNS)
+        # The outcome is unknown until the operation ends.
+        row.update(process=process, operation=operation, value=value, outcome="unknown", key=key)
+        return Recording(self._state, row, self._failures)
 
     def history(self) -> History:
         """Return the operations so far. Those that are still in progress have an unknown outcome."""
-        with self._lock:
-            rows = [tuple(row) for row in self._rows]
+        with self._state.lock:
+            rows = [tuple(row.values()) for row in self._state.rows]
         return History(rows)
 
     def __len__(self) -> int:
-        return len(self._rows)
+        return len(self._state.rows)
 
     def __repr__(self) -> str:
         return f"Recorder({len(self)} operations)"
-
-    def _begin(self, row: list[Any]) -> None:
-        row[2] = _copied(row[2])
-        # Add the row before the client sends its request, because from then on the operation may take effect.
-        row[4] = self._clock()
-        with self._lock:
-            self._rows.append(row)
-
-    def _end(self, row: list[Any], outcome: Outcome, result: Any) -> None:
-        # Copy first: what is added to the result after the end of the operation must not be part of it.
-        result = _copied(result)
-        now = self._clock()
-        # Under the lock, so that `history` never sees an outcome without its result and its end.
-        with self._lock:
-            row[3], row[6] = result, outcome
-            row[5] = None if outcome == "unknown" else now

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from html import escape
 from itertools import accumulate
-from typing import Any
 
 from coterie.check._history import Operation
 
@@ -41,21 +40,21 @@ def describe(operation: Operation) -> str:
     return " ".join(words)
 
 
-def _short(value: Any) -> str:
+def _short(value: object) -> str:
     text = repr(value)
     return text if len(text) <= WORDS_MAX else f"{text[: WORDS_MAX - 1]}…"
 
 
 def bars(
-    operations: Sequence[Operation], roles: Sequence[str], times: Sequence[tuple[Any, Any]]
+    operations: Sequence[Operation], roles: Sequence[str], times: Sequence[tuple[float, float | None]]
 ) -> list[Bar]:
     """Assign lanes and columns to operations, which are sorted by their starts. ``times`` are numbers."""
     # At equal times a start comes before an end, because such operations overlap.
     marks = sorted({(start, 0) for start, _ in times} | {(end, 1) for _, end in times if end is not None})
     column = {mark: index for index, mark in enumerate(marks)}
-    made = []
+    laid_out = []
     # By process: the column up to which each of its lanes is taken.
-    taken: dict[Any, list[int]] = {operation.process: [] for operation in operations}
+    taken: dict[object, list[int]] = {operation.process: [] for operation in operations}
     for operation, role, (start, end) in zip(operations, roles, times, strict=True):
         first = column[start, 0]
         last = None if end is None or role == "perhaps" else column[end, 1]
@@ -66,11 +65,11 @@ def bars(
         if row == len(own):
             own.append(until)
         own[row] = until
-        made.append((operation, role, row, first, last))
+        laid_out.append((operation, role, row, first, last))
     lane_of = dict(zip(taken, accumulate(map(len, taken.values()), initial=0), strict=False))
     return [
         Bar(operation, role, lane_of[operation.process] + row, first, last)
-        for operation, role, row, first, last in made
+        for operation, role, row, first, last in laid_out
     ]
 
 
@@ -98,13 +97,13 @@ LEFT_MIN, TOP, LANE, BAR, CHARACTER = 60, 14, 44, 20, 6.6
 COLUMN_MIN, COLUMN_MAX = 34.0, 220.0
 
 
-def svg(made: Sequence[Bar], *, title: str, origin: Any = None) -> str:
+def svg(laid_out: Sequence[Bar], *, title: str, origin: object = None) -> str:
     """Return a self-contained SVG picture, without scripts, fonts or external references."""
-    lanes = max((bar.lane for bar in made), default=-1) + 1
-    columns = max((max(bar.first, bar.last or 0) for bar in made), default=0) + 2
-    names = {bar.lane: str(bar.operation.process) for bar in made}
+    lanes = max((bar.lane for bar in laid_out), default=-1) + 1
+    columns = max((max(bar.first, bar.last or 0) for bar in laid_out), default=0) + 2
+    names = {bar.lane: str(bar.operation.process) for bar in laid_out}
     left = max(LEFT_MIN, 20 + int(CHARACTER * max((len(name) for name in names.values()), default=0)))
-    step = _step(made, columns)
+    step = _step(laid_out, columns)
     width, height = int(left + step * columns + 10), TOP + LANE * lanes + 34
     box = f'viewBox="0 0 {width} {height}" width="{width}" height="{height}"'
     parts = [
@@ -116,7 +115,7 @@ def svg(made: Sequence[Bar], *, title: str, origin: Any = None) -> str:
         parts.append(f'<text x="8" y="{y + 4}">{escape(names[lane])}</text>')
         parts.append(f'<line class="lane" x1="{left}" y1="{y}" x2="{width - 8}" y2="{y}"/>')
     ticks: dict[float, str] = {}
-    for bar in made:
+    for bar in laid_out:
         x, y = left + step * bar.first, TOP + LANE * bar.lane
         is_open = bar.last is None
         end = width - 10.0 if bar.last is None else left + step * bar.last
@@ -146,11 +145,11 @@ def _label(bar: Bar) -> str:
     return f"{mark}{key}{describe(bar.operation)}"
 
 
-def _step(made: Sequence[Bar], columns: int) -> float:
+def _step(laid_out: Sequence[Bar], columns: int) -> float:
     """Return a column width at which each label fits before the next bar in its lane, up to a maximum."""
     step = COLUMN_MIN
-    for bar in made:
-        later = [other.first for other in made if other.lane == bar.lane and other.first > bar.first]
+    for bar in laid_out:
+        later = [other.first for other in laid_out if other.lane == bar.lane and other.first > bar.first]
         room = min(later, default=columns) - bar.first
         step = max(step, (CHARACTER * len(_label(bar)) + 10) / room)
     return min(step, COLUMN_MAX)
@@ -171,27 +170,27 @@ def hover(operation: Operation, role: str) -> str:
     )
 
 
-def _time(time: Any, origin: Any) -> str:
+def _time(time: object, origin: object) -> str:
     if origin is None or not isinstance(time, int | float) or not isinstance(origin, int | float):
         return str(time)
     return f"+{time - origin:g}" if time != origin else f"{time:g}" if isinstance(time, float) else str(time)
 
 
-def text(made: Sequence[Bar]) -> str:
+def text(laid_out: Sequence[Bar]) -> str:
     """Return the picture as text for a terminal: one line per lane, with the labels inside the bars."""
-    lanes = max((bar.lane for bar in made), default=-1) + 1
-    names = {bar.lane: str(bar.operation.process) for bar in made}
+    lanes = max((bar.lane for bar in laid_out), default=-1) + 1
+    names = {bar.lane: str(bar.operation.process) for bar in laid_out}
     # Widen the first column of a bar until its label fits.
-    columns = max((max(bar.first, bar.last or 0) for bar in made), default=0) + 2
+    columns = max((max(bar.first, bar.last or 0) for bar in laid_out), default=0) + 2
     widths = [3] * columns
-    for bar in made:
+    for bar in laid_out:
         last = columns - 1 if bar.last is None else bar.last
         lacks = len(_label(bar)) + 6 - sum(widths[bar.first : last])
         if lacks > 0:
             widths[bar.first] += lacks
     offsets = [sum(widths[:column]) for column in range(columns + 1)]
     rows = [[" "] * (offsets[-1] + 2) for _ in range(lanes)]
-    for bar in made:
+    for bar in laid_out:
         start = offsets[bar.first]
         end = offsets[-1] if bar.last is None else offsets[bar.last]
         words = f" {_label(bar)} "

@@ -7,10 +7,11 @@ import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 from pathlib import Path
-from typing import Any, Literal, Self, TypeAlias, cast, final
+from typing import Any, Literal, NamedTuple, Self, TypeAlias, cast, final
 
+from coterie import _coterie
 from coterie.check import _formats, _timeline
-from coterie.check._history import History, Operation, located
+from coterie.check._history import History, Operation, located, records_of
 from coterie.check._models import BuiltInModel, Chosen, Model, choose
 from coterie.exceptions import ConfigError, InvariantViolated
 
@@ -18,6 +19,14 @@ Role: TypeAlias = Literal["answered", "perhaps", "last"]
 
 # The greatest number of operations that the text of a verdict lists.
 SHOWN = 20
+
+
+class _Conflict(NamedTuple):
+    """The indexes and roles of the operations that no order explains."""
+
+    records: list[int]
+    roles: list[Role]
+    is_minimal: bool
 
 
 @final
@@ -58,7 +67,7 @@ class Verdict:
     TypeError: a verdict has three values; ask for .is_linearizable, .is_violation or .is_unknown
     """
 
-    __slots__ = ("_chosen", "_found", "_history", "_limits", "_part", "outcome", "reason")
+    __slots__ = ("_cached_conflict", "_chosen", "_history", "_limits", "_part", "outcome", "reason")
 
     outcome: Literal["linearizable", "violation", "unknown"]
     reason: str
@@ -68,13 +77,12 @@ class Verdict:
         history: History,
         chosen: Chosen,
         limits: tuple[float, int],
-        heard: tuple[Any, str | None, Any],
+        heard: tuple[Any, str | None, _coterie.CheckPart | None],
     ) -> None:
         self._history, self._chosen, self._limits = history, chosen, limits
         self.outcome, reason, self._part = heard
         self.reason = reason or ""
-        # The conflict, once it is computed.
-        self._found: tuple[list[int], list[Role], bool] | None = None
+        self._cached_conflict: _Conflict | None = None
 
     def __bool__(self) -> bool:
         raise TypeError("a verdict has three values; ask for .is_linearizable, .is_violation or .is_unknown")
@@ -106,7 +114,7 @@ class Verdict:
         To find the conflict, the checker takes all operations up to the first impossible result. It then ignores each
         result that the contradiction does not need. So the conflict holds whatever the other operations did.
         """
-        return tuple(self._history[record] for record in self._conflict()[0])
+        return tuple(self._history[record] for record in self._conflict().records)
 
     @property
     def roles(self) -> tuple[Role, ...]:
@@ -115,18 +123,18 @@ class Verdict:
         ``"answered"``: its result contributes to the conflict. ``"perhaps"``: it may have taken effect at any
         time after its start, or never. ``"last"``: no order explains its result in addition to the others.
         """
-        return tuple(self._conflict()[1])
+        return tuple(self._conflict().roles)
 
-    def _conflict(self) -> tuple[list[int], list[Role], bool]:
+    def _conflict(self) -> _Conflict:
         if self._part is None:
-            return [], [], True
+            return _Conflict([], [], is_minimal=True)
         # On first use, because reducing the conflict takes further searches.
-        if self._found is None:
+        if self._cached_conflict is None:
             kind, settings, _ = self._chosen
-            conflict = self._history._table._conflict(self._part, kind, settings, *self._limits)
-            records, roles, smallest = conflict
-            self._found = list(records), cast("list[Role]", list(roles)), smallest
-        return self._found
+            table = records_of(self._history).table
+            records, roles, is_minimal = table._conflict(self._part, kind, settings, *self._limits)  # noqa: SLF001 - a compiled method
+            self._cached_conflict = _Conflict(records, cast("list[Role]", roles), is_minimal)
+        return self._cached_conflict
 
     def raise_for_violation(self) -> Self:
         """Raise :class:`coterie.InvariantViolated` if this is a violation; its `trace` is the conflict.
@@ -157,17 +165,17 @@ class Verdict:
             return f"Linearizable: an order explains {whole} ({name}){free}."
         if self.is_unknown:
             return f"Unknown whether {count} operations are linearizable ({name}): {self.reason}."
-        return _words(self, name, count)
+        return _explanation(self, name, count, is_minimal=self._conflict().is_minimal)
 
     def _all_overlap(self) -> bool:
         """Return whether no operation ended before another one began, as if the times were too coarse."""
-        columns, count = self._history._columns, len(self._history)
+        columns, count = records_of(self._history).columns, len(self._history)
         times = _formats.ranked([*columns["start"], *columns["end"]])
         ends = [time for time in times[count:] if time is not None]
         return not ends or max(times[:count]) <= min(ends)
 
     def __repr__(self) -> str:
-        if self.is_violation:
+        if self.is_violation and self._part is not None:
             return f"Verdict(violation, {len(self._part)} operations on one object)"
         return f"Verdict({self.outcome}{f': {self.reason}' if self.reason else ''})"
 
@@ -207,7 +215,7 @@ class Verdict:
         return f"<div><pre>{words}</pre>{self.to_svg() if self.is_violation else ''}</div>"
 
 
-def _words(verdict: Verdict, name: str, count: int) -> str:
+def _explanation(verdict: Verdict, name: str, count: int, *, is_minimal: bool) -> str:
     operations, roles = verdict.conflict, verdict.roles
     key = operations[0].key
     where = "" if key is None else f", key {key!r}"
@@ -238,7 +246,7 @@ def _words(verdict: Verdict, name: str, count: int) -> str:
         rest = f"Some order explains the {results} of {_and(answered)}, but no order also explains that of {last}."
     else:
         rest = f"No order explains the result of {last}."
-    if not verdict._conflict()[2]:
+    if not is_minimal:
         rest += " (There may be a smaller conflict: not everything was tried.)"
     lines.append(f"{order}{rest}")
     return "\n".join(lines)
@@ -275,7 +283,7 @@ def _and(numbers: Sequence[int]) -> str:
 
 
 def linearizable(
-    history: History | Iterable[Any] | Mapping[str, Sequence[Any]] | Any,
+    history: History | Iterable[object] | Mapping[str, Sequence[object]] | Any,
     model: str | Model | BuiltInModel = "register",
     *,
     timeout: float = 60.0,
@@ -348,7 +356,7 @@ def linearizable(
     chosen = choose(model)
     if not isinstance(history, History):
         history = History(history)
-    # Written this way round, it also refuses NaN.
+    # The negated comparison also refuses NaN.
     if not timeout > 0:
         raise ConfigError(f"timeout: seconds must be more than 0, not {timeout!r}")
     if not 0 < memory_limit < 1 << 63:
@@ -363,6 +371,7 @@ def linearizable(
     keys = None
     if chosen.kind == "python" and (partition := getattr(chosen.settings[0], "partition", None)) is not None:
         keys = [partition(operation) for operation in history]
-    with located(history._locations):
-        heard = history._table._judge(chosen.kind, chosen.settings, keys, timeout, memory_limit)
-    return Verdict(history, chosen, (timeout, memory_limit), heard)
+    records = records_of(history)
+    with located(records.locations):
+        result = records.table._judge(chosen.kind, chosen.settings, keys, timeout, memory_limit)  # noqa: SLF001 - a compiled method
+    return Verdict(history, chosen, (timeout, memory_limit), result)

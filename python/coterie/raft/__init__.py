@@ -2,7 +2,7 @@
 
 ::
 
-    messages, alarms, requests ──►  Node  ──► effects (coterie.protocol)
+    messages, timers, requests ──►  Node  ──► effects (coterie.protocol)
                                      │
        messages to other members, records on disk, events, requests of clients with their answers or errors
 
@@ -237,7 +237,7 @@ class Node(_coterie.RaftNode):
             is_int = isinstance(value, int) and not isinstance(value, bool)
             if type(defaults[name]) is int and not (is_int and 0 <= value < 1 << 64):
                 raise _ConfigError(f"{name} is {value!r}; it must be an int, 0 or more")
-        # Testing for a protocol takes longer than all the rest, and a simulation starts many nodes.
+        # `isinstance` with a protocol is slower than the rest of this method, and a simulation starts many nodes.
         is_number = lease is not None and isinstance(lease, SupportsFloat)
         settings["lease"] = Lease(float(settings["lease"])) if is_number else lease
         return super().__new__(cls, id, settings)

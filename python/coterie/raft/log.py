@@ -1,4 +1,4 @@
-"""Places in a Raft's log, the entries there, and the snapshots that stand for them.
+"""Positions in a Raft log, its entries, and the snapshots that replace them.
 
 Examples
 --------
@@ -23,14 +23,14 @@ TimerName: TypeAlias = Literal["Election", "Heartbeat", "Quorum", "Transfer", "D
 
 @dataclass(frozen=True, slots=True, order=True)
 class Position:
-    """A place in the log and the term of the entry there, ordered as "more up-to-date" (thesis §3.6.1).
+    """The index and the term of a log entry, ordered as "more up-to-date" (thesis §3.6.1).
 
     Attributes
     ----------
     term : int
         The term in which the entry was appended.
     index : int
-        Where it stands, counted from 1; 0 comes before the first.
+        The entry's index, counted from 1. Index 0 comes before the first entry.
 
     Examples
     --------
@@ -47,7 +47,7 @@ class Position:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A stretch of the log, which one leader appended in one term.
+    """Consecutive log entries that one leader appended in one term.
 
     Attributes
     ----------
@@ -56,7 +56,7 @@ class Run:
     first : int
         The index of its first entry.
     payload : tuple of bytes, Membership, or None
-        One entry for each command; one that sets the membership; or one that is blank, a new leader's first.
+        Commands, with one entry each; a membership, in one entry; or None for the blank entry of a new leader.
 
     Examples
     --------
@@ -86,14 +86,14 @@ class Run:
 
 @dataclass(frozen=True, slots=True, order=True)
 class SnapshotId:
-    """A snapshot's name.
+    """The id of a snapshot.
 
     Attributes
     ----------
     last : Position
         The last entry that it covers.
     by : int
-        Who made it: two members' bytes may differ.
+        The member that took it. Two members' snapshots of the same entries may differ in their bytes.
 
     Examples
     --------
@@ -110,16 +110,16 @@ class SnapshotId:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """What is known of a snapshot but its bytes, which are the application's.
+    """The metadata of a snapshot. The application keeps its bytes.
 
     Attributes
     ----------
     id : SnapshotId
-        Its name.
+        The snapshot's id.
     membership : tuple
-        The membership at its last entry, after the entry that set it.
+        The index of the entry that set the membership, and the membership as of the snapshot's last entry.
     length : int
-        How many bytes it has.
+        The size in bytes.
 
     Examples
     --------

@@ -1,4 +1,4 @@
-"""Who belongs to a Raft, and how that changes (thesis chapter 4).
+"""The members of a Raft cluster, and changes of the membership (thesis chapter 4).
 
 Any change goes through joint consensus (§4.3): both sets of voters must agree until it is committed.
 
@@ -24,16 +24,16 @@ __all__ = ["AddLearner", "AddVoter", "Change", "Demote", "Membership", "Remove"]
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """Voters, learners, and while a change is under way the outgoing voters.
+    """The voters and learners of a cluster, and the outgoing voters during a change.
 
     Attributes
     ----------
     voters : tuple of (int, int)
-        Who votes and may lead, each with a weight: a heavier one waits less before it campaigns, 0 never does.
+        The id and the weight of each voter. A heavier voter starts an election sooner, and one of weight 0 never does.
     learners : tuple of int
-        Who gets the log and never votes: observers.
+        The members that receive the log but never vote: the observers.
     outgoing : tuple of int
-        Who still votes, too, because a change is not yet committed.
+        The previous voters, which still vote until a change is committed.
 
     Examples
     --------
@@ -47,7 +47,7 @@ class Membership:
 
     @classmethod
     def of(cls, voters: Iterable[int], learners: Iterable[int] = ()) -> Membership:
-        """These voters, all of weight 1, and these learners.
+        """Return a membership with these voters, all of weight 1, and these learners.
 
         Parameters
         ----------
@@ -57,7 +57,7 @@ class Membership:
         Returns
         -------
         Membership
-            Sorted, so that equal ones compare equal.
+            The membership with sorted ids, so that equal memberships compare equal.
 
         Examples
         --------
@@ -67,7 +67,7 @@ class Membership:
         return cls(tuple((voter, 1) for voter in sorted(set(voters))), tuple(sorted(set(learners))))
 
     def is_voter(self, member: int) -> bool:
-        """Whether it votes, in the new set or in the outgoing one."""
+        """Return whether a member votes, in the new set or in the outgoing one."""
         return any(member == voter for voter, _ in self.voters) or member in self.outgoing
 
     @property
@@ -76,22 +76,22 @@ class Membership:
         return bool(self.outgoing)
 
     def begin(self, *changes: Change) -> Membership:
-        """The joint membership that begins these changes.
+        """Return the joint membership that begins these changes.
 
         Parameters
         ----------
         *changes : AddLearner, AddVoter, Demote or Remove
-            All of them at once.
+            The changes, which take effect together.
 
         Returns
         -------
         Membership
-            With both sets of voters.
+            The membership with both sets of voters.
 
         Raises
         ------
         ConfigError
-            They would change nothing, leave no voter, or name one member twice or one that is not here.
+            The changes would have no effect, leave no voter, name a member twice, or name an unknown member.
 
         Examples
         --------
@@ -102,7 +102,7 @@ class Membership:
         return joint
 
     def leave(self) -> Membership:
-        """The membership that ends the change under way."""
+        """Return the membership that ends the change under way."""
         return Membership(self.voters, self.learners)
 
     def __str__(self) -> str:
@@ -136,7 +136,7 @@ class AddVoter:
     id : int
         The member's id.
     weight : int, default 1
-        How eager it is to lead; 0 to 255.
+        The voter's priority in elections, from 0 to 255.
 
     Examples
     --------

@@ -28,7 +28,7 @@ class ConsistentHash(Ring[Node]):
         As in `Ring`. A node has ``round(replicas * weight)`` points, and at least one.
     replicas : int, default 128
         Number of points (virtual nodes) of a node of weight 1. The load imbalance shrinks as
-        1/sqrt(replicas): with 128, the largest of 100 nodes has some 25 % more keys than the average.
+        1/sqrt(replicas): with 128, the largest of 100 nodes has about 25 % more keys than the average.
     hash : {"md5", "xxh3"}, default "md5"
         The hash function. "md5" is common in other implementations; "xxh3" is several times faster.
 
@@ -375,10 +375,10 @@ class BoundedLoad(Ring[Node]):
         self._release(node, self._name_of_present(node))
 
 
-def _whole(setting: str, value: int, least: int = 1) -> int:
+def _whole(setting: str, value: int) -> int:
     whole = operator.index(value)
-    if not least <= whole <= _SIZE_MAX:
-        raise ConfigError(f"{setting} is {whole}; it must be {least} to {_SIZE_MAX}")
+    if not 1 <= whole <= _SIZE_MAX:
+        raise ConfigError(f"{setting} is {whole}; it must be 1 to {_SIZE_MAX}")
     return whole
 
 

@@ -31,9 +31,7 @@ if TYPE_CHECKING:
 
 
 Node = TypeVar("Node", bound=Hashable)
-Keys: TypeAlias = (
-    "Iterable[Key] | npt.NDArray[np.integer[Any]] | npt.NDArray[np.str_] | npt.NDArray[np.bytes_]"
-)
+Keys: TypeAlias = "Iterable[Key] | npt.NDArray[np.integer[Any] | np.str_ | np.bytes_]"
 Names: TypeAlias = Callable[[Node], str] | Mapping[Node, str]
 
 # As in `<Retry object at 0x7fbd4efb8910>`. Shorter numbers are more likely part of a real name.
@@ -114,9 +112,9 @@ class Ring(_coterie.Ring, Generic[Node]):
 
     laws: ClassVar[Laws]
     _name: Callable[[Node], str]
-    _settings: dict[str, Any]
+    _settings: dict[str, object]
     # The service that the ring was made from, with its addresses at that time. A `Hashed` balancer follows it.
-    _source: tuple[Any, list[Node]] | None
+    _source: tuple[object, list[Node]] | None
 
     if TYPE_CHECKING:
         # Inherited from the compiled class, so that a lookup passes through no Python code.
@@ -140,7 +138,7 @@ class Ring(_coterie.Ring, Generic[Node]):
         nodes: Iterable[Node] | Mapping[Node, float],
         weights: Weights[Node] | None,
         name: Names[Node],
-        **settings: Any,
+        **settings: object,
     ) -> Self:
         if cls._kind() == "Ring":
             raise TypeError(f"{cls.__name__} is a base class; build one of its subclasses")
@@ -176,7 +174,7 @@ class Ring(_coterie.Ring, Generic[Node]):
         nodes: list[Node],
         names: list[str],
         weights: list[float],
-        settings: dict[str, Any],
+        settings: dict[str, object],
         name: Callable[[Node], str],
         memory: tuple[list[int], list[int], list[int]] | None = None,
         origin: Ring[Node] | None = None,
@@ -185,7 +183,7 @@ class Ring(_coterie.Ring, Generic[Node]):
         self = _coterie.Ring.__new__(cls, nodes, names, weights, kind, memory, origin)
         self._settings = settings
         self._name = name
-        self._source = None if origin is None else origin._source  # noqa: SLF001 - a ring, too
+        self._source = None if origin is None else origin._source  # noqa: SLF001 - another object of this class
         return self
 
     @classmethod
@@ -288,7 +286,7 @@ class Ring(_coterie.Ring, Generic[Node]):
 
     __copy__ = copy
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         # Nodes and weights alone do not define an `Anchor` or a `BoundedLoad`: their history comes along as
         # `memory`.
         nodes, names, weights, memory = self._state()
@@ -329,7 +327,7 @@ def _restore(
     nodes: list[Node],
     names: list[str],
     weights: list[float],
-    settings: dict[str, Any],
+    settings: dict[str, object],
     name: Callable[[Node], str],
     memory: tuple[list[int], list[int], list[int]],
 ) -> Ring[Node]:
@@ -357,7 +355,7 @@ def _look_up(names: Mapping[Node, str], node: Node) -> str:
 
 
 def _without_addresses(node: object, name: str) -> str:
-    # A node that is a text is the same in every process, whatever it looks like.
+    # A node that is a string is the same in every process, whatever it looks like.
     return name if isinstance(node, str) else _MEMORY_ADDRESS.sub("", name)
 
 

@@ -68,9 +68,10 @@ class Clients:
             if not (isinstance(number, float | int) and 0 < number <= 1e6):
                 raise ConfigError(f"{name} is {number!r}; it must be a positive number up to a million")
 
-    def _arguments(self) -> tuple[int, float, list[str], int, float, tuple[bool, bool]]:
-        does = set(self.operations)
-        orders = ("transfer" in does, "change" in does)
-        # Sorted, because the order of a set of strings differs between processes, and the run would differ
-        # with it.
-        return self.count, self.rate, sorted(does & _OPERATIONS), self.keys, self.timeout, orders
+
+def core_arguments(clients: Clients) -> tuple[int, float, list[str], int, float, tuple[bool, bool]]:
+    """Return the settings of clients as the compiled simulation takes them."""
+    kinds = set(clients.operations)
+    orders = ("transfer" in kinds, "change" in kinds)
+    # Sorted, because the order of a set of strings differs between processes, and would change the run.
+    return clients.count, clients.rate, sorted(kinds & _OPERATIONS), clients.keys, clients.timeout, orders

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from math import inf, isfinite
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, SupportsIndex, cast
 
 from coterie import _coterie
 from coterie._base.types import check_int
 from coterie.exceptions import ConfigError
-
-if TYPE_CHECKING:
-    from coterie.sim._trace import Trace
+from coterie.sim._rows import Row
 
 __all__ = [
     "Bridge",
@@ -84,7 +82,7 @@ class Fault:
     >>> plan = sim.Faults(
     ...     [
     ...         sim.Crash(node=1, start=1.0, length=0.5),
-    ...         sim.OneWay(senders=(1,), start=2.0, length=0.5),  # nobody hears 1, and it hears all
+    ...         sim.OneWay(senders=(1,), start=2.0, length=0.5),  # 1 receives, but its messages are lost
     ...         sim.Bridge(left=(1, 2), right=(4, 5), start=3.0, length=2.0),  # 3 is the bridge
     ...         sim.Heal(core=(1, 2, 3), start=5.0),
     ...     ]
@@ -441,7 +439,7 @@ class Faults(Sequence[Fault]):
     def __len__(self) -> int:
         return len(self._faults)
 
-    def __getitem__(self, index: Any) -> Any:
+    def __getitem__(self, index: SupportsIndex | slice) -> Any:
         return Faults(self._faults[index]) if isinstance(index, slice) else self._faults[index]
 
     def __eq__(self, other: object) -> bool:
@@ -531,7 +529,7 @@ class Swarm:
             The plan.
         """
         self._check_draw(members, seconds)
-        horizon = self._horizon(seconds)
+        horizon = horizon_of(self, seconds)
         faults: Iterable[Fault] = _coterie.sim_swarm(
             seed_of(seed), self, members=members, start=start, horizon=horizon, everybody=everybody
         )
@@ -542,13 +540,13 @@ class Swarm:
         # Multiples of the golden ratio spread evenly, so that the share is right for a few seeds in a row, too.
         if seed_of(seed * 0x9E37_79B9_7F4A_7C15) >= (self.early or 0.0) * 2**64:
             return
-        # Other draws than those of the simulation and of its other faults.
+        # A separate generator, so that these draws differ from those of the simulation and of its other faults.
         random = _coterie.SimRandom(seed_of(~seed))
 
         def process() -> int | None:
             return 1 + random.below(members) if random.below(4) == 0 else None
 
-        def fault(kind: Callable[..., Fault], **settings: Any) -> Fault:
+        def fault(kind: Callable[..., Fault], **settings: float) -> Fault:
             # One lost message finds most bugs. If many were lost, nothing of the protocol would be left to test.
             rate = 0.1 + 0.3 * random.unit() * random.unit()
             on = Links(process(), process())
@@ -562,13 +560,13 @@ class Swarm:
         if random.below(3) == 0:
             yield fault(Duplicate)
         if random.below(4) == 0:
-            # The process must have started, or nothing of it would be lost.
+            # The process must have started, or the crash would lose no state.
             node, soon, length = 1 + random.below(members), random.unit() / 1000, self.length * random.unit()
             yield Crash(node=node, start=start + soon, length=length, key=random.word() | 1)
 
     def _check_draw(self, members: int, seconds: float) -> None:
         check_int("members", members, 1, 1024)
-        horizon = self._horizon(seconds)
+        horizon = horizon_of(self, seconds)
         if not (isfinite(horizon) and horizon >= 0 and isfinite(self.interval) and self.interval > 0):
             raise ConfigError("a swarm needs a finite horizon, and an interval above 0")
         for name, value in (("share", self.share), ("early", self.early or 0.0)):
@@ -579,13 +577,15 @@ class Swarm:
                 f"a horizon of {horizon} s and an interval of {self.interval} s give too many faults; at most {_FAULTS_MAX:,} are allowed"
             )
 
-    def _horizon(self, seconds: float) -> float:
-        # The last sixth has no new faults, so that the protocol can show that it recovers.
-        return seconds * 5 / 6 if self.horizon is None else self.horizon
+
+def horizon_of(swarm: Swarm, seconds: float) -> float:
+    """Return the time after which a swarm begins no new fault, in a run of `seconds`."""
+    # The last sixth has no new faults, so that the protocol can show that it recovers.
+    return seconds * 5 / 6 if swarm.horizon is None else swarm.horizon
 
 
-def aimed(trace: Trace, seed: int) -> Fault | None:
-    """Choose one fault that meets one input of a run: its message is lost, late or repeated, or its process crashes.
+def aimed(trace: Iterable[Row], seed: int) -> Fault | None:
+    """Choose one fault that hits one input of a run: its message is lost, late or repeated, or its process crashes.
 
     Different seeds choose different inputs, so the seeds of a test together try nearly all faults of a short run.
     """
@@ -608,7 +608,7 @@ def aimed(trace: Trace, seed: int) -> Fault | None:
     return (Drop if kind == 4 else Duplicate)(rate=1.0, on=on, start=start, length=length)
 
 
-# The most faults of each kind: more than any run needs, and few enough for memory.
+# The maximum number of faults of each kind: more than any run needs, and few enough to fit into memory.
 _FAULTS_MAX = 100_000
 
 
@@ -616,7 +616,7 @@ def _check_fault(fault: Fault, members: int) -> None:
     rate = getattr(fault, "rate", 0.0)
     if not (isinstance(rate, float | int) and 0 <= rate <= 1):
         raise ConfigError(f"{fault!r}: rate must be a number from 0 to 1")
-    named: list[Any] = []
+    named: list[object] = []
     for name in ("node", "about", "side", "senders", "receivers", "left", "right", "core"):
         value = getattr(fault, name, ())
         named.extend(value if isinstance(value, tuple | list) else [value])

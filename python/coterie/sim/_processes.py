@@ -52,10 +52,11 @@ class Process:
 
     Write a subclass with the methods that you need. By default, `request` answers with an error, and the
     other methods do nothing. After each crash, the simulation creates a new object and passes it the records from the
-    write-ahead log. The simulation calls one method at a time.
+    write-ahead log. The simulation calls one method at a time. Each method gets ``now``, the time in seconds on this
+    process's clock, and ``out``, the :class:`Outbox` for its effects.
 
     A process must be deterministic: it must not use a real clock, the ``random`` module or the order of a set
-    of strings. Instead it is given the time, in seconds on its own clock, and a :class:`Random`. Messages,
+    of strings. Instead it is given the time and a :class:`Random`. Messages,
     records and answers are encoded at once, so that processes share no state. They may consist of None, bool,
     int, float, str, bytes, list, tuple, dict, and frozen dataclasses of these; any other type raises a
     ``TypeError``. An exception in a process stops the simulation with :class:`coterie.InvariantViolated`, whose
@@ -109,14 +110,10 @@ class Process:
 
         Parameters
         ----------
-        now : float
-            Seconds on this process's clock.
         random : Random
             A random generator for this object alone.
         records : list
             The records that the process has persisted before it crashed, in order; empty at the first start.
-        out : Outbox
-            Takes the effects.
         """
 
     def receive(self, now: float, sender: int, message: Any, out: Outbox) -> None:
@@ -124,14 +121,10 @@ class Process:
 
         Parameters
         ----------
-        now : float
-            Seconds on this process's clock.
         sender : int
             The process that sent it.
         message : object
             The message: a copy that no other process shares.
-        out : Outbox
-            Takes the effects.
         """
 
     def expire(self, now: float, timer: str, out: Outbox) -> None:
@@ -139,12 +132,8 @@ class Process:
 
         Parameters
         ----------
-        now : float
-            Seconds on this process's clock.
         timer : str
             The name of the timer.
-        out : Outbox
-            Takes the effects.
         """
 
     def request(self, now: float, id: int, request: Any, out: Outbox) -> None:  # noqa: ARG002 - for subclasses
@@ -152,14 +141,10 @@ class Process:
 
         Parameters
         ----------
-        now : float
-            Seconds on this process's clock.
         id : int
             The id of the request, for :meth:`Outbox.answer`.
         request : object
             The request.
-        out : Outbox
-            Takes the effects.
         """
         out.answer(id, error="this process takes no requests")
 
@@ -170,23 +155,11 @@ class Process:
 
         Parameters
         ----------
-        now : float
-            Seconds on this process's clock.
         peer : int
             The process at the other end.
         link : {"Up", "Down", "Refused"}
             The connection was established; it was lost; or the peer does not listen.
-        out : Outbox
-            Takes the effects.
         """
 
     def flush(self, now: float, out: Outbox) -> None:
-        """End a batch of inputs. A process that collects messages over a batch sends them here.
-
-        Parameters
-        ----------
-        now : float
-            Seconds on this process's clock.
-        out : Outbox
-            Takes the effects.
-        """
+        """End a batch of inputs. A process that collects messages over a batch sends them here."""

@@ -10,86 +10,47 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import MISSING, Field, dataclass, fields
 from time import monotonic
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Protocol, TypeAlias
 
 from coterie import _coterie
 from coterie.exceptions import InvariantViolated
 from coterie.sim._clients import Clients
 from coterie.sim._faults import Fault, Faults, Links
+from coterie.sim._trace import Trace
 
-if TYPE_CHECKING:
-    from coterie.sim._world import World
-
-# Why a simulation is not the same when it runs again.
+# The reason why a simulation differs when it runs again.
 OUTSIDE = "the program uses a clock, random numbers or other state from outside of the simulation"
 
-Attempt: TypeAlias = Callable[["Faults", float], tuple["World", BaseException | None]]
-"""Runs a plan for at most so many seconds; gives the simulation, and what was raised."""
+
+class Simulation(Protocol):
+    """The part of `World` that shrinking needs."""
+
+    @property
+    def now(self) -> float: ...
+    @property
+    def trace(self) -> Trace: ...
+    def check(self) -> None: ...
+
+
+#: Runs a plan for at most so many seconds, and returns the simulation and the exception that it raised.
+Attempt: TypeAlias = Callable[[Faults, float], tuple[Simulation, BaseException | None]]
 
 
 class TimeIsUp(BaseException):
     """Stops a test that waits after the end of its simulation's time. Such a run neither passes nor fails."""
 
 
-@dataclass(frozen=True, slots=True)
-class Shrunk:
-    """A failing run that was shrunk: it has few faults and a short time, and fails in the same way.
-
-    Attributes
-    ----------
-    faults : Faults
-        The remaining faults.
-    seconds : float
-        How long the simulation runs until it fails, in seconds.
-    failure : BaseException
-        The exception that the smallest run raised.
-    world : World
-        The simulation of the smallest run, at its failure. It is recorded, so it has a full trace and can be
-        plotted.
-    trials : int
-        The number of runs that were tried.
-    exhausted : bool
-        Whether all smaller runs were tried; otherwise the timeout ended the search.
-    line : str
-        One line of Python that reproduces the failure.
-
-    Examples
-    --------
-    >>> from coterie import sim
-    >>> class Fragile(sim.Process):
-    ...     def start(self, now, random, records, out):
-    ...         out.set("tick", now + 1.0)
-    ...
-    ...     def link(self, now, peer, link, out):
-    ...         assert link == "Up"
-    >>> world = sim.World(lambda id: Fragile(), members=3, seed=4, faults=sim.Faults.swarm())
-    >>> world.run(60)
-    Traceback (most recent call last):
-    coterie.exceptions.InvariantViolated: ...no process raises: ...
-    >>> smallest = world.shrink()
-    >>> len(smallest.faults)
-    1
-    """
-
-    faults: Faults
-    seconds: float
-    failure: BaseException
-    world: World
-    trials: int
-    exhausted: bool
-    line: str
-
-    def __repr__(self) -> str:
-        time = "" if self.exhausted else ", until it was stopped"
-        count = len(self.faults)
-        return f"<Shrunk: {count} fault{'' if count == 1 else 's'}, {self.seconds:.6g} s, after {self.trials} runs{time}>"
-
-    def __str__(self) -> str:
-        return f"{self.failure}\nReplay: {self.line}"
+def failure_of(world: Simulation) -> InvariantViolated | None:
+    """Return the violation that a simulation has found so far, if any."""
+    try:
+        world.check()
+    except InvariantViolated as failure:
+        return failure
+    return None
 
 
 def kind_of(error: BaseException) -> tuple[str, ...]:
-    """Return a key that similar failures share: their type and place, or their text without numbers."""
+    """Return a key that similar failures share: their type and source line, or their text without numbers."""
     if not isinstance(error, InvariantViolated):
         return (type(error).__qualname__, *_location(error))
     cause = error.__cause__
@@ -132,7 +93,7 @@ def smallest(
     end = monotonic() + timeout
     begun = False
 
-    def fails(plan: Iterable[Fault], within: float) -> World | None:
+    def fails(plan: Iterable[Fault], within: float) -> Simulation | None:
         world, raised = attempt(Faults(plan), within)
         # Another kind of failure does not count, or shrinking could slip to a different bug.
         return world if raised is not None and kind_of(raised) == kind else None
@@ -154,7 +115,7 @@ def smallest(
         world = fails(plan, within)
         # If the test itself found the failure, the cause may be that the time ended too soon for any protocol. So the
         # same faults must also fail in the full time, and the same time must not fail without faults.
-        if world and within < seconds and world._failure() is None:
+        if world and within < seconds and failure_of(world) is None:
             is_early = fails(plan, math.inf) is None or (len(plan) > 0 and fails((), within) is not None)
             return None if is_early else world.now
         return world.now if world else None
@@ -165,7 +126,7 @@ def smallest(
         return Smallest(faults, seconds, 0, exhausted=False) if end < 0 else None
     plan, at, trials, exhausted = result
     world = fails(plan, at)
-    if world and world._failure() is None:
+    if world and failure_of(world) is None:
         # The test itself found the failure, perhaps long after its cause. End with the event that decides, because the
         # report shows the last events.
         times = sorted({row.at for row in world.trace if row.at < at})
@@ -191,7 +152,7 @@ def source(value: object) -> str:
     return repr(value)
 
 
-def _call(value: Any, defaults: Mapping[str, object]) -> str:
+def _call(value: Fault | Links | Clients, defaults: Mapping[str, object]) -> str:
     given = []
     for field in fields(value):
         content = getattr(value, field.name)
@@ -200,7 +161,7 @@ def _call(value: Any, defaults: Mapping[str, object]) -> str:
     return f"sim.{type(value).__name__}({', '.join(given)})"
 
 
-def _default(field: Field[Any]) -> object:
+def _default(field: Field[object]) -> object:
     return field.default if field.default_factory is MISSING else field.default_factory()
 
 

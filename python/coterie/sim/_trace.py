@@ -1,94 +1,19 @@
-"""The trace of a simulation: the events that happened in it."""
+"""The trace of a simulation, which lists its events, and the diagram of a trace."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, fields
 from math import inf
-from typing import Any, Literal, TypeAlias
+from os import PathLike
+from pathlib import Path
+from typing import Any, Literal, SupportsIndex
 
-from coterie.sim._diagram import Diagram
-
-VerbName: TypeAlias = Literal[
-    "start",
-    "receive",
-    "expire",
-    "request",
-    "link",
-    "synced",
-    "send",
-    "promise",
-    "persist",
-    "checkpoint",
-    "set",
-    "cancel",
-    "answer",
-    "notify",
-    "lost",
-    "crash",
-    "begin",
-    "end",
-    "become",
-]
-
-
-@dataclass(frozen=True, slots=True)
-class Row:
-    """One event of a trace.
-
-    Attributes
-    ----------
-    at : float
-        The simulation's time, in seconds.
-    step : int
-        The number of inputs that were handled before.
-    node : int or None
-        The process of the event; None for an event of the whole simulation.
-    verb : str
-        The kind of event: an input ("receive"), an effect ("send"), or the start or end of a fault.
-    peer : int or None
-        The other process: the sender or the receiver of a message.
-    fingerprint : str
-        A hash of the event's content.
-    text : str
-        A description of the event. Only faults have one unless the simulation was created with ``record=True``.
-    sent : float or None
-        The time at which the message was sent, if it has arrived ("receive") or was lost at the receiver ("lost").
-        None if the message was lost at the sender.
-    role : str or None
-        The new role of a member ("become"), such as "Leader".
-    term : int or None
-        The term in which the process has that role.
-
-    Examples
-    --------
-    >>> from coterie import raft, sim
-    >>> world = sim.World(raft.Node, members=3, seed=7)
-    >>> world.run(seconds=1)
-    >>> world.trace[0].verb
-    'start'
-    """
-
-    at: float
-    step: int
-    node: int | None
-    verb: str
-    peer: int | None
-    fingerprint: str
-    text: str
-    sent: float | None = None
-    role: str | None = None
-    term: int | None = None
-
-    def __str__(self) -> str:
-        who = "world" if self.node is None else f"n{self.node}"
-        peer = "" if self.peer is None else f" n{self.peer}"
-        words = self.text or "#" + self.fingerprint if self.role is None else f"{self.role} term={self.term}"
-        return f"{self.step:>7} {self.at:>14.9f} {who} {self.verb}{peer} {words}"
-
-
-COLUMNS = tuple(field.name for field in fields(Row))
+from coterie._base.types import check_int
+from coterie.exceptions import ConfigError, UnknownNodeError
+from coterie.sim._diagram import drawing, story, terminal
+from coterie.sim._diagram.choice import choose
+from coterie.sim._rows import COLUMNS, MarkedStep, Row, VerbName
 
 # Events that change a lasting state, which later rows do not repeat.
 _LASTING = frozenset({"start", "crash", "begin", "end", "become"})
@@ -119,10 +44,10 @@ class Trace(Sequence[Row]):
 
     def __init__(
         self,
-        columns: Mapping[str, list[Any]],
+        columns: Mapping[str, Sequence[Any]],
         *,
-        before: Mapping[str, list[Any]] | None = None,
-        violation: tuple[int, float, int, str] | None = None,
+        before: Mapping[str, Sequence[Any]] | None = None,
+        violation: MarkedStep | None = None,
     ) -> None:
         # In the order of the fields of `Row`, because rows are built by position.
         self._columns = {name: list(columns[name]) for name in COLUMNS}
@@ -244,7 +169,7 @@ class Trace(Sequence[Row]):
     def __len__(self) -> int:
         return len(self._columns["at"])
 
-    def __getitem__(self, index: Any) -> Any:
+    def __getitem__(self, index: SupportsIndex | slice) -> Any:
         if isinstance(index, slice):
             first, _, step = index.indices(len(self))
             table = {name: values[index] for name, values in self._columns.items()}
@@ -267,3 +192,187 @@ class Trace(Sequence[Row]):
 
     def __repr__(self) -> str:
         return f"<Trace of {len(self)} rows>"
+
+
+def violation_of(trace: Trace) -> MarkedStep | None:
+    """Return the violation at the end of a trace, if there is one."""
+    return trace._violation  # noqa: SLF001 - the one way into this public class
+
+
+class Diagram:
+    """A space-time diagram: processes as lines, time from left to right, messages as arrows.
+
+    The color of a line is the term of the process, and a leader has a thick line. A candidate has a dashed line.
+    A line ends in a cross where its process crashes, and is hatched while the process is paused. A fault is a shaded
+    band over the processes that it affects. A lost message is a dashed arrow that ends in a cross. A bar before an
+    arrow shows how long a promise waited for the disk. The name of a message appears beside its arrow if there is room,
+    and its tooltip has the details.
+
+    :meth:`World.plot` and :meth:`Trace.plot` return diagrams. A notebook displays them, in light and dark
+    themes and with colors that color-blind readers can tell apart. ``print`` shows them in a terminal.
+
+    Parameters
+    ----------
+    trace : Trace
+        The trace to draw.
+    start, end, nodes, events, width, scale, step
+        As in :meth:`Trace.plot`.
+
+    Raises
+    ------
+    ConfigError
+        A setting is invalid.
+    UnknownNodeError
+        One of the nodes is not in the trace.
+
+    Notes
+    -----
+    Equal runs give identical pictures. If not all events fit, the diagram prefers rare events, and events near a crash,
+    an election, a fault or a violation. A strip under the lines shows when the other events happened, and its caption
+    counts them. Disk writes, hints about connections, and the setting and canceling of timers are never drawn.
+
+    By default, time is not drawn to scale, because a message takes microseconds and an election timeout takes a large
+    fraction of a second.
+
+    Examples
+    --------
+    >>> from coterie import raft, sim
+    >>> world = sim.World(raft.Node, members=3, seed=7, record=True)
+    >>> world.run(seconds=0.3)
+    >>> diagram = world.plot(events=8)
+    >>> diagram.svg[:4]
+    '<svg'
+    >>> print(diagram.text(width=64, ascii=True))
+         seconds        n1            n2            n3
+        0.002319         |             |             | PreCandida...
+        0.002449         |<-----RequestPreVote-------|
+        0.002482         |             |<RequestPreV-|
+        0.002598         |--------PreVote yes------->|
+        0.002598         |             |             | Candidate 1
+        0.002614         |             |-PreVote yes>|
+        0.002974         |<-------RequestVote--------|
+        0.002974         | Follower 1  |             |
+        0.003022         |             |<RequestVote-|
+        0.003022         |             | Follower 1  |
+        0.003171         |---------Vote yes--------->#
+        0.003171         |             |             # Leader 1
+        0.003450         |             |             # @ Stored
+             ...  55 more, not shown
+    """
+
+    def __init__(
+        self,
+        trace: Trace,
+        *,
+        start: float | None = None,
+        end: float | None = None,
+        nodes: Iterable[int] | None = None,
+        events: int = 200,
+        width: int | None = None,
+        scale: Literal["events", "time"] = "events",
+        step: int | None = None,
+    ) -> None:
+        check_int("events", events, 0, 100_000)
+        if width is not None:
+            check_int("width", width, 200, 100_000)
+        if scale not in ("events", "time"):
+            raise ConfigError(f'scale is {scale!r}; it must be "events" or "time"')
+        contents = story.read(trace.columns(), trace.before.columns())
+        shown = contents.nodes if nodes is None else list(dict.fromkeys(node.__index__() for node in nodes))
+        for node in shown:
+            if node not in contents.nodes:
+                raise UnknownNodeError(f"there is no process {node} in this trace", node=node)
+        start = contents.start if start is None else float(start)
+        mark = violation_of(trace)
+        if end is None:
+            # Some invariants are checked only at intervals, so a violation can be later than the last row.
+            end = contents.end if mark is None else max(contents.end, mark[1])
+        end = float(end)
+        # The negated comparison also refuses NaN.
+        if not start <= end:
+            raise ConfigError(f"start is {start!r} and end is {end!r}; start must not be after end")
+        if step is not None:
+            row = next((row for row in trace if row.step >= step), None)
+            mark = None if row is None else (step, row.at, row.node or 0, f"step {step}")
+        self._choice = choose(contents, shown, start, end, events, mark)
+        self._width, self._linear = width, scale == "time"
+
+    @property
+    def drawn(self) -> int:
+        """The number of messages, requests, answers, events and timers that are drawn."""
+        return len(self._choice.drawn)
+
+    @property
+    def left_out(self) -> int:
+        """The number of other events between the start and the end, which are only counted."""
+        return len(self._choice.left_out)
+
+    @property
+    def svg(self) -> str:
+        """The picture as a self-contained SVG document, without scripts, fonts or links."""
+        return drawing.draw(self._choice, self._width, linear=self._linear)
+
+    def text(self, *, width: int = 100, ascii: bool = False) -> str:  # noqa: A002 - the usual name of this character set
+        """Return the diagram as text: a column for each process, a line for each event.
+
+        Parameters
+        ----------
+        width : int, default 100
+            The greatest length of a line, in characters; at least 40.
+        ascii : bool, default False
+            Whether to use only ASCII characters.
+
+        Returns
+        -------
+        str
+            The lines, without a line break at the end.
+        """
+        check_int("width", width, 40, 10_000)
+        return terminal.write(self._choice, width, in_ascii=ascii)
+
+    def save(self, path: str | PathLike[str]) -> Path:
+        """Write the picture to a file.
+
+        Parameters
+        ----------
+        path : path
+            The path of the file. Its ending, ``.svg``, ``.html`` or ``.txt``, determines the format.
+
+        Returns
+        -------
+        pathlib.Path
+            The path of the file.
+
+        Raises
+        ------
+        ConfigError
+            The path has another ending.
+        """
+        path = Path(path)
+        kind = path.suffix.lower()
+        if kind == ".svg":
+            text = self._repr_svg_()
+        elif kind in {".html", ".htm"}:
+            text = drawing.page(self._repr_html_())
+        elif kind == ".txt":
+            text = f"{self}\n"
+        else:
+            raise ConfigError(f"{path}: the name of a picture must end with .svg, .html or .txt")
+        path.write_text(text, encoding="utf-8", newline="\n")
+        return path
+
+    def _repr_html_(self) -> str:
+        return f'<div style="overflow-x:auto">{self.svg}</div>'
+
+    def _repr_svg_(self) -> str:
+        return drawing.draw(self._choice, self._width, linear=self._linear, alone=True)
+
+    def __str__(self) -> str:
+        return self.text()
+
+    def __repr__(self) -> str:
+        choice = self._choice
+        count = len(choice.nodes)
+        processes = f"{count} process{'' if count == 1 else 'es'}"
+        span = f"{choice.start:.6g} s to {choice.end:.6g} s"
+        return f"<Diagram of {processes}, {span}: {self.drawn} of {self.drawn + self.left_out} events>"

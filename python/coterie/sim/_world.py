@@ -6,23 +6,23 @@ import functools
 import inspect
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from html import escape
 from itertools import zip_longest
 from math import inf, isfinite
-from typing import Any, Literal, Self
+from typing import Any, Literal, NamedTuple, Self
 
 from coterie import _coterie
 from coterie._base.types import check_int
 from coterie.exceptions import ConfigError, InvariantViolated, StoppedError, UnknownNodeError
 from coterie.protocol import Answer
 from coterie.raft import Membership, Node, Run, requests
-from coterie.sim._clients import Clients
-from coterie.sim._diagram import Diagram
+from coterie.sim._clients import Clients, core_arguments
 from coterie.sim._faults import Crash, Fault, Faults, Swarm, healed_at, plan_of, seed_of
 from coterie.sim._processes import Process
-from coterie.sim._shrink import OUTSIDE, Shrunk, TimeIsUp, kind_of, seconds_above, smallest, source
-from coterie.sim._trace import Trace
+from coterie.sim._rows import MarkedStep
+from coterie.sim._shrink import OUTSIDE, TimeIsUp, failure_of, kind_of, seconds_above, smallest, source
+from coterie.sim._trace import Diagram, Trace, violation_of
 
 # The number of events in the diagram that a notebook shows for a simulation.
 _COMPACT = 60
@@ -40,12 +40,61 @@ class _Invariant:
     holds: Callable[[World], object]
     every: float
     begins: float
-    looks: int = 0
+    checks: int = 0
 
     @property
     def due(self) -> float:
         # Rounded to nanoseconds, like the simulation's own times, so that a repeated run checks at equal times.
-        return round(self.begins + (self.looks + 1) * self.every, 9)
+        return round(self.begins + (self.checks + 1) * self.every, 9)
+
+
+class _Call(NamedTuple):
+    """A call of the user that is not recorded as a fault."""
+
+    at: float
+    method: str
+    arguments: tuple[object, ...]
+
+
+@dataclass(slots=True)
+class Script:
+    """The arguments of a simulation and the user's calls, with which it can be repeated."""
+
+    factory: Callable[[int], Node | Process] | type[Process]
+    settings: dict[str, Any]
+    #: The faults that the simulation was created with.
+    plan: Faults
+    calls: list[_Call] = field(default_factory=list)
+    invariants: list[_Invariant] = field(default_factory=list)
+    #: The simulated time at which a test should stop.
+    end: float = inf
+    #: The simulated time at which time does stop, while a failure is shrunk.
+    until: float = inf
+
+    def line(self, faults: Faults, seconds: float) -> str:
+        """Return one line of Python that repeats this simulation, to follow ``from coterie import raft, sim``."""
+        defaults = {"fidelity": "values", "trace_rows": 256, "seed": 0}
+        settings = {
+            name: value
+            for name, value in self.settings.items()
+            if value is not None and value != defaults.get(name)
+        }
+        given = [f"{name}={source(value)}" for name, value in settings.items()]
+        build = f"sim.World({', '.join([source(self.factory), *given, f'faults={source(faults)}'])})"
+        end = seconds_above(seconds)
+        steps = []
+        for invariant in self.invariants:
+            holds = source(invariant.holds)
+            shown = "holds" if holds == "factory" else holds
+            steps.append(f"world.invariant({invariant.name!r}, {shown}, every={invariant.every!r})")
+        for at, method, arguments in self.calls:
+            if at <= seconds:
+                wait = [f"world.run({at!r} - world.now)"] if at > 0 else []
+                steps += [*wait, f"world.{method}({', '.join(map(source, arguments))})"]
+        if not steps:
+            return f"{build}.run({end!r})"
+        steps.append(f"world.run({end!r} - world.now)")
+        return "; ".join([f"world = {build}", *steps])
 
 
 class World(_coterie.SimWorld):
@@ -149,8 +198,7 @@ class World(_coterie.SimWorld):
                 "membership cannot be combined with clients: with clients, all members begin as voters"
             )
         given = {"latency": latency, "sync": sync, "skew": skew}
-        # If the voters change, a quorum that was drawn beforehand may be none in the end, so all members must
-        # heal.
+        # If the voters change, a quorum that was drawn beforehand may not stay one, so all members must heal.
         changes = clients is not None and "change" in clients.operations
         plan = plan_of(faults, seed_of(seed), members, 60.0, 0.0, everybody=changes)
         world = super().__new__(
@@ -159,39 +207,27 @@ class World(_coterie.SimWorld):
             members=members,
             seed=seed_of(seed),
             faults=tuple(plan),
-            clients=None if clients is None else clients._arguments(),
+            clients=None if clients is None else core_arguments(clients),
             record=bool(record),
             through_bytes=fidelity == "bytes",
             trace_rows=trace_rows,
             membership=membership,
             settings={name: value for name, value in given.items() if value is not None},
         )
-        world._factory = factory
-        world._planned = plan
-        world._settings = settings
-        world._calls = []
-        world._invariants = []
-        world._end = world._until = inf
+        world._script = Script(factory, settings, plan)
         world._waits = 0
-        world._violated = None
+        world._violated = world._violation_mark = None
         world._changes = changes
         world._swarms = 0
         world._expect_progress(healed_at(plan, members))
         return world
 
-    _factory: Callable[[int], Node | Process] | type[Process]
-    # The plan of faults that the simulation was created with.
-    _planned: Faults
-    _settings: dict[str, Any]
-    # The user's calls that are not recorded as faults: time, method and arguments.
-    _calls: list[tuple[float, str, tuple[Any, ...]]]
-    _invariants: list[_Invariant]
-    # When a test should stop, and when time does stop while a failure is shrunk; in simulated seconds.
-    _end: float
-    _until: float
-    # How many times the test has let time pass after that end.
+    _script: Script
+    # How many times the test has let time pass after `Script.until`.
     _waits: int
+    # The violation of one of the user's invariants, and its mark in traces.
     _violated: InvariantViolated | None
+    _violation_mark: MarkedStep | None
     _changes: bool
     _swarms: int
 
@@ -252,31 +288,31 @@ class World(_coterie.SimWorld):
         __tracebackhide__ = True
         end = self.now + _span(seconds)
         while not predicate(self):
-            # While a failure is shrunk, time stops at `_until`, and this loop would never end.
-            if self.now >= min(end, self._until):
+            # While a failure is shrunk, time stops at `Script.until`, and this loop would never end.
+            if self.now >= min(end, self._script.until):
                 return False
             self._advance(min(self.now + every, end))
         return True
 
     def _advance(self, end: float) -> None:
         __tracebackhide__ = True  # pytest shows the line of the test
-        if end > self.now >= self._until:
+        if end > self.now >= self._script.until:
             # The simulation's time has ended. Most tests finish anyway, but a test that waits for a later time
             # would loop forever.
             self._waits += 1
             if self._waits > _WAITS_MAX:
                 raise TimeIsUp
-        end = min(end, self._until)
+        end = min(end, self._script.until)
         if self._violated is not None:
             raise self._violated
         # The compiled simulation knows nothing of the user's invariants, so it runs from one check to the next.
-        while self._invariants:
-            following = min(self._invariants, key=lambda invariant: invariant.due)
+        while self._script.invariants:
+            following = min(self._script.invariants, key=lambda invariant: invariant.due)
             if following.due > end:
                 break
             if following.due > self.now:
                 self._run(following.due)
-            following.looks += 1
+            following.checks += 1
             self._check_invariant(following)
         if end > self.now:
             self._run(end)
@@ -288,17 +324,16 @@ class World(_coterie.SimWorld):
             if invariant.holds(self):
                 return
             detail = "does not hold"
-        except Exception as error:  # noqa: BLE001 - what it raises is why it does not hold
+        except Exception as error:  # noqa: BLE001 - any exception is a violation
             cause, detail = error, f"{type(error).__name__}: {error}"
-        trace = self.trace
-        trace._violation = (self.steps, self.now, 0, f"{invariant.name}: {detail}")
+        self._violation_mark = (self.steps, self.now, 0, f"{invariant.name}: {detail}")
         # Kept, so that the simulation stays at its failure even if the caller catches the exception.
         self._violated = InvariantViolated(
             f"seed {self.seed}, step {self.steps}, {self.now:.6f} s: {invariant.name}: {detail}",
             seed=self.seed,
             step=self.steps,
             invariant=invariant.name,
-            trace=trace,
+            trace=_marked(self._trace, self._violation_mark),
         )
         raise self._violated from cause
 
@@ -330,7 +365,7 @@ class World(_coterie.SimWorld):
         """
         if not (isinstance(every, float | int) and every > 0 and isfinite(every)):
             raise ConfigError(f"every is {every!r}; it must be a positive number of seconds")
-        self._invariants.append(_Invariant(name, holds, every, self.now))
+        self._script.invariants.append(_Invariant(name, holds, every, self.now))
 
     def check(self) -> None:
         """Raise an exception if an invariant was violated so far.
@@ -389,103 +424,64 @@ class World(_coterie.SimWorld):
         >>> smallest.failure.invariant
         'nobody is down'
         """
-        failure = self._failure()
+        failure = failure_of(self)
         if failure is None:
             raise ConfigError("this simulation has not failed, so there is nothing to shrink")
 
-        def attempt(faults: Faults, seconds: float) -> tuple[World, BaseException | None]:
-            world = self._again(faults, record=False)
-            return world, world._replay_calls(self._calls, seconds)
-
+        attempt = functools.partial(self._repeat, record=False)
         minimal = smallest(attempt, self.faults, self.now, kind_of(failure), timeout)
         if minimal is None:
             raise ConfigError(
                 f"the failure could not be repeated: {OUTSIDE}; coterie.sim.replay shows where the runs differ"
             )
         # Recording is slow, so only the smallest run is recorded.
-        world = self._again(minimal.faults, record=True)
-        again = world._replay_calls(self._calls, minimal.seconds)
-        line = self._line(minimal.faults, minimal.seconds)
+        world, again = self._repeat(minimal.faults, minimal.seconds, record=True)
+        line = self._script.line(minimal.faults, minimal.seconds)
         return Shrunk(
             minimal.faults, minimal.seconds, again or failure, world, minimal.trials, minimal.exhausted, line
         )
 
-    def _failure(self) -> InvariantViolated | None:
+    def _repeat(
+        self, faults: Faults, seconds: float, *, record: bool
+    ) -> tuple[World, InvariantViolated | None]:
+        """Run a new simulation with these faults and the user's calls. Return it, and its violation if it has one."""
+        script = self._script
+        world = World(script.factory, **script.settings, faults=faults, record=record)
+        world._script.invariants = [replace(invariant, checks=0) for invariant in script.invariants]
         try:
-            self.check()
-        except InvariantViolated as failure:
-            return failure
-        return None
-
-    def _again(self, faults: Faults, *, record: bool) -> World:
-        world = World(self._factory, **self._settings, faults=faults, record=record)
-        world._invariants = [replace(invariant, looks=0) for invariant in self._invariants]
-        return world
-
-    def _replay_calls(
-        self, calls: Iterable[tuple[float, str, tuple[Any, ...]]], seconds: float
-    ) -> InvariantViolated | None:
-        """Repeat the user's calls and run for `seconds`; return the violation, if there is one."""
-        try:
-            for at, method, arguments in calls:
+            for at, method, arguments in script.calls:
                 if at > seconds:
                     break
-                self._advance(at)
-                getattr(self, method)(*arguments)
-            self._advance(seconds)
-            self.check()
+                world._advance(at)
+                getattr(world, method)(*arguments)
+            world._advance(seconds)
         except InvariantViolated as failure:
-            return failure
-        return None
-
-    def _line(self, faults: Faults, seconds: float) -> str:
-        """Return one line of Python that repeats this simulation, to follow ``from coterie import raft, sim``."""
-        defaults = {"fidelity": "values", "trace_rows": 256, "seed": 0}
-        settings = {
-            name: value
-            for name, value in self._settings.items()
-            if value is not None and value != defaults.get(name)
-        }
-        given = [f"{name}={source(value)}" for name, value in settings.items()]
-        build = f"sim.World({', '.join([source(self._factory), *given, f'faults={source(faults)}'])})"
-        end = seconds_above(seconds)
-        steps = []
-        for invariant in self._invariants:
-            holds = source(invariant.holds)
-            shown = "holds" if holds == "factory" else holds
-            steps.append(f"world.invariant({invariant.name!r}, {shown}, every={invariant.every!r})")
-        for at, method, arguments in self._calls:
-            if at <= seconds:
-                wait = [f"world.run({at!r} - world.now)"] if at > 0 else []
-                steps += [*wait, f"world.{method}({', '.join(map(source, arguments))})"]
-        if not steps:
-            return f"{build}.run({end!r})"
-        steps.append(f"world.run({end!r} - world.now)")
-        return "; ".join([f"world = {build}", *steps])
+            return world, failure
+        return world, failure_of(world)
 
     def crash(self, node: int) -> None:
         """Crash a process now. Records that are not durable may be lost, and so may promises that wait for them."""
-        self._does("crash", node)
+        self._control("crash", node)
 
     def restart(self, node: int) -> None:
         """Restart a crashed process from its write-ahead log."""
-        self._does("restart", node)
+        self._control("restart", node)
 
     def pause(self, node: int) -> None:
         """Pause a process. Its inputs wait until :meth:`resume`."""
-        self._does("pause", node)
+        self._control("pause", node)
 
     def resume(self, node: int) -> None:
         """Let a paused process continue."""
-        self._does("resume", node)
+        self._control("resume", node)
 
-    def _does(self, verb: str, node: int) -> None:
-        node = self._known(node)
+    def _control(self, verb: str, node: int) -> None:
+        node = self._checked_id(node)
         if verb == "crash" and self.steps == 0:
             # The process has not started yet, so it is kept from starting until `restart`.
             self._inject((Crash(node=node, key=node),))
             return
-        self._calls.append((self.now, verb, (node,)))
+        self._script.calls.append(_Call(self.now, verb, (node,)))
         # The simulation cannot know when the user will undo this, so it no longer demands progress.
         self._expect_progress(inf)
         self._act(verb, node)
@@ -500,9 +496,9 @@ class World(_coterie.SimWorld):
         other : iterable of int, optional
             The second group. By default all other processes.
         """
-        away = None if other is None else [self._known(node) for node in other]
+        away = None if other is None else [self._checked_id(node) for node in other]
         self._expect_progress(inf)
-        self._partition([self._known(node) for node in side], away)
+        self._partition([self._checked_id(node) for node in side], away)
 
     def heal(self) -> None:
         """End all partitions that have no planned end, such as those of :meth:`partition`."""
@@ -524,9 +520,9 @@ class World(_coterie.SimWorld):
         int
             The id of the request, for :meth:`answer`.
         """
-        node = self._known(node)
+        node = self._checked_id(node)
         asked = self._request(node, request)
-        self._calls.append((self.now, "request", (node, request)))
+        self._script.calls.append(_Call(self.now, "request", (node, request)))
         return asked
 
     def answer(self, id: int) -> Answer | None:
@@ -547,11 +543,11 @@ class World(_coterie.SimWorld):
 
     def clock(self, node: int) -> float:
         """Return the time on the clock of a process, in seconds. Deadlines of requests use this clock."""
-        return self._clock(self._known(node))
+        return self._clock(self._checked_id(node))
 
     def log(self, node: int) -> tuple[Run, ...]:
         """Return the log of a native node; empty while the node is down."""
-        return self._log(self._known(node)) or ()
+        return self._log(self._checked_id(node)) or ()
 
     @property
     def nodes(self) -> dict[int, Any]:
@@ -565,7 +561,7 @@ class World(_coterie.SimWorld):
         A test that lets time pass in a loop should check this value, so that its failures can be shrunk to a
         shorter time.
         """
-        return min(self._end, self._until)
+        return min(self._script.end, self._script.until)
 
     @property
     def faults(self) -> Faults:
@@ -576,9 +572,11 @@ class World(_coterie.SimWorld):
     def trace(self) -> Trace:
         """The last events; all events if the simulation was created with ``record=True``."""
         trace: Trace = self._trace
-        if self._violated is not None and trace._violation is None:
-            trace._violation = self._violated.trace._violation
-        return trace
+        return (
+            trace
+            if self._violation_mark is None or violation_of(trace)
+            else _marked(trace, self._violation_mark)
+        )
 
     def plot(
         self,
@@ -600,17 +598,8 @@ class World(_coterie.SimWorld):
         start, end : float, optional
             The time span to draw, in seconds of the simulation's time. By default from the first event that is
             kept until now.
-        nodes : iterable of int, optional
-            The processes to draw, in this order. By default all. Messages to and from other processes are
-            left out.
-        events : int, default 200
-            The greatest number of messages, requests, answers, events and timers to draw. The most
-            informative ones are chosen, and the diagram shows how many were left out.
-        width : int, optional
-            The width of the picture, in pixels. By default as wide as needed.
-        scale : {"events", "time"}, default "events"
-            The time axis. ``"events"`` stretches busy periods, so that long waits and quick exchanges are
-            both visible; ``"time"`` is linear.
+        nodes, events, width, scale
+            As in :meth:`Trace.plot`.
 
         Returns
         -------
@@ -639,11 +628,11 @@ class World(_coterie.SimWorld):
     def _last_part(self) -> Diagram:
         trace = self.trace
         # Enough rows for a compact picture: a simulation that records keeps about eight rows for each event.
-        count = _COMPACT * (8 if "send" in trace._columns["verb"] else 1)
+        count = _COMPACT * (8 if "send" in trace.columns()["verb"] else 1)
         last: Trace = trace[-count:]
         return last.plot(end=self.now, events=_COMPACT)
 
-    def _known(self, node: Any) -> int:
+    def _checked_id(self, node: object) -> int:
         number: int = node.__index__() if hasattr(node, "__index__") else 0
         if not 1 <= number <= self.members:
             raise UnknownNodeError(
@@ -656,6 +645,72 @@ class World(_coterie.SimWorld):
             return f"<World seed={self.seed} members={self.members} now={self.now:.6f} leader={self.leader}>"
         except StoppedError:  # the simulation is running
             return f"<World seed={self.seed} members={self.members}>"
+
+
+@dataclass(frozen=True, slots=True)
+class Shrunk:
+    """A failing run that was shrunk: it has few faults and a short time, and fails in the same way.
+
+    Attributes
+    ----------
+    faults : Faults
+        The remaining faults.
+    seconds : float
+        How long the simulation runs until it fails, in seconds.
+    failure : BaseException
+        The exception that the smallest run raised.
+    world : World
+        The simulation of the smallest run, at its failure. It is recorded, so it has a full trace and can be
+        plotted.
+    trials : int
+        The number of runs that were tried.
+    exhausted : bool
+        Whether all smaller runs were tried; otherwise the timeout ended the search.
+    line : str
+        One line of Python that reproduces the failure.
+
+    Examples
+    --------
+    >>> from coterie import sim
+    >>> class Fragile(sim.Process):
+    ...     def start(self, now, random, records, out):
+    ...         out.set("tick", now + 1.0)
+    ...
+    ...     def link(self, now, peer, link, out):
+    ...         assert link == "Up"
+    >>> world = sim.World(lambda id: Fragile(), members=3, seed=4, faults=sim.Faults.swarm())
+    >>> world.run(60)
+    Traceback (most recent call last):
+    coterie.exceptions.InvariantViolated: ...no process raises: ...
+    >>> smallest = world.shrink()
+    >>> len(smallest.faults)
+    1
+    """
+
+    faults: Faults
+    seconds: float
+    failure: BaseException
+    world: World
+    trials: int
+    exhausted: bool
+    line: str
+
+    def __repr__(self) -> str:
+        time = "" if self.exhausted else ", until it was stopped"
+        count = len(self.faults)
+        return f"<Shrunk: {count} fault{'' if count == 1 else 's'}, {self.seconds:.6g} s, after {self.trials} runs{time}>"
+
+    def __str__(self) -> str:
+        return f"{self.failure}\nReplay: {self.line}"
+
+
+def script_of(world: World) -> Script:
+    """Return the arguments of a simulation and the user's calls."""
+    return world._script  # noqa: SLF001 - the one way into this public class
+
+
+def _marked(trace: Trace, violation: MarkedStep) -> Trace:
+    return Trace(trace.columns(), before=trace.before.columns(), violation=violation)
 
 
 def replay(build: Callable[[], World], seconds: float) -> str:
@@ -716,7 +771,7 @@ def replay(build: Callable[[], World], seconds: float) -> str:
     )
 
 
-def _taking_id(factory: Callable[..., Any]) -> Callable[[int], Any]:
+def _taking_id(factory: Callable[..., object]) -> Callable[[int], object]:
     """Return a factory that takes an id, for a factory that may take no argument."""
     if factory is Node:  # reading a signature takes as long as making a simulation
         return factory

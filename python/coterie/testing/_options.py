@@ -37,7 +37,7 @@ class Options:
     replay: Replay | None = None
     # The directories that failures were saved in, for the summary.
     saved: list[Path] = field(default_factory=list)
-    # What tests that have passed do not prove, for the summary.
+    # Warnings about passed tests that had too few faults, for the summary.
     remarks: list[str] = field(default_factory=list)
 
 

@@ -17,11 +17,12 @@ import pytest
 from coterie.testing import _options
 
 if TYPE_CHECKING:
-    from coterie.sim import World
+    from coterie.raft import Node
+    from coterie.sim import Process, World
 
 # The simulations of each running test.
-_worlds: WeakKeyDictionary[Any, list[World]] = WeakKeyDictionary()
-# The options of the sessions that are around this one.
+_worlds: WeakKeyDictionary[object, list[World]] = WeakKeyDictionary()
+# The options of the enclosing pytest sessions.
 _before: list[_options.Options] = []
 
 
@@ -52,7 +53,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if seeds is not None and seeds < 1:
         raise pytest.UsageError(f"--coterie-seeds {seeds}: a test needs at least one seed")
     shrink = given("--coterie-shrink")
-    # Written this way round, it also refuses NaN.
+    # The negated comparison also refuses NaN.
     if shrink is not None and not shrink >= 0:
         raise pytest.UsageError(f"--coterie-shrink is {shrink}; it must be a number of seconds, 0 or more")
     # The other fields stay: `coterie.testing.replay` sets its simulation before it starts this session.
@@ -95,17 +96,19 @@ def coterie_world(request: pytest.FixtureRequest, coterie_seed: int) -> Iterator
     """
     from coterie.sim import World  # noqa: PLC0415 - the extension is loaded only when a test wants it
 
-    made = _worlds.setdefault(request.node, [])
+    worlds = _worlds.setdefault(request.node, [])
 
-    def make(factory: Callable[[int], Any] | None = None, *, members: int = 3, **settings: Any) -> World:
+    def make(
+        factory: Callable[[int], Node | Process] | None = None, *, members: int = 3, **settings: Any
+    ) -> World:
         from coterie.raft import Node  # noqa: PLC0415 - the same
 
         world = World(factory or Node, members=members, **{"seed": coterie_seed, **settings})
-        made.append(world)
+        worlds.append(world)
         return world
 
     yield make
-    made.clear()
+    worlds.clear()
 
 
 # The old form of a hook wrapper, because pluggy before 1.2, as in Debian 12, does not support the new one.
@@ -114,29 +117,29 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     """Add the reports of the failed simulations to the report of a failed test."""
     outcome = yield
     report: pytest.TestReport = outcome.get_result()
-    if call.when == "call" and call.excinfo is not None and (made := _worlds.get(item)):
+    if call.when == "call" and call.excinfo is not None and (worlds := _worlds.get(item)):
         from coterie.testing._runner import story_of  # noqa: PLC0415 - the fixture has loaded the extension
 
-        for story in filter(None, (story_of(world) for world in list(made))):
+        for story in filter(None, (story_of(world) for world in list(worlds))):
             report.sections.append(("simulated world", story))
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """In a worker of pytest-xdist, send what the summary needs to the process that writes it."""
+    """In a worker of pytest-xdist, send the data for the summary to the process that writes it."""
     output = getattr(session.config, "workeroutput", None)
     if output is not None:
         output["coterie"] = [str(directory) for directory in _options.current.saved], _options.current.remarks
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_testnodedown(node: Any) -> None:
-    """Collect what a worker of pytest-xdist that has ended has sent for the summary."""
+def pytest_testnodedown(node: object) -> None:
+    """Collect the data for the summary from a worker of pytest-xdist that has ended."""
     saved, remarks = getattr(node, "workeroutput", {}).get("coterie", ((), ()))
     _options.current.saved.extend(map(Path, saved))
     _options.current.remarks.extend(remarks)
 
 
-def pytest_terminal_summary(terminalreporter: Any) -> None:
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """List the directories of the saved failures, and the tests that had too few faults."""
     if _options.current.saved:
         terminalreporter.section("failed simulations")

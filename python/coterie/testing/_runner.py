@@ -16,14 +16,18 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Gene
 from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from coterie.exceptions import ConfigError
 from coterie.raft import Node
 from coterie.sim import Fault, Faults, Process, Row, Swarm, World
-from coterie.sim._faults import aimed
-from coterie.sim._shrink import OUTSIDE, TimeIsUp, kind_of, seconds_above, smallest, source
+from coterie.sim._faults import aimed, horizon_of
+from coterie.sim._shrink import OUTSIDE, TimeIsUp, failure_of, kind_of, seconds_above, smallest, source
+from coterie.sim._world import script_of
 from coterie.testing import _options
+
+if TYPE_CHECKING:
+    import pytest
 
 # The default time for shrinking a failure, in seconds.
 SHRINK = 30.0
@@ -37,7 +41,7 @@ MINOR = frozenset({"set", "cancel", "synced", "link"})
 # have faults only later, so that they also test protocols that are in the middle of their work.
 EARLY = 0.5
 # The greatest number of steps of a simulation that runs a second time, with a fault that is aimed at one of them.
-# Longer runs meet enough faults by chance, and would take too much time.
+# Longer runs get enough faults by chance, and would take too much time.
 SHORT = 1000
 
 
@@ -49,7 +53,7 @@ def worlds(
     seconds: float = 60.0,
     faults: Faults | Swarm | Iterable[Fault] | None = None,
     shrink: float = SHRINK,
-    **settings: Any,
+    **settings: object,
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Run a test in many simulations, and shrink the first simulation that fails.
 
@@ -71,7 +75,7 @@ def worlds(
         The simulated time that the test is expected to take, in seconds. A swarm of faults spreads over the
         first five sixths of this time.
     faults : Faults, Swarm or iterable of Fault, optional
-        The faults in each simulation. By default they are drawn at random for each seed; see the notes.
+        The faults in each simulation. By default they are drawn at random for each seed.
     shrink : float, default 30.0
         The time limit for shrinking a failure, in seconds. 0 turns shrinking off.
     **settings
@@ -94,18 +98,7 @@ def worlds(
     lets time pass in a loop should stop at :attr:`coterie.sim.World.end`, so that its failures can be shrunk to shorter
     runs.
 
-    Many protocols finish before the first random fault starts. By default, half of the simulations therefore have
-    faults from the start (``early`` of :class:`coterie.sim.Swarm`). Also, a simulation of at most 1,000 steps runs a
-    second time with one more fault, aimed at one of those steps. That fault loses, delays or duplicates a message, or
-    crashes a process. If a test passes although no message was sent or no fault affected a message, pytest's summary
-    says so.
-
-    The report of a failure lists the events up to the one that decided the failure. It also names a message that was
-    sent before its records were on disk, if the sender then crashed. After a failed assertion, the printed call of
-    :func:`replay` runs the test for its full time, so it passes only when the protocol is fixed.
-
-    Each failure is saved in a directory with the report (``story.txt``), the trace (``trace.jsonl``), a diagram
-    (``picture.svg``) and a script that reproduces the failure (``replay.py``).
+    :doc:`/testing` describes the default faults, the report of a failure, and the files in which it is saved.
 
     Examples
     --------
@@ -145,13 +138,13 @@ def worlds(
     if isinstance(plan, Swarm):
         early = EARLY if plan.early is None else plan.early
         # Fixed here, because a simulation would assume a run of 60 seconds.
-        plan = replace(plan, horizon=plan._horizon(seconds), early=early)
+        plan = replace(plan, horizon=horizon_of(plan, seconds), early=early)
     elif isinstance(plan, Iterator):
         plan = list(plan)  # the first simulation would use it up
     # The trace keeps all steps of a short simulation, because `aimed` chooses among them.
-    made = {"members": members, "faults": plan, "trace_rows": 2 * SHORT, **settings}
+    options = {"members": members, "faults": plan, "trace_rows": 2 * SHORT, **settings}
 
-    def decorate(test: Callable[..., None]) -> Callable[..., None]:
+    def decorate(test: Callable[..., object]) -> Callable[..., None]:
         signature = inspect.signature(test)
         if "world" not in signature.parameters:
             raise ConfigError(f"{test.__qualname__} needs a parameter `world`, which receives the simulation")
@@ -160,16 +153,16 @@ def worlds(
         shown = signature.replace(parameters=others)
 
         @functools.wraps(test)
-        def run(*arguments: Any, **keywords: Any) -> Any:
+        def run(*arguments: object, **keywords: object) -> Any:
             given = shown.bind(*arguments, **keywords).arguments
 
-            def body(world: World) -> Any:
+            def body(world: World) -> object:
                 # So `world` may stand anywhere among the parameters, also after `self`.
                 call = inspect.BoundArguments(signature, OrderedDict(given, world=world))
                 return test(*call.args, **call.kwargs)
 
             called = _Test(
-                getattr(test, "__qualname__", repr(test)), factory, made, float(seconds), shrink, body
+                getattr(test, "__qualname__", repr(test)), factory, options, float(seconds), shrink, body
             )
             called.run(chosen)
             return called.returned
@@ -253,7 +246,7 @@ class _SingleTest:
     """A pytest plugin that runs one test in this process, whatever the project's `addopts` select."""
 
     # The options of pytest and pytest-xdist that choose tests, or run them in other processes.
-    NEUTRAL: ClassVar[dict[str, Any]] = {
+    NEUTRAL: ClassVar[dict[str, object]] = {
         "keyword": "",
         "markexpr": "",
         "deselect": None,
@@ -266,7 +259,7 @@ class _SingleTest:
         "tx": [],
     }
 
-    def pytest_cmdline_main(self, config: Any) -> None:
+    def pytest_cmdline_main(self, config: pytest.Config) -> None:
         for name, value in self.NEUTRAL.items():
             if hasattr(config.option, name):
                 setattr(config.option, name, value)
@@ -277,7 +270,7 @@ class _NotRunError(ConfigError):
 
 
 # The types that a function returns if calling it does not run its body.
-_LAZY: dict[Any, str] = {
+_LAZY: dict[type, str] = {
     Awaitable: "a coroutine",
     AsyncGenerator: "an asynchronous generator",
     Generator: "a generator",
@@ -293,9 +286,9 @@ class _Test:
     settings: dict[str, Any]
     seconds: float
     shrink: float
-    body: Callable[[World], Any]
+    body: Callable[[World], object]
     # The first value other than None that the test returned, passed on because pytest warns or fails then.
-    returned: Any = None
+    returned: object = None
 
     def run(self, seeds: range | tuple[int, ...]) -> None:
         options = _options.current
@@ -327,7 +320,7 @@ class _Test:
             self.remark(f"no member sent a message to another in {len(seeds)} simulations")
 
     def remark(self, text: str) -> None:
-        """Say what a test that has passed does not prove: in pytest's summary, and in the log."""
+        """Warn that a passed test has proved little, in pytest's summary and in the log."""
         remark = f"{_options.shown(_options.current.test) or self.name}: {text}"
         _options.current.remarks.append(remark)
         logging.getLogger("coterie.testing").warning("%s", remark)
@@ -347,7 +340,8 @@ class _Test:
         if faults is not None:
             settings["faults"] = faults
         world = World(self.factory, seed=seed, record=record, **settings)
-        world._end, world._until = self.seconds, until
+        script = script_of(world)
+        script.end, script.until = self.seconds, until
         try:
             returned = self.body(world)
             self.check_that_it_ran(returned)
@@ -361,7 +355,7 @@ class _Test:
         except _NotRunError:
             # A mistake in the test's definition, which no seed or shrinking would explain.
             raise
-        except Exception as error:  # noqa: BLE001 - whatever a test raises is its failure
+        except Exception as error:  # noqa: BLE001 - any exception fails the test
             return world, error
         except BaseException as error:
             # `pytest.fail` raises no `Exception`, and is a failure all the same. Skips and Ctrl-C pass.
@@ -373,12 +367,12 @@ class _Test:
 
     def check_that_it_ran(self, returned: object) -> None:
         """Raise an error if the test returned a coroutine or a generator, because its body has not run."""
-        for kind, what in _LAZY.items():
+        for kind, description in _LAZY.items():
             if isinstance(returned, kind):
                 if isinstance(returned, Coroutine):
                     returned.close()  # suppresses Python's less helpful warning that it was never awaited
                 raise _NotRunError(
-                    f"{self.name} returned {what}, so nothing of it has run: a test of coterie.testing.worlds is a"
+                    f"{self.name} returned {description}, so nothing of it has run: a test of coterie.testing.worlds is a"
                     " plain `def` without `yield`. Time is simulated: world.run() lets it pass, and there is"
                     " nothing to await"
                 )
@@ -386,7 +380,7 @@ class _Test:
     def explain(self, seed: int, world: World, raised: BaseException, whole: str) -> None:
         """Shrink a failure, save it, and raise it with a note that explains it."""
         timeout = self.shrink if _options.current.shrink is None else _options.current.shrink
-        plan, length, kind = world._planned, world.now, kind_of(raised)
+        plan, length, kind = script_of(world).plan, world.now, kind_of(raised)
         minimal = None
         if timeout > 0:
             minimal = smallest(functools.partial(self.attempt, seed), plan, length, kind, timeout)
@@ -416,7 +410,7 @@ class _Test:
         lines += story.events()
         rest = f"seed={seed}, faults={source(least)}"
         # Only a failure of the simulation itself has a time. For one of the test, an early end could be the cause.
-        if small._failure() is not None:
+        if failure_of(small) is not None:
             rest += f", seconds={seconds_above(until)!r}"
         here = _options.shown(_options.current.test)
         line = f"coterie.testing.replay({repr(here) if here else self.name}, {rest})"
@@ -457,7 +451,7 @@ class _Report:
         return [*earlier, f"the last {len(last)} events:", *(f"  {row}" for row in last), *self.undone()]
 
     def undone(self) -> list[str]:
-        """Describe the last effect of a process in Python that a crash may have made untrue."""
+        """Describe the last effect of a process in Python that a crash may have invalidated."""
         unsaved: set[int | None] = set()
         early: dict[int | None, Row] = {}
         lines = []
@@ -472,7 +466,7 @@ class _Report:
             elif row.verb == "crash" and row.node in early:
                 lines = ["the process sent this before its records were on disk, and then crashed:"]
                 lines += [f"  {early.pop(row.node)}", "  `out.promise` waits for the records"]
-        # Raft's own members send only what a crash cannot make untrue.
+        # Native Raft nodes send early only messages that a crash cannot invalidate.
         return lines if any(isinstance(node, Process) for node in self.world.nodes.values()) else []
 
     def save(self, story: str, line: str) -> list[str]:
@@ -488,7 +482,7 @@ class _Report:
             (directory / "replay.py").write_text(_script(line, directory), encoding="utf-8")
             (directory / "trace.jsonl").write_text(self.world.trace.to_json(), encoding="utf-8")
             self.world.plot().save(directory / "picture.svg")
-        except Exception as error:  # noqa: BLE001 - whatever it is, the failure itself must be reported
+        except Exception as error:  # noqa: BLE001 - no error may hide the test's failure
             return [f"not all files could be saved: {type(error).__name__}: {error}"]
         _options.current.saved.append(directory)
         return [f"saved: {_options.shown(directory)}"]
@@ -526,12 +520,12 @@ def _ignore(root: Path) -> None:
 
 def story_of(world: World) -> str | None:
     """Return the report of a simulation from the fixture `coterie_world`; None if the simulation has not failed."""
-    failure = world._failure()
+    failure = failure_of(world)
     if failure is None:
         return None
     timeout = SHRINK if _options.current.shrink is None else _options.current.shrink
     if timeout == 0:
-        story, line, lines = _Report(world), world._line(world.faults, world.now), [str(failure)]
+        story, line, lines = _Report(world), script_of(world).line(world.faults, world.now), [str(failure)]
     else:
         shrunk = world.shrink(timeout=timeout)
         story, line, lines = _Report(shrunk.world), shrunk.line, [repr(shrunk), str(shrunk.failure)]

@@ -27,7 +27,7 @@ class Coordinator:
         """Send a message to a participant, and keep the answer for `receive_all`."""
         if word != self._word:
             self._word, self._answers = word, []
-        # If the answer comes late, the list is not in use any more: it must not count for another message.
+        # A late answer goes to the old list, so that it does not count for another message.
         answers = self._answers
         answers.append(participant.receive(word))
 

@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import Any, Protocol, TypeVar
 
 from coterie.exceptions import ConfigError, UnknownNodeError
 
+_T = TypeVar("_T")
 
-def call_if_defined(node: Any, method: str, *arguments: Any) -> None:
+
+def call_if_defined(node: object, method: str, *arguments: object) -> None:
     """Call a method of a node, if the node has it."""
     callback = getattr(node, method, None)
     if callable(callback):
         callback(*arguments)
 
 
-def listed(nodes: Iterable[Any], kind: str = "node") -> list[Any]:
+def listed(nodes: Iterable[_T], kind: str = "node") -> list[_T]:
     """Return the given nodes as a list, which must not be empty."""
     members = list(nodes)
     if not members:
@@ -23,7 +25,7 @@ def listed(nodes: Iterable[Any], kind: str = "node") -> list[Any]:
     return members
 
 
-def index_of(node: Any, nodes: Sequence[Any]) -> int:
+def index_of(node: object, nodes: Sequence[object]) -> int:
     """Return the index of a node in a sequence: by identity if possible, otherwise by equality.
 
     Nodes may be equal to each other, or have no `__eq__` of their own.
@@ -37,18 +39,24 @@ def index_of(node: Any, nodes: Sequence[Any]) -> int:
     raise UnknownNodeError(f"there is no node {node!r}", node=node)
 
 
+class _Members(Protocol):
+    """The simulated members of a group. Their numbers count from 1."""
+
+    def crash(self, member: int, /) -> None: ...
+    def restart(self, member: int, /) -> None: ...
+
+
 class Group:
     """A group of nodes: your own objects, or just names. Each stands for a member, which may crash."""
 
-    # What runs the members. Their numbers count from 1.
-    _members: Any
+    _members: _Members
 
-    def __init__(self, nodes: Iterable[Any]) -> None:
-        self.nodes = listed(nodes)
+    def __init__(self, nodes: Iterable[object]) -> None:
+        self.nodes: list[Any] = listed(nodes)
         self._crashed: set[int] = set()
 
-    def crash(self, node: Any) -> None:
-        """Crash a node. What it has written to its disk stays.
+    def crash(self, node: object) -> None:
+        """Crash a node. The data on its disk is kept.
 
         Parameters
         ----------
@@ -64,7 +72,7 @@ class Group:
         self._crashed.add(index)
         self._members.crash(index + 1)
 
-    def restart(self, node: Any) -> None:
+    def restart(self, node: object) -> None:
         """Restart a crashed node; see :meth:`crash`."""
         index = index_of(node, self.nodes)
         self._crashed.discard(index)

@@ -25,6 +25,9 @@ from coterie.textbook._group import Group, index_of
 
 __all__ = ["Ledger", "LedgerBlock", "LedgerProof", "picture", "verify_ledger"]
 
+# A block in the core: its height, its hash, its parent's height and hash, its numbered entries, and its signatures by member.
+_Row = tuple[int, str, tuple[int, str], list[tuple[int, str]], list[tuple[int, str]]]
+
 
 @dataclass(frozen=True)
 class LedgerBlock:
@@ -134,7 +137,7 @@ class Ledger(Group):
 
     _members: TextbookLedger
 
-    def __init__(self, nodes: Iterable[Any], *, seed: int = 0) -> None:
+    def __init__(self, nodes: Iterable[object], *, seed: int = 0) -> None:
         if not isinstance(nodes, Iterable):
             raise ConfigError(f"nodes is {nodes!r}; it must be a list of names or of your own objects")
         if not (isinstance(seed, int) and 0 <= seed < 1 << 64):
@@ -208,7 +211,7 @@ class Ledger(Group):
                     )
         return most
 
-    def blocks_of(self, node: Any) -> list[LedgerBlock]:
+    def blocks_of(self, node: object) -> list[LedgerBlock]:
         """Return the final blocks that one honest node has.
 
         Parameters
@@ -276,7 +279,7 @@ class Ledger(Group):
             raise ConfigError(f"proof is {proof!r}; it must be a result of Ledger.proof")
         return self._members.proven(proof.data) == (proof.height, proof.entry)
 
-    def lie(self, node: Any) -> None:
+    def lie(self, node: object) -> None:
         """Let a node lie from now on.
 
         The node proposes one block to half of the other nodes and a different block to the rest, and votes for both.
@@ -337,7 +340,7 @@ class Ledger(Group):
             raise UnavailableError("no honest node is running")
         return honest
 
-    def _rows(self, index: int) -> Any:
+    def _rows(self, index: int) -> tuple[list[_Row], list[tuple[int, str]]]:
         return self._members.blocks(index + 1) or ([], [])
 
     def _chain(self, index: int) -> list[LedgerBlock]:
@@ -422,9 +425,9 @@ def verify_ledger(path: str | PathLike[str]) -> list[LedgerBlock]:
     path = Path(path)
     lines = path.read_bytes().splitlines(keepends=True)
 
-    def damaged(at: int, what: str) -> StorageError:
+    def damaged(at: int, problem: str) -> StorageError:
         where = f"block {at}" if at else "the first line"
-        return StorageError(f"{path}: {where} {what}", path=str(path), offset=sum(map(len, lines[:at])))
+        return StorageError(f"{path}: {where} {problem}", path=str(path), offset=sum(map(len, lines[:at])))
 
     try:
         checksum, *first = _read(lines[0], _FIRST)
@@ -441,11 +444,11 @@ def verify_ledger(path: str | PathLike[str]) -> list[LedgerBlock]:
             raise damaged(at, f"was added: there were {count}")
         try:
             row = _read(line, _BLOCK)
-            fault = keys.fault(before, row)
+            problem = keys.fault(before, row)
         except (ValueError, TypeError, OverflowError):
             raise damaged(at, "was changed") from None
-        if fault is not None:
-            raise damaged(at, fault)
+        if problem is not None:
+            raise damaged(at, problem)
         before = row[:2]
         blocks.append(_block(row, names))
     if len(blocks) != count:
@@ -504,7 +507,7 @@ _FIRST = ("sha256", "members", "blocks", "signatures")
 _BLOCK = ("height", "hash", "parent", "entries", "signatures")
 
 
-def _line(value: Any) -> str:
+def _line(value: object) -> str:
     """Write a value as JSON, always in the same way, so that a changed byte shows."""
     return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
 
@@ -524,7 +527,7 @@ def _read(line: bytes, fields: tuple[str, ...]) -> Any:
     return _tuples(list(row.values()))
 
 
-def _tuples(value: Any) -> Any:
+def _tuples(value: object) -> object:
     if isinstance(value, list):
         return tuple(map(_tuples, value))
     if type(value) not in (int, str):  # True would pass for 1
@@ -532,7 +535,7 @@ def _tuples(value: Any) -> Any:
     return value
 
 
-def _block(row: Any, names: Mapping[int, str]) -> LedgerBlock:
+def _block(row: _Row, names: Mapping[int, str]) -> LedgerBlock:
     height, name, (_, parent), entries, signatures = row
     signed = {names[member]: signature for member, signature in signatures}
     return LedgerBlock(height, name, parent, tuple(text for _, text in entries), signed)

@@ -19,7 +19,7 @@ __all__ = ["DistributedSystem", "Node"]
 
 # Held while nodes exchange messages. Many threads may use the nodes; a single lock for all is fast enough,
 # and cannot deadlock.
-_speaking = threading.RLock()
+_lock = threading.RLock()
 _numbers = itertools.count(1)
 
 
@@ -80,13 +80,13 @@ class Node:
         self.requests: list[Any] = []
         self.running = True
         # The data that this node has last spread. Pickles of earlier releases have this name.
-        self._told: Any = _NOTHING
+        self._told: object = _NOTHING
         self._known: list[Node] = [self]
         self._core = TextbookGossip(next(_numbers))
 
     def update_data(self, new_data: Any) -> None:
         """Replace the node's value."""
-        with _speaking:
+        with _lock:
             self._core.write(0)
             self.data = self._told = new_data
 
@@ -101,7 +101,7 @@ class Node:
             The value. If it differs from the last value that the sender has written, it counts as a new write
             of the sender.
         """
-        with _speaking:
+        with _lock:
             if other_node._told is _NOTHING or other_node._told != new_data:
                 other_node.update_data(new_data)
             before = self.data
@@ -113,7 +113,7 @@ class Node:
 
     def update_weight(self, new_weight: float) -> None:
         """Change the node's weight. The nodes with which it has exchanged weights elect a leader again."""
-        with _speaking:
+        with _lock:
             if self.weight != new_weight:
                 self.weight = new_weight
                 _elect(self._known)
@@ -137,19 +137,19 @@ class Node:
         >>> light.leader is heavy.leader is heavy
         True
         """
-        with _speaking:
+        with _lock:
             is_new = other_node not in self._known
             if is_new:
                 known = [*self._known, *other_node._known]
                 # All share one list, so that each takes part in the elections of the whole group.
                 for node in known:
-                    node._known = known
+                    node._known = known  # noqa: SLF001 - another object of this class
             if is_new or other_node.weight != new_weight:
                 other_node.weight = new_weight
                 print(f"Node {self.id} received new weight from Node {other_node.id}: {new_weight}")
                 _elect(self._known)
 
-    def vote(self, value: Any) -> bool:
+    def vote(self, value: object) -> bool:
         """Vote for a value. Only the first vote of a node counts; return whether this one does."""
         if self.voted:
             return False
@@ -209,7 +209,7 @@ class Node:
         return f"Node({self.id!r})"
 
 
-_NOTHING: Any = object()
+_NOTHING = object()
 
 
 def _elect(nodes: Sequence[Node]) -> Node | None:
@@ -277,7 +277,7 @@ class DistributedSystem:
     Node 4 processed request 1
     Node 0 processed request 2
 
-    Backups have what the primary has, and one of them takes its place:
+    Backups have the primary's data, and one of them replaces a stopped primary:
 
     >>> system = DistributedSystem(Node("a"), [Node("b"), Node("c")])
     >>> system.set_data("x = 1")
@@ -385,7 +385,7 @@ class DistributedSystem:
         >>> system.elect(), system.nodes[0].term > 1
         (Node('c'), True)
         """
-        with _speaking:
+        with _lock:
             leader = _elect(self.nodes)
         if leader is None:
             raise UnavailableError("no leader was elected: fewer than a majority of the nodes are running")
@@ -395,7 +395,7 @@ class DistributedSystem:
         """Return the node that the balancer picks for the next request."""
         return self._balancer.pick()
 
-    def process_request(self, request: Any) -> None:
+    def process_request(self, request: object) -> None:
         """Let the node that the balancer picks process a request."""
         with self._balancer.lease() as node:
             node.process_request(request)
@@ -411,7 +411,7 @@ class DistributedSystem:
         """
         return self._copies.read()
 
-    def set_data(self, data: Any) -> None:
+    def set_data(self, data: object) -> None:
         """Write a value, and wait until the primary and all running backups have it.
 
         Parameters
@@ -426,7 +426,7 @@ class DistributedSystem:
         """
         self._copies.write(data)
 
-    def set_backup(self, backup: Any) -> None:
+    def set_backup(self, backup: object) -> None:
         """Write a value to the backups and to the primary, because backups never differ from the primary."""
         if self._copies.read() != backup:
             self._copies.write(backup)
@@ -445,17 +445,17 @@ class _Copies:
     def __init__(self, system: DistributedSystem) -> None:
         self._system = system
         self._core = TextbookReplication(len(system.nodes), 0)
-        self._values: dict[int, Any] = {}
+        self._values: dict[int, object] = {}
         self._written = 0
         self._epoch = 0
         self._view: list[int] = []
 
-    def read(self) -> Any:
+    def read(self) -> object:
         self._enter()
         number = self._core.value(self._view[0])
         return self._system.primary.data if number is None else self._values[number]
 
-    def write(self, value: Any) -> None:
+    def write(self, value: object) -> None:
         self._enter()
         self._written += 1
         self._values[self._written] = value

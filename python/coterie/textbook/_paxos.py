@@ -45,13 +45,15 @@ class Paxos(Group):
     'blue'
     """
 
-    def __init__(self, nodes: Iterable[Any], *, seed: int = 0) -> None:
+    _members: TextbookPaxos
+
+    def __init__(self, nodes: Iterable[object], *, seed: int = 0) -> None:
         super().__init__(nodes)
         self.value: Any = None
         self._members = TextbookPaxos(len(self.nodes), seed)
-        self._values: list[Any] = []
+        self._values: list[object] = []
 
-    def propose(self, value: Any, *, node: Any = None) -> Any:
+    def propose(self, value: object, *, node: object = None) -> Any:
         """Propose a value.
 
         Parameters
@@ -76,31 +78,15 @@ class Paxos(Group):
         index = self._running() if node is None else index_of(node, self.nodes)
         return self.propose_all([(index, value)])
 
-    def decide(self, value: Any) -> Any:
-        """Announce the chosen value to all nodes. If none was chosen yet, it is `value`.
-
-        Parameters
-        ----------
-        value : object
-            Any object.
-
-        Returns
-        -------
-        object
-            The chosen value.
-
-        Raises
-        ------
-        UnavailableError
-            Fewer than a majority of the nodes are running.
-        """
+    def decide(self, value: object) -> Any:
+        """Announce the chosen value to all nodes, and return it. If none was chosen yet, it is `value`; see :meth:`propose`."""
         return self.propose(value)
 
     def _running(self) -> int:
         """Return the index of the first running node; 0 if none is running."""
         return next((index for index in range(len(self.nodes)) if index not in self._crashed), 0)
 
-    def propose_all(self, proposals: Sequence[tuple[int, Any]]) -> Any:
+    def propose_all(self, proposals: Sequence[tuple[int, object]]) -> Any:
         """Let several nodes propose values at the same time.
 
         Parameters
@@ -247,7 +233,7 @@ class PaxosProposer:
             node.request() if hasattr(node, "request") else getattr(node, "data", node) for node in self.nodes
         ]
 
-    def respond(self, response: Iterable[Any]) -> None:
+    def respond(self, response: Iterable[object]) -> None:
         """Pass the chosen value on, to the method ``respond(value)`` or ``receive_decision(value)`` of each node.
 
         Parameters
@@ -299,7 +285,7 @@ class PaxosAcceptor:
         self._group = Paxos(range(len(self.nodes)), seed=seed)
         self._accepted: list[Any] = []
 
-    def process(self, request: Iterable[Any]) -> None:
+    def process(self, request: Iterable[object]) -> None:
         """Choose one of several values that are proposed at the same time.
 
         Parameters
@@ -326,7 +312,7 @@ class PaxosAcceptor:
         return list(self._accepted)
 
 
-def paxos(proposers: Sequence[Any], acceptors: Sequence[Any], *, seed: int = 0) -> Any:
+def paxos(proposers: Sequence[object], acceptors: Sequence[object], *, seed: int = 0) -> Any:
     """Run one round of Paxos: all proposers propose at the same time, and one value is chosen.
 
     Parameters
@@ -368,13 +354,13 @@ def paxos(proposers: Sequence[Any], acceptors: Sequence[Any], *, seed: int = 0) 
     return response[0]
 
 
-def _accepts(node: Any, value: Any) -> bool:
+def _accepts(node: Any, value: object) -> bool:
     try:
         if hasattr(node, "process"):
             node.process(value)
             node.response()
         else:
             call_if_defined(node, "receive_decision", value)
-    except Exception:  # noqa: BLE001 - whatever it is, this acceptor has not accepted the value
+    except Exception:  # noqa: BLE001 - after any exception, this acceptor has not accepted the value
         return False
     return True

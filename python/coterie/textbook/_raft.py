@@ -68,7 +68,7 @@ class Raft(Group):
     ['x = 1']
     """
 
-    def __init__(self, nodes: Iterable[Any], *, seed: int = 0) -> None:
+    def __init__(self, nodes: Iterable[object], *, seed: int = 0) -> None:
         super().__init__(nodes)
         for node in self.nodes:
             _check_role(node)
@@ -81,7 +81,7 @@ class Raft(Group):
             Node, members=len(self.nodes), seed=seed, membership=Membership.of(voters, observers)
         )
         self._voters = voters
-        self._commands: dict[bytes, Any] = {}
+        self._commands: dict[bytes, object] = {}
 
     @property
     def world(self) -> sim.World:
@@ -111,14 +111,14 @@ class Raft(Group):
     @property
     def log(self) -> list[Any]:
         """The committed values: a majority has written them, so every later leader has them."""
-        # Any running member may know the most: a new leader learns what is committed only after its election.
+        # Any running member may know the most: a new leader learns the commit index only after its election.
         known = {node: status.commit for node, status in self._world.nodes.items() if status is not None}
         newest = max(known, key=known.__getitem__, default=None)
         if newest is None:
             return []
         return [value for index, value in self._values_at(newest).items() if index <= known[newest]]
 
-    def log_of(self, node: Any) -> list[Any]:
+    def log_of(self, node: object) -> list[Any]:
         """Return the part of the log that a member has written; the member may be an observer.
 
         Parameters
@@ -138,7 +138,7 @@ class Raft(Group):
         """
         return list(self._values_at(self._id(node)).values())
 
-    def _values_at(self, id: int) -> dict[int, Any]:
+    def _values_at(self, id: int) -> dict[int, object]:
         """Return the appended values in a member's log, by their index."""
         return {
             index: self._commands[command]
@@ -164,7 +164,7 @@ class Raft(Group):
         if (self._world.leader, self.current_term) != before:
             self._announce()
 
-    def vote(self, candidate: Any) -> bool:
+    def vote(self, candidate: object) -> bool:
         """Ask the members to elect ``candidate``.
 
         If there is no leader, the candidate starts an election in a new term. Otherwise the leader transfers
@@ -200,7 +200,7 @@ class Raft(Group):
             self._announce()
         return elected
 
-    def append(self, value: Any) -> None:
+    def append(self, value: object) -> None:
         """Append a value to the log, and wait until it is committed and all running members have it.
 
         Parameters
@@ -246,7 +246,7 @@ class Raft(Group):
         for node in self.nodes:
             call_if_defined(node, "receive_vote", elected)
 
-    def _id(self, node: Any) -> int:
+    def _id(self, node: object) -> int:
         return index_of(node, self.nodes) + 1
 
     def __repr__(self) -> str:
@@ -255,7 +255,7 @@ class Raft(Group):
         )
 
 
-def raft(nodes: Sequence[Any], value: Any = None, *, seed: int = 0) -> Any:
+def raft(nodes: Sequence[Any], value: object = None, *, seed: int = 0) -> Any:
     """Run one round of Raft: the voters elect a leader, which replicates ``value`` to all nodes.
 
     At first a node's ``role`` only says whether the node votes ("leader", "follower") or just receives the
@@ -380,13 +380,13 @@ class Observer(Follower):
     role = "observer"
 
 
-def _check_role(node: Any) -> None:
+def _check_role(node: object) -> None:
     role = _role(node)
     if role not in VOTERS | OBSERVERS:
         raise ConfigError(f'{node!r} has the role {role!r}; there are "leader", "follower" and "observer"')
 
 
-def _role(node: Any) -> str:
+def _role(node: object) -> str:
     return str(getattr(node, "role", "follower"))
 
 

@@ -17,13 +17,13 @@ __all__ = ["RaftFollower", "RaftLeader"]
 Sent = tuple[int, int, messages.Message]
 
 
-def _encoded(value: Any) -> bytes:
-    # A text stays as it is, so that a printed message shows it.
+def _encoded(value: object) -> bytes:
+    # A string is not pickled, so that a printed message shows it.
     return value.encode() if isinstance(value, str) else pickle.dumps(value)
 
 
-def _decoded(value: bytes) -> Any:
-    # No text in UTF-8 begins like a pickle.
+def _decoded(value: bytes) -> object:
+    # No UTF-8 string begins like a pickle.
     is_pickled = value.startswith(pickle.PROTO)
     return pickle.loads(value) if is_pickled else value.decode()  # noqa: S301 - RaftLeader has pickled it
 
@@ -31,15 +31,15 @@ def _decoded(value: bytes) -> Any:
 class _Machines:
     """The Raft state machines of some of the nodes. Their records count as written to disk at once."""
 
-    def __init__(self, nodes: Iterable[Any], selection: slice) -> None:
-        self.nodes = listed(nodes)
+    def __init__(self, nodes: Iterable[object], selection: slice) -> None:
+        self.nodes: list[Any] = listed(nodes)
         if len(self.nodes) < 2:
             raise ConfigError("Raft by hand needs at least two nodes: a leader and a follower")
         everybody = range(len(self.nodes))
         self._now = 0.0
         self._alarms: dict[str, float] = {}
         self._sent: list[Sent] = []
-        self._logs: dict[int, list[Any]] = {member: [] for member in everybody[selection]}
+        self._logs: dict[int, list[object]] = {member: [] for member in everybody[selection]}
         # Without pre-votes, the first message is RequestVote, as in the Raft paper.
         self._machines = {member: Node(member, pre_vote=False) for member in self._logs}
         for member, machine in self._machines.items():
@@ -47,7 +47,7 @@ class _Machines:
             self._act(machine, machine.request(self._now, 0, requests.Bootstrap(Membership.of(everybody))))
 
     def _act(self, machine: Node, effects: list[protocol.Effect]) -> None:
-        """Do what a machine asks for: keep its messages, its alarms and the committed values."""
+        """Carry out a machine's effects: keep its messages, its timers and the committed values."""
         for effect in [*effects, *machine.flush(self._now)]:
             match effect:
                 # A machine learns that its records are durable when its promise to itself comes back.
@@ -127,7 +127,7 @@ class RaftLeader(_Machines):
     (True, ['x = 1'])
     """
 
-    def __init__(self, nodes: Iterable[Any], value: Any = None) -> None:
+    def __init__(self, nodes: Iterable[object], value: object = None) -> None:
         super().__init__(nodes, slice(0, 1))
         self._machine = self._machines[0]
         self._value = value
@@ -186,7 +186,7 @@ class RaftFollower(_Machines):
     [True, True]
     """
 
-    def __init__(self, nodes: Iterable[Any]) -> None:
+    def __init__(self, nodes: Iterable[object]) -> None:
         super().__init__(nodes, slice(1, None))
 
     def process(self, request: Iterable[Sent]) -> None:

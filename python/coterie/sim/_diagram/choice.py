@@ -10,14 +10,12 @@ from bisect import bisect
 from collections import Counter
 from dataclasses import dataclass, replace
 from math import log
-from typing import TypeAlias
 
 from coterie.sim._diagram.story import Band, Mark, Message, Moment, Part, Story, ordered, shape_of
+from coterie.sim._rows import MarkedStep
 
 #: An event is near a turning point if fewer than this number of events are between them.
 NEAR = 20
-#: A violation or a marked step: the step, the time, the process, and the text.
-MarkedStep: TypeAlias = tuple[int, float, int, str]
 
 
 @dataclass(slots=True)
@@ -59,7 +57,7 @@ def choose(
         if band.nodes & shown and band.start <= end and (band.end > start or band.start >= start)
     ]
     mark = mark if mark is not None and start <= mark[1] <= end else None
-    chosen = most_informative(items, turns(story, start, end), mark, events)
+    chosen = most_informative(items, turning_points(story, start, end), mark, events)
     drawn = [item for index, item in enumerate(items) if index in chosen]
     left_out = [item for index, item in enumerate(items) if index not in chosen]
     return Choice(nodes, start, end, drawn, left_out, moments, lives, parts, bands, mark)
@@ -75,7 +73,7 @@ def concerns(item: Message | Mark, nodes: frozenset[int]) -> bool:
     return nodes >= {item.sender, item.receiver} if isinstance(item, Message) else item.node in nodes
 
 
-def turns(story: Story, start: float, end: float) -> list[float]:
+def turning_points(story: Story, start: float, end: float) -> list[float]:
     """Return the turning points: times of starts, crashes, new leaders, candidates and faults."""
     times = [moment.at for moment in story.moments]
     times += [part.start for part in story.parts if part.role != "Follower"]

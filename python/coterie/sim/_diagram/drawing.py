@@ -125,7 +125,7 @@ class Drawing:
     def all(self, *, alone: bool) -> str:
         """Return the whole picture."""
         # The order of these steps matters. Labels that are placed first keep their room, and the legend comes
-        # last, because it lists only what was drawn.
+        # last, because it lists only the symbols that were drawn.
         behind = [*self.grid(), *self.draw_bands(), *self.draw_lives(), *self.draw_parts()]
         front = [*self.draw_moments(), *self.draw_mark()]
         labels = [*self.label_parts(), *self.label_bands()]
@@ -136,9 +136,9 @@ class Drawing:
         # The style of an inline picture applies to the whole page, so each rule is limited to this class.
         style = (STYLE + ALONE if alone else STYLE).replace("&", f".{SCOPE}")
         count = len(self.choice.nodes)
-        said = f"Space-time diagram of {count} process{'' if count == 1 else 'es'}"
+        description = f"Space-time diagram of {count} process{'' if count == 1 else 'es'}"
         head = (
-            f'<svg xmlns="http://www.w3.org/2000/svg" class="{SCOPE}" role="img" aria-label="{said}" '
+            f'<svg xmlns="http://www.w3.org/2000/svg" class="{SCOPE}" role="img" aria-label="{description}" '
             f'width="{self.width}" height="{height}" viewBox="0 0 {self.width} {height}"><style>{style}</style>'
         )
         # In SVG, later elements cover earlier ones.
@@ -177,7 +177,7 @@ class Drawing:
                 self.legend["asks"] = "candidate"
             if part.term:
                 self.legend["term"] = "colour: the term"
-            title = f"n{part.node}: {part.role} in term {part.term}, {spanned(part.start, part.end)}"
+            title = f"n{part.node}: {part.role} in term {part.term}, {format_span(part.start, part.end)}"
             path = (
                 f'<path class="p {kind} c{part.term % COLOURS}" d="M{x:.1f} {self.y[part.node]}H{to:.1f}"/>'
             )
@@ -206,7 +206,7 @@ class Drawing:
         for band in self.choice.bands:
             # At least two pixels, so that a short fault can be seen.
             x, to = self.x(band.start), max(self.x(band.end), self.x(band.start) + 2)
-            title = f"{band.label}, {spanned(band.start, band.end)}"
+            title = f"{band.label}, {format_span(band.start, band.end)}"
             if band.kind == "Heal":
                 self.legend["heal"] = "healed for good"
                 for rows in self.runs(band):
@@ -228,7 +228,7 @@ class Drawing:
     def runs(self, band: Band) -> list[list[int]]:
         """Return the vertical positions of the processes that a fault affects, grouped by neighbors."""
         lanes = sorted(lane for lane, node in enumerate(self.choice.nodes) if node in band.nodes)
-        # Within a run of neighbors, a place and its index differ by the same number.
+        # Within a run of neighbors, a lane and its index differ by the same number.
         runs = groupby(enumerate(lanes), key=lambda pair: pair[1] - pair[0])
         return [[self.y[self.choice.nodes[lane]] for _, lane in run] for _, run in runs]
 
@@ -255,7 +255,7 @@ class Drawing:
         self.legend["crash"] = "crash"
         verb = "crashes" if moment.kind == "crash" else "stays down"
         title = f"n{moment.node} {verb} at {format_time(moment.at)} {moment.words}"
-        path = f'<path class="e {moment.kind.split()[0]}" d="{crossed(x, y, 6)}"/>'
+        path = f'<path class="e {moment.kind.split()[0]}" d="{cross(x, y, 6)}"/>'
         return titled("", title, path)
 
     def draw_mark(self) -> Iterator[str]:
@@ -297,10 +297,10 @@ class Drawing:
             down = y + (down - y) * 0.6
         if message.fate == "lost":
             if message.arrived == message.sent:
-                to, down = self.nowhere(message)
+                to, down = self.lost_end(message)
             kinds.append("x")
             self.legend["lost"] = "lost"
-            extra = f'<path class="y" d="{crossed(to, down, 3.5)}"/>'
+            extra = f'<path class="y" d="{cross(to, down, 3.5)}"/>'
         elif cut:
             kinds.append("u")
             self.legend["under way"] = "still under way"
@@ -309,7 +309,7 @@ class Drawing:
                 kinds.append("d")
                 self.legend["again"] = "the same again"
             self.legend["message"] = "message"
-            extra = pointed(x, y, to, down)
+            extra = arrowhead(x, y, to, down)
         if shape_of(message) in self.beats:
             kinds.append("b")
         if message.promised is not None:
@@ -321,8 +321,8 @@ class Drawing:
         path = f'<path d="{line}"/>{extra}<path class="t" d="{line}"/>'
         return titled(" ".join(kinds), self.title(message), path)
 
-    def nowhere(self, message: Message) -> tuple[float, float]:
-        """Return where the arrow of a message ends that the network lost: short of the receiver's line."""
+    def lost_end(self, message: Message) -> tuple[float, float]:
+        """Return the end of the arrow of a message that the network lost. It stops short of the receiver's line."""
         y, down = self.y[message.sender], self.y[message.receiver]
         rows = abs(down - y) / ROW
         x = self.x(self.clip(message.sent)) + 5 + 2 * rows
@@ -334,7 +334,7 @@ class Drawing:
         sent = f"sent {format_time(message.sent)}"
         if message.promised is not None:
             sent = f"promised {format_time(message.promised)}, {sent}"
-        after = f", {lasted(message.arrived - message.sent)} later"
+        after = f", {format_duration(message.arrived - message.sent)} later"
         if message.fate == "received":
             sent += f"{after} received{' again' if message.again else ''}"
         elif message.fate == "lost":
@@ -389,7 +389,7 @@ class Drawing:
         x, y = self.x(self.clip(message.sent)), self.y[message.sender]
         to, down = self.x(self.clip(message.arrived)), float(self.y[message.receiver])
         if message.fate == "lost" and message.arrived == message.sent:
-            to, down = self.nowhere(message)
+            to, down = self.lost_end(message)
         parts = max(round(abs(down - y) / ROW), 1)
         # Between two processes' lines, as near to the middle of the arrow as there is room.
         for part in sorted(range(parts), key=lambda part: abs(part + 0.5 - parts / 2)):
@@ -402,7 +402,7 @@ class Drawing:
     # --- Below the lines ---
 
     def strip(self) -> Iterator[str]:
-        """Yield the strip that shows when the events happened that are not drawn, and how many there are."""
+        """Yield the strip that shows the times and the number of the events that are not drawn."""
         self.below = 24.0
         left_out = self.choice.left_out
         if not left_out:
@@ -503,7 +503,7 @@ def clean(words: str) -> str:
 
 
 def measure(words: str) -> float:
-    """Estimate the width of a label, because of its font only the size is known: 10 pixels."""
+    """Estimate the width of a label. The font is unknown, except for its size of 10 pixels."""
     return 10 * sum(1.0 if east_asian_width(letter) in "WF" else 0.62 for letter in words)
 
 
@@ -513,11 +513,11 @@ def overlap(one: Iterable[float], other: Iterable[float]) -> bool:
     return left < east and west < right and top < south and north < bottom
 
 
-def crossed(x: float, y: float, size: float) -> str:
+def cross(x: float, y: float, size: float) -> str:
     return f"M{x - size:.1f} {y - size:.1f}l{2 * size:g} {2 * size:g}M{x - size:.1f} {y + size:.1f}l{2 * size:g} -{2 * size:g}"
 
 
-def pointed(x: float, y: float, to: float, down: float) -> str:
+def arrowhead(x: float, y: float, to: float, down: float) -> str:
     """Return the head of an arrow."""
     # An arrow that is cut at the border can have no length.
     length = hypot(to - x, down - y) or 1.0
@@ -532,12 +532,12 @@ def format_time(at: float) -> str:
     return f"{at:.9f}".rstrip("0").rstrip(".") + " s"
 
 
-def lasted(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     for unit, name in ((1.0, "s"), (1e-3, "ms"), (1e-6, "µs")):
         if seconds >= unit:
             return f"{seconds / unit:.4g} {name}"
     return f"{seconds * 1e9:.0f} ns"
 
 
-def spanned(start: float, end: float) -> str:
+def format_span(start: float, end: float) -> str:
     return f"{format_time(start)} to {format_time(end)}"

@@ -1,4 +1,4 @@
-"""The contents of a trace for a diagram: the processes' lives and roles, messages, and faults.
+"""The contents of a trace for a diagram: the processes' uptimes and roles, messages, and faults.
 
 Rows are read once, in order. A state that is still open after the last row (a pause, a role) lasts until the
 end.
@@ -11,10 +11,9 @@ from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from math import inf
-from typing import TYPE_CHECKING
+from typing import Any
 
-if TYPE_CHECKING:
-    from coterie.sim import Row, Trace
+from coterie.sim._rows import Row
 
 
 @dataclass(slots=True)
@@ -126,21 +125,19 @@ ROLE = re.compile(r"Role\b")
 NEVER_DRAWN = frozenset({"synced", "persist", "checkpoint", "set", "cancel", "link"})
 
 
-def read(trace: Trace) -> Story:
-    """Read the rows of a trace, after the earlier rows that describe the state at its beginning."""
-    before, columns = trace.before, trace.columns()
+def read(columns: dict[str, list[Any]], before: dict[str, list[Any]]) -> Story:
+    """Read the columns of a trace, after those of the earlier rows that describe the state at its beginning."""
     # The number of processes is the greatest id in any row: one that is down may occur only in `before`.
-    others = before.columns()
-    ends = {end for table in (columns, others) for name in ("node", "peer") for end in table[name]} - {None}
+    ends = {end for table in (columns, before) for name in ("node", "peer") for end in table[name]} - {None}
     reader = Reader(list(range(1, max(ends, default=0) + 1)))
-    if len(trace):
-        reader.story.start, reader.story.end = columns["at"][0], columns["at"][-1]
-    for row in before:
-        reader.state(row)
+    if times := columns["at"]:
+        reader.story.start, reader.story.end = times[0], times[-1]
+    for values in zip(*before.values(), strict=True):
+        reader.state(Row(*values))
     # Most rows are never drawn. For speed, check the verb before a `Row` object is created.
     for index, verb in enumerate(columns["verb"]):
         if verb not in NEVER_DRAWN:
-            reader.row(trace[index], index)
+            reader.row(Row(*[values[index] for values in columns.values()]), index)
     return reader.finish()
 
 
@@ -152,7 +149,7 @@ class Reader:
         self.row_index = 0
         self.up: dict[int, float] = {}
         #: By process: the number of its latest start, counted from 1.
-        self.life: dict[int, int] = {}
+        self.start_count: dict[int, int] = {}
         self.part: dict[int, Part] = {}
         self.bands: list[Band] = []
         self.healed: set[int] = set()
@@ -185,7 +182,7 @@ class Reader:
         # A state from before the trace is drawn from its beginning on.
         node, at = row.node, max(row.at, self.story.start)
         if row.verb == "become" and node is not None:
-            self.ends(node, at)
+            self.end_role(node, at)
             self.part[node] = Part(node, at, row.role or "", row.term or 0, self.row_index)
         elif row.verb == "start" and node is not None:
             self.start(row, node, at, is_shown=is_shown)
@@ -201,29 +198,29 @@ class Reader:
 
     def start(self, row: Row, node: int, at: float, *, is_shown: bool) -> None:
         # For starts and crashes, the fingerprint is the number of the process's start.
-        life = int(row.fingerprint, 16)
+        count = int(row.fingerprint, 16)
         # A process that cannot read its write-ahead log stays down, and the number of its starts does not increase.
-        begins = life > self.life.get(node, 0)
-        self.life[node] = life
+        begins = count > self.start_count.get(node, 0)
+        self.start_count[node] = count
         if begins:
             self.up[node] = at
-        if is_shown and (life > 1 or not begins):
+        if is_shown and (count > 1 or not begins):
             kind = "start" if begins else "stays down"
             self.story.moments.append(Moment(kind, node, row.at, row.text, self.row_index))
 
     def crash(self, row: Row, node: int, at: float, *, is_shown: bool) -> None:
-        self.ends(node, at)
+        self.end_role(node, at)
         lives = self.story.lives
         # If its start is not in the trace, the process was up from the beginning.
         since = self.up.pop(node, self.story.start if node not in lives else None)
-        self.life[node] = int(row.fingerprint, 16)
+        self.start_count[node] = int(row.fingerprint, 16)
         lives.setdefault(node, [])
         if is_shown:
             if since is not None:
                 lives[node].append((since, at))
             self.story.moments.append(Moment("crash", node, row.at, row.text, self.row_index))
 
-    def ends(self, node: int, at: float) -> None:
+    def end_role(self, node: int, at: float) -> None:
         if (part := self.part.pop(node, None)) is not None:
             part.end = at
             self.story.parts.append(part)
@@ -234,11 +231,11 @@ class Reader:
             return
         sent = row.at if row.sent is None else row.sent
         message = Message(peer, node, sent, row.at, "received", row.text, self.row_index)
-        departure, message.promised = self.left(peer, node, row.text, sent)
+        was_sent, message.promised = self.take_sent(peer, node, row.text, sent)
         # A simulation that does not record has no texts, only fingerprints.
         key = (peer, node, sent, row.text or row.fingerprint)
         # A process may send equal messages twice. A message with a recorded send is no duplicate.
-        message.again = node != peer and key in self.arrived and not departure
+        message.again = node != peer and key in self.arrived and not was_sent
         self.arrived.add(key)
         self.story.messages.append(message)
 
@@ -249,13 +246,13 @@ class Reader:
         # The row belongs to the process where the message was lost: the sender, or else the receiver.
         sender, receiver, sent = (node, peer, row.at) if row.sent is None else (peer, node, row.sent)
         # Without the reason for the loss, the text is that of the row in which the message was sent.
-        said = re.sub(r"^(damaged|receiver down): ", "", row.text)
-        _, promised = self.left(sender, receiver, said, sent)
+        sent_text = re.sub(r"^(damaged|receiver down): ", "", row.text)
+        _, promised = self.take_sent(sender, receiver, sent_text, sent)
         message = Message(sender, receiver, sent, row.at, "lost", row.text, self.row_index, promised)
-        message.again = (sender, receiver, sent, said) in self.arrived
+        message.again = (sender, receiver, sent, sent_text) in self.arrived
         self.story.messages.append(message)
 
-    def left(self, sender: int, receiver: int, words: str, sent: float) -> tuple[bool, float | None]:
+    def take_sent(self, sender: int, receiver: int, words: str, sent: float) -> tuple[bool, float | None]:
         """Find and remove a sent message.
 
         Returns whether it was found, and, for a promise, when it was made.
@@ -307,8 +304,8 @@ class Reader:
         """Close all open states at the end. Sent messages that have not arrived are still under way."""
         story = self.story
         for node in story.nodes:
-            self.ends(node, inf)
-            # A process without any rows about its life was up all the time.
+            self.end_role(node, inf)
+            # A process without any start or crash was up all the time.
             since = self.up.get(node, story.start if node not in story.lives else None)
             if since is not None:
                 story.lives.setdefault(node, []).append((since, inf))
@@ -349,9 +346,9 @@ def fault(words: str, everybody: list[int]) -> Band:
     elif kind == "Bridge":
         label, of_links = f"cut: {listed(named.get('left', ()))} | {listed(named.get('right', ()))}", True
     elif "on" in fields:
-        label, of_links = f"{LINK_FAULTS.get(kind, kind)}{measured(fields)}{linked(fields['on'])}", True
+        label, of_links = f"{LINK_FAULTS.get(kind, kind)}{amounts_of(fields)}{link_label(fields['on'])}", True
     elif kind in NODE_FAULTS:
-        label = NODE_FAULTS[kind] + measured(fields)
+        label = NODE_FAULTS[kind] + amounts_of(fields)
     elif kind == "Heal":
         core = frozenset(named.get("core", ())) or everyone
         nodes, label = core, f"healed: {'all' if core == everyone else listed(core)}"
@@ -378,7 +375,7 @@ NODE_FAULTS = {
 }
 
 
-def measured(fields: dict[str, str]) -> str:
+def amounts_of(fields: dict[str, str]) -> str:
     words = ""
     if "rate" in fields:
         words += f" {float(fields['rate']):.0%}"
@@ -390,7 +387,7 @@ def measured(fields: dict[str, str]) -> str:
     return words
 
 
-def linked(on: str) -> str:
+def link_label(on: str) -> str:
     ends = dict(re.findall(r"(from|to): Some\((n\d+)\)", on))
     return f" {ends.get('from', 'all')} → {ends.get('to', 'all')}" if ends else ""
 
@@ -405,16 +402,16 @@ def name_of(words: str) -> str:
     if quoted := re.match(r"b?(['\"])(.*?)\1", words):
         return short(quoted[2], 14)
     if inner := re.match(r"(?:Raft\()?([A-Za-z_]\w*)", words):
-        return short(inner[1], 20) + answered(words)
+        return short(inner[1], 20) + decision_of(words)
     if in_tuple := re.match(r"[(\[{](['\"])(.*?)\1", words):
         return short(in_tuple[2], 14)
     return short(words, 14)
 
 
-def answered(words: str) -> str:
+def decision_of(words: str) -> str:
     """Return the decision in a vote, to add to its name; empty for other messages."""
-    if said := re.search(r"granted[:=] ?(true|false)|\b(granted|refused)$", words, flags=re.IGNORECASE):
-        return " yes" if said[0].lower().endswith(("true", "granted")) else " no"
+    if decision := re.search(r"granted[:=] ?(true|false)|\b(granted|refused)$", words, flags=re.IGNORECASE):
+        return " yes" if decision[0].lower().endswith(("true", "granted")) else " no"
     return ""
 
 

@@ -77,7 +77,7 @@ class Words:
     def all(self) -> Iterator[str]:
         """Yield the lines."""
         for at, event in events(self.choice):
-            yield self.cut(f"{at:12.6f}  {self.plain(self.said(event))}")
+            yield self.cut(f"{at:12.6f}  {self.plain(self.describe(event))}")
         yield from self.foot()
 
     def foot(self) -> Iterator[str]:
@@ -100,7 +100,7 @@ class Words:
         more = self.signs["more"]
         return line if len(line) <= room else line[: max(room - len(more), 0)] + more[:room]
 
-    def said(self, event: Event) -> str:
+    def describe(self, event: Event) -> str:
         """Return the description of an event."""
         text: str
         match event:
