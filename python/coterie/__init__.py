@@ -32,7 +32,8 @@
 #   _cli  ml                                                      the commands; estimators on arrays
 #   aio  array  bag  client  joblib  metrics  tasks  testing  textbook
 #   _engine                                                       where work runs; graphs on Dask and Ray
-#   _cluster  _pool  balance  check  sim
+#   _cluster  _pool  check  sim
+#   balance
 #   ring
 #   _base  raft                                                   `_base`: sizes, types, addresses, durable writes
 #   _coterie  exceptions  protocol                                `_coterie`: the compiled module, see `src/lib.rs`
@@ -49,7 +50,7 @@ from __future__ import annotations
 
 import sys
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from coterie import client as client
 from coterie._base import former
@@ -203,13 +204,13 @@ _MODULES = (
 former.install()
 
 
-def _load(name: str) -> Any:
+def _load(name: str) -> object:
     # The compiled module is loaded on first use, so that `import coterie` stays fast. Pytest imports the
     # plugins of all installed packages at every start, and must not pay for unused features.
     if name in _MODULES or name in _OPTIONAL_MODULES:
         return import_module(f"coterie.{name}")
     if name in _LAZY_NAMES:
-        value: Any = getattr(import_module(_LAZY_NAMES[name]), name)
+        value = getattr(import_module(_LAZY_NAMES[name]), name)
     elif name == "__version__":
         # From the compiled module: reading the package's metadata would take milliseconds.
         value = import_module("coterie._coterie").version()

@@ -28,10 +28,11 @@ from urllib.parse import parse_qs
 from coterie._cluster.client.arguments import address as checked_address, refused
 from coterie._cluster.member import measurements
 from coterie._cluster.member.member import Member
+from coterie._cluster.member.reports import Latency
 from coterie._pool.asynchronous import Pool as AsyncPool
 from coterie._pool.executor import Executor
 from coterie._pool.pool import Pool
-from coterie.balance import Balancer
+from coterie.balance import BackendStats, Balancer
 from coterie.balance._proxy import Proxy
 from coterie.exceptions import ConfigError
 
@@ -41,9 +42,9 @@ __all__ = ["MetricsServer", "register", "serve"]
 #: The objects that can be measured.
 Source: TypeAlias = Member | Pool | AsyncPool | Executor | Balancer[Any] | Proxy
 
-# Each returns what is wrong with a member, or an empty text.
+# Each probe returns a member's problem, or an empty string.
 _PROBES = {
-    "/health": measurements.complaint,
+    "/health": measurements.why_not_healthy,
     "/livez": measurements.why_not_alive,
     "/readyz": measurements.why_not_ready,
 }
@@ -67,17 +68,17 @@ class _Metric(NamedTuple):
 
 
 class _Measured(NamedTuple):
-    """A source, the label and the name that tell it from others, and the function that reads it."""
+    """A source, the label and the name that distinguish it, and the function that reads it."""
 
     # A registry lives as long as the program, and must not keep a pool's processes alive.
-    source: weakref.ref[Any]
+    source: weakref.ref[Source]
     label: str
     name: str
     read: Callable[[Any, str], Iterable[_Metric]]
 
 
 class _Collector:
-    """Reads the metrics of several sources at each scrape. The samples of a name belong together."""
+    """Reads the metrics of several sources at each scrape. Samples with the same name are merged into one metric."""
 
     def __init__(self) -> None:
         self._measured: list[_Measured] = []
@@ -100,20 +101,24 @@ class _Collector:
                 metrics.setdefault(metric.name, metric._replace(samples=[])).samples.extend(metric.samples)
         return list(metrics.values())
 
-    def describe(self) -> Iterator[Any]:
+    def describe(self) -> Iterator[object]:
         """Yield all metrics for ``prometheus_client``, which finds them by these names for ``?name[]=``."""
-        for metric in self.read():
-            family = import_module("prometheus_client.core").Metric(metric.name, metric.text, metric.kind)
-            for sample in metric.samples:
-                family.add_sample(*sample)
-            yield family
+        return map(_family, self.read())
 
-    def collect(self) -> Iterator[Any]:
+    def collect(self) -> Iterator[object]:
         """Yield the metrics that are known now, for ``prometheus_client``."""
-        return (family for family in self.describe() if family.samples)
+        return (_family(metric) for metric in self.read() if metric.samples)
 
 
-_registered: weakref.WeakKeyDictionary[Any, _Collector] = weakref.WeakKeyDictionary()
+def _family(metric: _Metric) -> object:
+    """Convert a metric for ``prometheus_client``."""
+    family = import_module("prometheus_client.core").Metric(metric.name, metric.text, metric.kind)
+    for sample in metric.samples:
+        family.add_sample(*sample)
+    return family
+
+
+_registered: weakref.WeakKeyDictionary[object, _Collector] = weakref.WeakKeyDictionary()
 _registering = threading.Lock()
 
 
@@ -300,9 +305,9 @@ def _measure(source: Source, name: str) -> _Measured:
         case Member():
             if name:
                 raise ConfigError("name= is for pools and balancers: a member has its own name")
-            status = measurements.read(source)
+            values = measurements.read(source)
             # Like a counter of Prometheus, the number of leader changes begins at 0.
-            read = partial(_member, first_term=status["term"] if status else 0)
+            read = partial(_member, first_term=values.status["term"] if values else 0)
             return _Measured(weakref.ref(source), "member", source.name, read)
         case Pool() | AsyncPool() | Executor():
             return _Measured(weakref.ref(source), "pool", name or source.stats().name, _pool)
@@ -323,17 +328,16 @@ def _counter(name: str, text: str, value: float | None, /, **labels: str) -> _Me
     return _Metric(name, "counter", text, samples)
 
 
-def _latency(latency: dict[str, Any] | None, /, **labels: str) -> _Metric:
+def _latency(latency: Latency | None, /, **labels: str) -> _Metric:
     """Return the histogram of a member's reads and writes."""
     name, samples = "coterie_request_duration_seconds", []
-    for kind in ("read", "write"):
-        if latency is None:
-            break
-        own, counts = labels | {"kind": kind}, list(itertools.accumulate(latency[kind]["counts"]))
-        for bound, count in zip([*map(str, map(float, latency["bounds"])), "+Inf"], counts, strict=True):
-            samples.append(_Sample(f"{name}_bucket", own | {"le": bound}, float(count)))
-        samples.append(_Sample(f"{name}_sum", own, float(latency[kind]["sum"])))
-        samples.append(_Sample(f"{name}_count", own, float(counts[-1])))
+    if latency is not None:
+        for kind, histogram in (("read", latency["read"]), ("write", latency["write"])):
+            own, counts = labels | {"kind": kind}, list(itertools.accumulate(histogram["counts"]))
+            for bound, count in zip([*map(str, map(float, latency["bounds"])), "+Inf"], counts, strict=True):
+                samples.append(_Sample(f"{name}_bucket", own | {"le": bound}, float(count)))
+            samples.append(_Sample(f"{name}_sum", own, float(histogram["sum"])))
+            samples.append(_Sample(f"{name}_count", own, float(counts[-1])))
     return _Metric(
         name, "histogram", "Time from a request to its answer, without watches and locks.", samples
     )
@@ -343,40 +347,42 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
     """Return a member's own metrics, and the store's metrics as confirmed by a majority."""
     values = measurements.read(member)
     if values is None:
-        return  # it has stopped, as /health says
-    who = {"member": name}
-    gauge, counter = partial(_gauge, **who), partial(_counter, **who)
-    yield gauge("etcd_server_has_leader", "Whether the member knows a leader.", values["leader"] is not None)
-    yield gauge("etcd_server_is_leader", "Whether the member is the leader.", values["role"] == "leader")
-    yield gauge("etcd_server_is_learner", "Whether the member is an observer.", values["role"] == "observer")
+        return  # it has stopped, which /health reports
+    status, report, store, archive = values
+    labels = {"member": name}
+    gauge, counter = partial(_gauge, **labels), partial(_counter, **labels)
+    yield gauge("etcd_server_has_leader", "Whether the member knows a leader.", status["leader"] is not None)
+    yield gauge("etcd_server_is_leader", "Whether the member is the leader.", status["role"] == "leader")
+    yield gauge("etcd_server_is_learner", "Whether the member is an observer.", status["role"] == "observer")
     text = "Raft terms since the metrics server started. Each term has at most one leader."
-    yield counter("etcd_server_leader_changes_seen", text, max(0, values["term"] - first_term))
+    yield counter("etcd_server_leader_changes_seen", text, max(0, status["term"] - first_term))
     yield gauge(
-        "etcd_server_proposals_committed_total", "The last committed entry of the log.", values["commit"]
+        "etcd_server_proposals_committed_total", "The last committed entry of the log.", status["commit"]
     )
     yield gauge(
-        "etcd_server_proposals_applied_total", "The last applied entry of the log.", values["applied"]
+        "etcd_server_proposals_applied_total", "The last applied entry of the log.", status["applied"]
     )
-    yield gauge("etcd_server_proposals_pending", "Requests that wait at the member.", values["pending"])
-    yield gauge("etcd_server_quota_backend_bytes", "The quota of the store.", values["quota"])
-    others = [each for each in values["members"] if each["id"] != values["id"]]
+    yield gauge("etcd_server_proposals_pending", "Requests that wait at the member.", status["pending"])
+    yield gauge("etcd_server_quota_backend_bytes", "The quota of the store.", report.get("quota"))
+    others = [each for each in status["members"] if each["id"] != status["id"]]
     peers = "etcd_network_active_peers"
-    links = [_Sample(peers, who | {"Remote": each["name"]}, float(each["connected"])) for each in others]
+    links = [_Sample(peers, labels | {"Remote": each["name"]}, float(each["connected"])) for each in others]
     yield _Metric(peers, "gauge", "Whether there is a connection to the other member.", links)
-    yield _latency(values["latency"], **who)
-    yield gauge("etcd_debugging_mvcc_watcher_total", "Watches that the member serves.", values["watches"])
-    yield gauge("coterie_client_connections", "Open connections of clients.", values["connections"])
-    yield counter("coterie_disk_syncs", "Syncs of the write-ahead log.", values["syncs"])
+    yield _latency(report.get("latency"), **labels)
+    yield gauge("etcd_debugging_mvcc_watcher_total", "Watches that the member serves.", report.get("watches"))
+    yield gauge("coterie_client_connections", "Open connections of clients.", report.get("connections"))
+    yield counter("coterie_disk_syncs", "Syncs of the write-ahead log.", status["syncs"])
     yield gauge(
-        "coterie_disk_free_bytes", "Free space on the disk with the member's data.", values["disk_free"]
+        "coterie_disk_free_bytes", "Free space on the disk with the member's data.", report.get("disk_free")
     )
     text = "The time of the fastest of the last three syncs, or of a longer one that still runs."
     yield gauge(
-        "coterie_disk_sync_seconds", text, max(values["sync_seconds"] or 0, values["syncing_for"] or 0)
+        "coterie_disk_sync_seconds",
+        text,
+        max(report.get("sync_seconds") or 0, report.get("syncing_for") or 0),
     )
-    for kind, count in values["network"].items():
+    for kind, count in status["network"].items():
         yield counter(f"coterie_network_{kind}", f"Connections, frames or bytes: {kind}.", count)
-    store = values["store"]
     yield gauge("coterie_has_majority", "Whether a majority confirms the leader.", store is not None)
     yield gauge("etcd_mvcc_db_total_size_in_bytes", "The size of the store.", store and store.size)
     yield gauge("coterie_store_revision", "The revision of the store.", store and store.revision)
@@ -384,27 +390,28 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
     yield gauge("coterie_store_leases", "Leases.", store and store.leases)
     text = "Whether the store refuses new data, because it was full."
     yield gauge("coterie_store_alarm", text, store and store.alarm)
-    archive = values["archive"]
     yield gauge("coterie_archive_runs", "Whether a process archives the cluster.", archive and archive.runs)
     text = "Whether changes are missing in the archive."
     yield gauge("coterie_archive_has_gap", text, archive and bool(archive.gap))
 
 
-def _pool(pool: Any, name: str) -> Iterator[_Metric]:
+def _pool(pool: Pool | AsyncPool | Executor, name: str) -> Iterator[_Metric]:
     stats = pool.stats()
-    who = {"pool": name}
-    yield _counter("coterie_pool_items", "Items that are done.", stats.done, **who)
-    yield _gauge("coterie_pool_waiting", "Items that wait.", stats.waiting, **who)
-    yield _gauge("coterie_pool_workers", "Workers that run.", len(stats.workers), **who)
-    yield _counter("coterie_pool_deaths", "Workers that have died.", stats.deaths, **who)
+    labels = {"pool": name}
+    yield _counter("coterie_pool_items", "Items that are done.", stats.done, **labels)
+    yield _gauge("coterie_pool_waiting", "Items that wait.", stats.waiting, **labels)
+    yield _gauge("coterie_pool_workers", "Workers that run.", len(stats.workers), **labels)
+    yield _counter("coterie_pool_deaths", "Workers that have died.", stats.deaths, **labels)
     for kind in ("user_code", "pickling", "transport"):
         text = f"Seconds that workers have spent on {kind.replace('_', ' ')}."
-        yield _counter(f"coterie_pool_{kind}_seconds", text, getattr(stats, kind), **who)
-    yield _gauge("coterie_pool_memory_bytes", "Shared memory in use.", stats.memory_used, **who)
-    yield _gauge("coterie_pool_memory_limit_bytes", "Limit of the shared memory.", stats.memory_limit, **who)
+        yield _counter(f"coterie_pool_{kind}_seconds", text, getattr(stats, kind), **labels)
+    yield _gauge("coterie_pool_memory_bytes", "Shared memory in use.", stats.memory_used, **labels)
+    yield _gauge(
+        "coterie_pool_memory_limit_bytes", "Limit of the shared memory.", stats.memory_limit, **labels
+    )
 
 
-def _balancer(balancer: Any, name: str) -> Iterator[_Metric]:
+def _balancer(balancer: Balancer[str], name: str) -> Iterator[_Metric]:
     backends = balancer.stats().backends.items()
     for make, metric, text, value in (
         (_counter, "picks", "Requests that were given to the backend.", attrgetter("picks")),
@@ -419,7 +426,7 @@ def _balancer(balancer: Any, name: str) -> Iterator[_Metric]:
             yield make(f"coterie_balancer_{metric}", text, value(each), balancer=name, backend=str(backend))
 
 
-def _is_active(backend: Any) -> bool:
+def _is_active(backend: BackendStats) -> bool:
     return backend.state in ("active", "warming")
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 import coterie
+from coterie._cluster.member.member import runtime_of
 from coterie.exceptions import CoterieError
 from records import Records
 from workload import Clients, Plan, watch
@@ -64,7 +65,7 @@ def look(settings: dict[str, Any], member: coterie.Member) -> None:
     while True:
         time.sleep(LOOK)
         try:
-            member._raise_if_failed()
+            runtime_of(member).raise_if_failed()
         except CoterieError as error:
             fail(settings, error)
 

@@ -1,1 +1,1 @@
-"""What all parts of the package share: sizes, types, addresses, durable writes, hooks for forks, and how names are exported."""
+"""Shared helpers: sizes, types, addresses, durable writes, fork hooks, and the export of public names."""

@@ -20,7 +20,7 @@ async def in_thread(function: Callable[[], _T]) -> _T:
 
     A cancellation takes effect when the call has ended, so that the caller can undo it and nothing stays half started.
     """
-    # Register again for each call, so that the threads finish before the functions of `atexit` close what they use.
+    # Register again for each call, so that the threads finish before the functions of `atexit` close their resources.
     atexit.unregister(_coterie.awaitable_join)
     atexit.register(_coterie.awaitable_join)
     future: asyncio.Future[_T] = _coterie.awaitable_call(function)

@@ -51,20 +51,22 @@ def make_directories(path: Path, mode: int = 0o777) -> None:
         sync_directory(each.parent)
 
 
-def write_durably(path: Path, content: bytes) -> None:
-    """Atomically write a file that only this user can read."""
+def write_durably(path: Path, content: bytes, mode: int = 0o600) -> None:
+    """Atomically write a file. By default, only this user can read it."""
     # In the same directory, because a rename is atomic only within one file system.
-    beside = path.with_name(f".{path.name}")
+    temporary = path.with_name(f".{path.name}")
     try:
-        with os.fdopen(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+        # The mode applies only to a new file, and a leftover one may be readable by other users.
+        temporary.unlink(missing_ok=True)
+        with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
             file.write(content)
             file.flush()
             # Before the rename, or a power loss could leave the name without its content.
             sync(file.fileno())
-        beside.replace(path)
+        temporary.replace(path)
     except BaseException:
-        # On a full disk, each attempt would leave another part behind.
+        # On a full disk, each attempt would leave another partial file behind.
         with contextlib.suppress(OSError):
-            beside.unlink()
+            temporary.unlink()
         raise
     sync_directory(path.parent)

@@ -1,4 +1,4 @@
-"""How public modules export the names that private modules define."""
+"""Lets public modules export the names that private modules define."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def public(module: str) -> Callable[[_Class], _Class]:
 
     def publish(kind: _Class) -> _Class:
         # `typing.get_type_hints` would look for the names in annotations in the public module.
-        annotations: dict[str, Any] = kind.__annotations__
+        annotations = kind.__annotations__
         for name, hint in annotations.items():
             text = hint.__forward_arg__ if isinstance(hint, ForwardRef) else hint
             if isinstance(text, str):
@@ -40,9 +40,9 @@ def publish_classes(package: str) -> None:
 
 
 def import_on_use(module: str, homes: Mapping[str, str]) -> Callable[[str], Any]:
-    """The ``__getattr__`` of a module that imports each name from its home when it is first used."""
+    """Return a ``__getattr__`` for `module`, which imports each name on first use from its module in `homes`."""
 
-    def load(name: str) -> Any:
+    def load(name: str) -> object:
         if name not in homes:
             raise AttributeError(f"module {module!r} has no attribute {name!r}")
         value = getattr(import_module(homes[name]), name)

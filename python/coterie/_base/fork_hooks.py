@@ -1,4 +1,4 @@
-"""Importing this makes every fork wait until the threads of pools and proxies have left Python code."""
+"""Importing this module makes every fork wait until the threads of pools and proxies have left Python code."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from coterie._coterie import pool_hold, pool_pin, pool_resume
 # Seconds to wait for these threads. A callback or a task of the user may keep them busy for longer.
 _TIMEOUT = 0.2
 # Whether the garbage collector was on, for each fork that is under way.
-_collected: list[bool] = []
+_gc_was_enabled: list[bool] = []
 
 
 def _before_fork() -> None:
-    # The garbage collector might find an old pool, whose end waits for the threads that are held here.
-    _collected.append(gc.isenabled())
+    # The garbage collector might find an old pool, whose finalizer waits for the threads that are held here.
+    _gc_was_enabled.append(gc.isenabled())
     gc.disable()
     pool_hold(_TIMEOUT)
     # After the hold, so that the pools' threads make no further views of shared memory before the fork.
@@ -24,7 +24,7 @@ def _before_fork() -> None:
 
 def _after_fork(*, child: bool = False) -> None:
     pool_resume(child)
-    if _collected.pop():
+    if _gc_was_enabled.pop():
         gc.enable()
 
 

@@ -6,7 +6,6 @@ import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
-from typing import Any
 
 # A former module or package, and the modules in which its names are now, all below `coterie`. The first match counts.
 _HOMES = {
@@ -17,7 +16,6 @@ _HOMES = {
     "_histories": ("check",),
     "_member": ("",),
     "_proxy": ("balance",),
-    "array._elsewhere": ("array._core.remote",),
     "array._standard": ("array._routines.array_api",),
     "array._xarray": ("array._interop.xarray",),
     **{f"array._{name}": ("array",) for name in ("dask", "files", "running", "statistics", "storing")},
@@ -41,7 +39,7 @@ class FormerModules:
         return None
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        def search(name: str) -> Any:
+        def search(name: str) -> object:
             for home in () if name.startswith("__") else spec.loader_state:
                 if (value := getattr(import_module(f"coterie.{home}".rstrip(".")), name, None)) is not None:
                     return value

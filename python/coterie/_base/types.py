@@ -49,7 +49,7 @@ def checked_weight(item: object, weight: SupportsFloat) -> float:
 def weighed(
     items: Iterable[Item] | Mapping[Item, float], weights: Weights[Item] | None, kind: str
 ) -> list[tuple[Item, SupportsFloat]]:
-    """Return pairs of an item and its unchecked weight. `kind` is what error messages call an item."""
+    """Return pairs of an item and its unchecked weight. `kind` is the word for an item in error messages."""
     # Each character would become an item.
     if isinstance(items, (str, bytes)):
         raise TypeError(f"{kind}s is one {type(items).__name__}, not several {kind}s; put it into a list")
@@ -71,9 +71,9 @@ def weighed(
     if weights is None:
         return [(item, 1) for item in items]
     if isinstance(weights, Mapping):
-        strangers = [item for item in weights if item not in known]
-        if strangers:
-            raise ConfigError(f"weights names {strangers[0]!r}, which is not among the {kind}s")
+        unknown = [item for item in weights if item not in known]
+        if unknown:
+            raise ConfigError(f"weights names {unknown[0]!r}, which is not among the {kind}s")
         return [(item, weights.get(item, 1)) for item in items]
     return _paired(items, weights, kind)
 

@@ -6,7 +6,6 @@ import argparse
 import base64
 import json
 import sys
-from typing import Any
 
 from coterie._cli._shared import DEFAULT_URL, add_trust, default_url, positive, trust
 from coterie._cluster.client.values import Entry
@@ -61,7 +60,7 @@ def print_entry(args: argparse.Namespace, entry: Entry, *, has_value: bool = Tru
     print(json.dumps(fields | {name: getattr(entry, name) for name in numbers}))
 
 
-def json_fields(columns: dict[str, bytes]) -> dict[str, Any]:
+def json_fields(columns: dict[str, bytes]) -> dict[str, str]:
     """Return bytes as fields of JSON: as text, or under a name with ``_base64`` if they are not UTF-8."""
     fields = {}
     for name, data in columns.items():

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from coterie._cluster.connect.environment import completed, variable
+from coterie._cluster.member.dialer import Dialer
 from coterie.exceptions import ConfigError
 
 DEFAULT_URL = "coterie://127.0.0.1:7433"
@@ -31,7 +32,7 @@ _PYTHON_ADVICE = re.compile(r"pass it as `secret`; `connect` reads COTERIE_SECRE
 
 
 class Parser(argparse.ArgumentParser):
-    """Warns of a second value for an option that takes one. It is no error, because scripts override options so."""
+    """Warns of a second value for an option that takes one. It is not an error, because scripts override options that way."""
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
@@ -43,7 +44,7 @@ class _Once(argparse.Action):
         self,
         parser: argparse.ArgumentParser,
         args: argparse.Namespace,
-        value: Any,
+        value: object,
         option: str | None = None,
     ) -> None:
         given = vars(args).setdefault("given", {})
@@ -52,6 +53,11 @@ class _Once(argparse.Action):
                 f"{parser.prog}: warning: {option} takes one value, so only its last counts", file=sys.stderr
             )
         setattr(args, self.dest, value)
+
+
+def actions_of(command: argparse.ArgumentParser) -> list[argparse.Action]:
+    """Return the parser's own list of its arguments and options."""
+    return command._actions  # noqa: SLF001 - argparse has no public way to list them
 
 
 def default_url() -> str:
@@ -109,25 +115,28 @@ def add_source(command: argparse.ArgumentParser, dest: str, *, metavar: str, tex
 def with_url_option(command: argparse.ArgumentParser, words: Sequence[str]) -> list[str]:
     """Return a command's words with `--url` in place of a first argument that begins with coterie://.
 
-    It also removes the argument of `add_source` if the words have none for it.
+    It also removes the argument of `add_source` from the parser if the words have no value for it.
     """
     # The address cannot be an optional argument: argparse would misread an option between it and the next one.
     words, arguments = [*words], _arguments(command, words)
     own = words[: words.index("--")] if "--" in words else words
     has_url = any(word.partition("=")[0] in ("--u", "--ur", "--url") for word in own)
     first = words[arguments[0]] if arguments and arguments[0] < len(own) else ""
-    if first.startswith("coterie://") and not has_url and "--url" in command._option_string_actions:
+    takes_url = any("--url" in action.option_strings for action in actions_of(command))
+    if first.startswith("coterie://") and not has_url and takes_url:
         words[arguments[0]], has_url = f"--url={first}", True
     source = command.get_default("source_argument")
     # A word such as the `verify` of `URL|verify` is never the second argument.
     if source is not None and (has_url or (len(arguments) == 1 and first not in source.metavar.split("|"))):
-        command._actions.remove(source)
+        actions_of(command).remove(source)
     return words
 
 
 def _arguments(command: argparse.ArgumentParser, words: Sequence[str]) -> list[int]:
     """Return the positions of the words that are neither options nor their values."""
-    options = [option for option, action in command._option_string_actions.items() if action.nargs != 0]
+    options = [
+        option for action in actions_of(command) if action.nargs != 0 for option in action.option_strings
+    ]
     positions, is_value = list[int](), False
     for position, word in enumerate(words):
         if word == "--":
@@ -195,13 +204,18 @@ def trust(args: argparse.Namespace) -> dict[str, Any]:
     return completed(url, secret=args.secret_file, tls=files if all(files) else None)
 
 
+def dialer_of(args: argparse.Namespace, timeout: float | None = None, cluster: str | None = None) -> Dialer:
+    """Return the client settings in a command's options. `timeout` and `cluster` replace their options."""
+    return Dialer(timeout or args.timeout, args.cluster if cluster is None else cluster, **trust(args))
+
+
 def positive(text: str, unit: str = "seconds") -> float:
     """Return a positive number, for an option."""
     try:
         value = float(text)
     except ValueError:
         value = 0.0
-    # Written this way round, it also refuses NaN.
+    # The negated comparison also refuses NaN.
     if not 0 < value < math.inf:
         raise argparse.ArgumentTypeError(f"{text!r} is not a positive number of {unit}")
     return value
@@ -236,7 +250,7 @@ def _pair(peer: str) -> tuple[str, str]:
 
 
 def with_variables(message: str, args: argparse.Namespace) -> str:
-    """Return an error message about the secret with the variables from which a command takes it."""
+    """Return an error message about the secret with the names of the environment variables that commands read."""
     path = variable("SECRET_FILE")
     if path and getattr(args, "secret_file", None) in (None, path):
         message = re.sub(r"^secret: ", "COTERIE_SECRET_FILE: ", message)
@@ -247,7 +261,7 @@ def with_variables(message: str, args: argparse.Namespace) -> str:
 
 def with_options(message: str, command: argparse.ArgumentParser) -> str:
     """Return an error message of `Member` or `connect` with the command's options in place of parameters."""
-    arguments = {action.dest: action for action in command._actions}
+    arguments = {action.dest: action for action in actions_of(command)}
     names = {name: action.option_strings[-1] for name, action in arguments.items() if action.option_strings}
     # Only if this command has such an option.
     names |= {name: option for name, option in _OPTION_FOR.items() if option.split(",")[0] in names.values()}

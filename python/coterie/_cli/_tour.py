@@ -20,6 +20,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from types import ModuleType
 from typing import Any, TypeAlias
 
 from coterie import balance, raft, sim
@@ -36,14 +37,14 @@ def ring() -> Output:
     """Consistent hashing: 100,000 keys, while a node is added and another one removed."""
     keys = [f"user:{number}" for number in range(100_000)]
     nodes = [f"cache-{number}" for number in range(1, 7)]
-    placed = ConsistentHash(nodes[:5])
+    hashed = ConsistentHash(nodes[:5])
     started = time.perf_counter()
-    owners = [placed.get_many(keys)]
+    owners = [hashed.get_many(keys)]
     seconds = time.perf_counter() - started
-    placed.add_node("cache-6")
-    owners.append(placed.get_many(keys))
-    placed.remove_node("cache-2")
-    owners.append(placed.get_many(keys))
+    hashed.add_node("cache-6")
+    owners.append(hashed.get_many(keys))
+    hashed.remove_node("cache-2")
+    owners.append(hashed.get_many(keys))
     yield f"Looking up the nodes of {len(keys):,} keys took {seconds * 1e3:.1f} ms."
     counts = [Counter(each) for each in owners]
     rows = [[node, *(count.get(node, "–") for count in counts)] for node in nodes]
@@ -79,7 +80,7 @@ def pickers() -> Output:
             arrival += gaps.expovariate(66)
             while running and running[0][0] <= arrival:
                 now, backend, latency = heapq.heappop(running)
-                # The balancer hears of answers in the order of their times, with its clock set to each.
+                # Report the answers in the order of their times, and set the balancer's clock to each time.
                 picker.done(backend, latency, latency < 0.2)  # slower requests count as failed
             now = arrival
             backend = picker.pick(f"user:{number % 100}")
@@ -156,10 +157,10 @@ def consensus() -> Output:
     yield act("repaired", 0.05)
     world.check()
     answers = {text: world.answer(request) for text, request in asked.items()}
-    said = "; ".join(
+    replies = "; ".join(
         f"{text}: {answer and (answer.error or answer.value)}" for text, answer in answers.items()
     )
-    yield f"The clients that wrote values were told: {said}. With the same seed, all this is the same on every machine."
+    yield f"The clients that wrote values were told: {replies}. With the same seed, all this is the same on every machine."
 
 
 # The picture's size in characters, and the greatest number of iterations for each point.
@@ -235,7 +236,7 @@ def members() -> Output:
                 wait_for(ENOUGH)
                 leader, killed = cluster.wait_for_leader(), time.perf_counter()
                 cluster.kill(leader)
-                heir, elected = cluster.wait_for_leader(WRITE_TIMEOUT), time.perf_counter()
+                successor, elected = cluster.wait_for_leader(WRITE_TIMEOUT), time.perf_counter()
                 wait_for(len(waits) + ENOUGH)
             finally:
                 # Also after an exception, or the executor would wait for the writers forever.
@@ -247,7 +248,7 @@ def members() -> Output:
 
     yield (
         f"{WRITERS} clients write one key after another. The leader was n{leader}, until its process was killed. "
-        f"{(elected - killed) * 1e3:.0f} ms later, n{heir} was the leader."
+        f"{(elected - killed) * 1e3:.0f} ms later, n{successor} was the leader."
     )
     before = [end - began for began, end in waits.values() if end < killed]
     after = [end - began for began, end in waits.values() if end >= killed]
@@ -275,7 +276,7 @@ def arrays() -> Output:
         return
     numbers = np.random.default_rng(0).random(10_000_000)
     x = da.from_array(numbers, chunks=1_000_000)
-    formulas: dict[str, Callable[[Any, Any], Any]] = {
+    formulas: dict[str, Callable[[ModuleType, Any], Any]] = {
         "sum(x)": lambda _xp, x: x.sum(),
         "mean(sin²x + cos²x)": lambda xp, x: (xp.sin(x) ** 2 + xp.cos(x) ** 2).mean(),
         "std((2x + 1)x - 3)": lambda _xp, x: ((2 * x + 1) * x - 3).std(),
@@ -304,11 +305,11 @@ def run(*, plain: bool = False) -> None:
     try:
         for number, chapter in enumerate(CHAPTERS, 1):
             print(f"\n{bold}{wrapped(f'{number}. {chapter.__doc__}')}{usual}\n")
-            for said in chapter():
-                if isinstance(said, str):
-                    print(wrapped(said))
+            for output in chapter():
+                if isinstance(output, str):
+                    print(wrapped(output))
                     continue
-                titles, *lines = aligned(said)
+                titles, *lines = aligned(output)
                 print(f"{bold}{titles}{usual}", *lines, sep="\n")
     finally:
         logger.setLevel(level)

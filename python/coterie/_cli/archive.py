@@ -12,9 +12,9 @@ from coterie._cli._shared import (
     add_source,
     add_trust,
     counted,
+    dialer_of,
     log_to_stderr,
     positive,
-    trust,
 )
 from coterie._cluster.operations import archive, archive_reader, backups
 from coterie.exceptions import ConfigError
@@ -88,7 +88,7 @@ def run(args: argparse.Namespace) -> int:
             raise ConfigError("--accept-gaps is for `coterie archive verify`")
         log_to_stderr()
         every, keep = (args.every or 24) * 3600, args.keep and args.keep * 86_400
-        archive.follow(args.source, args.place, every, keep, cluster=args.cluster, **trust(args))
+        archive.follow(args.source, args.place, every, keep, dialer_of(args, archive.TIMEOUT))
         return 0
     if args.every or args.keep:
         raise ConfigError("--every and --keep are for archiving: verify changes nothing")

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from coterie import _coterie
-from coterie._cli._shared import add_notes, add_source, add_trust, counted, positive, trust, whole_number
+from coterie._cli._shared import add_notes, add_source, add_trust, counted, dialer_of, positive, whole_number
 from coterie._cluster.connect.environment import variable
 from coterie._cluster.operations import backups
 from coterie.exceptions import ConfigError
@@ -32,7 +32,7 @@ def declare(command: argparse.ArgumentParser) -> None:
         "and no keys that are attached to a lease."
     )
     add_notes(command, _NOTES)
-    # Errors call a directory `data_dir`, which is left out of the message for an argument of this name.
+    # Errors name the parameter `data_dir`, which `with_options` removes for a positional argument of that name.
     add_source(
         command,
         "data_dir",
@@ -88,7 +88,7 @@ def _back_up(args: argparse.Namespace, file: str) -> tuple[int, int, int]:
     if args.quota is not None:
         raise ConfigError("--quota is for a backup from a directory: a running cluster knows its quota")
     cluster = args.cluster or variable("CLUSTER") or "coterie"
-    return backups.back_up(args.data_dir, file, args.timeout or 30.0, cluster, trust(args))
+    return backups.back_up(args.data_dir, file, dialer_of(args, args.timeout or 30.0, cluster))
 
 
 def _back_up_directory(args: argparse.Namespace, file: str) -> tuple[int, int, int]:

@@ -28,7 +28,7 @@ def declare(command: argparse.ArgumentParser) -> None:
     )
     add_notes(command, _NOTES)
     command.add_argument(
-        "folder", metavar="DIRECTORY", help="directory for the certificates; keep authority-key.pem secret"
+        "directory", metavar="DIRECTORY", help="directory for the certificates; keep authority-key.pem secret"
     )
     command.add_argument(
         "names",
@@ -40,7 +40,7 @@ def declare(command: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Create certificates, and print the options that pass them to a member."""
-    directory = Path(directory_path("folder", args.folder))
+    directory = Path(directory_path("directory", args.directory))
     for each in args.names:
         name, _, listed = each.partition("=")
         hosts = tuple(listed.split(",")) if listed else LOOPBACK

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Mapping
-from typing import Any
 
 from coterie._cli import COMMANDS
+from coterie._cli._shared import actions_of
 
 
 def declare(command: argparse.ArgumentParser) -> None:
@@ -31,13 +31,16 @@ def run(args: argparse.Namespace) -> int:
 
 def _options(command: argparse.ArgumentParser) -> list[argparse.Action]:
     return [
-        action for action in command._actions if action.option_strings and action.help != argparse.SUPPRESS
+        action for action in actions_of(command) if action.option_strings and action.help != argparse.SUPPRESS
     ]
 
 
-def _positional_choices(command: argparse.ArgumentParser) -> list[Any]:
+def _positional_choices(command: argparse.ArgumentParser) -> list[str]:
     return [
-        choice for action in command._actions if not action.option_strings for choice in action.choices or ()
+        choice
+        for action in actions_of(command)
+        if not action.option_strings
+        for choice in action.choices or ()
     ]
 
 
@@ -81,7 +84,7 @@ def _fish(commands: Mapping[str, argparse.ArgumentParser]) -> str:
     for name, command in commands.items():
         lines.append(f"complete -c coterie -n __fish_use_subcommand -f -a {name} -d {quoted(COMMANDS[name])}")
         seen = f"complete -c coterie -n '__fish_seen_subcommand_from {name}'"
-        positional = [str(choice) for choice in _positional_choices(command)]
+        positional = _positional_choices(command)
         if positional:
             lines.append(f"{seen} -f -a {quoted(' '.join(positional))}")
         for action in _options(command):

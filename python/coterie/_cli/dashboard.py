@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 
-from coterie._cli._shared import add_cluster, add_notes, add_trust, trust, whole_number
+from coterie._cli._shared import add_cluster, add_notes, add_trust, dialer_of, whole_number
 from coterie._cluster.operations.dashboard.overview import Overview
 from coterie._cluster.operations.dashboard.server import DashboardServer
 from coterie.exceptions import ConfigError
@@ -42,7 +42,7 @@ def declare(command: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Print the page's address, and serve it."""
-    overview = Overview(args.url, args.timeout, args.cluster, trust(args))
+    overview = Overview(args.url, dialer_of(args))
     try:
         server = DashboardServer(overview, args.port or 0)
     except (OSError, OverflowError) as error:

@@ -1,4 +1,4 @@
-"""`coterie doctor`: prints what is wrong with a cluster."""
+"""`coterie doctor`: prints the problems of a cluster."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import argparse
 import json
 from pathlib import Path
 
-from coterie._cli._shared import add_cluster, add_notes, add_trust, positive, trust
+from coterie._cli._shared import add_cluster, add_notes, add_trust, dialer_of, positive
 from coterie._cluster.operations import doctor
 from coterie.exceptions import ConfigError
 
@@ -74,13 +74,11 @@ def declare(command: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print what is wrong with a cluster, and what to do."""
+    """Print the problems of a cluster, each with a suggested command."""
     for data_dir in args.data_dir:
         if not Path(data_dir, "member.json").is_file():
             raise ConfigError(f"--data-dir is {data_dir!r}, which is not the data directory of a member")
-    findings, summary = doctor.examine(
-        args.url, args.timeout, args.cluster, trust(args), args.data_dir, args.upgrade_time
-    )
+    findings, summary = doctor.examine(args.url, dialer_of(args), args.data_dir, args.upgrade_time)
     if args.json:
         print(
             json.dumps(

@@ -97,7 +97,7 @@ def _complain(message: str, status: int) -> int:
 
 def _supervise(words: list[str], lock: Lock, kill_after: float) -> int | None:
     """Run the command, and return its status as a shell would; None if it was ended because the lock is lost."""
-    # In a group of its own, signals reach all that the command starts. But such a group must be given the terminal.
+    # In a group of its own, signals reach all children of the command. But such a group must be given the terminal.
     has_group = not os.isatty(0)
     sign = -1 if has_group else 1
     environment = os.environ | {"COTERIE_LOCK_TOKEN": str(lock.token)}
@@ -111,7 +111,7 @@ def _supervise(words: list[str], lock: Lock, kill_after: float) -> int | None:
     ):
 
         def announce() -> None:
-            # In the child, so that the command never runs without the guard's knowledge.
+            # In the child, so that the guard has the process id before the command runs.
             os.write(guard.stdin.fileno(), b"%d\n" % (sign * os.getpid()))  # type: ignore[union-attr]
 
         try:

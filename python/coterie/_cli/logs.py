@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable
 from datetime import datetime, timedelta
 
-from coterie._cli._shared import add_cluster, add_notes, add_trust, trust
+from coterie._cli._shared import add_cluster, add_notes, add_trust, dialer_of
 from coterie._cluster.operations.logs import LEVELS, Record, read
 from coterie.exceptions import ConfigError
 
@@ -60,7 +60,7 @@ def run(args: argparse.Namespace) -> int:
     if args.count and args.follow:
         raise ConfigError("--count and --follow exclude each other")
     is_wanted = _filter(args)
-    batches = read(args.url, args.timeout, args.cluster, trust(args), follow=args.follow, warn=_warn)
+    batches = read(args.url, dialer_of(args), follow=args.follow, warn=_warn)
     with contextlib.closing(batches):
         for records in batches:
             _print([record for record in records if is_wanted(record)], args)

@@ -11,9 +11,10 @@ import signal
 import socket
 import sys
 import time
-from typing import Any
+from collections.abc import Mapping
 
 from coterie._cli._shared import (
+    actions_of,
     add_notes,
     add_settings,
     add_trust,
@@ -24,7 +25,8 @@ from coterie._cli._shared import (
 )
 from coterie._cluster.connect.environment import secret_in
 from coterie._cluster.member import measurements, reports
-from coterie._cluster.member.member import Member
+from coterie._cluster.member.member import Member, runtime_of
+from coterie._cluster.member.runtime import MemberRuntime
 from coterie.exceptions import ConfigError, CoterieError
 
 _log = logging.getLogger("coterie.node")
@@ -36,7 +38,7 @@ _REMOVAL_INTERVAL = 2.0
 # Seconds for which a notice may wait for room in systemd's socket.
 _NOTIFY_TIMEOUT = 1.0
 # The values that the environment variable of a flag may have.
-_SWITCH: dict[str, Any] = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
+_SWITCH = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 
 _NOTES = """
 --grace, --history and --read-lease also accept the value none.
@@ -74,7 +76,7 @@ def declare(command: argparse.ArgumentParser) -> None:
     text = "serve /metrics for Prometheus, /health, /livez and /readyz"
     command.add_argument("--metrics", metavar="HOST:PORT", help=text)
     # Without defaults, `args` shows which options were given.
-    defaults = {action: action.default for action in command._actions if action.dest != "help"}
+    defaults = {action: action.default for action in actions_of(command) if action.dest != "help"}
     for action in defaults:
         action.help = (action.help or "").replace("%(default)s", str(action.default))
         action.default = argparse.SUPPRESS
@@ -94,13 +96,13 @@ def run(args: argparse.Namespace) -> int:
     if args.data_dir is None:
         raise ConfigError("--data-dir is missing: name a directory for the data of this member")
     log_to_stderr()
-    settings: dict[str, Any] = settings_of(args, Member) | {"peers": peers_of(args.peers or "")}
-    with Member(**settings, **trust(args)) as member, contextlib.ExitStack() as stack:
+    args.peers = peers_of(args.peers or "")
+    with Member(**settings_of(args, Member), **trust(args)) as member, contextlib.ExitStack() as stack:
         if args.metrics is not None:
             from coterie import metrics  # noqa: PLC0415 - slow to import, and few runs need it
 
             stack.enter_context(metrics.serve(args.metrics, member))
-        # The handlers only note the signal, so that the member is closed in order by the `with` statement. Setting an
+        # The handlers only record the signal, so that the member is closed cleanly by the `with` statement. Setting an
         # `Event` would wait for the lock that the handler's own thread may hold.
         signals: list[int] = []
         for handled in (signal.SIGTERM, signal.SIGHUP):
@@ -119,7 +121,9 @@ def _from_environment(action: argparse.Action, default: object) -> object:
         return secret_in(variable.removesuffix("_FILE"))
     if not (value := os.environ.get(variable)):
         return default
-    choices = _SWITCH if action.nargs == 0 else {choice: choice for choice in action.choices or ()}
+    choices: Mapping[str, object] = (
+        _SWITCH if action.nargs == 0 else {choice: choice for choice in action.choices or ()}
+    )
     if choices:
         if value.lower() not in choices:
             raise ConfigError(f"{variable} is {value!r}; it must be one of {', '.join(choices)}")
@@ -134,7 +138,7 @@ def _supervise(member: Member, signals: list[int]) -> None:
     """Return at SIGTERM or after the member's removal, and raise the member's failure."""
     must_notify, checked = "NOTIFY_SOCKET" in os.environ, time.monotonic()
     while signal.SIGTERM not in signals:
-        member._raise_if_failed()
+        runtime_of(member).raise_if_failed()
         if signal.SIGHUP in signals:
             signals.remove(signal.SIGHUP)
             _reload(member)
@@ -153,7 +157,7 @@ def _supervise(member: Member, signals: list[int]) -> None:
 def _reload(member: Member) -> None:
     try:
         # To report on its secrets and certificates, a member reads their files.
-        report = reports.report(member._core, member._timeout) or {}
+        report = reports.report(runtime_of(member).client, member._timeout) or {}
         trouble = report.get("secret_trouble") or report.get("certificate_trouble")
     except CoterieError as error:
         trouble = str(error)
@@ -194,24 +198,24 @@ def _serve_parent(name: str) -> int:
         return 1
     with member:
         for line in sys.stdin:
-            print(json.dumps(_run_command(member, line.split())), flush=True)
+            print(json.dumps(_run_command(runtime_of(member), line.split())), flush=True)
     return 0
 
 
-def _with_bytes(fields: dict[str, Any]) -> Any:
+def _with_bytes(fields: dict[str, str]) -> object:
     return bytes.fromhex(fields["$bytes"]) if "$bytes" in fields else fields
 
 
-def _run_command(member: Member, words: list[str]) -> dict[str, Any]:
+def _run_command(runtime: MemberRuntime, words: list[str]) -> Mapping[str, object]:
     try:
         match words:
             case ["partition", name]:
-                member._member.partition(name)
+                runtime.core.partition(name)
             case ["heal"]:
-                member._member.heal()
+                runtime.core.heal()
             case _:
                 pass  # "status": the answer below is all it needs
-        member._raise_if_failed()
-        return member._member.status()
+        runtime.raise_if_failed()
+        return runtime.last_status()
     except CoterieError as error:
         return {"error": type(error).__name__, "complaint": str(error)}

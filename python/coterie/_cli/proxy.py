@@ -28,6 +28,8 @@ from coterie._cli._shared import (
     with_options,
 )
 from coterie._cluster.connect.synchronous import connect
+from coterie.balance._balancer import follow, service_of
+from coterie.balance._proxy import stop_accepting
 from coterie.balance._routes import CHECK_SETTINGS, hashed
 from coterie.exceptions import ConfigError, CoterieError
 
@@ -151,8 +153,8 @@ class _Running:
     """The proxy for some options, and the sources of its backends."""
 
     def __init__(self, args: argparse.Namespace, stack: contextlib.ExitStack) -> None:
-        self._args, self._policy = args, ""
-        #: By the URL of the service, and the policy.
+        self._args = args
+        #: The followed services, by URL and policy.
         self.sources: dict[tuple[str, str], _Source] = {}
         stack.callback(self._close_sources, ())
         _raise_descriptor_limit(args.connections)
@@ -161,13 +163,10 @@ class _Running:
             name: one for name, one in settings_of(args, balance.Proxy).items() if name not in CHECK_SETTINGS
         }
         settings |= {"listen": _split(args.listen), "routes": routes}
-        self.proxy, self._policy = (
-            stack.enter_context(balance.Proxy(balancer=default, **settings)),
-            _policy(args),
-        )
+        self.proxy = stack.enter_context(balance.Proxy(balancer=default, **settings))
 
     def reload(self) -> None:
-        """Read the options again. After an error, the proxy goes on as it was."""
+        """Read the options again. After an error, the proxy keeps its configuration."""
         try:
             args = _configured(self._args)
             for name, value in vars(args).items():
@@ -176,13 +175,13 @@ class _Running:
             if self._args.certificate and not args.certificate:
                 raise ConfigError("certificate: its removal needs a restart")
             present = dict([*self.proxy.routes.items(), (None, self.proxy.balancer)])
-            default, routes = self._routes(args, present if _policy(args) == self._policy else {})
+            default, routes = self._routes(args, present if _policy(args) == _policy(self._args) else {})
             self.proxy.reload(default, routes=routes, certificate=args.certificate, key=args.key)
         except (CoterieError, OSError, SystemExit) as error:
             cause = "see the error above" if isinstance(error, SystemExit) else str(error)
             _log.error("keeps its configuration: %s", with_options(cause, self._args.commands["proxy"]))
         else:
-            self._args, self._policy = args, _policy(args)
+            self._args = args
             _log.info("has reloaded its configuration")
         self._close_sources([self.proxy.balancer, *self.proxy.routes.values()])
 
@@ -224,7 +223,7 @@ class _Running:
             return self.sources[url[0], policy].balancer
         if not _split(texts):
             raise ConfigError(f"{option}: it names no backend")
-        is_updated = present is not None and present._source is None
+        is_updated = present is not None and service_of(present) is None
         return _split(texts) if is_updated else _POLICIES[policy](_split(texts))
 
     def _close_sources(self, used: Iterable[balance.Balancer[str]]) -> None:
@@ -242,7 +241,7 @@ def _needs_hash(args: argparse.Namespace) -> bool:
     return args.sticky is not None and not args.sticky.startswith("set-cookie:")
 
 
-def _route_option(word: str) -> tuple[str, Any]:
+def _route_option(word: str) -> tuple[str, object]:
     option, _, value = word.partition("=")
     if (name := option.replace("-", "_")) not in CHECK_SETTINGS:
         raise ConfigError(
@@ -264,6 +263,7 @@ class _Source:
         self._connect, self._name = functools.partial(connect, url, **trust(args)), name
         self._client = self._connect()
         self._next: Service | None = None
+        self._is_following = True
         with contextlib.ExitStack() as on_error:
             on_error.callback(self.close)
             self.balancer = policy(self._client.service(name))
@@ -273,13 +273,14 @@ class _Source:
         """Follow the service in a restored cluster. The old backends stay until a server has registered there."""
         with contextlib.suppress(CoterieError):  # the next call tries again
             if self._client._core.is_closed():
-                self._client, self._next = self._connect(), None
-            elif self.balancer._source._core is self._client._core:
+                self._client, self._next, self._is_following = self._connect(), None, False
+            elif self._is_following:
                 return
             if self._next is None:
                 self._next = self._client.service(self._name)
             if len(self._next):
-                self.balancer._follow(self._next)
+                follow(self.balancer, self._next)
+                self._is_following = True
                 _log.info("follows the service %r again", self._name)
 
     def close(self) -> None:
@@ -302,9 +303,9 @@ def _serve_until_signal(running: _Running) -> None:
             running.reload()
         for source in running.sources.values():
             source.renew()
-    # If nobody reads stderr, logging blocks this thread or the exit forever. SIGALRM then ends the process.
+    # If no process reads stderr, logging blocks this thread or the exit forever. SIGALRM then ends the process.
     signal.alarm(_GRACE + 15)
-    proxy._refuse_more()  # not `close`, whose wait a second signal could not end
+    is_busy = stop_accepting(proxy)  # not `close`, whose wait a second signal could not end
     began = time.monotonic()
     if count := proxy.stats().requests_open:
         _log.info(
@@ -312,7 +313,7 @@ def _serve_until_signal(running: _Running) -> None:
             _GRACE,
             counted(count, "open request"),
         )
-    while proxy._is_busy(began) and len(signals) < 2 and time.monotonic() < began + _GRACE:
+    while is_busy() and len(signals) < 2 and time.monotonic() < began + _GRACE:
         time.sleep(0.01)
     count = proxy.stats().requests_open
     proxy.close(0)
@@ -343,7 +344,7 @@ def _check(args: argparse.Namespace, backends: list[str]) -> None:
 
 
 def _raise_descriptor_limit(connections: int) -> None:
-    # For each client its connection, one to a backend, and a file for its body.
+    # Each client needs its own connection, one to a backend, and a file for its body.
     wanted = 3 * connections + 256
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= wanted:

@@ -12,7 +12,7 @@ from coterie._cluster.operations import archive_reader, backups
 from coterie._cluster.operations.archive_files import encode_state
 from coterie.exceptions import ConfigError
 
-# With what a restore adds, revisions stay far from the end of 64 bits.
+# Even with the amount that a restore adds, revisions then stay far below 2**64.
 _ABOVE_MAX = 1 << 62
 # Warn above this fraction of the quota, because each key takes more bytes in the store than in the backup.
 _QUOTA_WARNING = 2 / 3
@@ -122,7 +122,7 @@ def run(args: argparse.Namespace) -> int:
             "the store is full or nearly full from the start: start all members with a greater --quota",
             file=sys.stderr,
         )
-    _warn_of_tokens(args, backups.note_restore(args.file, args.name, revision, is_archive=is_archive))
+    _warn_of_tokens(args, backups.record_restore(args.file, args.name, revision, is_archive=is_archive))
     return 0
 
 
@@ -137,7 +137,7 @@ def _state_of_archive(args: argparse.Namespace) -> bytes:
 
 
 def _warn_of_tokens(args: argparse.Namespace, earlier: int | None) -> None:
-    """Warn that fencing tokens may repeat those of an earlier restore, which began at this revision if it is known."""
+    """Warn that fencing tokens may repeat those of an earlier restore. `earlier` is its first revision, if that is known."""
     if earlier is not None:
         print(
             f"coterie restore: warning: {args.file} was restored before, to begin at revision {earlier}. If that cluster has "

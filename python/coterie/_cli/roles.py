@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-from typing import Any
 
 from coterie import _coterie
 from coterie._cli._shared import (
@@ -14,12 +13,12 @@ from coterie._cli._shared import (
     add_notes,
     add_trust,
     default_url,
+    dialer_of,
     positive,
     trust,
 )
 from coterie._cluster.client.rules import user_name
 from coterie._cluster.connect.synchronous import Client
-from coterie._cluster.connect.urls import open_core
 from coterie._cluster.member.reports import report
 from coterie.exceptions import ConfigError
 
@@ -93,8 +92,8 @@ def declare(command: argparse.ArgumentParser) -> None:
         help=f"the default URL is $COTERIE_URL or {DEFAULT_URL}, and the default action is list",
     )
     command.add_argument("--url", help="the address, as an option")
-    for right, what in _RIGHTS.items():
-        text = f"{what}; '' matches all; may be repeated"
+    for right, meaning in _RIGHTS.items():
+        text = f"{meaning}; '' matches all; may be repeated"
         command.add_argument(f"--{right}", action="append", metavar="PREFIX", help=text)
     command.add_argument("--administer", action="store_true", default=None, help="allow everything")
     add_cluster_name(command)
@@ -125,7 +124,7 @@ def run(args: argparse.Namespace) -> int:
         # Named secrets are derived from the cluster's own, so no member is asked.
         print(_coterie.named_secret(names[0], args.cluster, trust(args)["secret"]))
         return 0
-    core = open_core(url, args.timeout, None, args.cluster, **trust(args), waits=False)
+    core = dialer_of(args).open(url)
     with Client(url, core, args.timeout) as client:
         if action == "whoami":
             _show_caller(core, args)
@@ -144,29 +143,27 @@ def _show_caller(core: _coterie.ClientCore, args: argparse.Namespace) -> None:
     if args.json:
         print(json.dumps({"user": name, "is_trusted": is_trusted}))
         return
-    who = f"the client {name!r}" if name else "a client without a name"
+    caller = f"the client {name!r}" if name else "a client without a name"
     if is_trusted:
-        print(f"{who}, which authenticates as members do: roles never limit it")
+        print(f"{caller}, which authenticates as members do: roles never limit it")
     else:
-        print(f"{who}, to which roles apply")
+        print(f"{caller}, to which roles apply")
 
 
 def _show(client: Client, *, as_json: bool) -> None:
-    is_on = client.roles.is_enabled()
-    users: dict[str, dict[str, Any]] = {
+    is_on, users = client.roles.is_enabled(), client.roles.rights()
+    prefixes = {
         user: {right: [os.fsdecode(each) for each in getattr(rights, right)] for right in _RIGHTS}
-        | {"administer": rights.administer}
-        for user, rights in client.roles.rights().items()
+        for user, rights in users.items()
     }
     if as_json:
-        print(json.dumps({"enabled": is_on, "users": users}))
+        fields = {user: {**prefixes[user], "administer": rights.administer} for user, rights in users.items()}
+        print(json.dumps({"enabled": is_on, "users": fields}))
         return
     if is_on:
         print("roles are on")
     else:
         print("roles are off: all clients may do everything until `coterie roles enable`")
     for user, rights in users.items():
-        parts = [f"{right} {' '.join(map(repr, rights[right]))}" for right in _RIGHTS if rights[right]]
-        print(
-            f"{user or 'clients without a name'}: {', '.join(['administer'] * rights['administer'] + parts)}"
-        )
+        parts = [f"{right} {' '.join(map(repr, some))}" for right, some in prefixes[user].items() if some]
+        print(f"{user or 'clients without a name'}: {', '.join(['administer'] * rights.administer + parts)}")

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import sys
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any, NamedTuple
 
-from coterie._cli._shared import add_cluster, add_notes, add_trust, counted, trust
+from coterie._cli._shared import add_cluster, add_notes, add_trust, counted, dialer_of
 from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.client.values import MemberInfo, Status
 from coterie._cluster.connect.synchronous import Client
-from coterie._cluster.connect.urls import member_addresses, open_core
-from coterie._cluster.member.reports import is_full, report
+from coterie._cluster.connect.urls import member_addresses
+from coterie._cluster.member.dialer import Dialer
+from coterie._cluster.member.reports import MemberView, is_full, latest_view, view_of
 from coterie.exceptions import AuthError, CoterieError, UnavailableError
 
 # The fields that are ids. JSON has them also as text, because JavaScript and jq round numbers above 2**53.
@@ -29,21 +29,6 @@ belong to another cluster. Users who are restricted by roles do not see the numb
 With --json, each id appears both as a number and as text (id_hex), because JavaScript and jq round numbers
 above 2**53.
 """
-
-
-class _Answer(NamedTuple):
-    """A member's report about itself, its log and the other members."""
-
-    id: int
-    name: str
-    leads: bool
-    term: int
-    last: int
-    committed: int
-    applied: int
-    members: list[MemberInfo]
-    # None if its release does not report it.
-    quota: int | None
 
 
 def declare(command: argparse.ArgumentParser) -> None:
@@ -76,43 +61,35 @@ def _show(args: argparse.Namespace) -> list[str]:
 
     Without a majority, the exception about the missing leader is raised after that.
     """
-
-    def connect(url: str, *, stays: bool = False) -> Client:
-        core = open_core(url, args.timeout, None, args.cluster, **trust(args), waits=False, stays=stays)
-        return Client(url, core, args.timeout)
-
-    with connect(args.url) as client:
+    dialer = dialer_of(args)
+    with Client(args.url, dialer.open(args.url), args.timeout) as client:
         # The list needs no majority, so the table is printed in an outage, too.
         members = list(client.members)
         status, keys, trouble = _store_status(client)
     given = [] if args.url.startswith("memory:") else member_addresses(args.url)
     addresses = [*given, *(member.address for member in members)]
-    answers = _ask_all(partial(connect, stays=True), addresses)
-    # The member that answered first may be behind, or removed: then it never learns of that.
-    latest = max(answers.values(), key=lambda it: (it.leads, it.term, it.committed), default=None)
+    answers = _ask_all(dialer, addresses)
+    # The member that answered first may be behind, or may not know that it was removed.
+    latest = latest_view(answers.values())
     members = sorted(latest.members if latest else members, key=lambda member: member.name)
     if latest and status and all(member.id != status.member for member in members):
-        # The addresses lead to two clusters, and the figures must be of the one in the table.
+        # The addresses lead to two clusters, and the figures must describe the one in the table.
         address = next(address for address, answer in answers.items() if answer is latest)
-        with connect(f"coterie://{address}", stays=True) as client:
+        with Client(f"coterie://{address}", dialer.open_member(address), args.timeout) as client:
             status, keys, trouble = _store_status(client)
     # Another member may listen at a member's address by now.
-    own = [answers.get(member.address) for member in members]
-    logs = [
-        (it.last, it.applied) if it and it.id == member.id else None
-        for member, it in zip(members, own, strict=True)
-    ]
-    silent = [member.name for member, log in zip(members, logs, strict=True) if log is None]
+    views = [it if (it := answers.get(member.address)) and it.id == member.id else None for member in members]
+    silent = [member.name for member, view in zip(members, views, strict=True) if view is None]
     complaints = [f"no answer from {', '.join(silent)}"] if silent else []
     if args.json:
-        applied = [log and log[1] for log in logs]
+        applied = [view.applied if view else None for view in views]
         rows = [fields_of(member) | {"applied": each} for member, each in zip(members, applied, strict=True)]
         print(json.dumps({"status": status and fields_of(status), "members": rows}))
         if trouble is not None:
             raise trouble
         return complaints
     if members:
-        _print_table(members, logs, status)
+        _print_table(members, views, status)
     _print_others(members, answers)
     if status is None:
         if members and 2 * len(silent) >= len(members):
@@ -121,7 +98,8 @@ def _show(args: argparse.Namespace) -> list[str]:
             )
         raise trouble or UnavailableError("no leader answers")
     print(f"term {status.term}, revision {status.revision}: {keys}{status.bytes:,} bytes")
-    if is_full(status.bytes, latest.quota if latest else None, alarm=status.alarm):
+    quota = latest.report.get("quota") if latest and latest.report else None
+    if is_full(status.bytes, quota, alarm=status.alarm):
         print("the store is full, and refuses writes that add data: `coterie doctor` says what to do")
     return complaints
 
@@ -134,7 +112,7 @@ def _store_status(client: Client) -> tuple[Status | None, str, UnavailableError 
         return None, "", error
 
 
-def _print_others(members: list[MemberInfo], answers: dict[str, _Answer]) -> None:
+def _print_others(members: list[MemberInfo], answers: dict[str, MemberView]) -> None:
     """Print the processes that answer but are not members of this cluster."""
     ids = {member.id for member in members}
     # By id, because several addresses may lead to one process.
@@ -149,18 +127,16 @@ def _print_others(members: list[MemberInfo], answers: dict[str, _Answer]) -> Non
         print(f"{answer.name} ({address}) runs, but {state}")
 
 
-def _print_table(
-    members: list[MemberInfo], logs: list[tuple[int, int] | None], status: Status | None
-) -> None:
+def _print_table(members: list[MemberInfo], views: list[MemberView | None], status: Status | None) -> None:
     rows = [("name", "address", "role", "id", "log")]
-    for member, log in zip(members, logs, strict=True):
-        rows.append((member.name, member.address, role_of(member), _hex(member.id), _progress(status, log)))
+    for member, view in zip(members, views, strict=True):
+        rows.append((member.name, member.address, role_of(member), _hex(member.id), _progress(status, view)))
     widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
     for row in rows:
         print("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
 
 
-def fields_of(value: MemberInfo | Status) -> dict[str, Any]:
+def fields_of(value: MemberInfo | Status) -> dict[str, object]:
     """Return the fields for JSON."""
     fields = value._asdict()
     ids = {f"{name}_hex": fields[name] for name in _IDS if name in fields}
@@ -180,43 +156,35 @@ def _keys(client: Client) -> str:
         return ""
 
 
-def _ask_all(connect: Callable[[str], Client], addresses: list[str]) -> dict[str, _Answer]:
+def _ask_all(dialer: Dialer, addresses: list[str]) -> dict[str, MemberView]:
     """Return the answers from these addresses, and from all members that they name."""
-    answers: dict[str, _Answer] = {}
+    answers: dict[str, MemberView] = {}
     asked = {""}  # the address of a member that serves only its own process
     while addresses := sorted({*addresses} - asked):
         asked |= {*addresses}
         # All at once, so that silent members cost one timeout in all.
         with ThreadPoolExecutor(len(addresses)) as threads:
-            results = zip(addresses, threads.map(partial(_ask, connect), addresses), strict=True)
+            results = zip(addresses, threads.map(partial(_ask, dialer), addresses), strict=True)
             answers |= {address: answer for address, answer in results if answer}
         addresses = [member.address for answer in answers.values() for member in answer.members]
     return answers
 
 
-def _ask(connect: Callable[[str], Client], address: str) -> _Answer | None:
+def _ask(dialer: Dialer, address: str) -> MemberView | None:
     try:
-        with connect(f"coterie://{address}") as client:
-            # Unlike `client.status`, this needs no majority.
-            _, id, name, _, term, leader, (last, committed, applied, _) = client._core.member_status(
-                client._timeout
-            )
-            quota = (report(client._core, client._timeout) or {}).get("quota")
-            return _Answer(
-                id, name, leader == id, term, last, committed, applied, list(client.members), quota
-            )
+        with contextlib.closing(dialer.open_member(address)) as core:
+            return view_of(core, dialer.timeout)
     except CoterieError:
         return None
 
 
-def _progress(status: Status | None, log: tuple[int, int] | None) -> str:
-    if log is None:
+def _progress(status: Status | None, view: MemberView | None) -> str:
+    if view is None:
         return "no answer"
-    last, applied = log
     if status is None:
         # A member that has just started applies its log once there is a leader, so `applied` says little.
-        return f"answers, has {counted(last, 'entry', 'entries')}"
-    behind = status.committed - applied
+        return f"answers, has {counted(view.last, 'entry', 'entries')}"
+    behind = status.committed - view.applied
     return "up to date" if behind <= 0 else f"{counted(behind, 'entry', 'entries')} behind"
 
 

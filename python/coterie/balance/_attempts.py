@@ -1,4 +1,4 @@
-"""What the adapters of HTTP clients share: which backend gets a request, and when it is tried again."""
+"""The logic that the adapters of HTTP clients share: the choice of a backend, and retries."""
 
 from __future__ import annotations
 
@@ -6,30 +6,32 @@ import logging
 import os
 import re
 from collections.abc import Callable, Iterable
-from typing import Any, Self
+from typing import Generic, Self, TypeVar
 
 from coterie._base.types import Key
-from coterie.balance._balancer import Balancer, Lease, checked_whole
+from coterie.balance._balancer import Balancer, Lease, checked_whole, service_of
 from coterie.balance._layers import Healthy
 from coterie.balance._policies import Hashed, LeastConnections
 from coterie.exceptions import ConfigError, NoBackendError
+
+_Request = TypeVar("_Request")
 
 _log = logging.getLogger("coterie.balance")
 
 _ADDRESS = re.compile(r"(?:(https?)://)?((?:\[[0-9a-fA-F:.]+\]|[^\s:/@?#\[\]]+)(?::(\d{1,5}))?)/?")
 # RFC 9110, section 9.2.2.
 _IDEMPOTENT = frozenset({"GET", "HEAD", "PUT", "DELETE", "OPTIONS", "TRACE"})
-# Another backend may do better after these. A 500 is more likely caused by the request.
+# Another backend may succeed after these statuses. A 500 is more likely caused by the request.
 _RETRIED_STATUSES = frozenset({502, 503, 504})
-#: The number of failures in a row after which adapters and proxies take a backend to be down.
+#: The number of failures in a row after which adapters and proxies consider a backend down.
 FAILURES = 3
 
 
-class Settings:
+class Settings(Generic[_Request]):
     """The checked arguments of an adapter."""
 
     def __init__(
-        self, backends: Balancer[str] | Iterable[str], attempts: int, key: Callable[[Any], Key] | None
+        self, backends: Balancer[str] | Iterable[str], attempts: int, key: Callable[[_Request], Key] | None
     ) -> None:
         if checked_whole("attempts", attempts) < 1:
             raise ConfigError(f"attempts is {attempts!r}; it must be 1 or more")
@@ -42,7 +44,7 @@ class Settings:
         self.attempts, self.key = attempts, key
         self._pid = os.getpid()
         # Other processes fill a service, so one wrong address in it must not stop this one.
-        self._follows_service = self.balancer._source is not None  # noqa: SLF001 - the same package
+        self._follows_service = service_of(self.balancer) is not None
         self._unusable: set[str] = set()
         for backend in () if self._follows_service else self.balancer.backends:
             _parse(backend)
@@ -87,9 +89,11 @@ class Attempts:
     An attempt that is still open at the end of the ``with`` block counts neither for nor against its backend.
     """
 
-    def __init__(self, settings: Settings, request: Any, *, has_whole_body: bool) -> None:
-        self._settings = settings
-        self._is_repeatable = has_whole_body and request.method in _IDEMPOTENT
+    def __init__(
+        self, settings: Settings[_Request], request: _Request, method: str | None, *, has_whole_body: bool
+    ) -> None:
+        self._take_lease = settings.lease
+        self._is_repeatable = has_whole_body and method in _IDEMPOTENT
         self._key = None if settings.key is None else settings.key(request)
         self._tried: list[str] = []
         self._left = settings.attempts
@@ -122,7 +126,7 @@ class Attempts:
         if not self._left:
             return False
         try:
-            self._lease = self._settings.lease(self._key, self._tried)
+            self._lease = self._take_lease(self._key, self._tried)
         except NoBackendError:
             return False
         return True

@@ -10,21 +10,35 @@ import warnings
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, Literal, Self, SupportsFloat, TypeAlias, TypeVar
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Generic,
+    Literal,
+    Protocol,
+    Self,
+    SupportsFloat,
+    TypeAlias,
+    TypeGuard,
+    TypeVar,
+)
 
 from coterie import _coterie
 from coterie._base.types import Key, Weights, checked_weight, weighed
 from coterie.exceptions import ConfigError, RequestError
-
-if TYPE_CHECKING:
-    from types import TracebackType
-
 
 __all__ = ["BackendStats", "Balancer", "Lease", "Stats"]
 
 Backend = TypeVar("Backend", bound=Hashable)
 Clock: TypeAlias = Callable[[], float]
 Labels: TypeAlias = Mapping[str, Any]
+
+
+class BackendSource(Protocol):
+    """Keeps the backends of balancers current, as `coterie.client.Service` does."""
+
+    def feed(self, balancer: Balancer[Backend], taken: Iterable[Backend] | None) -> None: ...
+    def _resume(self, *, waits: bool) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,9 +182,7 @@ class Lease(_coterie.Lease, Generic[Backend]):
             raise RequestError(f"{self!r} has served its request; take a new lease for another one")
         return self.backend
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if error is None:
             self.close(ok=True)
         else:
@@ -181,9 +193,7 @@ class Lease(_coterie.Lease, Generic[Backend]):
     async def __aenter__(self) -> Backend:
         return self.__enter__()
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.__exit__(kind, error, trace)
 
     def __del__(self) -> None:
@@ -224,8 +234,8 @@ class Balancer(_coterie.Balancer, Generic[Backend]):
     """
 
     _weighted = True
-    # What keeps the backends current, if anything does.
-    _source: Any = None
+    # The service that the balancer follows, if any.
+    _source: BackendSource | None = None
 
     if TYPE_CHECKING:
         # Both are implemented and documented in the compiled base class.
@@ -374,7 +384,12 @@ class Balancer(_coterie.Balancer, Generic[Backend]):
     def stats(self) -> Stats[Backend]:
         """Return the counters and the state of each backend."""
         panicking, not_ejected = self._health()
-        backends = {state[0]: _backend_stats(*state[1:]) for state in self._states()}
+        backends = {}
+        for backend, weight, picks, failures, in_flight, latency, draining, refusal, warmth in self._states():
+            state = _state_of(refusal, warmth, is_draining=draining)
+            backends[backend] = BackendStats(
+                weight, picks, failures, in_flight, latency, state, refusal or ""
+            )
         return Stats(backends, panicking, not_ejected)
 
     @property
@@ -409,29 +424,40 @@ class Balancer(_coterie.Balancer, Generic[Backend]):
         for backend, weight in weighed(backends, weights, "backend"):
             self._insert(backend, self._checked_weight(backend, weight), True)
         self._publish()
-        self._follow(backends)
+        follow(self, backends)
         return self
-
-    def _follow(self, source: Any, taken: Iterable[Backend] | None = None) -> None:
-        """Take each change of the backends from a service, and keep it alive. `taken` is as in `Service.feed`."""
-        if hasattr(source, "feed"):
-            source.feed(self, taken)
-            self._source = source
-            _following.add(self)
-
-    def _resume(self) -> None:
-        """Follow the service again in a forked child, and undo `_leave_parent`."""
-        for name in _FIRST_USES:
-            if getattr(vars(self).get(name), "func", None) is _first_use:
-                vars(self).pop(name, None)
-        if self._source is not None:
-            asyncio = sys.modules.get("asyncio")
-            is_in_loop = asyncio is not None and asyncio._get_running_loop() is not None  # noqa: SLF001 - no error without one
-            self._source._resume(waits=not is_in_loop)  # noqa: SLF001 - the other half of `Service.feed`
 
 
 _following: weakref.WeakSet[Balancer[Any]] = weakref.WeakSet()
 _FIRST_USES = ("pick", "lease", "stats")
+
+
+def service_of(balancer: Balancer[Backend]) -> BackendSource | None:
+    """Return the service that a balancer follows, if any."""
+    return balancer._source  # noqa: SLF001 - the accessor of this public class
+
+
+def follow(balancer: Balancer[Backend], source: object, taken: Iterable[Backend] | None = None) -> None:
+    """If `source` is a service, apply its changes to the balancer, and keep it alive. `taken` is as in `Service.feed`."""
+    if _is_service(source):
+        source.feed(balancer, taken)
+        balancer._source = source  # noqa: SLF001 - the setter of this public class
+        _following.add(balancer)
+
+
+def _is_service(source: object) -> TypeGuard[BackendSource]:
+    return hasattr(source, "feed")
+
+
+def resume(balancer: Balancer[Backend]) -> None:
+    """Follow the service again in a forked child, and undo `_leave_parent`."""
+    for name in _FIRST_USES:
+        if getattr(vars(balancer).get(name), "func", None) is _first_use:
+            vars(balancer).pop(name, None)
+    if (service := service_of(balancer)) is not None:
+        asyncio = sys.modules.get("asyncio")
+        is_in_loop = asyncio is not None and asyncio._get_running_loop() is not None  # noqa: SLF001 - no error without a loop
+        service._resume(waits=not is_in_loop)  # noqa: SLF001 - the other half of `Service.feed`
 
 
 def _leave_parent() -> None:
@@ -441,32 +467,22 @@ def _leave_parent() -> None:
             vars(balancer).setdefault(name, functools.partial(_first_use, balancer, name))
 
 
-def _first_use(balancer: Balancer[Any], name: str, /, *args: Any, **options: Any) -> Any:
-    balancer._resume()  # noqa: SLF001 - the same module
+def _first_use(balancer: Balancer[Backend], name: str, /, *args: object, **options: object) -> object:
+    resume(balancer)
     return getattr(balancer, name)(*args, **options)
 
 
 os.register_at_fork(after_in_child=_leave_parent)
 
 
-def _backend_stats(
-    weight: float,
-    picks: int,
-    failures: int,
-    in_flight: int,
-    latency: float | None,
-    draining: bool,
-    refusal: str | None,
-    warmth: float | None,
-) -> BackendStats:
-    state: Literal["active", "warming", "refused", "draining"] = "active"
-    if draining:
-        state = "draining"
-    elif refusal is not None:
-        state = "refused"
-    elif warmth is not None:
-        state = "warming"
-    return BackendStats(weight, picks, failures, in_flight, latency, state, refusal or "")
+def _state_of(
+    refusal: str | None, warmth: float | None, *, is_draining: bool
+) -> Literal["active", "warming", "refused", "draining"]:
+    if is_draining:
+        return "draining"
+    if refusal is not None:
+        return "refused"
+    return "active" if warmth is None else "warming"
 
 
 def checked_seed(seed: int | None) -> int | None:

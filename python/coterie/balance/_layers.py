@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from math import inf
-from typing import Any, Self, SupportsFloat
+from typing import Self, SupportsFloat
 
 from coterie.balance._balancer import (
     Backend,
@@ -14,6 +14,8 @@ from coterie.balance._balancer import (
     check_positive,
     checked_seed,
     checked_whole,
+    follow,
+    service_of,
 )
 from coterie.exceptions import ConfigError
 
@@ -142,7 +144,7 @@ class Healthy(_Layer[Backend]):
         health = {**spans, **shares, **counts, "slow_start": slow_start}
         self = cls._build(below=below, health=health, seed=checked_seed(seed), clock=clock)
         self._below = below
-        self._follow(below._source, ())  # noqa: SLF001 - a balancer, too
+        follow(self, service_of(below), ())
         return self
 
 
@@ -181,14 +183,14 @@ class Trusted(_Layer[Backend]):
     ['a', 'b']
     """
 
-    _require: dict[str, Any]
+    _require: dict[str, object]
     _labels: Callable[[Backend], Labels | None]
 
     def __new__(
         cls,
         below: Balancer[Backend],
         *,
-        require: Mapping[str, Any],
+        require: Mapping[str, object],
         labels: Mapping[Backend, Labels] | Callable[[Backend], Labels | None] | None = None,
     ) -> Self:
         if not isinstance(require, Mapping):
@@ -204,7 +206,7 @@ class Trusted(_Layer[Backend]):
         self._below, self._require, self._labels = below, dict(require), find
         for backend, refusal in refusals:
             self._judge(backend, refusal)
-        self._follow(below._source, ())  # noqa: SLF001 - a balancer, too
+        follow(self, service_of(below), ())
         return self
 
     def add(self, backend: Backend, weight: SupportsFloat = 1, *, labels: Labels | None = None) -> None:
@@ -230,7 +232,7 @@ class Trusted(_Layer[Backend]):
         self._judge(backend, refusal)
 
 
-def _refusal(require: Mapping[str, Any], labels: Labels | None) -> str | None:
+def _refusal(require: Mapping[str, object], labels: Labels | None) -> str | None:
     """Return the reason why `labels` do not satisfy `require`; None if they do."""
     if labels is None:
         return "it has no labels"
@@ -241,7 +243,7 @@ def _refusal(require: Mapping[str, Any], labels: Labels | None) -> str | None:
         if callable(wanted):
             if not wanted(value):
                 return f"label {name!r} is {value!r}, which its rule refuses"
-        # A text is a collection too, but `in` would accept any part of it.
+        # A string is a collection too, but `in` would accept any part of it.
         elif isinstance(wanted, Collection) and not isinstance(wanted, (str, bytes, Mapping)):
             if value not in wanted:
                 return f"label {name!r} is {value!r}, not one of {sorted(map(repr, wanted))}"

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Self, SupportsFloat
 
 from coterie._base.types import Weights
-from coterie.balance._balancer import Backend, Balancer, Clock, Labels, check_positive, checked_seed
+from coterie.balance._balancer import Backend, Balancer, Clock, Labels, check_positive, checked_seed, follow
 from coterie.exceptions import ConfigError, StoppedError
 
 if TYPE_CHECKING:
@@ -291,7 +291,7 @@ class Hashed(Balancer[Backend]):
     def __new__(cls, ring: Ring[Backend], *, clock: Clock | None = None) -> Self:
         # A copy, so that the ring cannot gain backends for which the balancer has no counters.
         ring = ring.copy()
-        source, ring._source = ring._source, None  # noqa: SLF001 - the copy is ours
+        source, ring._source = ring._source, None  # noqa: SLF001 - the one way to a ring's service
         if source is not None and ring.laws.removes != "any":
             warnings.warn(
                 f"{type(ring).__name__} can remove only its last node, so it cannot follow a service; "
@@ -307,7 +307,7 @@ class Hashed(Balancer[Backend]):
         self._place(ring)
         if source is not None:
             with contextlib.suppress(StoppedError):  # a ring may outlive its service
-                self._follow(*source)
+                follow(self, *source)
         return self
 
     @property

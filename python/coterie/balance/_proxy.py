@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import ipaddress
 import math
 import os
@@ -11,17 +12,17 @@ import socket
 import ssl
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Self, SupportsFloat
 
 from coterie import _coterie
 
-# With its hooks, no thread of a proxy holds a lock while this process forks.
+# With these hooks, no thread of a proxy holds a lock while this process forks.
 from coterie._base import fork_hooks  # noqa: F401 - see above
 from coterie._base.exports import public
-from coterie.balance._balancer import BackendStats, Balancer
+from coterie.balance._balancer import BackendStats, Balancer, service_of
 from coterie.balance._routes import (
     Backends,
     Route,
@@ -36,7 +37,7 @@ from coterie.exceptions import ConfigError, StoppedError
 
 # The default of `buffer_max`.
 _BUFFER_MAX = 100 * 2**20
-# The seconds that stand for no timeout: ten years.
+# The timeout that stands for no limit: ten years, in seconds.
 _FOREVER = 3e8
 # Seconds that a closing proxy waits for the first request of a client that has connected already.
 _FIRST_REQUEST_WAIT = 1.0
@@ -148,17 +149,14 @@ class Proxy(_coterie.Proxy):
     connect_timeout : float, default 1.0
         Seconds that a backend may take to accept a connection. Then another backend gets the request.
     connections : int, default 10000
-        Maximum number of open client connections. At the limit, a new client replaces the HTTP connection that has been
-        idle longest, if that is at least a second. Otherwise the new client waits, and the next response closes its connection.
+        Maximum number of open client connections. At the limit, a new client replaces an idle HTTP connection, or waits.
     requests : int, optional
         Maximum number of open requests for each backend of a route. By default there is no limit.
     queue_timeout : float, default 5.0
         Seconds that a request waits if all healthy backends have reached `requests`. Then it gets status 503.
     check : str, optional
         Path that healthy backends answer with a status below 400, such as ``/health`` (not with `tcp`). The proxy requests it
-        from every backend each second, and from one that is down five times a second. The response must begin within 2 seconds,
-        or within `connect_timeout` if that is longer. A new backend gets no requests until it has passed once, and requests
-        wait for that check if there is no other backend. A backend that is removed and added again is new.
+        from every backend each second. A new backend gets no requests until it has passed once.
     check_host : str, optional
         The ``Host`` header for `check`. By default it is the backend's address.
     check_status : int, optional
@@ -180,10 +178,8 @@ class Proxy(_coterie.Proxy):
         appended to ``X-Forwarded-For``, ``X-Forwarded-Proto`` is replaced, and the other headers pass unchecked.
     sticky : str, optional
         ``cookie:NAME``, ``header:NAME`` or ``set-cookie:NAME``, to keep each session on one backend. With the first two, the
-        value is hashed, which only :class:`Hashed` balancers use. A request without the value is placed by the client's address,
-        so the next request, with the value, may go to another backend. While a backend has reached `requests`, its sessions go
-        to another backend. With ``set-cookie``, any balancer chooses for a new session, and the proxy's own cookie names that
-        backend. The session then waits for it, and moves only if it is down or removed. Several proxies with the same backends agree.
+        value is hashed, which only :class:`Hashed` balancers use. With ``set-cookie``, any balancer chooses for a new session,
+        and the proxy's own cookie names that backend.
     certificate : str, optional
         PEM file with the TLS certificate that clients see. It is read again when it changes. By default connections are not
         encrypted.
@@ -204,9 +200,7 @@ class Proxy(_coterie.Proxy):
         With `tcp`, send backends the client's address in this version of the PROXY protocol. Both addresses are sent ahead
         of TLS, without further fields (TLVs). HTTP backends get ``X-Forwarded-For`` instead.
     access_log : str, optional
-        File that gets a line for each request, or with `tcp` for each connection; ``-`` is standard output. Requests never wait for it. If it cannot be
-        written, or is 4 MiB behind, the proxy drops lines and logs a warning once a minute. Lines appear up to a second late.
-        A request that is cut when the proxy closes gets its line, too, with status 444 if its response had not begun.
+        File that gets a line for each request, or with `tcp` for each connection; ``-`` is standard output. Requests never wait for it.
 
     Attributes
     ----------
@@ -224,41 +218,8 @@ class Proxy(_coterie.Proxy):
 
     Notes
     -----
-    **Backends.** Each address of a host name has its own health, sessions and limit of `requests`. The balancer and the
-    statistics know only the name: its addresses divide its share of the requests, and :class:`Healthy` ejects them
-    together. If a lookup fails, the last addresses stay.
-    A backend that refuses a connection is down at once, and is tried again every 0.2 seconds.
-    A backend that passes `check` is always
-    preferred to one that does not, even after a timeout or an ejection by :class:`Healthy`. If a service lists an invalid
-    address, the proxy logs a warning and skips it.
-
-    **Retries.** The idempotent methods are GET, HEAD, PUT, DELETE, OPTIONS and TRACE. The proxy retries such a request only
-    if it has the whole body: with `buffer_requests`, or for a ``Content-Length`` of up to 64 KiB without ``Expect``. If a
-    backend closes an idle connection just as such a request arrives, the retry counts toward no limit. All other requests
-    get a new connection, or one that was idle for less than half a second.
-
-    **Failures.** The balancer learns of a failure if a backend refuses a connection, times out, closes a new connection
-    without an answer, sends a malformed response, answers a complete request with 5xx, or cuts its response. It learns of
-    none if the client stalls or leaves, if the backend gives up while the client still owes it bytes or has stalled the
-    response for a second, or if the proxy has too many open files (status 503). When a client leaves, the proxy closes the
-    backend's connection. The latency for :class:`PeakEwma` runs from the end of the request to the head of the response.
-    With `tcp` it is the time to connect.
-
-    **Incomplete responses.** A response without a length is sent in chunks, and lacks the last chunk if it was cut. An
-    HTTP/1.0 client gets a reset instead, as does the other end of a TCP connection or WebSocket that fails. No proxy can
-    detect a missing end if a backend sends neither a length nor chunks and then closes its connection normally, with or
-    without TLS's ``close_notify``.
-
-    **HTTP.** Requests that two servers could parse differently get status 400: two lengths, a length together with chunks,
-    lines that do not end in CR LF, folded lines, and malformed hosts, chunk lengths and trailers. So do requests with more
-    than 100 elements in ``Connection``, and plain HTTP requests to a proxy with a `certificate`. If a backend answers before
-    the end of an upload, the proxy discards the rest for up to 30 seconds, so that the client can read the response.
-
-    **ALPN.** With `tcp` and a `certificate`, an ``https://`` backend chooses among the protocols that the client offers. For
-    a backend without TLS, the proxy accepts ``http/1.1`` if the client offers it, else ``h2``, else the client's first choice.
-
-    **Resources.** Unlike the command, this class does not raise the process's limit of open files. Idle connections hold no
-    buffers, except those of TLS.
+    :doc:`/proxy` describes health checks, retries, sessions and the access log. Its section "Details and edge cases"
+    has the exact rules.
 
     Examples
     --------
@@ -393,7 +354,7 @@ class Proxy(_coterie.Proxy):
 
         def reusing(name: str | None, backends: Backends) -> Route:
             route, kept = as_route(backends), self.balancer if name is None else self.routes.get(name)
-            if kept is None or uses[id(kept)] > 1 or kept._source is not None:  # noqa: SLF001 - the same package
+            if kept is None or uses[id(kept)] > 1 or service_of(kept) is not None:
                 return route
             if not isinstance(route.backends, (list, tuple)):
                 return route
@@ -453,7 +414,7 @@ class Proxy(_coterie.Proxy):
 
     def _is_busy(self, closing_since: float) -> bool:
         """Return whether a closing proxy has a request to wait for."""
-        # Before the counters are read, because a newcomer turns into an open request.
+        # Before the counters are read, because a new connection turns into an open request.
         expects_request = time.monotonic() < closing_since + _FIRST_REQUEST_WAIT and self._has_newcomers()
         # Without counters the proxy is closed already, or belongs to the parent process.
         return bool(self.stats().requests_open and self._counters()) or expects_request
@@ -466,6 +427,12 @@ class Proxy(_coterie.Proxy):
 
     def __repr__(self) -> str:
         return f"Proxy({self.address!r}, {self.balancer!r})"
+
+
+def stop_accepting(proxy: Proxy) -> Callable[[], bool]:
+    """Begin to close a proxy. Return a function that tells whether there is still a request to wait for."""
+    proxy._refuse_more()  # noqa: SLF001 - for callers that wait in their own way
+    return functools.partial(proxy._is_busy, time.monotonic())  # noqa: SLF001 - the same
 
 
 def _upstreams(
@@ -512,7 +479,7 @@ def _networks(proxies: Iterable[str]) -> list[tuple[str, int]]:
 def _listener(
     listen: str, settings: _Settings
 ) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int, bool]:
-    """Return the IP address and the port of a listener, and whether it does without TLS."""
+    """Return the IP address and the port of a listener, and whether it is exempt from TLS."""
     parts = re.fullmatch(r"(?:(https?)://)?\[?(.*?)\]?:([0-9]{1,5})", str(listen))
     if parts is None or int(parts[3]) >= 1 << 16:
         raise ConfigError(f"listen: {listen!r} must be host:port, such as 127.0.0.1:8000")

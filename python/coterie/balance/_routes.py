@@ -6,11 +6,11 @@ import dataclasses
 import logging
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 from coterie._base.exports import public
 from coterie.balance._attempts import FAILURES
-from coterie.balance._balancer import Balancer
+from coterie.balance._balancer import Balancer, follow, resume, service_of
 from coterie.balance._policies import Hashed, LeastConnections
 from coterie.exceptions import ConfigError
 from coterie.ring import Maglev
@@ -147,7 +147,7 @@ def _balancer(backends: Balancer[str] | Iterable[str], *, is_keyed: bool) -> Bal
     else:
         balancer = hashed(backends) if is_keyed else LeastConnections(backends)
     for layer in layers(balancer):
-        layer._resume()  # noqa: SLF001 - the same package
+        resume(layer)
         owner = next(base for base in type(layer).__mro__ if "pick" in vars(base))
         if "pick" in vars(layer) or not owner.__module__.startswith("coterie."):
             raise ConfigError(
@@ -159,7 +159,7 @@ def _balancer(backends: Balancer[str] | Iterable[str], *, is_keyed: bool) -> Bal
             checked_backend(backend)
         except ConfigError as error:
             # Any server can register in a service, and its mistake must not keep the others from being served.
-            if balancer._source is None:  # noqa: SLF001 - the same package
+            if service_of(balancer) is None:
                 raise
             _log.warning("skips an address of the service: %s", error)
     return balancer
@@ -168,7 +168,7 @@ def _balancer(backends: Balancer[str] | Iterable[str], *, is_keyed: bool) -> Bal
 def hashed(backends: Iterable[str]) -> Balancer[str]:
     """Return a balancer that gives each key the same backend, and follows `backends` if they are a service."""
     balancer = Hashed(Maglev(backends if isinstance(backends, Mapping) else list(backends)))
-    balancer._follow(backends)  # noqa: SLF001 - the same package
+    follow(balancer, backends)
     return balancer
 
 
@@ -179,7 +179,7 @@ def layers(balancer: Balancer[str] | None) -> Iterator[Balancer[str]]:
         balancer = getattr(balancer, "below", None)
 
 
-def checked_backend(backend: Any) -> str:
+def checked_backend(backend: object) -> str:
     """Return a backend if it is an address that a proxy can use."""
     if isinstance(backend, str) and re.fullmatch(r"unix:\.{0,2}/[^\0]+", backend):
         return backend

@@ -162,9 +162,11 @@ class AsyncTransport(httpx.AsyncBaseTransport):
             self._transport = httpx.AsyncHTTPTransport(limits=_LIMITS)
 
 
-def _attempts(settings: Settings, request: httpx.Request) -> Attempts:
+def _attempts(settings: Settings[httpx.Request], request: httpx.Request) -> Attempts:
     try:
-        return Attempts(settings, request, has_whole_body=isinstance(request.stream, httpx.ByteStream))
+        return Attempts(
+            settings, request, request.method, has_whole_body=isinstance(request.stream, httpx.ByteStream)
+        )
     except NoBackendError as error:
         raise httpx.ConnectError(str(error), request=request) from error
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, NoReturn
 from urllib.parse import urlsplit
 
 import requests
@@ -21,11 +21,11 @@ __all__ = ["Adapter"]
 
 # Each backend has a pool. With the default of 10, a larger service would lose its connections at every turn.
 _POOLS_MAX = 1024
-# `is_connecting` stays set in a thread whose connection or handshake has failed. The errors of requests do not say that.
+# `is_connecting` stays set in a thread whose connection or handshake has failed. The exceptions of requests do not show this.
 _attempt = threading.local()
 
 
-def _noting(pool: Any) -> type:
+def _instrumented(pool: type[HTTPConnectionPool]) -> type:
     """Return a subclass of one of urllib3's pools, whose connections set `_attempt`."""
 
     def connect(connection: Any) -> None:
@@ -45,12 +45,8 @@ class Adapter(HTTPAdapter):
 
     Parameters
     ----------
-    backends : Balancer, or iterable of str
-        A balancer of addresses, ``host:port`` or ``https://host:port``. A list of addresses or a
-        :class:`coterie.client.Service` gets least connections, and a backend that fails three times in a row is
-        used only if no other one is left.
-    attempts : int, default 3
-        Number of backends that may receive a request. Failed connections and TLS handshakes do not count.
+    backends, attempts
+        As in :class:`coterie.balance.httpx.Transport`.
     key : callable, optional
         Returns the key of a ``PreparedRequest``, for a :class:`~coterie.balance.Hashed` balancer.
     pool_maxsize : int, default 10
@@ -84,11 +80,11 @@ class Adapter(HTTPAdapter):
     def init_poolmanager(self, *args: Any, **options: Any) -> None:
         """Create the pools. requests calls this method."""
         super().init_poolmanager(*args, **options)  # type: ignore[no-untyped-call,unused-ignore]
-        pools = {"http": _noting(HTTPConnectionPool), "https": _noting(HTTPSConnectionPool)}
+        pools = {"http": _instrumented(HTTPConnectionPool), "https": _instrumented(HTTPSConnectionPool)}
         self.poolmanager.pool_classes_by_scheme = pools
 
-    def __getstate__(self) -> Any:
-        # The base class would drop the balancer without a word.
+    def __getstate__(self) -> NoReturn:
+        # The base class would silently drop the balancer.
         raise TypeError("an Adapter cannot be copied or pickled; make one in each process")
 
     def send(self, request: requests.PreparedRequest, *args: Any, **options: Any) -> requests.Response:
@@ -96,7 +92,7 @@ class Adapter(HTTPAdapter):
         self._settings.after_fork(self.close)  # this sends nothing, and leaves the adapter usable
         has_whole_body = request.body is None or isinstance(request.body, (str, bytes))
         try:
-            attempts = Attempts(self._settings, request, has_whole_body=has_whole_body)
+            attempts = Attempts(self._settings, request, request.method, has_whole_body=has_whole_body)
         except NoBackendError as error:
             raise requests.ConnectionError(str(error), request=request) from error
         with attempts:

@@ -1,4 +1,4 @@
-"""On macOS, what must survive a power loss is synced with `F_FULLFSYNC`. A mock stands for that system."""
+"""On macOS, data that must survive a power loss is synced with `F_FULLFSYNC`. A mock stands for that system."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 import coterie
+from coterie._base.durable import write_durably
 from coterie._cluster.operations.archive_files import Location
 
 FULL = 51
@@ -50,6 +51,13 @@ def test_a_file_system_without_it_gets_fsync_and_a_failure_is_raised(macos: Mock
     macos.fcntl.side_effect = OSError(errno.ENOTSUP, "not supported")
     Location(str(tmp_path)).write("file", b"content")
     assert macos.fsync.call_count == 2
+
+
+def test_a_leftover_temporary_file_does_not_pass_on_its_mode(tmp_path: Path) -> None:
+    (tmp_path / ".key").touch()
+    (tmp_path / ".key").chmod(0o666)
+    write_durably(tmp_path / "key", b"secret")
+    assert [(file.name, file.stat().st_mode & 0o777) for file in tmp_path.iterdir()] == [("key", 0o600)]
 
 
 def test_no_other_module_calls_fsync() -> None:

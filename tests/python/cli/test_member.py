@@ -161,7 +161,7 @@ def test_a_removed_member_that_still_runs_is_alive_but_not_ready(
         leader = cluster.wait_for_leader()
         removed = cluster.member((leader + 1) % 3)
         cluster.member(leader).remove(removed.name)
-        eventually(lambda: measurements.complaint(removed))
+        eventually(lambda: measurements.why_not_healthy(removed))
         eventually(lambda: "was removed" in measurements.why_not_ready(removed))
         eventually(lambda: measurements.why_not_alive(removed) == "")
 
@@ -195,7 +195,7 @@ def test_a_member_that_its_peer_refuses_is_not_ready(tmp_path: Path, monkeypatch
             assert "`connect`" not in measurements.why_not_ready(member)
 
 
-def test_a_member_is_not_ready_until_it_has_what_the_leader_has(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_member_is_not_ready_until_it_has_caught_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(measurements, "_TIMEOUT", 0.1)
     # A follower that is cut off knows its leader for as long as the election timeout.
     with coterie.Cluster(3, election_timeout=2 * TIMEOUT, timeout=TIMEOUT) as cluster:

@@ -39,7 +39,7 @@ class Member(Client):
     """
 
     def __init__(self, name: str, **options: Any) -> None:
-        # A wrong name of an option is reported here, and a wrong value at the start.
+        # An unknown option is reported here, and an invalid value when the member starts.
         arguments = inspect.signature(blocking.Member).bind(name, **options)
         arguments.apply_defaults()
         self._name, self._options, self._grace = name, options, arguments.arguments["grace"]
@@ -51,7 +51,7 @@ class Member(Client):
 
         def start() -> None:
             member = self._running = blocking.Member(self._name, **self._options)
-            core = ClientCore(member._member.client(self._grace), member._timeout)
+            core = ClientCore(blocking.runtime_of(member).core.client(self._grace), member._timeout)
             Client.__init__(self, member._url, core, member._timeout)
             self.members = _Members(core, member)
 
@@ -62,7 +62,7 @@ class Member(Client):
                 except BaseException:
                     await self._close()
                     raise
-            self._started()._status()  # a closed member does not start again
+            blocking.runtime_of(self._started()).status()  # a closed member does not start again
         return self
 
     def _started(self) -> blocking.Member:
@@ -103,10 +103,10 @@ class Member(Client):
 
     async def wait_closed(self) -> None:
         """Wait until the member has stopped. If a failure stopped it, such as a disk error, raise that error."""
-        member = self._started()
-        while not member._member.has_ended():  # noqa: ASYNC110 - the member's threads never call Python
+        runtime = blocking.runtime_of(self._started())
+        while not runtime.core.has_ended():  # noqa: ASYNC110 - the member's threads never call Python
             await asyncio.sleep(10 * POLL_INTERVAL)
-        member._raise_if_failed()
+        runtime.raise_if_failed()
 
     async def close(self) -> None:
         """Shut the member down cleanly, as `coterie.Member.close` does. Closing twice is allowed."""
@@ -120,7 +120,7 @@ class Member(Client):
             finally:
                 await in_thread(self._running.close)
 
-    def __await__(self) -> Generator[Any, None, Self]:
+    def __await__(self) -> Generator[object, None, Self]:
         return self.start().__await__()
 
     async def __aenter__(self) -> Self:
@@ -143,5 +143,5 @@ class _Members(Members):
         super().__init__(core, member._timeout)
         self._blocking = member.members
 
-    async def _ask_leader(self, change: str, *arguments: Any) -> None:
+    async def _ask_leader(self, change: str, *arguments: object) -> None:
         await in_thread(functools.partial(self._blocking._ask_leader, change, *arguments))

@@ -25,7 +25,8 @@ from coterie._cluster.client.arguments import directory_path, seconds, whole_num
 from coterie._cluster.client.membership import MemberName
 from coterie._cluster.client.values import MemberInfo
 from coterie._cluster.connect.synchronous import Client, connect
-from coterie._cluster.member.member import Member
+from coterie._cluster.member.member import Member, runtime_of
+from coterie._cluster.member.runtime import MemberStatus
 from coterie.exceptions import ConfigError, CoterieError, StoppedError, UnavailableError
 
 # Seconds to wait for a child process after SIGTERM. A member waits while its clients move, and a thousand take seconds.
@@ -107,10 +108,10 @@ class Cluster:
         )
         # Only this user may enter the directory, because it contains the members' secret.
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self.secret = _keep_secret(self._directory)
+        self.secret = _stored_secret(self._directory)
         self._settings = settings
         self.names = tuple(f"n{number}" for number in range(members))
-        self._addresses = _keep_addresses(self._directory, self.names)
+        self._addresses = _stored_addresses(self._directory, self.names)
         self._host: type[_Host] = _Child if processes else _Thread
         self._members: list[_Host | None] = [None] * members
         self._paused: set[int] = set()
@@ -180,7 +181,7 @@ class Cluster:
         while (leader := self.leader) is None:
             for member in self._members:
                 if member is not None:
-                    # A member that has failed says why, which is better than a timeout.
+                    # The error of a failed member is more useful than a timeout.
                     member.check()
             if time.monotonic() > until:
                 raise UnavailableError(f"there is no leader after {timeout:g} s: {self!r}")
@@ -314,7 +315,7 @@ class Cluster:
             time.sleep(0.002)
 
     def _number(self, member: MemberName | None) -> int:
-        """Return a member's number, from any way to give a member; None stands for a missing leader."""
+        """Return a member's number, from its number, name or `MemberInfo`; None stands for a missing leader."""
         if not self._end.alive:
             raise StoppedError("the cluster is closed; start another one, which can use the same data_dir")
         if member is None:
@@ -336,7 +337,7 @@ class Cluster:
             raise StoppedError(f"member {number} does not run; restart({number}) starts it")
         return member
 
-    def _statuses(self) -> list[dict[str, Any] | None]:
+    def _statuses(self) -> list[MemberStatus | None]:
         return [
             # A paused member would not answer.
             None if member is None or number in self._paused else member.status()
@@ -346,19 +347,16 @@ class Cluster:
     def _rows(self) -> list[tuple[str, str, str, str, str]]:
         rows = []
         for number, status in enumerate(self._statuses()):
-            if self._members[number] is None:
-                state = "stopped"
-            elif number in self._paused:
-                state = "paused"
+            if status is None:
+                state = "paused" if number in self._paused else "stopped", "", ""
             else:
-                state = "starting" if status is None else status["role"]
-            term = "" if status is None else f"term {status['term']}"
-            applied = "" if status is None else f"{status['applied']:,}"
-            rows.append((self.names[number], self._addresses[number], state, term, applied))
+                state = status["role"], f"term {status['term']}", f"{status['applied']:,}"
+            rows.append((self.names[number], self._addresses[number], *state))
         return rows
 
     def __repr__(self) -> str:
-        each = ", ".join(f"{number}: {row[2]} {row[3]}".rstrip() for number, row in enumerate(self._rows()))
+        rows = enumerate(self._rows())
+        each = ", ".join(f"{number}: {role} {term}".rstrip() for number, (_, _, role, term, _) in rows)
         return f"<Cluster of {len(self.names)}: {each}>"
 
     def _repr_html_(self) -> str:
@@ -383,33 +381,34 @@ class _Thread:
     def __init__(self, name: str, settings: dict[str, Any]) -> None:
         self.pid = os.getpid()
         self.member = Member(name, **settings)
+        self._runtime = runtime_of(self.member)
 
-    def status(self) -> dict[str, Any] | None:
-        return self.member._member.status()
+    def status(self) -> MemberStatus:
+        return self._runtime.last_status()
 
     def check(self) -> None:
-        self.member._raise_if_failed()
+        self._runtime.raise_if_failed()
 
     def kill(self) -> None:
-        self.member._member.kill()
+        self._runtime.core.kill()
 
     def close(self) -> None:
         self.member.close()
 
-    def signal(self, number: signal.Signals) -> None:  # noqa: ARG002 - a process could
+    def signal(self, number: signal.Signals) -> None:  # noqa: ARG002 - the signature of `_Child.signal`
         raise ConfigError("members that are threads cannot be paused; create the cluster with processes=True")
 
     def partition(self, name: str) -> None:
-        self.member._member.partition(name)
+        self._runtime.core.partition(name)
 
     def heal(self) -> None:
-        self.member._member.heal()
+        self._runtime.core.heal()
 
 
 class _Child:
-    """A member in a child process, which takes commands as lines on its standard input, until that ends."""
+    """A member in a child process, which reads one command per line until its standard input is closed."""
 
-    def __init__(self, name: str, settings: dict[str, Any]) -> None:
+    def __init__(self, name: str, settings: dict[str, object]) -> None:
         command = [sys.executable, "-m", "coterie", "member", name, "--from-parent"]
         # The child reports errors as answers on its standard output. A new session protects it from Ctrl-C.
         self._process = subprocess.Popen(
@@ -417,9 +416,9 @@ class _Child:
         )
         self.pid = self._process.pid
         # Through the pipe, because other users can read a command line, and the settings contain the secret.
-        self._say(json.dumps(settings, default=_plain))
+        self._send(json.dumps(settings, default=_encode_setting))
 
-    def status(self) -> dict[str, Any] | None:
+    def status(self) -> MemberStatus:
         return self._ask("status")
 
     def check(self) -> None:
@@ -428,7 +427,7 @@ class _Child:
 
     def kill(self) -> None:
         self._process.kill()
-        self._leave()
+        self._reap()
 
     def close(self) -> None:
         self._process.terminate()
@@ -437,13 +436,13 @@ class _Child:
             self._process.wait(_STOP_TIMEOUT)
         except subprocess.TimeoutExpired:
             self._process.kill()
-        self._leave()
+        self._reap()
 
-    def _leave(self) -> None:
+    def _reap(self) -> None:
         self._process.wait()
         for pipe in (self._process.stdin, self._process.stdout):
             if pipe is not None:
-                # Closing flushes what the child has not read.
+                # Closing flushes the buffer, which fails if the child has exited.
                 with contextlib.suppress(BrokenPipeError):
                     pipe.close()
 
@@ -456,40 +455,41 @@ class _Child:
     def heal(self) -> None:
         self._ask("heal")
 
-    def _say(self, line: str) -> None:
+    def _send(self, line: str) -> None:
         pipe = self._process.stdin
-        assert pipe is not None  # noqa: S101 - it was asked for
+        assert pipe is not None  # noqa: S101 - `Popen` has opened this pipe
         try:
             pipe.write(line.encode() + b"\n")
             pipe.flush()
         except BrokenPipeError:
             self.check()
 
-    def _ask(self, line: str) -> dict[str, Any] | None:
-        self._say(line)
+    def _ask(self, line: str) -> MemberStatus:
+        self._send(line)
         pipe = self._process.stdout
-        assert pipe is not None  # noqa: S101 - it was asked for
+        assert pipe is not None  # noqa: S101 - `Popen` has opened this pipe
         # Reading from a pipe has no timeout of its own, and `select` refuses descriptors above 1,023.
         answer = pipe.readline() if connection.wait([pipe.fileno()], _ANSWER_TIMEOUT) else b""
         if not answer:
             self.check()
             raise UnavailableError(f"a member's process gave no answer within {_ANSWER_TIMEOUT:g} s")
-        reply: dict[str, Any] | None = json.loads(answer)
-        if reply is not None and "error" in reply:
+        reply = json.loads(answer)
+        if "error" in reply:
             # The same exception as a member in this process would raise.
             kind = getattr(exceptions, reply["error"], None) or getattr(
                 builtins, reply["error"], CoterieError
             )
             raise kind(reply["complaint"])
-        return reply
+        status: MemberStatus = reply
+        return status
 
 
 #: A running member. Both classes have the same methods.
 _Host: TypeAlias = _Thread | _Child
 
 
-def _plain(value: object) -> Any:
-    """Return a path or bytes in a form for `json.dumps`. Bytes are marked, because text stands for a path."""
+def _encode_setting(value: object) -> object:
+    """Return a path or bytes in a form for `json.dumps`. Bytes are marked, because a string stands for a path."""
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     if isinstance(value, bytes):
@@ -497,7 +497,7 @@ def _plain(value: object) -> Any:
     raise TypeError(f"{value!r} cannot be passed to a member's process")
 
 
-def _keep_secret(directory: Path) -> bytes:
+def _stored_secret(directory: Path) -> bytes:
     """Return the cluster's secret from a file that only this user can read, creating it if it is missing."""
     file = directory / "secret"
     # A cluster that is started again in the same directory keeps its secret.
@@ -508,7 +508,7 @@ def _keep_secret(directory: Path) -> bytes:
     return file.read_bytes()
 
 
-def _keep_addresses(directory: Path, names: tuple[str, ...]) -> list[str]:
+def _stored_addresses(directory: Path, names: tuple[str, ...]) -> list[str]:
     """Return the members' addresses. A file keeps them, so that a restarted cluster has the same ports."""
     file = directory / "addresses.json"
     if file.exists():

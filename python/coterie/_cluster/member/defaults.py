@@ -26,7 +26,7 @@ def listen_address(
     for address in cluster:
         with contextlib.suppress(OSError, UnicodeError):
             return f"{_local_host(address)}:{_PORT}"
-    # The names of the other members may be unknown while those do not run.
+    # The host names of the other members may not resolve while they are stopped.
     with contextlib.suppress(OSError, ValueError):
         return str(json.loads((data_dir / "member.json").read_bytes())["listen"])
     raise ConfigError(
@@ -49,7 +49,7 @@ def _host_of(address: str) -> str:
 
 def is_wildcard(address: str) -> bool:
     """Return whether ``host:port`` stands for all interfaces."""
-    return _host_of(address) in ("0.0.0.0", "::")  # noqa: S104 - it is only compared
+    return _host_of(address) in ("0.0.0.0", "::")  # noqa: S104 - only a comparison
 
 
 def is_off_loopback(address: str) -> bool:

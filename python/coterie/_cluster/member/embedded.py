@@ -17,7 +17,7 @@ from coterie._cluster.client.connections import Origin
 from coterie._cluster.connect.environment import DEFAULTS, completed, variable
 from coterie._cluster.connect.synchronous import Client
 from coterie._cluster.connect.urls import anchored, member_addresses
-from coterie._cluster.member.member import Member
+from coterie._cluster.member.member import Member, runtime_of
 from coterie.exceptions import ConfigError, CoterieError
 
 _log = logging.getLogger("coterie.node")
@@ -69,15 +69,15 @@ def embed(name: str, *, data_dir: str | os.PathLike[str], **options: Any) -> Cli
 def open_embedded(
     kind: Any, plain: type, name: str, data_dir: str | os.PathLike[str], options: dict[str, Any]
 ) -> Any:
-    """Do what `embed` does, with a client of the class `kind`, whose base class is `plain`."""
-    # Now, and not only in the process that gets to run the member.
+    """Implement `embed` with a client of the class `kind`, whose base class is `plain`."""
+    # Check the options now, and not only in the process that runs the member.
     inspect.signature(Member).bind(name, data_dir=data_dir, **options)
     if options.get("join") is None:
         options = options | {"join": variable("JOIN")}
     shared = {each: options.get(each, DEFAULTS.get(each)) for each in (*DEFAULTS, "secret", "tls")}
     shared = anchored(completed("coterie:", **shared))
     host = Host(name, Path(directory_path("data_dir", data_dir)).absolute(), options | shared)
-    # The origin names the plain class: in a pickle, the client goes without the member.
+    # The origin names the plain class: a pickle of the client does not include the member.
     client = kind._of(Origin(plain, _url(name, options), shared))
     client._host = host
     host.start()
@@ -92,13 +92,13 @@ def open_embedded(
 
 
 def _url(name: str, options: dict[str, Any]) -> str:
-    """Return the address for clients: this machine's member first, and the others for the time of a takeover."""
+    """Return the address for clients: this machine's member first, then the others, which serve during a takeover."""
     peers = peer_addresses(options.get("peers"))
     listen = address("listen", options.get("listen") or peers.get(name) or "127.0.0.1:7433")
     host, _, port = listen.rpartition(":")
     if port == "0":
         raise refused("listen", listen, "a fixed port, at which the other processes find the member")
-    local = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(host, host)  # noqa: S104 - it is only compared
+    local = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(host, host)  # noqa: S104 - only a comparison
     own = options.get("advertise") or peers.get(name) or f"{local}:{port}"
     joined = member_addresses(options["join"]) if options.get("join") else []
     # A member that joins without an address chooses one that is not known here.
@@ -111,14 +111,21 @@ class Host:
 
     def __init__(self, name: str, directory: Path, options: dict[str, Any]) -> None:
         self._name, self._directory, self._options = name, directory, options
-        self.reset()
+        self._reset()
 
-    def reset(self) -> None:
+    def _reset(self) -> None:
         """Forget the lock, the member and the thread."""
         self._lock: int | None = None
         self._member: Member | None = None
         self._thread: threading.Thread | None = None
         self._stopping, self._starting = threading.Event(), threading.Lock()
+
+    def leave_parent(self) -> None:
+        """In a forked child, let go of the parent's lock and member without closing the member."""
+        if self._lock is not None:
+            os.close(self._lock)  # or the lock would outlive the parent
+        _inherited.append(self._member)
+        self._reset()
 
     def start(self) -> None:
         """Run the member if no other process does, and stand by from now on."""
@@ -144,12 +151,12 @@ class Host:
                 self._thread.start()
 
     def stop(self) -> None:
-        """Close the member if it runs here, and leave it to the other processes."""
+        """Close the member if it runs here, and let another process take over."""
         self._stopping.set()
         with self._starting:
             if self._thread is not None:
                 self._thread.join()
-            self._give_up()
+            self._release()
         _hosts.discard(self)
 
     def _supervise(self) -> None:
@@ -160,10 +167,10 @@ class Host:
                 if self._member is None:
                     self._take_over()
                 else:
-                    self._member._raise_if_failed()
+                    runtime_of(self._member).raise_if_failed()
             except (CoterieError, OSError) as error:
                 _log.error("the member %r does not run; next attempt in %g s: %s", self._name, delay, error)
-                self._give_up()
+                self._release()
                 pause, delay = delay, min(2 * delay, _RESTART_DELAY_MAX)
 
     def _take_over(self) -> None:
@@ -177,7 +184,7 @@ class Host:
         self._member = Member(self._name, data_dir=self._directory, **self._options)
         _log.info("process %d runs the member %r", os.getpid(), self._name)
 
-    def _give_up(self) -> None:
+    def _release(self) -> None:
         if self._member is not None:
             self._member.close()
         lock, self._lock, self._member = self._lock, None, None
@@ -193,7 +200,7 @@ class EmbeddedClient(Client):
     _host: Host
 
     def close(self) -> None:
-        """Close the client, and leave the member to the other processes."""
+        """Close the client, and let another process take over the member."""
         try:
             super().close()
         finally:
@@ -212,10 +219,7 @@ _inherited: list[Member | None] = []
 
 def _leave_parent() -> None:
     for host in _hosts:
-        if host._lock is not None:
-            os.close(host._lock)  # or the lock would outlive the parent
-        _inherited.append(host._member)
-        host.reset()
+        host.leave_parent()
 
 
 os.register_at_fork(after_in_child=_leave_parent)

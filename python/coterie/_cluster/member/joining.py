@@ -8,15 +8,18 @@ import json
 import logging
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
 from coterie._cluster.client.values import MemberInfo, members_of
 from coterie._cluster.connect.synchronous import Client
-from coterie._cluster.connect.urls import member_addresses, open_core
-from coterie._coterie import MemberCore
+from coterie._cluster.connect.urls import member_addresses
+from coterie._cluster.member.dialer import Dialer
+from coterie._coterie import ClientCore, MemberCore
 from coterie.exceptions import AuthError, ConfigError, CoterieError, UnavailableError
+
+_T = TypeVar("_T")
 
 _log = logging.getLogger("coterie.node")
 
@@ -29,18 +32,18 @@ _RETRY_INTERVAL = 0.2
 _ANSWER_TIMEOUT = 2.0
 # Seconds between two checks whether an empty member has met a cluster.
 _POLL_INTERVAL = 0.05
-# Seconds for which a member with only `peers` and a new name leaves it to `members.add` to add it.
+# Seconds for which a member with only `peers` and a new name waits for `members.add`, before it adds itself.
 _ADD_TIMEOUT = 10.0
 
 
 def may_form(name: str, peers: Mapping[str, str], join: str | None) -> bool:
-    """Return whether a member forms a cluster if all its peers are empty. Then so is any cluster at their addresses."""
+    """Return whether a member forms a cluster if all its peers are empty. With `join`, it does so only if the URL names exactly its peers."""
     if join is None:
         return True
     return name in peers and len(peers) > 1 and set(member_addresses(join)) == set(peers.values())
 
 
-def refuse_copy(data_dir: Path, listen: str, trust: dict[str, Any]) -> None:
+def refuse_copy(data_dir: Path, listen: str, dialer: Dialer) -> None:
     """Raise `ConfigError` if the member of this directory runs at its last address, with another copy of it."""
     try:
         identity = json.loads((data_dir / "member.json").read_bytes())
@@ -48,14 +51,14 @@ def refuse_copy(data_dir: Path, listen: str, trust: dict[str, Any]) -> None:
         [address] = [each["address"] for each in identity["members"] if each["id"] == own]
     except (OSError, ValueError, KeyError, TypeError):
         return  # the member has never run in a cluster
-    # If the other one runs at the address at which this one is about to listen, that fails anyway.
+    # If the original runs at the address on which this member is about to listen, the start fails anyway.
     if listen in (address, f"{address.rpartition(':')[0]}:0") or _is_locked(data_dir):
         return
     try:
-        status = _ask(address, trust, "member_status")
+        running_id = _id_at(address, dialer)
     except ConfigError:
-        return  # the member names the wrong setting
-    if status is not None and status[1] == int(own, 16):
+        return  # `Member` reports the invalid setting
+    if running_id == int(own, 16):
         raise ConfigError(
             f"{data_dir} is a copy of the directory of {identity['name']!r}, which runs at {address}: "
             "to add a member, start it with a new name and an empty directory"
@@ -78,10 +81,8 @@ def may_have_to_join(data_dir: Path) -> bool:
     return not (data_dir / "restored").exists()
 
 
-def must_join(
-    known: Sequence[MemberInfo], url: str, data_dir: Path, trust: dict[str, Any], *, forms: bool
-) -> bool:
-    """Return whether a member has yet to join the cluster at `url`. Its log names the members `known`."""
+def must_join(known: Sequence[MemberInfo], url: str, data_dir: Path, dialer: Dialer, *, forms: bool) -> bool:
+    """Return whether a member has yet to join the cluster at `url`. `known` are the members in its log."""
     if not known and (data_dir / "restored").exists():
         if forms:
             return False
@@ -91,10 +92,9 @@ def must_join(
         )
     if not known or (data_dir / MARKER).exists():
         return True
-    # A member that was first started without `join` has formed a cluster, of which the others would get no write.
+    # A member that was first started without `join` has formed its own cluster, whose writes the others would never get.
     for address in member_addresses(url) if len(known) == 1 else ():
-        answer = _ask(address, trust, "members")
-        others = [] if answer is None else members_of(answer)
+        others = _members_at(address, dialer)
         if others and all(each.id != known[0].id for each in others):
             raise ConfigError(
                 f"{data_dir} has a cluster of its own, and {address} has another: join with an empty directory"
@@ -102,13 +102,21 @@ def must_join(
     return False
 
 
-def _ask(address: str, trust: dict[str, Any], question: str) -> Any:
+def _ask(address: str, dialer: Dialer, question: Callable[[ClientCore], _T]) -> _T | None:
     """Return the answer of the member at an address; None if there is none."""
-    core = open_core(f"coterie://{address}", _ANSWER_TIMEOUT, None, **trust, waits=False, stays=True)
-    # A process that refuses this one is no member: the address has gone to another cluster.
+    core = dialer._replace(timeout=_ANSWER_TIMEOUT).open_member(address)
+    # A process that refuses this client is not a member: another cluster has the address now.
     with contextlib.closing(core), contextlib.suppress(UnavailableError, AuthError):
-        return getattr(core, question)(_ANSWER_TIMEOUT)
+        return question(core)
     return None
+
+
+def _id_at(address: str, dialer: Dialer) -> int | None:
+    return _ask(address, dialer, lambda core: int(core.member_status(_ANSWER_TIMEOUT)[1]))
+
+
+def _members_at(address: str, dialer: Dialer) -> list[MemberInfo] | None:
+    return _ask(address, dialer, lambda core: members_of(core.members(_ANSWER_TIMEOUT)))
 
 
 class Joining:
@@ -123,15 +131,14 @@ class Joining:
         member: MemberCore,
         url: str,
         data_dir: Path,
-        timeout: float,
-        trust: dict[str, Any],
+        dialer: Dialer,
         *,
         votes: bool,
         forms: bool,
         was_asked: bool,
     ) -> None:
-        self._member, self._url, self._trust, self._votes = member, url, trust, votes
-        self._timeout, self._marker = timeout, data_dir / MARKER
+        self._member, self._url, self._dialer, self._votes = member, url, dialer, votes
+        self._marker = data_dir / MARKER
         if not forms:
             self._marker.touch()
         self._was_asked = was_asked
@@ -163,12 +170,12 @@ class Joining:
     def _run(self) -> None:
         try:
             if self._meets_cluster():
-                # The peers may all be empty, too, and the cluster consist of members that joined later.
+                # The peers may all be empty, too, while the cluster consists of members that joined later.
                 if (met := self._member.status()["met_address"]) and met not in member_addresses(self._url):
                     self._url += f",{met}"
                 with self._connecting:
-                    core = open_core(self._url, self._timeout, None, **self._trust)
-                    self._client = Client(self._url, core, self._timeout)
+                    core = self._dialer.open(self._url, waits=True)
+                    self._client = Client(self._url, core, self._dialer.timeout)
                 self._keep_trying(self._client)
         except Exception as error:  # noqa: BLE001 - the member raises it
             _log.error("%s cannot join %s: %s", self._member.name, self._url, error)
@@ -178,9 +185,9 @@ class Joining:
             self._disconnect()
 
     def _meets_cluster(self) -> bool:
-        """Wait until the member must join a cluster, or has one without that. Return whether it must."""
+        """Wait until the member must join a cluster, or belongs to one without joining. Return whether it must join."""
         while not self._marker.exists():
-            # An initial member meets the new cluster a moment before it gets the log, so it looks again after a pause.
+            # An initial member meets the new cluster a moment before it gets the log, so check again after a pause.
             has_met_cluster = self._member.status()["has_met_cluster"]
             if self._stopping.wait(_POLL_INTERVAL) or self._member.has_ended() or self._was_added():
                 return False
@@ -219,11 +226,11 @@ class Joining:
                 return
 
     def _attempt(self, client: Client) -> bool:
-        """Take the remaining steps. Return False, without any, if another client has added the member or still may."""
+        """Take the remaining steps. Do nothing and return False if another client has added the member, or still may."""
         member, members = self._member, client.members
-        # Each address is asked by itself, because a client may stay with an empty member.
-        answers = (_ask(address, self._trust, "members") for address in member_addresses(self._url))
-        self.has_met_cluster = self.has_met_cluster or any(it and members_of(it) for it in answers)
+        # Each address is asked separately, because a client may stay with an empty member.
+        answers = (_members_at(address, self._dialer) for address in member_addresses(self._url))
+        self.has_met_cluster = self.has_met_cluster or any(answers)
         try:
             # Needs a majority, so the list that follows is not that of a member which is cut off.
             client.status()
@@ -254,8 +261,7 @@ class Joining:
         return True
 
     def _refuse_if_running(self, namesake: MemberInfo) -> None:
-        status = _ask(namesake.address, self._trust, "member_status")
-        if status is not None and status[1] == namesake.id:
+        if _id_at(namesake.address, self._dialer) == namesake.id:
             self.failure = ConfigError(
                 f"a member named {namesake.name!r} runs at {namesake.address}: choose another name, or stop that one"
             )

@@ -3,43 +3,48 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Any
+from typing import NamedTuple
 
 from coterie._cluster.connect.synchronous import connect
 from coterie._cluster.member import reports
-from coterie._cluster.member.member import Member
+from coterie._cluster.member.member import Member, runtime_of
+from coterie._cluster.member.runtime import MemberStatus
 from coterie.exceptions import AuthError, CoterieError
 
 # Seconds to wait for a majority. Prometheus gives a scrape ten seconds by default.
 _TIMEOUT = 1.0
-_REPORTED = ("quota", "disk_free", "sync_seconds", "syncing_for", "watches", "connections", "latency")
 
 
-def read(member: Member) -> dict[str, Any] | None:
-    """Return the status of a member, its disk and its store; None if it has stopped.
+class Measurements(NamedTuple):
+    """The state of a member, its disk and its store."""
 
-    ``store`` is None if no majority confirms the leader.
-    """
+    status: MemberStatus
+    report: reports.Report
+    #: None if no majority confirms the leader.
+    store: reports.StoreStatus | None
+    archive: reports.ArchiveState | None
+
+
+def read(member: Member) -> Measurements | None:
+    """Return the measurements of a member; None if it has stopped."""
+    runtime, store, archive = runtime_of(member), None, None
     try:
-        values = member._status()
-        report = reports.report(member._core, _TIMEOUT) or {}
+        status, report = runtime.status(), _report(member)
     except CoterieError:
         return None
-    values |= {name: report.get(name) for name in _REPORTED}
-    values |= {"store": None, "archive": None}
     # These need a majority. Without one, the member's own measurements are needed all the more.
     with contextlib.suppress(CoterieError):
-        values["store"] = reports.StoreStatus(*member._core.store_status(_TIMEOUT))
-        values["archive"] = reports.archive_state(member._core, _TIMEOUT)
-    return values
+        store = reports.store_status(runtime.client, _TIMEOUT)
+        archive = reports.archive_state(runtime.client, _TIMEOUT)
+    return Measurements(status, report, store, archive)
 
 
-def complaint(member: Member) -> str:
-    """Return why a member cannot carry out a write now; an empty text if it can."""
+def why_not_healthy(member: Member) -> str:
+    """Return why a member cannot carry out a write now; an empty string if it can."""
+    runtime = runtime_of(member)
     try:
-        member._raise_if_failed()
-        store = reports.StoreStatus(*member._core.store_status(_TIMEOUT))
-        report = reports.report(member._core, _TIMEOUT) or {}
+        runtime.raise_if_failed()
+        store, report = reports.store_status(runtime.client, _TIMEOUT), _report(member)
     except CoterieError as error:
         return f"{member.name}: {error}"
     is_full = reports.is_full(store.size, report.get("quota"), alarm=store.alarm)
@@ -47,9 +52,9 @@ def complaint(member: Member) -> str:
 
 
 def why_not_alive(member: Member) -> str:
-    """Return why a member needs a restart; an empty text if it runs and answers."""
+    """Return why a member needs a restart; an empty string if it runs and answers."""
     try:
-        member._status()
+        runtime_of(member).status()
         member.members.list(timeout=_TIMEOUT)
     except CoterieError as error:
         return f"{member.name}: {error}"
@@ -57,48 +62,55 @@ def why_not_alive(member: Member) -> str:
 
 
 def why_not_ready(member: Member) -> str:
-    """Return why a supervisor should not continue with the next member yet; an empty text if it may."""
-    joining, status = member._joining, member._member.status()
-    # At the first start, no cluster exists until all members run, so this holds none of them back.
+    """Return why a supervisor should not continue with the next member yet; an empty string if it may."""
+    runtime = runtime_of(member)
+    joining, status = runtime.joining, runtime.last_status()
+    # At the first start, no cluster exists until all members run, so this check delays none of them.
     if not status["members"] and (status["has_met_cluster"] or (joining and joining.has_met_cluster)):
         obstacle = f": {joining.obstacle}" if joining and joining.obstacle else ""
         return (
             why_not_alive(member) or f"{member.name}: it is empty, and has not joined the cluster{obstacle}"
         )
     try:
-        member._core.store_status(_TIMEOUT)
+        runtime.client.store_status(_TIMEOUT)
     except CoterieError:
         if reason := why_not_alive(member):
             return reason
         with contextlib.suppress(CoterieError):
-            if refusal := (reports.report(member._core, _TIMEOUT) or {}).get("refusal"):
+            if refusal := _report(member).get("refusal"):
                 return f"{member.name}: {refusal}"
         if was_removed(member):
             return f"{member.name}: it was removed from the cluster"
         # Without a leader, the cluster may need the very members that wait for this one to be ready.
-        if member._member.status()["leader"] is not None:
+        if runtime.last_status()["leader"] is not None:
             return f"{member.name}: it is catching up with the leader"
     return f"{member.name}: it is joining" if joining and joining.obstacle and joining.has_majority else ""
 
 
 def was_removed(member: Member) -> bool:
     """Return whether a majority of the cluster confirms that the member no longer belongs to it."""
+    runtime = runtime_of(member)
     with contextlib.suppress(CoterieError):
-        status, report = member._status(), reports.report(member._core, _TIMEOUT) or {}
+        status, report = runtime.status(), _report(member)
         others = {each["id"]: each["address"] for each in status["members"] if each["id"] != status["id"]}
-        # Nobody tells a removed member, so it must ask as a client does. A replaced one may still get the heartbeats
+        # A removed member is not notified, so it must ask as a client does. A replaced one may still get the heartbeats
         # that are meant for its successor, but the leader refuses its connection.
         has_leader = status["role"] == "leader" or any(
             each["id"] == status["leader"] and each["connected"] and each["silent_for"] < _TIMEOUT
             for each in report.get("peers", ())
         )
-        if has_leader or not any(others.values()) or (member._joining and member._joining.obstacle):
+        if has_leader or not any(others.values()) or (runtime.joining and runtime.joining.obstacle):
             return False
         url = "coterie://" + ",".join(filter(None, others.values()))
-        for trust in member._trusts:
-            with contextlib.suppress(AuthError), connect(url, timeout=_TIMEOUT, **trust) as client:
+        for dialer in runtime.dialers:
+            options = dialer._replace(timeout=_TIMEOUT)._asdict()
+            with contextlib.suppress(AuthError), connect(url, **options) as client:
                 client.status()  # needs a majority, so the list that follows is current
                 current = {each.id for each in client.members}
-                # Without a common member, the addresses have gone to another cluster.
+                # Without a common member, another cluster has these addresses now.
                 return status["id"] not in current and not current.isdisjoint(others)
     return False
+
+
+def _report(member: Member) -> reports.Report:
+    return reports.report(runtime_of(member).client, _TIMEOUT) or {}

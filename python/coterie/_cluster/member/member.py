@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import atexit
 import os
 import time
-import weakref
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 from coterie._cluster.client.arguments import (
     File,
@@ -25,11 +23,13 @@ from coterie._cluster.client.arguments import (
 )
 from coterie._cluster.connect.environment import secret_in
 from coterie._cluster.connect.synchronous import Client, Members
-from coterie._cluster.connect.urls import member_addresses, open_core
+from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member import defaults
+from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.member.joining import Joining, may_form, may_have_to_join, must_join, refuse_copy
+from coterie._cluster.member.runtime import MemberRuntime, MemberStatus
 from coterie._coterie import ClientCore, MemberCore
-from coterie.exceptions import AuthError, ConfigError, NotLeaderError, StoppedError, UnavailableError
+from coterie.exceptions import AuthError, ConfigError, NotLeaderError, UnavailableError
 
 
 class Member(Client):
@@ -58,7 +58,7 @@ class Member(Client):
         members with the new addresses in `peers`. Without `peers` or `join`, a new member forms a cluster of its own.
     join : str, optional
         The URL of a running cluster, ``coterie://host:port,…``, to which a new member adds itself. The member catches
-        up and takes its `role`, and `wait_for_leader` waits for that. See the notes below.
+        up and takes its `role`, and `wait_for_leader` waits for that.
     data_dir : path-like
         The member's data directory, which is created if it does not exist. No other process may use it.
     client_listen : None
@@ -81,11 +81,7 @@ class Member(Client):
         protection, move to a secret without downtime.
     tls : tuple of three path-likes or bytes, optional
         The member's certificate, its private key, and the certificate of the certificate authority, in PEM. If you
-        also set `secret`, the member checks both.
-
-        The authority's file may also contain one version 2 revocation list for each issuer. Revocation works with or
-        without roles, and a list stays in force after its renewal date. A new authority needs a different name than an
-        authority that has a list. A client whose file contains the list refuses to connect to a revoked member.
+        also set `secret`, the member checks both. The authority's file may also contain revocation lists.
     insecure : bool, default False
         Allow plain text on non-loopback addresses, with or without a secret. An attacker on the network can then read
         connections and send commands on them.
@@ -107,21 +103,14 @@ class Member(Client):
         client or a busy machine, it grows to 16 round trips, but to at most 3 seconds. With None, locks are released
         only when their time to live has passed.
     history : float or None, default 3600.0
-        Seconds for which old revisions stay readable. If the history exceeds an eighth of `quota`, its older half is
-        discarded until the rest fits. The last 64 revisions stay for three more seconds, unless the store is three
-        quarters full. A burst of writes can still fill the store first. With None, revisions stay until a client
-        compacts them.
+        Seconds for which old revisions stay readable. They are discarded earlier if they exceed an eighth of `quota`.
+        With None, revisions stay until a client compacts them.
     quota : int, optional
         The maximum size of the store, in bytes; by default the cluster keeps its quota, and a new cluster has 2 GiB.
-        The leader's value applies to the whole cluster, so give all members the same value. While the values differ,
-        the quota changes with the leader, and a member whose value is not in effect logs a warning. A change does not
-        affect writes that were already acknowledged or refused. The quota can change only after all members support
-        format 5. Until then, give new members the cluster's current quota.
+        The leader's value applies to the whole cluster, so give all members the same value.
     segment_bytes : int, default 64 MiB
         The size of each file of the write-ahead log, in bytes. Files are preallocated, so choose a small value for a
-        small disk. The same amount, but at most 16 MiB, is set aside in the file ``reserve``. When the disk is full,
-        the member uses that space to finish its writes, transfers its leadership, and stops. It starts again only if
-        it can reserve that space.
+        small disk.
     snapshot_entries : int, default 100,000
         The number of writes after which the member takes a snapshot and deletes the older log. It takes the snapshot
         earlier if the writes reach 32 MiB. After a larger snapshot, it waits until the log is as large as that snapshot.
@@ -133,11 +122,7 @@ class Member(Client):
         its own file, and all members write the same lines of JSON. ``coterie audit verify`` checks the files.
     clients_max : int, default 4,096
         The maximum number of clients that are connected to this member. A client with a lease is connected to two
-        members. If all members are full, a new client
-        immediately gets an error that is both an `OverloadedError` and an `UnavailableError`. A client that was
-        connected before waits instead. The member raises its soft limit of open files to this number plus 1,024, as
-        far as the hard limit allows. Clients cannot use the last 64 file descriptors, or the last quarter if that is
-        fewer.
+        members.
     watches_max : int, default 65,536
         The maximum number of watches of one connected client.
     leases_max : int, default 65,536
@@ -165,47 +150,11 @@ class Member(Client):
     All work is done by threads that never hold the GIL. The consensus protocol is Raft [1]_. A write is acknowledged
     when a majority of the voters has it on disk, and writes that arrive during a sync share the next sync.
 
-    **Lifetime.** The member shuts down cleanly when the interpreter exits normally. A forked child process cannot use
-    its parent's `Member`, but other clients reconnect in the child.
+    The member shuts down cleanly when the interpreter exits normally. A forked child process cannot use its parent's
+    `Member`, but other clients reconnect in the child.
 
-    **Failures.** A member whose disk fails logs the reason and stops. Each later request to it raises a `StoppedError`
-    with that reason. It never retries a failed sync, because the kernel may have dropped the unwritten data. A member
-    also stops if a leader would overwrite writes that it has already applied, which can happen after
-    ``coterie accept-loss``. Its error then explains how to save those writes.
-
-    **Elections.** When a leader's process exits, the others see its connections close and start an election without
-    waiting for `election_timeout`. The kernel frees the process's memory first, so a large store delays this slightly.
-    If only the connection broke, the election is needless but harmless. On a slow network, a receiver reports its
-    progress on a large value, and heartbeats and lease renewals overtake waiting values.
-
-    **Leases.** Renewing a lease needs no disk write. A new leader gives every lease its full time again, and so does a
-    leader that was suspended for longer than `election_timeout`. Members use a clock that keeps running while the
-    machine sleeps. After an outage, the holder of a lease with ``outlasts_outages=True`` has two seconds to reconnect
-    instead of `grace`, but no longer than the lease's time to live.
-
-    **Joining.** A member with `join` forms no cluster, unless `join` has exactly the addresses of its `peers`. A member
-    that has only `peers`, and a name that the cluster does not have, first leaves ten seconds for `add`.
-
-    - If the cluster has a member with the same name, the new member removes it first. If that member answers within
-      two seconds, the new member stops with `ConfigError` instead.
-    - If the cluster has no majority, the member logs the reason and keeps trying. After a restart, it continues an
-      unfinished join.
-    - If the cluster at `join` refuses its secret or certificate, it stops with `AuthError`. With certificates and roles,
-      the name in its certificate needs the permission ``administer``, unless all members share that certificate.
-    - It raises `ConfigError` if its directory was just restored, or holds a different single-member cluster.
-    - A member that has joined, or was an initial member, ignores `join`. A demotion or a removal therefore stays in
-      effect.
-
-    **Formats.** Each connection uses the newest format that both ends support. Snapshots use the newest format that
-    all members support, and a member that has not connected yet counts as the oldest release. After a downgrade, a
-    member may need a snapshot that it cannot read. The leader then logs that a snapshot is waiting, and takes a new one
-    after the next write.
-
-    **Buffers.** The log in memory takes a sixteenth of the last snapshot's size, but at least 8 MiB. It grows to
-    64 MiB while a member lags, to 128 MiB while a snapshot is written, and to four times as much after a large
-    snapshot. A client's reads pause while 8 MiB of responses wait for it, and its watches pause at 4 MiB. The events of
-    one revision have no size limit, except for clients of releases before 0.4.0. Their watches end with `RequestError`
-    above 64 MiB.
+    :doc:`/members` describes failures, joining and upgrades. Its section "Details and edge cases" has the exact rules
+    for the settings, elections, leases and buffers.
 
     References
     ----------
@@ -269,9 +218,9 @@ class Member(Client):
         directory = Path(directory_path("data_dir", data_dir)).absolute()
         listen = _listen(name, listen, advertise, peers, join, directory)
         if join is not None and name not in peers:
-            peers = {}  # those of the first start, which this member has missed
+            peers = {}  # they describe the cluster's first start, without this member
         forms = may_form(name, peers, join)
-        # Only where the member could not start otherwise, so that the environment changes no program that works.
+        # Read the environment only if the member could not start otherwise, so that it changes no working program.
         if secret is None and tls is None and not insecure and defaults.is_off_loopback(listen):
             secret = secret_in("COTERIE_SECRET")
         spans = {
@@ -289,8 +238,8 @@ class Member(Client):
             "watches_max": watches_max,
             "leases_max": leases_max,
         }
-        trust: dict[str, Any] = {"cluster": cluster, "secret": secret, "tls": tls}
-        refuse_copy(directory, listen, trust)
+        dialer = Dialer(timeout, cluster, secret, tls)
+        refuse_copy(directory, listen, dialer)
         # The names are those of the fields of `Config` in src/cluster/node/config.rs.
         self._member = MemberCore(
             {
@@ -314,23 +263,21 @@ class Member(Client):
                 },
             }
         )
-        super().__init__(f"member:{name}", self._member.client(grace), timeout)
         # The leader may have moved to the next secret already, and accept nothing else.
-        moved = [] if next_secret is None else [trust | {"secret": next_secret, "tls": None}]
-        self._trusts = [trust, *moved]
-        self.members = _Members(self._core, timeout, *self._trusts)
-        self._joining: Joining | None = None
-        _living.add(self)
+        moved = [] if next_secret is None else [dialer._replace(secret=next_secret, tls=None)]
+        self._runtime = runtime = MemberRuntime(self._member, grace, [dialer, *moved])
+        super().__init__(f"member:{name}", runtime.client, timeout)
+        self.members = _Members(self._core, timeout, runtime.dialers)
         others = [each for peer, each in peers.items() if peer != name]
         try:
             if join is None:
                 joins = bool(others) and may_have_to_join(directory)
             else:
-                joins = must_join(self.members.list(), join, directory, trust, forms=forms)
+                joins = must_join(self.members.list(), join, directory, dialer, forms=forms)
             if joins:
                 url = join or "coterie://" + ",".join(others)
                 how = {"votes": role == "voter", "forms": forms, "was_asked": join is not None}
-                self._joining = Joining(self._member, url, directory, timeout, trust, **how)
+                runtime.joining = Joining(self._member, url, directory, dialer, **how)
         except BaseException:
             self.close()
             raise
@@ -354,8 +301,7 @@ class Member(Client):
     @property
     def role(self) -> str:
         """``"leader"``, ``"follower"``, ``"candidate"``, ``"observer"``, or ``"waiting"`` for its peers."""
-        role: str = self._status()["role"]
-        return role
+        return self._status()["role"]
 
     def wait_for_leader(self, timeout: float = 10.0) -> str:
         """Wait until this member knows a leader and has finished joining. Return the leader's name.
@@ -375,11 +321,10 @@ class Member(Client):
         until = time.monotonic() + seconds("timeout", timeout, or_zero=True)
         while True:
             status = self._status()
-            obstacle = self._joining and self._joining.obstacle
+            obstacle = self._runtime.joining and self._runtime.joining.obstacle
             for each in status["members"]:
                 if each["id"] == status["leader"] and not obstacle:
-                    leader: str = each["name"]
-                    return leader
+                    return each["name"]
             if time.monotonic() > until:
                 problem = (
                     f"not joined after {timeout:g} s: {obstacle}"
@@ -394,20 +339,7 @@ class Member(Client):
     def add(self, name: str, address: str, *, timeout: float | None = None) -> None:
         """Add a member as an observer, which replicates all data but has no vote until `promote`.
 
-        Parameters
-        ----------
-        name : str
-            The name of the new member.
-        address : str
-            ``host:port`` where the new member already listens. Start it first, with this cluster's members as
-            its `peers` and with an empty directory.
-        timeout : float, optional
-            Seconds to wait; by default this member's own `timeout`.
-
-        Raises
-        ------
-        RequestError
-            Another change is in progress, the name is taken, or no member answers at `address`.
+        The new member must already listen at `address`. See `coterie.client.Members.add` for the details.
 
         Examples
         --------
@@ -438,52 +370,38 @@ class Member(Client):
         self.members.demote(name, timeout=timeout)
 
     def remove(self, name: str, *, timeout: float | None = None) -> None:
-        """Remove this or another member from the cluster, even if that member is stopped.
-
-        Parameters
-        ----------
-        name : str
-            The name of the member. It can then be used again.
-        timeout : float, optional
-            Seconds to wait; by default this member's own `timeout`.
-        """
+        """Remove this or another member from the cluster, even if that member is stopped."""
         self.members.remove(name, timeout=timeout)
 
     def transfer(self, name: str, *, timeout: float | None = None) -> None:
         """Transfer leadership to another voter."""
         self.members.transfer(name, timeout=timeout)
 
-    # Failure and shutdown
+    # State and shutdown
 
-    def _status(self) -> dict[str, Any]:
-        """Return the status of the running member. A member that has ended would report its last one forever."""
-        self._raise_if_failed()
-        if self._member.has_ended():
-            raise StoppedError(f"the member {self.name!r} is closed")
-        return self._member.status()
-
-    def _raise_if_failed(self) -> None:
-        failure = self._member.failure() or (self._joining.failure if self._joining else None)
-        if failure is not None:
-            raise failure
+    def _status(self) -> MemberStatus:
+        return self._runtime.status()
 
     def close(self) -> None:
         """Shut the member down cleanly. It transfers its leadership, releases its locks, and writes all data.
 
         It waits for its clients to move to the leader, at most two seconds for each. Closing twice is allowed.
         """
-        _living.discard(self)
-        if self._joining is not None:
-            self._joining.close()
+        self._runtime.stop_joining()
         # The client is closed before the member, because releasing its locks needs a running member.
         super().close()
-        self._member.close()
+        self._runtime.close()
 
     def __repr__(self) -> str:
         if self._member.has_ended():
             return f"<Member {self.name!r}: closed>"
         status = self._member.status()
         return f"<Member {self.name!r} at {self.address}: {status['role']} in term {status['term']}>"
+
+
+def runtime_of(member: Member) -> MemberRuntime:
+    """Return the running parts of a member."""
+    return member._runtime  # noqa: SLF001 - the one way into this public class
 
 
 def _listen(
@@ -513,11 +431,11 @@ def _listen(
 class _Members(Members):
     """The attribute `members` of a `Member`: forwards changes to the leader, which the core does not do."""
 
-    def __init__(self, core: ClientCore, timeout: float, *trusts: dict[str, Any]) -> None:
+    def __init__(self, core: ClientCore, timeout: float, dialers: list[Dialer]) -> None:
         super().__init__(core, timeout)
-        self._trusts = trusts
+        self._dialers = dialers
 
-    def _ask_leader(self, change: str, *arguments: Any) -> None:
+    def _ask_leader(self, change: str, *arguments: object) -> None:
         try:
             super()._ask_leader(change, *arguments)
         except NotLeaderError as refusal:
@@ -525,25 +443,12 @@ class _Members(Members):
             if leader is None or not leader.address:
                 raise
             url = f"coterie://{leader.address}"
-            for trust in self._trusts:
+            for dialer in self._dialers:
                 try:
-                    # Not `connect`, which would add the secret in the environment.
-                    with Client(url, open_core(url, self._timeout, None, **trust), self._timeout) as client:
+                    with Client(url, dialer.open(url, waits=True), self._timeout) as client:
                         client.members._ask_leader(change, *arguments)
                 except AuthError:
-                    if trust is self._trusts[-1]:
+                    if dialer is self._dialers[-1]:
                         raise
                 else:
                     return
-
-
-# All open members. They are closed before the interpreter shuts down, so that no thread outlives it.
-_living: weakref.WeakSet[Member] = weakref.WeakSet()
-
-
-@atexit.register
-def _close_all() -> None:
-    for member in list(_living):
-        if member._joining is not None:
-            member._joining.close()
-        member._member.close()

@@ -4,18 +4,94 @@ from __future__ import annotations
 
 import json
 import time
-from typing import Any, NamedTuple
+from collections.abc import Iterable
+from typing import NamedTuple, TypedDict
 
 from coterie._cluster.client.rules import NO_RECORDS, NO_REPORT
+from coterie._cluster.client.values import MemberInfo, members_of
 from coterie._coterie import ClientCore
 from coterie.exceptions import AuthError, RequestError
 
-#: The fields are listed in `src/cluster/node/driver/report.rs`. `report` adds ``ahead``: the seconds by which the member's
-#: clock is ahead of this machine's, as far as that is certain.
-Report = dict[str, Any]
-
 #: The prefix of the keys and of the lock of `coterie archive`.
 ARCHIVE = "coterie/archive/"
+
+
+class Histogram(TypedDict):
+    """The number of requests in each bucket of `Latency`, and their total time in seconds."""
+
+    counts: list[int]
+    sum: float
+
+
+class Latency(TypedDict):
+    """The latency of a member's requests, with the upper bounds of the buckets in seconds."""
+
+    bounds: list[float]
+    read: Histogram
+    write: Histogram
+
+
+class PeerReport(TypedDict):
+    """A member's connection to another member."""
+
+    id: int
+    connected: bool
+    silent_for: float
+    format: int | None
+    format_for: float
+    trouble: str | None
+
+
+class Report(TypedDict, total=False):
+    """The fields that `src/cluster/node/driver/report.rs` writes. Earlier releases lack some of them."""
+
+    id: int
+    name: str
+    start: int
+    process: int
+    time: float
+    format: int
+    folder: str
+    disk_free: int | None
+    disk_needed: int
+    sync_seconds: float | None
+    syncing_for: float | None
+    files: int | None
+    files_max: int | None
+    resident_bytes: int | None
+    connections: int
+    watches: int
+    latency: Latency
+    quota: int
+    quota_setting: int | None
+    read_lease: float | None
+    election_timeout: float
+    certificate_trouble: str | None
+    secret_trouble: str | None
+    peers: list[PeerReport]
+    refusal: str | None
+    awaited: list[str]
+    caller: str | None
+    caller_is_trusted: bool
+    #: The number, time, level and text of each log record; None if the caller may not read them.
+    records: list[tuple[int, float, str, str]] | None
+    #: Added by `report`: the seconds by which the member's clock is certainly ahead of this machine's.
+    ahead: float
+
+
+class MemberView(NamedTuple):
+    """A member's view of itself, its log and the membership. It needs no majority."""
+
+    id: int
+    name: str
+    term: int
+    leader: int | None
+    last: int
+    committed: int
+    applied: int
+    members: list[MemberInfo]
+    #: None if the member's release has no reports.
+    report: Report | None
 
 
 class ArchiveState(NamedTuple):
@@ -28,7 +104,7 @@ class ArchiveState(NamedTuple):
 
 
 class StoreStatus(NamedTuple):
-    """The state of the store, which a majority has confirmed. `ClientCore.store_status` returns these fields."""
+    """The state of the store, which a majority has confirmed."""
 
     revision: int
     compacted: int
@@ -37,6 +113,23 @@ class StoreStatus(NamedTuple):
     size: int
     alarm: bool
     digest: int
+
+
+def store_status(core: ClientCore, timeout: float) -> StoreStatus:
+    """Return the state of the store. This needs a majority, as a write does."""
+    return StoreStatus(*core.store_status(timeout))
+
+
+def view_of(core: ClientCore, timeout: float) -> MemberView:
+    """Return the view of the member to which a client is connected."""
+    _, id, name, _, term, leader, (last, committed, applied, _) = core.member_status(timeout)
+    members = members_of(core.members(timeout))
+    return MemberView(id, name, term, leader, last, committed, applied, members, report(core, timeout))
+
+
+def latest_view(views: Iterable[MemberView]) -> MemberView | None:
+    """Return the view with the latest membership: a leader's, or else that of the most recent log."""
+    return max(views, key=lambda view: (view.leader == view.id, view.term, view.committed), default=None)
 
 
 def report(core: ClientCore, timeout: float, first_record: int = NO_RECORDS) -> Report | None:
@@ -59,7 +152,7 @@ def is_full(size: int, quota: int | None, *, alarm: bool) -> bool:
 
 
 def archive_state(core: ClientCore, timeout: float) -> ArchiveState | None:
-    """Return the state of the cluster's archive; None if there is none, or if this client may not know."""
+    """Return the state of the cluster's archive; None if there is none, or if this client may not read it."""
 
     def under(prefix: str) -> dict[str, str]:
         entries = core.range(prefix, None, True, 0, False, False, False, None, timeout)[0]
@@ -69,10 +162,10 @@ def archive_state(core: ClientCore, timeout: float) -> ArchiveState | None:
         }
 
     try:
-        noted = under(ARCHIVE)
+        stored = under(ARCHIVE)
     except AuthError:
         return None
-    if "place" not in noted:
+    if "place" not in stored:
         return None
     # The archiving process holds a lock, whose keys are in the store's namespace for queues.
-    return ArchiveState(noted["place"], bool(under(f"\0queue/lock/{ARCHIVE}")), noted.get("gap", ""))
+    return ArchiveState(stored["place"], bool(under(f"\0queue/lock/{ARCHIVE}")), stored.get("gap", ""))

@@ -1,1 +1,1 @@
-"""What operators do with a cluster: diagnosis, backups, archives, audits and certificates. `_cli` has the commands."""
+"""Operations on a cluster: diagnosis, backups, archives, audits and certificates. `_cli` has the commands."""

@@ -13,12 +13,13 @@ import time
 import uuid
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.client.values import Event
 from coterie._cluster.connect.synchronous import Client, Lock, Watch, connect
-from coterie._cluster.member.reports import ARCHIVE, StoreStatus
+from coterie._cluster.member.dialer import Dialer
+from coterie._cluster.member.reports import ARCHIVE, store_status
 from coterie._cluster.operations.archive_files import (
     GAP_KEY,
     IDENTITY_KEY,
@@ -48,32 +49,32 @@ from coterie.exceptions import (
 _log = logging.getLogger("coterie.archive")
 
 # Seconds for each step after SIGTERM or Ctrl-C.
-_FINISHING = 2.0
+_FINISH_TIMEOUT = 2.0
 # Seconds for which changes are collected before they are written.
-_COLLECTING = 0.5
+_BATCH_TIME = 0.5
 # Seconds between two readings of the cluster's revision.
-_READING = 0.25
+_READING_INTERVAL = 0.25
 # Readings that are kept while nothing can be written: seven hours of a busy cluster.
 _READINGS_MAX = 100_000
-# Seconds between two notes of how far an idle archive goes.
-_NOTING = 30.0
+# Seconds between two checkpoints of an idle archive. A checkpoint rewrites the file `identity`.
+_CHECKPOINT_INTERVAL = 30.0
 # Seconds after which a location that does not answer counts as unavailable, and the same after SIGTERM or Ctrl-C.
 _LOCATION_TIMEOUT, _LOCATION_TIMEOUT_FINISHING = 20.0, 10.0
 # How many of the latest writes, and of the latest deletions, are compared with the cluster's history.
 _SAMPLES = 4
-# How many files are read for them, at most.
+# The maximum number of files that are read for these samples.
 _SAMPLED_FILES = 20
 # Seconds until the next attempt after an outage. For the archive's location, they double up to the second figure.
 _PAUSE, _PAUSE_MAX = 1.0, 10.0
-# Seconds for each step of a full copy.
-_TIMEOUT = 30.0
-# The file that notes a refusal, because the cluster discards the history that shows its loss.
+#: Seconds for each request, and for each step of a full copy.
+TIMEOUT = 30.0
+# The file that records a refusal, because the cluster later discards the history that shows the lost writes.
 _DIVERGED = ".diverged"
 # Transient errors. A compaction may overtake a full copy.
 _OUTAGES = (CompactedError, LockLostError, OverloadedError, UnavailableError, UnknownOutcomeError)
 
 
-def follow(url: str, address: str, every: float, keep: float | None, **trust: Any) -> None:
+def follow(url: str, address: str, every: float, keep: float | None, dialer: Dialer) -> None:
     """Archive all changes of a cluster until SIGTERM or Ctrl-C.
 
     Parameters
@@ -84,13 +85,13 @@ def follow(url: str, address: str, every: float, keep: float | None, **trust: An
         Seconds between two full copies.
     keep : float or None
         Seconds for which any state can be restored; None: all.
-    **trust
-        As for `connect`.
+    dialer : Dialer
+        The settings of the client.
     """
     location = Location(address)
     location.timeout = _LOCATION_TIMEOUT
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that both end it in order
-    with contextlib.suppress(KeyboardInterrupt), connect(url, timeout=_TIMEOUT, **trust) as client:
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that SIGTERM stops as cleanly as Ctrl-C
+    with contextlib.suppress(KeyboardInterrupt), connect(url, **dialer._asdict()) as client:
         _check_rights(client)
         Archiver(client, location, every, keep).run()
 
@@ -101,7 +102,7 @@ def _check_rights(client: Client) -> None:
 
 
 class _Readings:
-    """Notes which revision the cluster has at which time. A thread does it, so that a slow or absent store leaves no hole."""
+    """Records the cluster's revision over time. A thread does this, so that a slow or unavailable location causes no gap."""
 
     def __init__(self, client: Client) -> None:
         self._client, self._mutex = client, threading.Lock()
@@ -113,9 +114,9 @@ class _Readings:
         stop = threading.Event()
 
         def repeat() -> None:
-            while not stop.wait(_READING):
+            while not stop.wait(_READING_INTERVAL):
                 with contextlib.suppress(CoterieError):  # the archiver reports outages
-                    self.take(_TIMEOUT)
+                    self.take(TIMEOUT)
 
         threading.Thread(target=repeat, name="coterie-readings", daemon=True).start()
         try:
@@ -126,9 +127,9 @@ class _Readings:
     def take(self, timeout: float) -> int:
         """Take a reading now, and return the revision."""
         asked = milliseconds()
-        revision = StoreStatus(*self._client._core.store_status(timeout)).revision
+        revision = store_status(self._client._core, timeout).revision
         with self._mutex:
-            # Of the readings of one revision, the first and the last say all.
+            # For each revision, only the first and the last reading are needed.
             if [reading.revision for reading in self._unwritten[-2:]] == [revision, revision]:
                 self._unwritten.pop()
             self._unwritten.append(Reading(asked, milliseconds(), revision))
@@ -140,10 +141,10 @@ class _Readings:
         with self._mutex:
             return tuple(self._unwritten)
 
-    def resume(self, noted: tuple[Reading, ...], since: int) -> None:
-        """Go on from an archive's last note. The files until then have the earlier readings that matter."""
+    def resume(self, stored: tuple[Reading, ...], since: int) -> None:
+        """Continue from an archive's last checkpoint. Its files have the earlier readings that matter."""
         with self._mutex:
-            self._unwritten = sorted({*noted, *(it for it in self._unwritten if it.answered >= since)})
+            self._unwritten = sorted({*stored, *(it for it in self._unwritten if it.answered >= since)})
 
     def forget(self, written: tuple[Reading, ...]) -> None:
         """Forget readings that a file has now."""
@@ -156,12 +157,12 @@ class _RoleChanges:
 
     def __init__(self, client: Client, archived: int) -> None:
         self._client = client
-        #: Those that have arrived.
+        #: The changes that have arrived, and are not archived yet.
         self.pending: list[Change] = []
-        # All changes up to this revision have arrived, and there were roles then, or not.
+        # The revision up to which all changes have arrived, and whether roles existed at that revision.
         self._seen, self._exist = archived, False
         self._watch = client.watch(ROLES_KEY, start_revision=archived + 1)
-        with contextlib.suppress(CompactedError):  # the watches say whether changes are lost
+        with contextlib.suppress(CompactedError):  # the watches detect lost changes
             self._exist = client.kv.entry(ROLES_KEY, revision=archived) is not None
 
     def receive(self, timeout: float) -> bool:
@@ -172,7 +173,7 @@ class _RoleChanges:
             # A quiet watch may be further behind than the archive.
             self._watch.close()
             self._watch = self._client.watch(ROLES_KEY, start_revision=self._seen + 1)
-            events = self._watch.next_batch(max(timeout, _COLLECTING))
+            events = self._watch.next_batch(max(timeout, _BATCH_TIME))
         if events:
             self.pending += map(_change, events)
             self._seen, self._exist = events[-1].revision, events[-1].kind == "put"
@@ -184,7 +185,7 @@ class _RoleChanges:
         self.receive(0)
         # Nothing orders the events of two watches, but the present entry shows whether some are on their way.
         while self._seen < revision and (self._seen < present.mod_revision if present else self._exist):
-            if not self.receive(_TIMEOUT):
+            if not self.receive(TIMEOUT):
                 raise UnavailableError("the changes of the roles have not arrived")
         taken = [change for change in self.pending if change.revision <= revision]
         self.pending, self._seen = self.pending[len(taken) :], max(self._seen, revision)
@@ -237,7 +238,7 @@ class _Samples:
             try:
                 entry = client.kv.entry(change.key, revision=revision)
             except CompactedError:
-                # Without the history, only a key that has not changed since says how it was.
+                # Without the history, only a key that has not changed since can be compared.
                 entry = client.kv.entry(change.key)
                 if entry is None or entry.mod_revision > revision:
                     continue
@@ -257,9 +258,9 @@ class Archiver:
     def __init__(self, client: Client, location: Location, every: float, keep: float | None) -> None:
         self._client, self._location, self._every, self._keep = client, location, every, keep
         self._readings, self._samples = _Readings(client), _Samples()
-        # What the file `identity` says. The revision is 0 until there is a full copy.
-        self._noted = Identity("", 0, 0)
-        # When the last full copy was made, so that not each outage adds one.
+        # The content of the file `identity`. The revision is 0 until there is a full copy.
+        self._identity = Identity("", 0, 0)
+        # When the last full copy was made, so that an outage does not add another one.
         self._copied = -math.inf
         # The keys that the cluster was too full to store.
         self._unstored: dict[bytes, str] = {}
@@ -279,7 +280,7 @@ class Archiver:
                 except StorageError as outage:
                     # The lock is released by now, so the doctor and the metrics show that nothing is archived.
                     is_silent = isinstance(outage.__cause__, TimeoutError)
-                    if not (self._noted.revision or is_silent) and (
+                    if not (self._identity.revision or is_silent) and (
                         self._location.is_local or _is_refusal(outage)
                     ):
                         raise  # at the start, this is a wrong argument
@@ -296,7 +297,7 @@ class Archiver:
         with contextlib.ExitStack() as held:
             while True:
                 cluster = self._identify()
-                # The doctor also tells by this lock whether a process archives.
+                # The doctor also uses this lock to see whether an archiver runs.
                 lock = self._client.lock(f"{ARCHIVE}{cluster}")
                 with contextlib.suppress(QuotaError):
                     if not lock.acquire(timeout=_PAUSE):
@@ -334,9 +335,9 @@ class Archiver:
 
     def _identify(self) -> str:
         """Return the identity of the cluster, which must be that of the archive."""
-        kv, noted = self._client.kv, self._location.find_identity()
+        kv, identity = self._client.kv, self._location.find_identity()
         stored = kv.get(IDENTITY_KEY)
-        if noted is None:
+        if identity is None:
             if stored is None:
                 stored = uuid.uuid4().hex.encode()
                 with contextlib.suppress(QuotaError):
@@ -344,40 +345,42 @@ class Archiver:
                     kv.compare_and_swap(IDENTITY_KEY, None, stored)
                     stored = kv.get(IDENTITY_KEY, stored)
             return stored.decode()
-        if not (self._had_identity(noted) if stored is None else stored.decode() == noted.cluster):
+        if not (self._had_identity(identity) if stored is None else stored.decode() == identity.cluster):
             raise ConfigError(
                 f"{self._location.address} has the archive of another cluster, or of this one before it was restored: use a new location"
             )
-        return noted.cluster
+        return identity.cluster
 
-    def _had_identity(self, noted: Identity) -> bool:
-        """Return whether an archive is of this cluster, which had no room for its identity, or has lost it with all keys."""
-        if noted.cluster == self._noted.cluster or any(it.id in noted.members for it in self._client.members):
+    def _had_identity(self, identity: Identity) -> bool:
+        """Return whether an archive belongs to this cluster although `IDENTITY_KEY` is missing: the store was full, or all keys were deleted."""
+        if identity.cluster == self._identity.cluster or any(
+            it.id in identity.members for it in self._client.members
+        ):
             return True
         with contextlib.suppress(RequestError):  # that revision is discarded, or not reached
-            entry = self._client.kv.entry(IDENTITY_KEY, revision=noted.revision)
-            return entry is not None and entry.value.decode() == noted.cluster
+            entry = self._client.kv.entry(IDENTITY_KEY, revision=identity.revision)
+            return entry is not None and entry.value.decode() == identity.cluster
         return False
 
     def _resume(self, cluster: str) -> None:
         """Learn how far the archive goes: another process may have written it until now."""
         self._check_location()
-        noted, (copies, changes) = self._location.find_identity(), self._location.pieces()
+        identity, (copies, changes) = self._location.find_identity(), self._location.pieces()
         made = max((copy.time / 1000 for copy in copies), default=-math.inf)
         self._copied = time.monotonic() - (time.time() - made)
-        if noted is not None:
-            was_refused = self._location.read(_DIVERGED) == b"%d" % noted.revision
-            if was_refused and self._client.status().compacted > noted.revision:
+        if identity is not None:
+            was_refused = self._location.read(_DIVERGED) == b"%d" % identity.revision
+            if was_refused and self._client.status().compacted > identity.revision:
                 self._refuse()
             self._samples = _Samples.of(self._location, [*changes, *copies])
-            # A process that was killed may have written a file, and not noted it.
-            self._check_history(max([noted.revision, *(piece.revision for piece in [*changes, *copies])]))
-            self._noted = noted
-            self._readings.resume(noted.readings or (), noted.time)
+            # A process that was killed may have written a file without a checkpoint.
+            self._check_history(max([identity.revision, *(piece.revision for piece in [*changes, *copies])]))
+            self._identity = identity
+            self._readings.resume(identity.readings or (), identity.time)
         elif not copies and not changes:
-            self._noted = Identity(cluster, 0, 0)
+            self._identity = Identity(cluster, 0, 0)
         else:
-            # A process that was killed between its first copy and its first note has left that copy.
+            # A process that was killed between its first copy and its first checkpoint has left that copy.
             stored = None if changes else self._location.read_copy(copies[0]).get(IDENTITY_KEY)
             if stored is None or stored.value != cluster.encode():
                 raise ConfigError(
@@ -385,23 +388,23 @@ class Archiver:
                 )
             self._samples = _Samples.of(self._location, copies)
             self._check_history(copies[-1].revision)
-            self._noted = Identity(cluster, 0, 0, (copies[0].revision,))
-            self._note(copies[0].revision)
+            self._identity = Identity(cluster, 0, 0, (copies[0].revision,))
+            self._checkpoint(copies[0].revision)
 
     def _check_history(self, revision: int) -> None:
-        """Refuse to continue if the cluster has lost writes that the archive has, which ends with this revision."""
-        if self._readings.take(_TIMEOUT) < revision or not self._samples.are_in(self._client):
+        """Refuse to continue if the cluster has lost writes that the archive has. `revision` is the archive's last one."""
+        if self._readings.take(TIMEOUT) < revision or not self._samples.are_in(self._client):
             self._refuse()
 
     def _check_copy(self, content: bytes) -> None:
-        """Refuse a full copy after a gap, unless the archive has those of its keys that were last changed before the gap."""
+        """Refuse a full copy after a gap, unless it agrees with the archive on all keys that last changed before the gap."""
         try:
-            archived = state_at(self._location, self._noted.revision)
+            archived = state_at(self._location, self._identity.revision)
         except ConfigError:
             return  # damage is for `verify` to report, and a new copy is needed all the more
         for key, change in decode_state(content)[1].items():
             # Files of earlier releases lack the other fields.
-            if change.revision <= self._noted.revision and archived.get(key, ())[:3] != change[:3]:
+            if change.revision <= self._identity.revision and archived.get(key, ())[:3] != change[:3]:
                 self._refuse()
 
     def _refuse(self) -> NoReturn:
@@ -415,11 +418,11 @@ class Archiver:
     # Following
 
     def _archive(self, lock: Lock | None) -> None:
-        """Archive changes while it is this process's turn. If interrupted, first archive what has happened until then."""
+        """Archive changes while it is this process's turn. If interrupted, first archive the changes so far."""
         try:
-            if not self._noted.revision:
+            if not self._identity.revision:
                 # A new archive begins with a full copy, to which the changes apply.
-                self._note(self._copy())
+                self._checkpoint(self._copy())
             self._announce()
             while self._has_turn(lock):
                 try:
@@ -437,8 +440,8 @@ class Archiver:
         return self._client.status().alarm if lock is None else not lock.lost.is_set()
 
     def _announce(self) -> None:
-        """Set the keys by which the doctor knows of the archive, and the archive its cluster."""
-        self._store({LOCATION_KEY: self._location.address, IDENTITY_KEY: self._noted.cluster})
+        """Set the keys that show the archive to the doctor, and that identify the archive's cluster."""
+        self._store({LOCATION_KEY: self._location.address, IDENTITY_KEY: self._identity.cluster})
 
     def _store(self, keys: dict[bytes, str]) -> None:
         """Set keys now or, if the cluster is full, together with the next ones."""
@@ -453,66 +456,66 @@ class Archiver:
     @contextlib.contextmanager
     def _watches(self) -> Iterator[tuple[Watch, _RoleChanges]]:
         with (
-            contextlib.closing(_RoleChanges(self._client, self._noted.revision)) as roles,
-            self._client.watch(start_revision=self._noted.revision + 1) as watch,
+            contextlib.closing(_RoleChanges(self._client, self._identity.revision)) as roles,
+            self._client.watch(start_revision=self._identity.revision + 1) as watch,
         ):
             yield watch, roles
 
     def _follow(self, lock: Lock | None) -> None:
-        """Archive changes until the turn ends, or the cluster no longer has those that come next."""
-        noted = time.monotonic()
+        """Archive changes until the turn ends, or the cluster has discarded the next changes."""
+        checkpointed = time.monotonic()
         with self._watches() as (watch, roles):
             while self._has_turn(lock):
-                events = watch.next_batch(_COLLECTING)
+                events = watch.next_batch(_BATCH_TIME)
                 # Collect for a moment, so that a busy cluster does not get a file for each batch.
-                end = time.monotonic() + _COLLECTING
+                end = time.monotonic() + _BATCH_TIME
                 while events and (left := end - time.monotonic()) > 0:
                     events += watch.next_batch(left)
-                is_due = time.monotonic() - noted > _NOTING
+                is_due = time.monotonic() - checkpointed > _CHECKPOINT_INTERVAL
                 if events:
                     self._add(events, roles)
-                    # Somebody may have deleted all keys.
+                    # A client may have deleted all keys.
                     if any(it.value is None and it.key in (IDENTITY_KEY, LOCATION_KEY) for it in events):
                         self._announce()
-                elif is_due and self._readings.take(_TIMEOUT) == self._noted.revision:
-                    self._note(self._noted.revision)  # there was nothing to archive until now
+                elif is_due and self._readings.take(TIMEOUT) == self._identity.revision:
+                    self._checkpoint(self._identity.revision)  # there was nothing to archive until now
                 elif is_due or roles.receive(0) or roles.pending:
-                    # Locks and roles have revisions without events. Behind this write, everything before it has arrived.
-                    self._store({IDENTITY_KEY: self._noted.cluster})
+                    # Locks and roles have revisions without events. When the event of this write arrives, all earlier ones have.
+                    self._store({IDENTITY_KEY: self._identity.cluster})
                 if self._unstored:
                     self._store({})
                 if events or is_due:
-                    noted = time.monotonic()
+                    checkpointed = time.monotonic()
                 if time.monotonic() - self._copied > self._every:
                     self._copy()
                     self._discard()
 
     def _skip_gap(self, cause: CompactedError) -> None:
-        after, revision = self._noted.revision, self._copy(follows_gap=True)
+        after, revision = self._identity.revision, self._copy(follows_gap=True)
         _log.error(
             "the changes after revision %d are lost for the archive, which continues with a new full copy: %s",
             after,
             cause,
         )
-        # Before the note, so that a process that is killed in between finds the gap again.
+        # Before the checkpoint, so that a process that is killed in between finds the gap again.
         self._store({GAP_KEY: f"after revision {after}, up to revision {revision}"})
-        self._noted = self._noted._replace(gaps=(*self._noted.gaps, (after, revision)))
-        self._note(revision)
+        self._identity = self._identity._replace(gaps=(*self._identity.gaps, (after, revision)))
+        self._checkpoint(revision)
 
     def _finish(self) -> None:
-        """Archive what has happened until now, if the cluster and the location answer."""
+        """Archive the changes so far, if the cluster and the location answer."""
         if self._location.timeout is not None:
             self._location.timeout = _LOCATION_TIMEOUT_FINISHING
         try:
-            # The interruption may have come while a note was being synced.
-            noted = self._location.find_identity()
-            if noted is not None and noted.revision > self._noted.revision:
-                self._noted = noted
-            if self._noted.revision:  # without a full copy, changes restore nothing
+            # The interruption may have come while a checkpoint was being synced.
+            identity = self._location.find_identity()
+            if identity is not None and identity.revision > self._identity.revision:
+                self._identity = identity
+            if self._identity.revision:  # without a full copy, changes restore nothing
                 self._catch_up()
         except CoterieError as error:
             _log.warning("the last changes are not archived before the next start: %s", error)
-        _log.info("%s ends with revision %d", self._location.address, self._noted.revision)
+        _log.info("%s ends with revision %d", self._location.address, self._identity.revision)
 
     def _catch_up(self) -> None:
         events: list[Event] = []
@@ -520,12 +523,12 @@ class Archiver:
             with contextlib.suppress(QuotaError):
                 # With the location, in case the interruption came before it was announced.
                 location = self._location.address.encode(errors="replace")
-                keys = {LOCATION_KEY: location, IDENTITY_KEY: self._noted.cluster.encode()}
-                self._client.kv.put_many(keys, timeout=_FINISHING)
+                keys = {LOCATION_KEY: location, IDENTITY_KEY: self._identity.cluster.encode()}
+                self._client.kv.put_many(keys, timeout=_FINISH_TIMEOUT)
             # When the event of that write has come, all earlier ones have.
-            last = self._readings.take(_FINISHING)
-            reached = self._noted.revision
-            while reached < last and (more := watch.next_batch(_FINISHING)):
+            last = self._readings.take(_FINISH_TIMEOUT)
+            reached = self._identity.revision
+            while reached < last and (more := watch.next_batch(_FINISH_TIMEOUT)):
                 events, reached = events + more, more[-1].revision
             if events:
                 self._add(events, roles)
@@ -540,50 +543,50 @@ class Archiver:
         self._check_history(revision)
         readings = self._readings.unwritten()
         self._check_location()
-        # The file comes before the note, so that the note never promises more than is there.
-        self._location.add_changes(self._noted.revision, revision, changes, readings)
+        # The file comes first, so that a checkpoint never promises more than the archive has.
+        self._location.add_changes(self._identity.revision, revision, changes, readings)
         self._samples.add(changes)
         self._readings.forget(readings)
-        self._note(revision, is_checked=True)
+        self._checkpoint(revision, is_checked=True)
 
     def _copy(self, *, follows_gap: bool = False) -> int:
         """Add a full copy, and return its revision."""
         self._check_location()
         with tempfile.TemporaryDirectory() as directory:
             file = Path(directory, "copy")
-            revision: int = self._client._core.backup(str(file), _TIMEOUT)[0]
+            revision: int = self._client._core.backup(str(file), TIMEOUT)[0]
             content = file.read_bytes()
-        self._check_history(self._noted.revision)
+        self._check_history(self._identity.revision)
         if follows_gap:
             self._check_copy(content)
         self._location.add_copy(revision, content)
         self._copied = time.monotonic()
-        self._noted = self._noted._replace(copies=(*self._noted.copies, revision))
+        self._identity = self._identity._replace(copies=(*self._identity.copies, revision))
         _log.info(
             "%s has a full copy of revision %d, of %d bytes", self._location.address, revision, len(content)
         )
         return revision
 
-    def _note(self, revision: int, *, is_checked: bool = False) -> None:
-        """Write down how far the archive goes."""
+    def _checkpoint(self, revision: int, *, is_checked: bool = False) -> None:
+        """Record in the file `identity` how far the archive goes."""
         if not is_checked:
             self._check_location()
-        is_known = self._noted.revision and IDENTITY_KEY not in self._unstored
-        noted = self._noted._replace(
+        is_known = self._identity.revision and IDENTITY_KEY not in self._unstored
+        identity = self._identity._replace(
             revision=revision,
             time=milliseconds(),
             readings=self._readings.unwritten(),
             members=() if is_known else tuple(member.id for member in self._client.members),
         )
-        self._location.write_identity(noted)
-        self._noted = noted
+        self._location.write_identity(identity)
+        self._identity = identity
         if self._pause:
             _log.info("%s works again, and has revision %d", self._location.address, revision)
             self._pause = 0.0
 
     def _check_location(self) -> None:
         """Refuse to continue if the archive has vanished: changes alone restore nothing."""
-        if self._noted.revision and self._location.read("identity") is None:
+        if self._identity.revision and self._location.read("identity") is None:
             raise ConfigError(
                 f"the archive at {self._location.address} is gone: bring it back, or start this command again to create a new one"
             )
@@ -599,10 +602,10 @@ class Archiver:
         while len(copies) > 1 and not self._location.is_intact(copies[-1]):
             copies.pop()
         oldest_kept = copies[-1].revision if copies else 0
-        kept = tuple(revision for revision in self._noted.copies if revision >= oldest_kept)
-        self._noted = self._noted._replace(copies=kept)
+        kept = tuple(revision for revision in self._identity.copies if revision >= oldest_kept)
+        self._identity = self._identity._replace(copies=kept)
         # Before the deletions, or after a crash in between, `verify` would report the copies as missing.
-        self._note(self._noted.revision)
+        self._checkpoint(self._identity.revision)
         for piece in [*copies[:-1], *changes]:
             if piece.revision <= oldest_kept:
                 self._location.delete(piece.name)
@@ -610,7 +613,7 @@ class Archiver:
 
 def _change(event: Event) -> Change:
     entry = event.entry
-    # Keys with a lease vanish with their owners, so they are no part of an archive.
+    # Keys with a lease vanish with their owners, so they are not archived.
     if event.kind == "delete" or entry.lease:
         return Change(entry.mod_revision, entry.key, None)
     return Change(entry.mod_revision, entry.key, entry.value, entry.create_revision, entry.version)

@@ -8,8 +8,8 @@
     .diverged                             the archive's revision when a cluster was refused, because it had lost writes
 
 TIME is when the file was written, in milliseconds, by the clock of the machine that archives. SUM is the SHA-256 of the
-content. So a damaged or exchanged file is found by its name, and a missing one by the gap between the revisions of its
-neighbours; at the end, by `identity`. Files with other names are ignored.
+content. So a file's name reveals damaged or swapped content. A missing file leaves a gap between the revisions of its
+neighbors, or before the revision in `identity`. Files with other names are ignored.
 
 The first line of a file of changes has the `Reading`s since the file before, and each other line a `Change`. Files of earlier
 releases have no readings, and no create revisions and versions.
@@ -38,11 +38,11 @@ from coterie._base.durable import make_directories, write_durably
 from coterie._cluster.member.reports import ARCHIVE
 from coterie.exceptions import ConfigError, CoterieError, StorageError
 
-#: The key by which an archive knows its cluster.
+#: The key that identifies the cluster of an archive.
 IDENTITY_KEY = b"coterie/archive"
-#: The keys by which the doctor knows of the archive and of a gap in it.
+#: The keys that tell the doctor about the archive and about a gap in it.
 LOCATION_KEY, GAP_KEY = f"{ARCHIVE}place".encode(), f"{ARCHIVE}gap".encode()
-#: A restored cluster does not have these: it is another cluster, and needs another archive.
+#: A restored cluster does not have these keys: it is another cluster, and needs another archive.
 OWN_KEYS = (IDENTITY_KEY, LOCATION_KEY, GAP_KEY)
 
 _NAME = re.compile(r"(full|changes)-([0-9]{16,20})-([0-9]{16,20})-([0-9]{14})-([0-9a-f]{64})")
@@ -54,7 +54,7 @@ _T = TypeVar("_T")
 
 
 class Piece(NamedTuple):
-    """A file of an archive: what changed after one revision up to another one. A full copy begins with revision 0."""
+    """A file of an archive: the changes after one revision, up to another one. A full copy begins with revision 0."""
 
     kind: str
     after: int
@@ -103,7 +103,7 @@ class Identity(NamedTuple):
     # The revisions of the full copies, and the pairs of revisions between which nothing was archived.
     copies: tuple[int, ...] = ()
     gaps: tuple[tuple[int, int], ...] = ()
-    # Those since the last file of changes. None: an earlier release has written this.
+    # The readings since the last file of changes; None if an earlier release wrote the file.
     readings: tuple[Reading, ...] | None = None
     # The ids of the members, as long as the cluster is too full to store `IDENTITY_KEY`.
     members: tuple[int, ...] = ()
@@ -115,7 +115,7 @@ def milliseconds() -> int:
 
 
 class Location:
-    """The directory or the object store of an archive. A file is there as a whole, or not at all.
+    """The directory or the object store of an archive. Files are written atomically.
 
     An error of the disk or the object store raises `StorageError`. Missing or damaged content raises `ConfigError`.
     """
@@ -123,10 +123,11 @@ class Location:
     def __init__(self, address: str) -> None:
         #: For messages and keys: without the user's name and password.
         self.address = re.sub(r"//[^/@]*@", "//", address)
-        #: Seconds after which a location that does not answer counts as away; None: as long as its library waits.
+        #: Seconds after which a location that does not answer counts as unavailable; None leaves that to its library.
         self.timeout: float | None = None
         # The last access, which goes on if its caller has stopped waiting.
         self._accessing: Future[Any] | None = None
+        # The file system of fsspec, which has no types; None for a directory.
         self._files: Any = None
         self._path = address
         if "://" not in address:
@@ -174,7 +175,7 @@ class Location:
             if self._accessing is not None and not wait([self._accessing], seconds).done:
                 raise TimeoutError(f"it has not answered for {seconds:.0f} s")
 
-        # One at a time, so that a write which was given up cannot replace a later one.
+        # One at a time, so that an abandoned write cannot replace a later one.
         finish(self.timeout)
         threading.Thread(target=run, name="coterie-place", daemon=True).start()
         self._accessing = outcome
@@ -335,7 +336,7 @@ class Location:
             raise self._damaged("identity") from None
 
     def identity(self) -> Identity:
-        """Return the identity of an archive that must be there."""
+        """Return the identity of the archive, and raise `ConfigError` if there is none."""
         identity = self.find_identity()
         if identity is None and any(self.pieces()):
             raise ConfigError(f"{self.address}/identity is missing: {_REMEDY}")

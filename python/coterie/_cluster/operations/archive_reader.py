@@ -43,7 +43,7 @@ def state_at(location: Location, revision: int) -> dict[bytes, Change]:
 
 
 def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]:
-    """Read all files of an archive as a restore does. Return what is missing or damaged, and what can be restored."""
+    """Read all files of an archive as a restore does. Return the problems, and a description of the restorable revisions."""
     archive = _Archive(Location(address))
     location, copies, problems = archive.location, archive.copies, []
     for piece in [*copies, *archive.changes]:
@@ -82,7 +82,7 @@ class _Archive:
         # Before the listing, because a running archiver writes a file before `identity` promises it.
         self.identity = self.location.identity()
         self.copies, self.changes = self.location.pieces()
-        # An archiver that was killed may have written a file, and not noted it.
+        # An archiver that was killed may have written a file without updating `identity`.
         self.end = max([self.identity.revision, *(it.revision for it in [*self.copies, *self.changes])])
 
     def holes(self) -> Iterator[tuple[int, int]]:
@@ -104,7 +104,7 @@ class _Archive:
             elif change.version:
                 state[change.key] = change
             elif (before := state.get(change.key)) is None:
-                # Earlier releases archived every change, but not these two numbers. They follow as in the store.
+                # Earlier releases archived every change, but not these two numbers. Derive them as the store does.
                 state[change.key] = change._replace(create_revision=change.revision, version=1)
             else:
                 state[change.key] = change._replace(
@@ -136,7 +136,7 @@ class _Archive:
     def _changes_between(self, reached: int, revision: int) -> Iterator[Change]:
         """Yield each change after one revision, up to another one, once."""
         for piece in self.changes:
-            # Files may overlap: a process that is killed before its note writes the same changes again.
+            # Files may overlap: a process that is killed before it updates `identity` writes the same changes again.
             if piece.after <= reached < min(piece.revision, revision):
                 changes = self.location.read_changes(piece)[0]
                 yield from (change for change in changes if reached < change.revision <= revision)
@@ -174,7 +174,7 @@ class _Archive:
         )
 
     def _readings_around(self, moment: int) -> list[Reading]:
-        """Return the readings from some before a time to the first after it."""
+        """Return the readings from shortly before a time up to the first one after it."""
         pieces = sorted(self.changes, key=lambda piece: piece.time)
         first = max(0, sum(piece.time < moment - _PRECISION for piece in pieces) - 1)
         readings = list(self.identity.readings or ())
@@ -188,7 +188,7 @@ class _Archive:
     def _later_bound(self, moment: int, readings: list[Reading]) -> tuple[int, int] | None:
         """Return a revision that has all changes up to shortly before a time, and when the cluster had it.
 
-        None: the files that were written until then have them.
+        Return None if the files that were written until then have all those changes.
         """
         following = sorted((it for it in self.changes if it.time > moment), key=lambda piece: piece.time)
         has_readings = self.location.read_changes(following[0])[1] if following else self.identity.readings
@@ -200,7 +200,7 @@ class _Archive:
     def _end_of_outage(self, moment: int, following: list[Piece]) -> tuple[int, int] | None:
         """Return the revision and the time at which an archiver of an earlier release came back; None if it ran at `moment`.
 
-        It took no readings. But it set `LOCATION_KEY` whenever it started, which is in the files with which it then caught up.
+        Such an archiver took no readings. But it set `LOCATION_KEY` at each start, and that write is in the files of its catch-up.
         """
         for after, revision in self.identity.gaps:
             copy = next((copy for copy in self.copies if copy.revision == revision), None)

@@ -61,14 +61,14 @@ def verify(paths: list[str]) -> Verdict:
     verdict, files = Verdict(), [_File(path) for path in dict.fromkeys(paths)]
     lines = heapq.merge(*(_read(file, verdict) for file in files), key=lambda row: row[0].line)
     last, count = _BEGINNING, 0
-    parted: set[tuple[str, str]] = set()
+    diverged: set[tuple[str, str]] = set()
     for number, group in itertools.groupby(lines, lambda row: row[0].line):
         rows = list(group)
         head, file, _ = rows[0]
         for other_head, other, _ in rows:
-            # Behind a difference, all hashes differ.
-            if other_head != head and (file.path, other.path) not in parted:
-                parted.add((file.path, other.path))
+            # After a difference, all hashes differ.
+            if other_head != head and (file.path, other.path) not in diverged:
+                diverged.add((file.path, other.path))
                 verdict.complain(f"{file.path} and {other.path} differ in line {number} of the trail")
         # One file with the line is enough, even if the others have a gap there.
         is_there = any(is_line for *_, is_line in rows)
@@ -130,11 +130,11 @@ def _read(file: _File, verdict: Verdict) -> Iterator[tuple[_Head, _File, bool]]:
 
 
 def _parse(text: bytes) -> tuple[_Head | None, str | None]:
-    """Return the head after a line, or None if it is no line; and the hash of the line before, or None for a gap."""
+    """Return the head after a line, or None if the line is malformed; and the hash of the line before, or None for a gap."""
     try:
         fields = json.loads(text)
         previous = None if "missing_lines" in fields else str(fields["previous"])
-        # Of the bytes as they are in the file, so that any change shows, even one that gives the same JSON.
+        # Hash the bytes as they are in the file, so that any change shows, even one that gives the same JSON.
         hash = fields["hash"] if previous is None else hashlib.sha256(text.removesuffix(b"\n")).hexdigest()
         head = _Head(fields["line"], fields["revision"], hash)
     except (ValueError, KeyError, TypeError, RecursionError):
@@ -144,7 +144,7 @@ def _parse(text: bytes) -> tuple[_Head | None, str | None]:
 
 
 def _check_gap(where: str, text: bytes, before: _Head, head: _Head, verdict: Verdict) -> None:
-    """No hash covers such a line, but all of it follows from the lines around it."""
+    """Check a line with ``missing_lines``. No hash covers it, but the lines around it determine all its fields."""
     lines, revisions = [before.line + 1, head.line], [before.revision + 1, head.revision]
     expected = (
         f'{{"line":{head.line},"revision":{head.revision},"missing_lines":{lines},"missing_revisions":{revisions},'
@@ -165,7 +165,7 @@ def _rows(path: str, verdict: Verdict) -> Iterator[bytes]:
     """Yield the lines of a file, which logrotate may have compressed."""
     with Path(path).open("rb") as file:
         try:
-            # By the magic number, because a rotated file may have any name.
+            # Detect gzip by its magic number, because a rotated file may have any name.
             yield from gzip.GzipFile(fileobj=file) if file.peek(2).startswith(b"\x1f\x8b") else file
         except (gzip.BadGzipFile, EOFError, zlib.error) as error:
             verdict.complain(f"{path} is damaged: {error}")

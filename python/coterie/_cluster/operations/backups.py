@@ -7,45 +7,39 @@ import json
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 from coterie import _coterie
 from coterie._base.durable import write_durably
 from coterie._cluster.client.values import members_of
-from coterie._cluster.connect.urls import member_addresses, open_core
+from coterie._cluster.connect.urls import member_addresses
+from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.operations.archive_files import IDENTITY_KEY, Location, decode_state, encode_state
-from coterie._coterie import ClientCore
 from coterie.exceptions import AuthError, ConfigError, StorageError, UnavailableError
 
-# What a restore adds to the revision: `RESTORED_BY` in `src/cluster/store/backup.rs`.
+# The amount that a restore adds to the revision: `RESTORED_BY` in `src/cluster/store/backup.rs`.
 _RESTORED_BY = 10**12
 
 
-def back_up(url: str, file: str, timeout: float, cluster: str, trust: dict[str, Any]) -> tuple[int, int, int]:
+def back_up(url: str, file: str, dialer: Dialer) -> tuple[int, int, int]:
     """Write a full backup of a running cluster. Return its revision, and the number of keys and bytes."""
 
-    def connect(target: str, *, stays: bool = True) -> contextlib.closing[ClientCore]:
-        return contextlib.closing(
-            open_core(target, timeout, None, cluster, **trust, waits=False, stays=stays)
-        )
-
     def members_at(target: str) -> set[int]:
-        with connect(target) as core:
-            return {member.id for member in members_of(core.members(timeout))}
+        with contextlib.closing(dialer.open(target, stays=True)) as core:
+            return {member.id for member in members_of(core.members(dialer.timeout))}
 
-    with connect(url, stays=False) as core:
+    with contextlib.closing(dialer.open(url)) as core:
         if url.startswith("coterie:"):
-            core.store_status(timeout)  # after which the client is with a cluster that has a majority
-            _check_cluster(url, {it.id for it in members_of(core.members(timeout))}, members_at)
-        return core.backup(file, timeout)
+            core.store_status(dialer.timeout)  # moves the client to a cluster that has a majority
+            _check_cluster(url, {it.id for it in members_of(core.members(dialer.timeout))}, members_at)
+        return core.backup(file, dialer.timeout)
 
 
 def _check_cluster(url: str, serving: set[int], members_at: Callable[[str], set[int]]) -> None:
     """Refuse a cluster to which none of the addresses belongs.
 
-    A client leaves a member without a leader for that member's peers, at whose addresses a restored cluster may run by now.
+    If a member has no leader, a client moves to its peers. A restored cluster may run at their addresses by now.
     """
-    addresses, has_stranger = member_addresses(url), False
+    addresses, has_other_cluster = member_addresses(url), False
     # A member that has lost its directory and was started without peers is a new, empty cluster.
     for address in addresses if len(serving) == 1 < len(addresses) else ():
         try:
@@ -62,8 +56,8 @@ def _check_cluster(url: str, serving: set[int], members_at: Callable[[str], set[
             members = members_at(each)
             if members & serving:
                 return
-            has_stranger |= bool(members)
-    if has_stranger:
+            has_other_cluster |= bool(members)
+    if has_other_cluster:
         raise ConfigError(
             f"no backup was written: {url} has no majority, and another cluster answers at the addresses of its peers. To save "
             "this member's keys, stop it, and name its directory in place of the address"
@@ -73,7 +67,7 @@ def _check_cluster(url: str, serving: set[int], members_at: Callable[[str], set[
 def back_up_difference(
     file: Path, since: str, write_full: Callable[[str], tuple[int, int, int]]
 ) -> tuple[int, int, int]:
-    """Write what differs from the full backup `since`. `write_full` writes the present keys to a path, like `back_up`."""
+    """Write the changes since the full backup `since`. `write_full` writes the current keys to a path, like `back_up`."""
     if Path(since).resolve(strict=True) == file.resolve():
         raise ConfigError(f"{file} would replace the full backup that it needs: choose another name")
     # Beside the file, because the directory for temporary files may be small.
@@ -122,20 +116,20 @@ def restore(
         return _coterie.restore(file, data_dir, cluster, name, peers, quota), Path(file).stat().st_size
 
 
-def note_restore(source: str, member: str, revision: int, *, is_archive: bool) -> int | None:
-    """Note a restore beside its backup or archive. Return the revision of an earlier one that began at about the same.
+def record_restore(source: str, member: str, revision: int, *, is_archive: bool) -> int | None:
+    """Record a restore next to its backup or archive. Return the first revision of an earlier restore, if it is close or higher.
 
-    A restore cannot go above that by itself: the members are restored one by one, and must all begin at the same revision.
+    A restore cannot skip past that revision by itself: the members are restored one by one, and must all begin at the same revision.
     """
     file = Path(source).resolve()
     location = Location(source if is_archive else str(file.parent))
     name = ".restores" if is_archive else f".{file.name}.restores"
     earlier: list[int] = []
-    # Backups may be read-only. Without the note, the general warning remains.
+    # Backups may be read-only. Without the record, the general warning remains.
     with contextlib.suppress(StorageError, ConfigError, ValueError, TypeError):
-        noted = [(str(other), int(start)) for other, start in json.loads(location.read(name) or "[]")]
+        recorded = [(str(other), int(start)) for other, start in json.loads(location.read(name) or "[]")]
         # Another member with the same start belongs to the same new cluster.
-        earlier = [start for other, start in noted if other == member or start != revision]
+        earlier = [start for other, start in recorded if other == member or start != revision]
         if is_archive or file.is_file():
-            location.write(name, json.dumps(sorted({*noted, (member, revision)})).encode())
+            location.write(name, json.dumps(sorted({*recorded, (member, revision)})).encode())
     return max(earlier) if earlier and max(earlier) > revision - _RESTORED_BY // 2 else None

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Sequence
 from pathlib import Path
 
 from coterie import _coterie
+from coterie._base.durable import write_durably
 from coterie.exceptions import ConfigError
 
 #: The hosts of a certificate for which no hosts are given.
@@ -38,21 +38,20 @@ def issue(directory: Path, name: str, hosts: Sequence[str] = LOOPBACK) -> tuple[
     ConfigError
         The name or a host is invalid, or the directory has an authority that this function did not create.
     """
-    # The name becomes that of two files, so it must not leave the directory or replace the authority's.
+    # The name is part of two file names, so it must not leave the directory or replace the authority's files.
     if not re.fullmatch(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}", name) or name == _AUTHORITY:
         raise ConfigError(
             f"{name!r} cannot name a certificate: use at most 64 letters, digits and '_', after the first also '.' and '-', and not {_AUTHORITY!r}"
         )
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    authority, signs = _kept_authority(directory)
+    authority, authority_key = _authority_in(directory)
     certificate, key = directory / f"{name}.pem", directory / f"{name}-key.pem"
-    public, secret = _coterie.make_certificate(authority.read_text(), signs.read_text(), name, list(hosts))
-    _write(key, secret, 0o600)
-    _write(certificate, public, 0o644)
+    pems = _coterie.make_certificate(authority.read_text(), authority_key.read_text(), name, list(hosts))
+    _write_pair(certificate, key, pems)
     return certificate, key, authority
 
 
-def _kept_authority(directory: Path) -> tuple[Path, Path]:
+def _authority_in(directory: Path) -> tuple[Path, Path]:
     certificate, key = directory / f"{_AUTHORITY}.pem", directory / f"{_AUTHORITY}-key.pem"
     # A new authority would silently make all certificates of the old one useless.
     if certificate.exists() != key.exists():
@@ -61,18 +60,12 @@ def _kept_authority(directory: Path) -> tuple[Path, Path]:
             f"{there} exists, but {missing.name} is missing: restore it, or use another directory"
         )
     if not certificate.exists():
-        public, secret = _coterie.make_authority()
-        _write(key, secret, 0o600)
-        _write(certificate, public, 0o644)
+        _write_pair(certificate, key, _coterie.make_authority())
     return certificate, key
 
 
-def _write(path: Path, text: str, mode: int) -> None:
-    """Write a file atomically. It has this mode from the start, so that no other user can read a key."""
-    beside = path.with_name(f".{path.name}.{os.getpid()}")
-    # The mode applies only to a new file, and an old one may be readable for others.
-    beside.unlink(missing_ok=True)
-    descriptor = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-    with open(descriptor, "w", encoding="ascii") as file:  # noqa: PTH123 - a descriptor
-        file.write(text)
-    beside.replace(path)
+def _write_pair(certificate: Path, key: Path, pems: tuple[str, str]) -> None:
+    """Write a certificate that all users can read, and its key, which only this user can read."""
+    public, secret = pems
+    write_durably(key, secret.encode())
+    write_durably(certificate, public.encode(), 0o644)

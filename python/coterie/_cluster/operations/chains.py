@@ -1,37 +1,37 @@
-"""When the certificates of a chain expire, for `coterie doctor`. Python shows the dates only of those that it has verified."""
+"""The expiry dates in a chain of certificates, for `coterie doctor`. `ssl` shows dates only for verified certificates."""
 
 from __future__ import annotations
 
 import socket
 import ssl
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from coterie._coterie import read_certificates
 
 
 class Certificate(NamedTuple):
-    """The encoded names of a certificate and of its issuer, and its end in seconds since 1970."""
+    """The encoded names of a certificate and of its issuer, and its expiry in seconds since 1970."""
 
     subject: bytes
     issuer: bytes
     expires: float
 
 
-def chain_at(address: str, tls: tuple[str, str, str], timeout: float) -> list[Certificate]:
+def chain_at(address: str, tls: list[str], timeout: float) -> list[Certificate]:
     """Return the certificate of a member, which a client has just verified, and the others that it sends."""
-    host, _, port = address.rpartition(":")
+    (host, _, port), (certificate, key, _) = address.rpartition(":"), tls
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     # Only the dates are read, and nothing is sent over this connection.
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     try:
-        context.load_cert_chain(tls[0], tls[1])
+        context.load_cert_chain(certificate, key)
         with (
             socket.create_connection((host.strip("[]"), int(port)), timeout) as plain,
             context.wrap_socket(plain) as encrypted,
         ):
             # The socket itself has this method only from Python 3.13 on.
-            inner: Any = encrypted._sslobj  # type: ignore[attr-defined]
+            inner = encrypted._sslobj  # type: ignore[attr-defined]  # noqa: SLF001 - see above
             return _parse("".join(it.public_bytes() for it in inner.get_unverified_chain() or ()).encode())
     except OSError:
         return []
@@ -43,17 +43,17 @@ def certificates_in(file: str) -> list[Certificate]:
 
 
 def path_of(chain: list[Certificate], authorities: list[Certificate]) -> list[Certificate]:
-    """Return the first certificate of a chain, and each issuer up to an authority. Others do not matter when they expire."""
+    """Return the first certificate of a chain, and each issuer up to an authority. The expiry of any others does not matter."""
     path = chain[:1]
     while path and path[-1] not in authorities:
         issuers = [it for it in [*authorities, *chain] if it.subject == path[-1].issuer and it not in path]
         if not issuers:
             break
-        # A renewed certificate may stand beside the earlier one.
+        # A renewed certificate may be listed together with the old one.
         path.append(max(issuers, key=lambda issuer: issuer.expires))
     return path
 
 
 def _parse(text: bytes) -> list[Certificate]:
-    # A damaged certificate is left out: connecting says what is wrong with it.
+    # A damaged certificate is left out: the connection's error reports the damage.
     return [Certificate(*fields) for fields in read_certificates(text)]

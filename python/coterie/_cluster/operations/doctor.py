@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import re
 import shlex
 import statistics
@@ -10,9 +9,10 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Literal, NamedTuple, TypedDict
 
 from coterie._cluster.client.values import MemberInfo
+from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.member.reports import ARCHIVE, Report, is_full
 from coterie._cluster.operations.chains import path_of
 from coterie._cluster.operations.examination import DEBIAN_LOOPBACK, REFUSALS, Facts, Silence, gather
@@ -21,11 +21,11 @@ from coterie._cluster.operations.examination import DEBIAN_LOOPBACK, REFUSALS, F
 UPGRADE_TIME = 3600.0
 # A certificate is reported this many days before it expires.
 _WARNED_DAYS = 30
-# A disk is nearly full if less is free than this many times what the member's next files need.
+# A disk is nearly full if its free space is less than this many times the size of the member's next files.
 _SPARE = 4
 # The fraction of a limit above which it counts as nearly reached.
 _NEARLY = 0.8
-# Seconds for each of several syncs in a row, and for one that has not ended.
+# A disk is slow if several syncs in a row take this many seconds each, and hangs if one sync runs for the second figure.
 _SLOW_SYNC, _HANGING_SYNC = 0.2, 2.0
 # Seconds by which a clock may differ from the others.
 _SKEW = 1.0
@@ -35,7 +35,7 @@ _RENEW = "coterie certs DIRECTORY NAME=HOST  # or your own authority; then repla
 
 
 class Finding(NamedTuple):
-    """Something that is wrong with a cluster.
+    """A problem of a cluster.
 
     Attributes
     ----------
@@ -44,7 +44,7 @@ class Finding(NamedTuple):
     member : str or None
         The name or the address of the member that has the fault; None: the cluster.
     text : str
-        What is wrong, and what follows from it.
+        The problem and its consequences.
     command : str
         The command that fixes it, or that shows the cause.
     """
@@ -55,39 +55,31 @@ class Finding(NamedTuple):
     command: str
 
 
-def examine(
-    url: str,
-    timeout: float,
-    cluster: str,
-    trust: dict[str, Any],
-    data_dirs: Iterable[str] = (),
-    upgrade_time: float = math.inf,
-) -> tuple[list[Finding], dict[str, Any]]:
-    """Ask all members of a cluster, and return what is wrong, the cause first, and a summary.
+class Summary(TypedDict):
+    """The state of a cluster besides its problems."""
 
-    Parameters
-    ----------
-    url : str
-        The addresses of some members.
-    timeout : float
-        Seconds that each member has to answer.
-    cluster : str
-        The cluster's name.
-    trust : dict
-        The secret and the certificates, as arguments of `connect`.
-    data_dirs : iterable of str
-        Data directories of members on this machine that do not run.
-    upgrade_time : float
-        Seconds for which members may use different formats.
+    other_addresses: list[str]
+    members: list[str]
+    leader: str | None
+    unchecked_disks: list[str]
+
+
+def examine(
+    url: str, dialer: Dialer, data_dirs: Iterable[str], upgrade_time: float
+) -> tuple[list[Finding], Summary]:
+    """Ask all members of a cluster, and return the findings and a summary.
+
+    `data_dirs` are the directories of stopped members on this machine. Members may use different formats for
+    `upgrade_time` seconds.
     """
-    facts = gather(url, timeout, cluster, trust, data_dirs)
+    facts = gather(url, dialer, data_dirs)
     facts.upgrade_time = upgrade_time
     leader = facts.leader
     known = {member.address for member in facts.members}
-    summary = {
+    summary: Summary = {
         "other_addresses": sorted(set(facts.silences) - known) if facts.answers else [],
         "members": [member.name for member in facts.members],
-        "leader": leader and leader.name,
+        "leader": leader.name if leader else None,
         "unchecked_disks": [
             answer.name for answer in facts.answers_of(facts.members) if answer.report is None
         ],
@@ -96,7 +88,7 @@ def examine(
 
 
 def diagnose(facts: Facts) -> list[Finding]:
-    """Return what is wrong according to these facts, the cause first."""
+    """Return the findings that follow from these facts, with the root cause first."""
     findings = [finding for rule in _RULES for finding in rule(facts)]
     # The cluster is healthy only if a majority has proved it, even if no rule has found a cause.
     if not findings and (facts.store is None or facts.leader is None):
@@ -129,7 +121,7 @@ def _access(facts: Facts) -> Iterator[Finding]:
         yield Finding(silence.fault, name, text, command)
 
 
-def _nobody(facts: Facts) -> Iterator[Finding]:
+def _no_answers(facts: Facts) -> Iterator[Finding]:
     """No member answers, so the list of members is unknown."""
     if facts.answers:
         return
@@ -166,8 +158,8 @@ def _lost_majority(facts: Facts) -> Iterator[Finding]:
         )
 
 
-def _gone(facts: Facts) -> Iterator[Finding]:
-    """Members that do not answer, and what follows from it."""
+def _silent_members(facts: Facts) -> Iterator[Finding]:
+    """Members that do not answer, and the consequences for the majority."""
     answering = {answer.id for answer in facts.answers.values()}
     voters, follows = facts.voters, ""
     up = len(facts.answers_of(voters))
@@ -175,7 +167,7 @@ def _gone(facts: Facts) -> Iterator[Finding]:
         follows = f". Writes need {len(voters) // 2 + 1} of {len(voters)} voters, and {up} of them answered"
     for member in facts.members:
         silence = facts.silence_of(member)
-        # Other rules report those that have moved, refuse this client, still lead, or are empty.
+        # Other rules report members that have moved, refuse this client, still lead, or are empty.
         if member.id in answering or silence is None or silence.fault in REFUSALS or _leads(facts, member):
             continue
         if facts.is_wiped(member):
@@ -233,7 +225,7 @@ def _cut_off(facts: Facts) -> Iterator[Finding]:
         return
     for answer in facts.answers_of(facts.members):
         # A member that others follow was elected, although its own answer may be older.
-        if answer.id in (facts.deaf or ()) and answer.id != leader.id:
+        if answer.id in (facts.leaderless or ()) and answer.id != leader.id:
             yield Finding(
                 "cut off",
                 answer.name,
@@ -265,7 +257,7 @@ def _refusals(facts: Facts) -> Iterator[Finding]:
 
 def _one_way(facts: Facts) -> Iterator[Finding]:
     """Members that follow the leader, but whose messages do not arrive."""
-    members = {member.id: member for member in facts.members if member.id not in (facts.deaf or ())}
+    members = {member.id: member for member in facts.members if member.id not in (facts.leaderless or ())}
     for ids in sorted(facts.broken or ()) if facts.leader else ():
         if set(ids) <= set(members):
             sender, receiver = (members[id] for id in ids)
@@ -302,18 +294,18 @@ def _unformed(facts: Facts) -> Iterator[Finding]:
             awaited = (
                 " and ".join((answer.report or {}).get("awaited", ())) or "the other members in its --peers"
             )
-            way_on = ". To go on without them, restore the others again with only themselves in --peers"
+            advice = ". To go on without them, restore the others again with only themselves in --peers"
             yield Finding(
                 "not formed",
                 answer.name,
                 f"{answer.name} ({address}) waits for {awaited}: at the first start, all members must run"
-                + (way_on if is_restored else ""),
+                + (advice if is_restored else ""),
                 "coterie member NAME --data-dir DIRECTORY --peers …  # for each of the others",
             )
 
 
 def _unjoined(facts: Facts) -> Iterator[Finding]:
-    """Empty members beside a cluster."""
+    """Empty members that have not joined the existing cluster."""
     for address, answer in facts.answers.items() if facts.members else ():
         if not answer.members and answer.id & 1:
             yield Finding(
@@ -325,7 +317,7 @@ def _unjoined(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def _strangers(facts: Facts) -> Iterator[Finding]:
+def _foreign_members(facts: Facts) -> Iterator[Finding]:
     """Members that answer, but do not belong to the cluster of the others."""
     members = {member.id for member in facts.members}
     for address, answer in facts.answers.items():
@@ -454,23 +446,23 @@ def _slow_disk(facts: Facts) -> Iterator[Finding]:
         name, running, last = report["name"], report["syncing_for"] or 0, report["sync_seconds"] or 0
         # On a disk that is always slow, a long sync is no sign that it hangs.
         if running > max(_HANGING_SYNC, 2 * last):
-            fault, what = "hanging disk", f"has not finished a sync for {running:.1f} s"
+            fault, symptom = "hanging disk", f"has not finished a sync for {running:.1f} s"
         elif last > _SLOW_SYNC:
-            fault, what = "slow disk", f"has taken {last:.2f} s or more for each of its last syncs"
+            fault, symptom = "slow disk", f"has taken {last:.2f} s or more for each of its last syncs"
         else:
             continue
         yield Finding(
             fault,
             name,
-            f"the disk of {name} ({report['folder']}) {what}, where a few milliseconds are normal. Writes wait for it unless a majority "
+            f"the disk of {name} ({report['folder']}) {symptom}, where a few milliseconds are normal. Writes wait for it unless a majority "
             "has faster disks",
             f"iostat -x 1  # on the machine of {name}, to see whether the disk is busy or failing",
         )
 
 
 def _clocks(facts: Facts) -> Iterator[Finding]:
-    """Members whose clock differs from that of most machines, among which this one counts."""
-    usual = _usual([0, *(report["ahead"] for report in facts.reports)])
+    """Members whose clock differs from that of most machines, including this machine."""
+    usual = _common_offset([0, *(report["ahead"] for report in facts.reports)])
     for report in facts.reports:
         if abs(ahead := report["ahead"] - usual) > _SKEW:
             yield Finding(
@@ -482,7 +474,7 @@ def _clocks(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def _usual(offsets: list[float]) -> float:
+def _common_offset(offsets: list[float]) -> float:
     """Return the offset of a clock with which most others agree; the first one if several are as good."""
     return max(offsets, key=lambda offset: sum(abs(other - offset) <= _SKEW for other in offsets))
 
@@ -498,7 +490,8 @@ def _settings(facts: Facts) -> Iterator[Finding]:
                 "all members use format 5. Give all members the same value, or the quota changes with the leader",
                 f"coterie member {report['name']} … --quota {report['quota']}  # or restart the others with --quota {wanted}",
             )
-    for setting in ("quota", "read_lease"):
+    settings: tuple[Literal["quota", "read_lease"], ...] = ("quota", "read_lease")
+    for setting in settings:
         usual = statistics.mode([report[setting] for report in facts.reports] or [None])
         for report in facts.reports:
             if report[setting] != usual:
@@ -597,7 +590,7 @@ def _certificates(facts: Facts) -> Iterator[Finding]:
 
 def _expiries(facts: Facts) -> Iterator[Finding]:
     """Certificates that expire soon: of members and of this client, their intermediate ones, and their authorities."""
-    chains = [(answer.name, answer.chain) for answer in facts.answers.values()]
+    chains = [(answer.name, facts.chains.get(address, [])) for address, answer in facts.answers.items()]
     authorities = set()
     for name, chain in [*chains, (None, facts.chain)]:
         for number, certificate in enumerate(path_of(chain, facts.authorities)):
@@ -608,8 +601,8 @@ def _expiries(facts: Facts) -> Iterator[Finding]:
             if number and certificate in facts.authorities:
                 authorities.add(when)
                 continue
-            what = "an intermediate certificate in the chain" if number else "the certificate"
-            text = f"{what} of {name or 'this client'} {when}. After that, no member or client accepts it"
+            subject = "an intermediate certificate in the chain" if number else "the certificate"
+            text = f"{subject} of {name or 'this client'} {when}. After that, no member or client accepts it"
             yield Finding("certificate expires", name, text, _RENEW)
     for when in sorted(authorities):
         yield Finding(
@@ -622,15 +615,15 @@ def _expiries(facts: Facts) -> Iterator[Finding]:
 
 _RULES: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
     _access,
-    _nobody,
+    _no_answers,
     _loopback,
     _unformed,
-    _strangers,
+    _foreign_members,
     _moved,
     _refusals,
     _leader,
     _lost_majority,
-    _gone,
+    _silent_members,
     _unjoined,
     _cut_off,
     _one_way,
@@ -650,7 +643,7 @@ _RULES: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
 
 
 def _usage(path: Path | str) -> str:
-    """Return the command that shows what fills the disk of a directory."""
+    """Return the command that shows the largest directories on the disk of `path`."""
     return f'du -xhd1 "$(findmnt -no TARGET -T {shlex.quote(str(path))})" | sort -h'
 
 

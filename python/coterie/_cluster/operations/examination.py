@@ -15,15 +15,25 @@ import os
 import re
 import socket
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from coterie._cluster.client.values import MemberInfo, members_of
-from coterie._cluster.connect.urls import member_addresses, open_core
-from coterie._cluster.member.reports import ArchiveState, Report, StoreStatus, archive_state, report
+from coterie._cluster.client.values import MemberInfo
+from coterie._cluster.connect.urls import member_addresses
+from coterie._cluster.member.dialer import Dialer
+from coterie._cluster.member.reports import (
+    ArchiveState,
+    MemberView,
+    Report,
+    StoreStatus,
+    archive_state,
+    latest_view,
+    store_status,
+    view_of,
+)
 from coterie._cluster.operations.chains import Certificate, certificates_in, chain_at
 from coterie.exceptions import AuthError, CoterieError
 
@@ -35,7 +45,7 @@ _ELECTION = 1.5
 _CONNECT = 0.5
 #: The address that Debian and Ubuntu give to a machine's own name in /etc/hosts.
 DEBIAN_LOOPBACK = "127.0.1.1"
-# What a refusal says, by the kind of fault, and the option that fixes it. The last one fits all others.
+# For each kind of refusal: a phrase in its error message, and the option that fixes it. The last entry matches any message.
 REFUSALS = {
     "wrong cluster": ("different clusters", "--cluster NAME"),
     "no credentials": (
@@ -49,22 +59,6 @@ REFUSALS = {
 }
 
 
-class _Answer(NamedTuple):
-    """What a member says about itself and about the others."""
-
-    id: int
-    name: str
-    term: int
-    leader: int | None
-    committed: int
-    applied: int
-    members: list[MemberInfo]
-    # Its certificate, and the others that it sends.
-    chain: list[Certificate]
-    # None if its release has no reports.
-    report: Report | None
-
-
 class Silence(NamedTuple):
     """Why a member did not answer."""
 
@@ -73,7 +67,7 @@ class Silence(NamedTuple):
 
 
 class _Local(NamedTuple):
-    """What this machine says about a member: its directory, and its process if it runs. For members that do not answer."""
+    """The directory and the process of a member on this machine that does not answer."""
 
     path: Path
     free: int
@@ -85,20 +79,22 @@ class _Local(NamedTuple):
 
 @dataclass
 class Facts:
-    """What is known about a cluster."""
+    """The known facts about a cluster."""
 
     # By address. Several addresses may lead to one member, as the name of a service does.
-    replies: dict[str, _Answer] = field(default_factory=dict)
+    replies: dict[str, MemberView] = field(default_factory=dict)
     silences: dict[str, Silence] = field(default_factory=dict)
     local: dict[int, _Local] = field(default_factory=dict)
     # The last entry that was committed when the first answers came.
     committed: int = 0
     # The members that have followed no leader whenever they were asked.
-    deaf: set[int] | None = None
+    leaderless: set[int] | None = None
+    # By address: the certificates that a member sends.
+    chains: dict[str, list[Certificate]] = field(default_factory=dict)
     # The certificates in this client's file, and in that of the authority.
     chain: list[Certificate] = field(default_factory=list)
     authorities: list[Certificate] = field(default_factory=list)
-    # What the leader says about the store, once a majority has confirmed that it leads.
+    # The state of the store, once a majority has confirmed the leader.
     store: StoreStatus | None = None
     archive: ArchiveState | None = None
     # The ids of sender and receiver of each link that was broken whenever they were asked.
@@ -109,7 +105,7 @@ class Facts:
     loopback_names: set[str] = field(default_factory=set)
 
     @property
-    def answers(self) -> dict[str, _Answer]:
+    def answers(self) -> dict[str, MemberView]:
         """One answer for each member id, by address: the address that the cluster has for it, if it answers there."""
         known = {(member.id, member.address) for member in self.members}
         addresses: dict[int, str] = {}
@@ -132,13 +128,8 @@ class Facts:
 
     @property
     def members(self) -> list[MemberInfo]:
-        """The members, as known to the one that knows most."""
-        # A leader knows the latest membership; among the others, the one whose log is furthest.
-        latest = max(
-            self.replies.values(),
-            key=lambda answer: (answer.leader == answer.id, answer.term, answer.committed),
-            default=None,
-        )
+        """The latest membership that any member knows."""
+        latest = latest_view(self.replies.values())
         return sorted(latest.members, key=lambda member: member.name) if latest else []
 
     @property
@@ -146,7 +137,7 @@ class Facts:
         """The members that vote."""
         return [member for member in self.members if member.vote is not None]
 
-    def answers_of(self, members: list[MemberInfo]) -> list[_Answer]:
+    def answers_of(self, members: list[MemberInfo]) -> list[MemberView]:
         """Return the answers of these members."""
         ids = {member.id for member in members}
         return [answer for answer in self.answers.values() if answer.id in ids]
@@ -173,10 +164,10 @@ class Facts:
             and all(answer.leader == leader.id for answer in answers)
         )
 
-    def note_deaf(self) -> None:
+    def note_leaderless(self) -> None:
         """Note the members that follow no leader now. A member that follows one from time to time is not cut off."""
-        deaf = {answer.id for answer in self.answers.values() if answer.leader is None}
-        self.deaf = deaf if self.deaf is None else self.deaf & deaf
+        leaderless = {answer.id for answer in self.answers.values() if answer.leader is None}
+        self.leaderless = leaderless if self.leaderless is None else self.leaderless & leaderless
 
     @property
     def reports(self) -> list[Report]:
@@ -196,51 +187,56 @@ class Facts:
                     broken.add((peer["id"], member_report["id"]))
                 if not peer["connected"]:
                     broken.add((member_report["id"], peer["id"]))
-        # Only what was broken at every look counts, so that a moment of reconnecting is no finding.
+        # A link counts only if it was broken at every check, so that a reconnect is not reported.
         self.broken = broken if self.broken is None else self.broken & broken
 
     @property
-    def late(self) -> list[_Answer]:
-        """The members that have not applied yet what was committed when the first answers came."""
+    def late(self) -> list[MemberView]:
+        """The members that have not yet applied the entries that were committed when the first answers came."""
         return [answer for answer in self.answers_of(self.members) if answer.applied < self.committed]
 
 
-def gather(url: str, timeout: float, cluster: str, trust: dict[str, Any], data_dirs: Iterable[str]) -> Facts:
-    """Ask all members of a cluster, again and again for a moment while something looks wrong that may pass."""
+def gather(url: str, dialer: Dialer, data_dirs: Iterable[str]) -> Facts:
+    """Ask all members of a cluster. If a problem may be transient, keep asking for a short time."""
     facts = Facts()
-
-    def ask(address: str) -> _Answer | Silence:
-        return _ask(address, timeout, cluster, trust)
-
-    until = time.monotonic() + max(timeout, _ELECTION)
-    _ask_all(facts, member_addresses(url), ask)
+    until = time.monotonic() + max(dialer.timeout, _ELECTION)
+    _ask_all(facts, member_addresses(url), dialer)
     # A fixed goal: under load, followers are always a little behind the present commit index.
     facts.committed = max((answer.committed for answer in facts.answers_of(facts.members)), default=0)
     is_late = False
     while facts.has_majority:
-        facts.note_deaf()
+        facts.note_leaderless()
         facts.note_links()
         if (facts.is_settled or is_late) and facts.store is None and facts.leader is not None:
-            _read_store(facts, facts.leader.address, timeout, cluster, trust)
+            _read_store(facts, facts.leader.address, dialer)
         if is_late or (facts.store is not None and not facts.late and not facts.broken):
             break
         # The first answers may be older than an election that took place while a silent member was waited for.
         is_late = time.monotonic() > until
         time.sleep(0.1)
-        _ask_all(facts, list(facts.replies), ask)
+        _ask_all(facts, list(facts.replies), dialer)
     # Members on one machine reach each other at such names, so a member that has a leader is not checked.
     facts.loopback_names = {
         address for address, it in facts.replies.items() if it.leader is None and _is_loopback_name(address)
     }
     if facts.silences:
         facts.local = _find_local({member.id for member in facts.members}, data_dirs)
-    if trust["tls"]:
-        facts.chain, facts.authorities = certificates_in(trust["tls"][0]), certificates_in(trust["tls"][2])
+    if tls := _tls_paths(dialer):
+        certificate, _, authority = tls
+        facts.chain, facts.authorities = certificates_in(certificate), certificates_in(authority)
     return facts
 
 
-def _ask_all(facts: Facts, addresses: list[str], ask: Callable[[str], _Answer | Silence]) -> None:
+def _ask_all(facts: Facts, addresses: list[str], dialer: Dialer) -> None:
     """Ask the members at these addresses, and all other members that they name."""
+    tls = _tls_paths(dialer)
+
+    def ask(address: str) -> MemberView | Silence:
+        answer = _ask(address, dialer)
+        if tls and isinstance(answer, MemberView):
+            facts.chains[address] = chain_at(address, tls, dialer.timeout)
+        return answer
+
     with ThreadPoolExecutor(_THREADS) as threads:
         # A silent member is not asked again, because each attempt may take the whole timeout.
         known = {*addresses, *facts.silences}
@@ -258,14 +254,12 @@ def _ask_all(facts: Facts, addresses: list[str], ask: Callable[[str], _Answer | 
                 asked.update({threads.submit(ask, other): other for other in more})
 
 
-def _ask(address: str, timeout: float, cluster: str, trust: dict[str, Any]) -> _Answer | Silence:
-    until = time.monotonic() + timeout
+def _ask(address: str, dialer: Dialer) -> MemberView | Silence:
+    until = time.monotonic() + dialer.timeout
     while True:
-        # The client must not move to the leader, or the answers would be those of another member.
-        core = open_core(f"coterie://{address}", timeout, None, cluster, **trust, waits=False, stays=True)
+        core = dialer.open_member(address)
         try:
-            _, id, name, _, term, leader, (_, committed, applied, _) = core.member_status(timeout)
-            members, member_report = members_of(core.members(timeout)), report(core, timeout)
+            return view_of(core, dialer.timeout)
         except AuthError as refusal:
             why = str(refusal)
             return Silence(next(fault for fault, (word, _) in REFUSALS.items() if word in why), why)
@@ -274,18 +268,20 @@ def _ask(address: str, timeout: float, cluster: str, trust: dict[str, Any]) -> _
             # Only a member whose port is open may still answer within the time.
             if silence.fault != "silent" or time.monotonic() > until:
                 return silence
-        else:
-            chain = chain_at(address, trust["tls"], timeout) if trust["tls"] else []
-            return _Answer(id, name, term, leader, committed, applied, members, chain, member_report)
         finally:
             core.close()
 
 
-def _read_store(facts: Facts, address: str, timeout: float, cluster: str, trust: dict[str, Any]) -> None:
-    """Note the status of the store, which needs a majority as a write does, and that of the archive."""
-    core = open_core(f"coterie://{address}", timeout, None, cluster, **trust, waits=False)
+def _read_store(facts: Facts, address: str, dialer: Dialer) -> None:
+    """Read the state of the store and of the archive, which needs a majority."""
+    core, timeout = dialer.open(f"coterie://{address}"), dialer.timeout
     with contextlib.closing(core), contextlib.suppress(CoterieError):
-        facts.store, facts.archive = StoreStatus(*core.store_status(timeout)), archive_state(core, timeout)
+        facts.store, facts.archive = store_status(core, timeout), archive_state(core, timeout)
+
+
+def _tls_paths(dialer: Dialer) -> list[str]:
+    """Return the paths of the certificate, the key and the authority. Commands never pass their contents."""
+    return [os.fsdecode(file) for file in dialer.tls or ()]
 
 
 def _explain(address: str, trouble: str) -> Silence:
@@ -334,7 +330,7 @@ def _is_loopback_name(address: str) -> bool:
 
 
 def _is_closed(connection: socket.socket) -> bool:
-    """Return whether the other end closes the connection at once, as a forwarded port does that leads nowhere."""
+    """Return whether the other end closes the connection at once, as a forwarded port without a server does."""
     try:
         return connection.recv(1) == b""
     except TimeoutError:
@@ -347,14 +343,14 @@ def _is_closed(connection: socket.socket) -> bool:
 
 
 def _find_local(ids: set[int], data_dirs: Iterable[str]) -> dict[int, _Local]:
-    """Return what this machine says about these members, by id, as far as this user may see their processes."""
+    """Return the directories and processes of these members by id, as far as this user may see them."""
     by_id = {}
     for held in (Path(directory, "LOCK").resolve() for directory in data_dirs):
         with contextlib.suppress(OSError, ValueError, KeyError):
             by_id[_member_id(held.parent)] = _measure(held.parent, held.parent, None)
     # A running member holds a lock on the file LOCK in its directory.
     for file in _locked_files():
-        # The process may end meanwhile, or be no member.
+        # The process may end meanwhile, or not be a member.
         with contextlib.suppress(OSError, ValueError, KeyError):
             held = file.readlink()
             if held.name == "LOCK":
@@ -378,7 +374,7 @@ def _member_id(directory: Path) -> int:
 
 
 def _measure(directory: Path, path: Path, process: int | None) -> _Local:
-    """Return how much space a member's disk has and needs for its next files, and how its process is."""
+    """Return how much space a member's disk has and needs for its next files, and whether its process is suspended."""
     disk = os.statvfs(directory)
     free = disk.f_bavail * disk.f_frsize
     sizes = [[file.stat().st_size for file in (directory / part).glob("*")] for part in ("wal", "snap")]

@@ -5,12 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import Any, NamedTuple
+from functools import partial
+from typing import NamedTuple
 
 from coterie._cluster.client.values import members_of
-from coterie._cluster.connect.urls import member_addresses, open_core
+from coterie._cluster.connect.urls import member_addresses
+from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.member.reports import report
-from coterie._coterie import ClientCore
 from coterie.exceptions import AuthError, CoterieError, RequestError, UnavailableError
 
 #: The levels of log records, the least urgent first.
@@ -28,31 +29,18 @@ class Record(NamedTuple):
     text: str
 
 
-def read(
-    url: str,
-    timeout: float,
-    cluster: str,
-    trust: dict[str, Any],
-    *,
-    follow: bool,
-    warn: Callable[[str], None],
-) -> Generator[list[Record]]:
+def read(url: str, dialer: Dialer, *, follow: bool, warn: Callable[[str], None]) -> Generator[list[Record]]:
     """Yield the records that the members have kept and, with `follow`, batches of new ones without end.
 
     `warn` is called with a sentence when a member stops or starts to answer, or has discarded unread records.
     """
-
-    def connect(address: str) -> _Reader:
-        core = open_core(f"coterie://{address}", timeout, None, cluster, **trust, waits=False, stays=True)
-        return _Reader(address, core, warn)
-
-    logs, silent = _Logs(url, timeout, connect), set[_Reader]()
+    logs, silent = _Logs(url, dialer, warn), set[_Reader]()
     try:
         records = logs.read(waits_for_all=True)
         troubles = [reader.trouble for reader in logs.readers.values()]
         may_come_back = follow and all(isinstance(each, UnavailableError) for each in troubles)
         if all(troubles) and not may_come_back:
-            # A refusal says more than a silence.
+            # A refusal is more informative than a timeout.
             raise max(filter(None, troubles), key=lambda trouble: isinstance(trouble, AuthError))
         while True:
             yield records
@@ -75,8 +63,8 @@ def read(
 class _Reader:
     """Reads the log of one member, each record once."""
 
-    def __init__(self, address: str, core: ClientCore, warn: Callable[[str], None]) -> None:
-        self.name, self.address, self.core, self._warn = address, address, core, warn
+    def __init__(self, address: str, dialer: Dialer, warn: Callable[[str], None]) -> None:
+        self.name, self.address, self.core, self._warn = address, address, dialer.open_member(address), warn
         # Why the member has not answered the last time.
         self.trouble: CoterieError | None = None
         self.others: dict[str, str] = {}
@@ -100,7 +88,7 @@ class _Reader:
         records = reply["records"]
         new = [Record(at - reply["ahead"], self.name, level, text) for _, at, level, text in records]
         if records:
-            # Records are numbered without gaps. Those that were discarded before the first read are no news.
+            # Records are numbered without gaps. Records that were discarded before the first read need no warning.
             lost = records[-1][0] + 1 - self._next - len(records)
             if lost and self._next:
                 self._warn(f"{self.name} has discarded {lost:,} records before they could be read")
@@ -109,18 +97,18 @@ class _Reader:
 
 
 class _Logs:
-    """The logs of all members, as far as those that answer know them."""
+    """The logs of the members in a URL, and of all other members that they name."""
 
-    def __init__(self, url: str, timeout: float, connect: Callable[[str], _Reader]) -> None:
-        self._connect, self._timeout = connect, timeout
-        self.readers = {address: connect(address) for address in member_addresses(url)}
+    def __init__(self, url: str, dialer: Dialer, warn: Callable[[str], None]) -> None:
+        self._connect, self._timeout = partial(_Reader, dialer=dialer, warn=warn), dialer.timeout
+        self.readers = {address: self._connect(address) for address in member_addresses(url)}
         self._threads = ThreadPoolExecutor(16)
         self._asked: dict[_Reader, Future[list[Record]]] = {}
         # A member may be reached at two addresses.
         self._read_at: dict[str, str] = {}
 
     def read(self, *, waits_for_all: bool) -> list[Record]:
-        """Return the new records, in order. Unless it waits for all, those of a slow member come with a later call."""
+        """Return the new records, in order. Without `waits_for_all`, a later call returns those of a slow member."""
         records, unasked = [], [reader for reader in self.readers.values() if reader not in self._asked]
         # Each answer may name further members.
         while unasked:

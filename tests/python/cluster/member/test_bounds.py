@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import TIMEOUT
 
 import coterie
 import coterie.aio
 from coterie import Cluster, Member, OverloadedError
 from coterie.client import Client
 
-TIMEOUT = 60.0
 SECRET = b"the secret of these tests"
 
 needs_linux = pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")

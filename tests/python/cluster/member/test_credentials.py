@@ -8,12 +8,12 @@ import json
 import shutil
 import ssl
 import subprocess
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie import AuthError, ConfigError, Member, UnavailableError, _coterie
@@ -21,18 +21,10 @@ from coterie.__main__ import main
 from coterie._base.ports import free_ports
 from coterie._cluster.operations.certificates import issue
 
-TIMEOUT = 30.0
 OLD, NEW = "the old secret of this test", "the new secret of this test"
 Files = tuple[Path, Path, Path]
 
 needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="it needs openssl")
-
-
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def is_refused(call: Callable[[], object]) -> bool:
@@ -120,7 +112,7 @@ def test_a_member_that_starts_alone_tells_a_restricted_user_nothing_until_it_kno
         a, b = (members.start(name, secret=secret, snapshot_entries=50) for name in "ab")
         a.kv["secret/password"] = "swordfish"
         a.kv.put_many({f"other/{number}": "x" for number in range(60)})
-        wait_until(lambda: any(file.suffix == ".snap" for file in (tmp_path / "a").rglob("*")))
+        eventually(lambda: any(file.suffix == ".snap" for file in (tmp_path / "a").rglob("*")))
         a.roles.grant("ann", read="jobs/")
         a.roles.enable()
         a.kv["jobs/1"] = "x"
@@ -155,9 +147,9 @@ def test_an_open_connection_loses_its_rights_when_its_member_is_removed(tmp_path
         client = members.connect("a", tls=tls["c"])
         client.kv["before"] = "x"
         a.members.remove("c")
-        wait_until(lambda: is_refused(lambda: client.kv.get("before")))
+        eventually(lambda: is_refused(lambda: client.kv.get("before")))
         assert is_refused(lambda: client.roles.grant("c", administer=True))
-        wait_until(lambda: "is not that of a member" in a._core.report(0, TIMEOUT))
+        eventually(lambda: "is not that of a member" in a._core.report(0, TIMEOUT))
         c.close()
 
 
@@ -191,7 +183,7 @@ def test_a_revoked_certificate_ends_open_connections_and_opens_no_new_ones(tmp_p
         ann, bob = (members.connect("a", tls=tls[name]) for name in ("ann", "bob"))
         assert ann.kv["x"] == bob.kv["x"]
         revocations = authority.revoke("ann")
-        wait_until(lambda: is_refused(lambda: ann.kv.get("x")))
+        eventually(lambda: is_refused(lambda: ann.kv.get("x")))
         with pytest.raises(AuthError, match="is revoked"):
             members.connect("a", tls=tls["ann"]).kv.get("x")
         assert bob.kv["x"] == b"1"

@@ -6,12 +6,11 @@ import asyncio
 import contextlib
 import os
 import pickle
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+from programs import run_python
 from waiting import TIMEOUT, eventually
 
 import coterie
@@ -37,10 +36,7 @@ if os.fork():
 os.close(writer), os.read(reader, 1)
 print(client.kv["color"])
 """
-    command = [sys.executable, "-Wignore::DeprecationWarning", "-c", program]
-    done = subprocess.run(
-        command, cwd=tmp_path, capture_output=True, text=True, timeout=2 * TIMEOUT, check=False
-    )
+    done = run_python("-Wignore::DeprecationWarning", "-c", program, cwd=tmp_path, timeout=2 * TIMEOUT)
     assert done.stdout == "b'red'\n", done.stderr
 
 
@@ -218,7 +214,6 @@ task = loop.create_task(in_thread(lambda: time.sleep(0.1) or print("finished")))
 loop.run_until_complete(asyncio.sleep(0))
 {ending}
 """
-    command = [sys.executable, "-Wignore::DeprecationWarning", "-c", program]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    done = run_python("-Wignore::DeprecationWarning", "-c", program, cwd=tmp_path, timeout=TIMEOUT)
     assert (done.returncode, done.stdout) == (0, "finished\n"), done.stderr
     assert "panic" not in done.stderr

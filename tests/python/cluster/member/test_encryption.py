@@ -29,6 +29,7 @@ import coterie
 from coterie import AuthError, ConfigError, Member, _coterie
 from coterie.__main__ import main
 from coterie._base.ports import free_ports
+from coterie._cluster.member.member import runtime_of
 from coterie._cluster.operations.certificates import issue
 
 SECRET = secrets.token_hex(32).encode()
@@ -190,11 +191,11 @@ def test_a_relay_that_blocks_tls_gets_no_plain_text(tmp_path: Path, encrypts_onw
     assert VALUE not in b"".join(seen)
 
 
-def test_plain_text_is_for_the_members_to_allow_and_they_dial_none_otherwise(tmp_path: Path) -> None:
+def test_members_use_plain_text_only_if_they_allow_it(tmp_path: Path) -> None:
     first_bytes: list[bytes] = []
 
     def without_tls(inward: socket.socket, onward: socket.socket) -> None:
-        """What a member of an earlier release does."""
+        """Behave like a member of an earlier release."""
         first_bytes.append(inward.recv(1, socket.MSG_PEEK))
         if not begins_tls(inward):
             copy(inward, onward, [])
@@ -314,7 +315,7 @@ def test_a_new_member_ignores_that_its_name_is_taken_unless_that_is_proved(tmp_p
     with alone(tmp_path) as a, relay(port_of(a), answering(tmp_path, seen, lambda _: name_taken)) as port:
         peers = {"a": f"127.0.0.1:{port}", "b": f"{ANYWHERE}:0"}
         with Member("b", data_dir=tmp_path / "b", peers=peers, secret=SECRET) as b:
-            eventually(lambda: b._raise_if_failed() or len(seen) >= 4)
+            eventually(lambda: runtime_of(b).raise_if_failed() or len(seen) >= 4)
             assert not b._status()["has_met_cluster"]
 
 

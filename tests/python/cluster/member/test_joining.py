@@ -17,6 +17,7 @@ from coterie import AuthError, ConfigError, Member, RequestError, UnavailableErr
 from coterie.__main__ import main
 from coterie._base.ports import free_ports
 from coterie._cluster.member import defaults, joining, measurements
+from coterie._cluster.member.member import runtime_of
 from coterie._cluster.operations.certificates import issue
 
 
@@ -53,7 +54,7 @@ def test_a_member_joins_once_and_later_starts_undo_no_decision(
         assert not votes(three)["d"]
     three.member(0).remove("d", timeout=TIMEOUT)
     with joiner(three, tmp_path) as member:
-        assert member._joining is None
+        assert runtime_of(member).joining is None
 
 
 @pytest.mark.slow
@@ -96,7 +97,7 @@ def test_a_member_with_peers_and_a_new_name_joins_unless_a_client_adds_it(
     monkeypatch.setattr(joining, "_ADD_TIMEOUT", TIMEOUT)
     with joiner(three, tmp_path, "d", join=None, peers=peers | {"d": "127.0.0.1:0"}) as added:
         three.member(0).add("d", added.address, timeout=TIMEOUT)
-        eventually(lambda: added._joining and not added._joining._thread.is_alive())
+        eventually(lambda: runtime_of(added).joining and not runtime_of(added).joining._thread.is_alive())
         monkeypatch.setattr(joining, "_ADD_TIMEOUT", 0)
         with joiner(three, tmp_path, "e", join=None, peers=peers | {"e": "127.0.0.1:0"}) as member:
             member.wait_for_leader(TIMEOUT)
@@ -327,7 +328,9 @@ def test_without_a_majority_a_member_waits_and_forms_nothing(three: coterie.Clus
     three.stop(1)
     three.stop(2)
     with joiner(three, tmp_path, peers={"d": "127.0.0.1:0"}, timeout=0.2) as member:
-        eventually(lambda: member._joining and "just started" not in member._joining.obstacle)
+        eventually(
+            lambda: runtime_of(member).joining and "just started" not in runtime_of(member).joining.obstacle
+        )
         with pytest.raises(UnavailableError, match="has not joined after 0 s"):
             member.wait_for_leader(0)
         assert (member.role, member.members.list()) == ("waiting", [])
@@ -339,7 +342,7 @@ def test_without_a_majority_a_member_waits_and_forms_nothing(three: coterie.Clus
 
 
 @pytest.mark.slow
-def test_a_directory_of_another_cluster_joins_none(
+def test_a_directory_of_another_cluster_cannot_join(
     three: coterie.Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(joining, "_ANSWER_TIMEOUT", TIMEOUT)

@@ -13,18 +13,18 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from programs import output_of, run_python
+from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.aio
 from coterie import Cluster, ConfigError, Member, QuotaError, StoppedError, UnavailableError
 from coterie._base.ports import free_ports
-
-TIMEOUT = 20.0
 
 
 @pytest.fixture(params=[False, True], ids=["threads", "processes"])
@@ -38,7 +38,7 @@ def leader_of(cluster: Cluster) -> int:
 
 
 @pytest.mark.slow
-def test_what_one_client_writes_another_one_reads(cluster: Cluster) -> None:
+def test_a_client_reads_the_writes_of_another(cluster: Cluster) -> None:
     with cluster.connect() as one, cluster.connect() as two:
         one.kv["colour"] = "green"
         assert two.kv["colour"] == b"green"
@@ -195,7 +195,7 @@ def test_a_lock_is_kept_while_a_paused_leader_is_replaced() -> None:
 
 
 @pytest.mark.slow
-def test_who_says_nothing_for_long_is_still_connected() -> None:
+def test_an_idle_client_stays_connected() -> None:
     with Cluster(3) as cluster, cluster.connect() as client:
         client.kv["x"] = "1"
         with client.lock("door", ttl=1.0) as lock, client.watch("w/") as watch:
@@ -207,13 +207,11 @@ def test_who_says_nothing_for_long_is_still_connected() -> None:
 
 
 @pytest.mark.slow
-def test_who_wants_to_hurt_the_leader_hears_that_there_is_none(cluster: Cluster) -> None:
+def test_killing_the_leader_raises_if_there_is_none(cluster: Cluster) -> None:
     cluster.kill(cluster.leader)
     cluster.kill(leader_of(cluster))
     # One of three members cannot lead, but may say for a moment that it still does.
-    until = time.monotonic() + TIMEOUT
-    while cluster.leader is not None and time.monotonic() < until:
-        time.sleep(0.01)
+    eventually(lambda: cluster.leader is None)
     with pytest.raises(UnavailableError, match="wait_for_leader"):
         cluster.kill(cluster.leader)
 
@@ -234,7 +232,7 @@ def test_a_member_is_named_by_its_name_its_id_or_as_it_is_listed() -> None:
             cluster.kill("n9")
 
 
-def test_what_is_closed_says_so() -> None:
+def test_using_a_closed_object_raises() -> None:
     with Cluster(1) as cluster:
         member = cluster.member(0)
         assert member.role == "leader"
@@ -335,7 +333,7 @@ def test_a_member_is_added_promoted_and_removed_while_it_serves(tmp_path: Path) 
             assert sorted(member.name for member in leader.members) == ["n0", "n1", "n2"]
 
 
-def test_a_folder_has_one_member(tmp_path: Path) -> None:
+def test_a_directory_has_one_member(tmp_path: Path) -> None:
     with (
         Member("a", listen="127.0.0.1:0", data_dir=tmp_path),
         pytest.raises(ConfigError, match=str(os.getpid())),
@@ -362,7 +360,7 @@ def test_a_setting_that_makes_no_sense_is_refused_before_anything_is_started(tmp
     assert not directory.exists() or not any(directory.rglob("*.wal"))
 
 
-def test_who_does_not_know_the_secret_is_a_stranger() -> None:
+def test_a_client_without_the_secret_is_refused() -> None:
     with Cluster(1) as cluster:
         stranger = coterie.connect(cluster.url, secret=b"quite another secret")
         with stranger, pytest.raises(coterie.AuthError):
@@ -380,15 +378,15 @@ member.kv["x"] = "1"
 lock = member.lock("door"); lock.acquire()
 {end}
 """
-    done = subprocess.run([sys.executable, "-c", program], timeout=TIMEOUT, capture_output=True, check=False)
+    done = run_python("-c", program, timeout=TIMEOUT)
     assert done.returncode == {"": 0, "os._exit(0)": 0, "sys.exit(3)": 3, "raise RuntimeError": 1}[end]
-    assert b"panicked" not in done.stderr
+    assert "panicked" not in done.stderr
     with Member("a", listen="127.0.0.1:0", data_dir=tmp_path) as member:
         assert member.kv["x"] == b"1"
 
 
 @pytest.mark.slow
-def test_a_fork_of_the_program_takes_nothing_along() -> None:
+def test_a_forked_child_does_not_affect_the_member() -> None:
     with Cluster(3) as cluster, cluster.connect(timeout=TIMEOUT) as client:
         client.kv["x"] = "1"
         member = cluster.member(leader_of(cluster))
@@ -425,19 +423,14 @@ cluster = coterie.Cluster(3, processes=True)
 print(*[cluster.pid(number) for number in range(3)], flush=True)
 os.kill(os.getpid(), signal.SIGKILL)
 """
-    done = subprocess.run(
-        [sys.executable, "-c", program], timeout=TIMEOUT, capture_output=True, text=True, check=False
-    )
+    done = run_python("-c", program, timeout=TIMEOUT)
     pids = [int(pid) for pid in done.stdout.split()]
     assert len(pids) == 3
-    until = time.monotonic() + TIMEOUT
-    while any(Path(f"/proc/{pid}").exists() for pid in pids):
-        assert time.monotonic() < until, "orphans"
-        time.sleep(0.01)
+    eventually(lambda: not any(Path(f"/proc/{pid}").exists() for pid in pids), "orphans")
 
 
 @pytest.mark.slow
-def test_the_command_serves_and_tells(tmp_path: Path) -> None:
+def test_the_commands_run_a_member_and_show_its_status(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory() as state:
         environment = dict(os.environ, XDG_STATE_HOME=state)
         command = [sys.executable, "-m", "coterie"]
@@ -477,17 +470,15 @@ def test_the_command_serves_and_tells(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_status_without_a_majority_says_who_answers() -> None:
+def test_the_status_without_a_majority_shows_which_members_answer() -> None:
     with Cluster(3) as cluster:
         cluster.member(leader_of(cluster)).kv["x"] = "1"
         for number in range(3):
             cluster.kill(number)
         cluster.restart(0)  # it waits for a leader before it applies its log
-        command = [sys.executable, "-m", "coterie", "status", cluster.url, "--timeout", "1"]
+        command = ["-m", "coterie", "status", cluster.url, "--timeout", "1"]
         secret = ["--secret-file", str(cluster._directory / "secret")]
-        output = subprocess.run(
-            [*command, *secret], capture_output=True, text=True, check=False, timeout=TIMEOUT
-        )
+        output = run_python(*command, *secret, timeout=TIMEOUT)
     assert output.returncode != 0
     log = {line.split()[0]: line for line in output.stdout.splitlines()}
     assert re.search(r"answers, has [1-9]\d* entries$", log["n0"])
@@ -500,36 +491,30 @@ def test_the_status_without_a_majority_says_who_answers() -> None:
 def test_the_status_says_how_far_each_member_is() -> None:
     with Cluster(3) as cluster:
         cluster.member(leader_of(cluster)).kv["x"] = "1"
-        command = [sys.executable, "-m", "coterie", "status", cluster.url]
+        command = ["-m", "coterie", "status", cluster.url]
         command += ["--secret-file", str(cluster._directory / "secret")]
 
         def progress() -> list[str]:
-            output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=TIMEOUT)
-            return [line.split("  ")[-1].strip() for line in output.stdout.splitlines()[1:4]]
+            output = output_of(*command, timeout=TIMEOUT)
+            return [line.split("  ")[-1].strip() for line in output.splitlines()[1:4]]
 
         eventually(lambda: progress() == ["up to date"] * 3)
         with cluster.connect() as client, client.lock("not a key"):
-            output = subprocess.run(command, check=True, capture_output=True, text=True).stdout.splitlines()
+            output = output_of(*command).splitlines()
         assert [line.split()[0] for line in output[1:4]] == ["n0", "n1", "n2"]
         assert ": 1 key, " in output[4]
-        assert subprocess.run([*command, "--check"], check=True, capture_output=True).stderr == b""
+        checked = run_python(*command, "--check")
+        assert (checked.returncode, checked.stderr) == (0, "")
         gone = leader_of(cluster)
         cluster.kill(gone)
         eventually(lambda: sorted(progress()) == ["no answer", "up to date", "up to date"])
-        checked = subprocess.run([*command, "--check"], check=False, capture_output=True, text=True)
+        checked = run_python(*command, "--check")
         assert (checked.returncode, checked.stderr) == (1, f"coterie status: no answer from n{gone}\n")
-
-
-def eventually(holds: Callable[[], bool]) -> None:
-    until = time.monotonic() + TIMEOUT
-    while not holds():
-        assert time.monotonic() < until
-        time.sleep(0.01)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("follows", [False, True], ids=["asked at the leader", "asked at a follower"])
-def test_any_client_changes_who_belongs_to_the_cluster(follows: bool) -> None:
+def test_any_client_can_change_the_membership(follows: bool) -> None:
     with Cluster(3) as cluster, cluster.connect(timeout=TIMEOUT) as client:
         leader = leader_of(cluster)
         asked = cluster.member((leader + 1) % 3).members if follows else client.members
@@ -563,7 +548,7 @@ def fill(member: Member) -> None:
         member.kv[f"key {number}"] = b"x" * 1000
 
 
-def test_a_store_that_was_full_takes_more_when_there_is_room_and_somebody_says_so(tmp_path: Path) -> None:
+def test_a_full_store_accepts_writes_once_it_has_room_and_is_disarmed(tmp_path: Path) -> None:
     with Member("a", listen="127.0.0.1:0", data_dir=tmp_path, quota=20_000) as member:
         with pytest.raises(QuotaError):
             fill(member)
@@ -577,7 +562,7 @@ def test_a_store_that_was_full_takes_more_when_there_is_room_and_somebody_says_s
 
 
 @pytest.mark.slow
-def test_the_command_has_the_settings_of_a_member_and_ends_in_order_when_it_is_told_to(
+def test_the_command_has_the_settings_of_a_member_and_exits_cleanly_on_a_signal(
     tmp_path: Path,
 ) -> None:
     secret = tmp_path / "secret"
@@ -597,7 +582,7 @@ def test_the_command_has_the_settings_of_a_member_and_ends_in_order_when_it_is_t
 
 
 @pytest.mark.slow
-def test_leadership_goes_where_it_is_wanted_and_may_be_there_already(cluster: Cluster) -> None:
+def test_leadership_can_be_transferred_also_to_the_leader(cluster: Cluster) -> None:
     with cluster.connect(timeout=TIMEOUT) as client:
         for _ in range(3):
             for name in cluster.names:
@@ -606,7 +591,7 @@ def test_leadership_goes_where_it_is_wanted_and_may_be_there_already(cluster: Cl
                 assert cluster.names[leader_of(cluster)] == name
 
 
-def test_members_that_were_started_apart_are_no_cluster_and_say_so(tmp_path: Path) -> None:
+def test_members_that_were_started_separately_report_that_they_form_no_cluster(tmp_path: Path) -> None:
     secret = b"s" * 32
     addresses = {}
     for name in "ab":  # the first time without their peers in the settings

@@ -179,7 +179,7 @@ def restored(directory: Path, backup: Path, *options: str) -> Path:
 
 
 @pytest.mark.slow
-def test_the_backup_of_a_folder_has_no_refused_write_and_a_restored_quota_can_be_raised(
+def test_the_backup_of_a_directory_has_no_refused_write_and_a_restored_quota_can_be_raised(
     tmp_path: Path,
 ) -> None:
     with start(tmp_path, quota=SMALL, format_version=4) as member:
@@ -194,7 +194,7 @@ def test_the_backup_of_a_folder_has_no_refused_write_and_a_restored_quota_can_be
 
 
 @pytest.mark.slow
-def test_a_folder_of_an_earlier_release_is_read_under_the_quota_that_is_given_first(
+def test_a_directory_of_an_earlier_release_is_read_under_the_quota_that_is_given_first(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with start(tmp_path, quota=SMALL, format_version=4) as member:

@@ -16,6 +16,7 @@ import coterie
 from coterie.__main__ import main
 from coterie._base.ports import free_ports
 from coterie._cluster.member import measurements
+from coterie._cluster.member.member import runtime_of
 
 SECRET = b"s" * 32
 
@@ -61,7 +62,7 @@ def restores(tmp_path: Path) -> Iterator[Restores]:
 
 def assert_refused(restores: Restores, name: str) -> None:
     with pytest.raises(coterie.CoterieError, match=r"is a member of the cluster already.*empty directory"):
-        eventually(restores.start(name)._raise_if_failed)
+        eventually(runtime_of(restores.start(name)).raise_if_failed)
 
 
 @pytest.mark.slow
@@ -261,7 +262,7 @@ def test_a_restore_above_the_quota_is_reported_until_the_store_has_room_and_is_d
         return next(it["command"] for it in findings if it["fault"] == "store full")
 
     with restores.start("a") as member:
-        eventually(lambda: "quota" in measurements.complaint(member))
+        eventually(lambda: "quota" in measurements.why_not_healthy(member))
         assert "--quota" in advice()
         for refused in (member.disarm, lambda: member.kv.put("x", "1")):
             with pytest.raises(coterie.QuotaError):

@@ -12,13 +12,14 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
 from types import SimpleNamespace
 from urllib.request import urlopen
 
 import pytest
+from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie import _coterie
@@ -26,15 +27,7 @@ from coterie.__main__ import main
 from coterie._cluster.operations import archive, archive_reader
 from coterie._cluster.operations.archive_files import Identity, Location
 
-TIMEOUT = 60.0
 SECRET = b"s" * 32
-
-
-def eventually(holds: Callable[[], object]) -> None:
-    end = time.monotonic() + TIMEOUT
-    while not holds():
-        assert time.monotonic() < end
-        time.sleep(0.05)
 
 
 def text_of(milliseconds: int) -> str:
@@ -115,7 +108,7 @@ def archived(tmp_path: Path) -> Iterator[Archive]:
 
 
 @pytest.mark.slow
-def test_any_revision_and_any_time_come_back(
+def test_any_revision_and_any_time_can_be_restored(
     archived: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -151,7 +144,7 @@ def test_any_revision_and_any_time_come_back(
 
 
 @pytest.mark.slow
-def test_the_roles_of_each_moment_come_back(archived: Archive, tmp_path: Path) -> None:
+def test_the_roles_of_each_moment_are_restored(archived: Archive, tmp_path: Path) -> None:
     archived.start()
     archived.catch_up()
     revisions = {}
@@ -197,7 +190,7 @@ def test_all_members_of_a_new_cluster_get_the_same_backup(archived: Archive, tmp
 
 
 @pytest.mark.slow
-def test_whatever_is_missing_damaged_or_exchanged_is_found(
+def test_missing_damaged_and_swapped_files_are_found(
     archived: Archive, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     archived.start()
@@ -264,7 +257,7 @@ def test_the_last_changes_are_archived_if_it_ends_right_after_its_first_copy(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("notes", [1, 2])
-def test_an_archiver_that_ends_while_it_syncs_a_note_archives_each_change_once(
+def test_an_archiver_that_ends_during_a_checkpoint_archives_each_change_once(
     archived: Archive, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, notes: int
 ) -> None:
     write, count = Location.write_identity, itertools.count(1)
@@ -319,7 +312,7 @@ def test_an_archive_belongs_to_one_cluster(archived: Archive, tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_changes_that_the_cluster_has_discarded_are_a_gap_that_is_told(
+def test_changes_that_the_cluster_has_discarded_are_reported_as_a_gap(
     archived: Archive, tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
     archived.start()
@@ -347,7 +340,7 @@ def test_changes_that_the_cluster_has_discarded_are_a_gap_that_is_told(
 
 
 @pytest.mark.slow
-def test_only_what_restoring_needs_is_kept(archived: Archive, tmp_path: Path) -> None:
+def test_only_the_files_that_a_restore_needs_are_kept(archived: Archive, tmp_path: Path) -> None:
     archived.member.kv["key"] = "1"
     # A full copy every 0.4 seconds, and changes for a second.
     archived.start("--every", "0.0001", "--keep", str(1 / 86_400))
@@ -366,7 +359,7 @@ def test_only_what_restoring_needs_is_kept(archived: Archive, tmp_path: Path) ->
 def test_an_earlier_full_copy_is_kept_in_place_of_a_damaged_one(archived: Archive) -> None:
     location = Location(str(archived.location))
     archiver = archive.Archiver(archived.member, location, 3600, keep=-3600)  # so that all files are too old
-    archiver._note(archiver._copy())
+    archiver._checkpoint(archiver._copy())
     revisions = []
     for _ in range(2):
         archived.member.kv["key"] = "1"
@@ -377,7 +370,7 @@ def test_an_earlier_full_copy_is_kept_in_place_of_a_damaged_one(archived: Archiv
 
 
 @pytest.mark.slow
-def test_fsspec_opens_the_place_of_an_archive(archived: Archive, tmp_path: Path) -> None:
+def test_fsspec_opens_the_location_of_an_archive(archived: Archive, tmp_path: Path) -> None:
     pytest.importorskip("fsspec")
     archived.location = f"file://{tmp_path / 'store' / 'archive'}"
     archived.start()
@@ -408,7 +401,7 @@ def test_a_time_while_the_archiver_is_away_is_refused(
 
 
 @pytest.mark.slow
-def test_a_place_that_refuses_writes_is_waited_for_and_the_doctor_says_so(
+def test_a_location_that_refuses_writes_is_retried_and_the_doctor_reports_it(
     archived: Archive, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     archived.start()
@@ -494,7 +487,7 @@ def test_an_archive_knows_its_cluster_after_all_keys_were_deleted_in_its_absence
 
 
 @pytest.mark.slow
-def test_a_first_copy_without_a_note_is_taken_up_and_other_files_without_one_are_not(
+def test_a_first_copy_without_a_checkpoint_is_adopted_and_other_files_are_not(
     archived: Archive,
 ) -> None:
     archived.start()
@@ -588,7 +581,7 @@ def test_an_archiver_that_sleeps_through_a_loss_of_writes_notices_it(tmp_path: P
 
 
 @pytest.mark.slow
-def test_a_place_that_does_not_answer_is_reported_and_does_not_delay_the_end(
+def test_a_location_that_does_not_answer_is_reported_and_does_not_delay_the_exit(
     archived: Archive, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     archived.start()

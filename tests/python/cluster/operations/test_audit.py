@@ -12,14 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import eventually
+from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie import _coterie
 from coterie.__main__ import main
 from coterie._cluster.operations.audit import verify
-
-TIMEOUT = 30.0
 
 
 def lines_of(file: Path) -> list[dict[str, Any]]:
@@ -35,7 +33,7 @@ def member(directory: Path, name: str = "a") -> coterie.Member:
 
 
 @pytest.mark.slow
-def test_all_members_write_who_changed_what_or_was_refused_it(tmp_path: Path) -> None:
+def test_all_members_record_each_change_and_refusal_with_its_user(tmp_path: Path) -> None:
     with coterie.Cluster(3, audit=tmp_path) as cluster, cluster.connect(timeout=TIMEOUT) as admin:
         admin.roles.grant("ann", write="ann/", lock="")
         admin.roles.enable()
@@ -71,7 +69,7 @@ def test_all_members_write_who_changed_what_or_was_refused_it(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_a_member_that_catches_up_by_a_snapshot_says_what_it_has_not_seen(tmp_path: Path) -> None:
+def test_a_member_that_catches_up_by_a_snapshot_records_the_missing_lines(tmp_path: Path) -> None:
     files = [tmp_path / f"n{number}.jsonl" for number in range(3)]
     with (
         coterie.Cluster(3, audit=tmp_path, snapshot_entries=100) as cluster,

@@ -14,6 +14,7 @@ from waiting import TIMEOUT, eventually
 import coterie
 from coterie.__main__ import main
 from coterie._base.ports import free_ports
+from coterie._cluster.member.member import runtime_of
 
 SECRET = b"s" * 32
 
@@ -82,7 +83,7 @@ def test_a_backup_is_one_revision_and_three_members_begin_with_it(tmp_path: Path
 
 
 @pytest.mark.slow
-def test_old_clients_hear_that_the_cluster_was_restored_or_put_back(tmp_path: Path, secret: Path) -> None:
+def test_old_clients_learn_that_the_cluster_was_restored_or_rolled_back(tmp_path: Path, secret: Path) -> None:
     [address] = free_addresses(1)
     url, file = f"coterie://{address}", tmp_path / "backup"
     settings = {"listen": address, "secret": SECRET}
@@ -114,7 +115,7 @@ def test_old_clients_hear_that_the_cluster_was_restored_or_put_back(tmp_path: Pa
     member.close()
 
 
-def test_what_is_no_backup_and_what_is_no_empty_folder_is_refused(
+def test_a_restore_refuses_an_invalid_backup_and_a_directory_that_is_not_empty(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "file"
@@ -129,7 +130,7 @@ def test_what_is_no_backup_and_what_is_no_empty_folder_is_refused(
 
 
 @pytest.mark.slow
-def test_the_loss_of_what_is_damaged_can_be_accepted(
+def test_the_loss_of_a_damaged_log_can_be_accepted(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with coterie.Cluster(1, tmp_path) as cluster, cluster.connect() as client:
@@ -150,7 +151,7 @@ def test_the_loss_of_what_is_damaged_can_be_accepted(
 
 
 @pytest.mark.slow
-def test_a_cluster_that_lost_its_majority_goes_on_from_one_folder(
+def test_a_cluster_that_lost_its_majority_is_restored_from_one_directory(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file, left = tmp_path / "backup", tmp_path / "old" / "n0"
@@ -209,16 +210,14 @@ def test_old_members_that_come_back_do_not_disturb_the_restored_cluster(tmp_path
 
 
 @pytest.mark.slow
-def test_a_folder_of_the_only_voter_has_everything_also_after_a_snapshot(tmp_path: Path) -> None:
+def test_the_directory_of_the_only_voter_has_all_keys_also_after_a_snapshot(tmp_path: Path) -> None:
     file = tmp_path / "backup"
     settings = {"listen": "127.0.0.1:0", "secret": SECRET, "snapshot_entries": 50}
     with coterie.Member("a", data_dir=tmp_path / "a", **settings) as member:
         for n in range(120):
             member.kv[f"key/{n}"] = str(n)
         snapshots = tmp_path / "a" / "snap"
-        until = time.monotonic() + 20
-        while not list(snapshots.glob("*.snap")) and time.monotonic() < until:
-            time.sleep(0.01)
+        eventually(lambda: list(snapshots.glob("*.snap")))
         member.kv["last"] = "1"
     assert list(snapshots.glob("*.snap"))
     command("backup", tmp_path / "a", file)
@@ -269,7 +268,7 @@ def test_a_differential_backup_is_small_and_comes_back_with_its_full_one(
 
 
 @pytest.mark.slow
-def test_an_intact_member_stops_when_the_others_have_lost_what_it_has_applied(tmp_path):
+def test_an_intact_member_stops_when_the_others_have_lost_its_applied_writes(tmp_path):
     peers = dict(zip("abc", free_addresses(3), strict=True))
 
     def start(name):
@@ -290,7 +289,7 @@ def test_an_intact_member_stops_when_the_others_have_lost_what_it_has_applied(tm
     with start("a") as a, start("b"):
         a.kv["new"] = "acknowledged"
         with pytest.raises(coterie.CoterieError, match="writes that the leader lacks"), start("c") as c:
-            eventually(c._raise_if_failed)
+            eventually(runtime_of(c).raise_if_failed)
         assert a.kv["new"] == b"acknowledged"
 
 

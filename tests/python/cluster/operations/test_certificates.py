@@ -116,7 +116,7 @@ def test_the_authority_is_kept_and_keys_are_for_their_owner_alone(tmp_path: Path
     assert {mode for name, mode in modes.items() if name.endswith("-key.pem")} == {0o600}
 
 
-def test_the_command_says_what_to_hand_to_a_member(
+def test_the_command_prints_the_options_for_a_member(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     certs(tmp_path, "a=10.0.0.1,a.example")
@@ -131,7 +131,7 @@ def test_the_command_says_what_to_hand_to_a_member(
 @pytest.mark.parametrize(
     ("name", "word"), [("../a", "cannot name"), ("authority", "cannot name"), ("a=no host", "no host")]
 )
-def test_what_makes_no_sense_is_refused(
+def test_invalid_arguments_are_refused(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], name: str, word: str
 ) -> None:
     assert main(["certs", str(tmp_path), name]) == 1

@@ -24,6 +24,7 @@ from waiting import TIMEOUT, eventually, refusing_address
 import coterie
 from coterie import _coterie
 from coterie.__main__ import main
+from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.operations.dashboard import contents, overview
 from coterie._cluster.operations.dashboard.contents import ROWS, Contents
 from coterie._cluster.operations.dashboard.overview import Overview
@@ -44,7 +45,7 @@ def nothing_is_reused(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def overview_of(url: str, secret: bytes) -> Overview:
-    return Overview(url, TIMEOUT, "coterie", {"secret": secret, "tls": None})
+    return Overview(url, Dialer(TIMEOUT, "coterie", secret, None))
 
 
 def cells(table: dict[str, Any], *columns: str) -> list[tuple[Any, ...]]:
@@ -231,7 +232,7 @@ def test_a_member_that_is_cut_off_lags() -> None:
         cluster.isolate(2)
         for number in range(5):
             cluster.member(0).kv.put(f"{number}", "", timeout=TIMEOUT)
-        view = Overview(cluster.url, 1.0, "coterie", {"secret": cluster.secret, "tls": None})
+        view = Overview(cluster.url, Dialer(1.0, "coterie", cluster.secret, None))
 
         def lags() -> bool:
             member = view.read()["members"][2:]

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import eventually, refusing_address
+from waiting import TIMEOUT, eventually, refusing_address
 
 import coterie
 from coterie import _coterie
@@ -34,7 +34,6 @@ sys.path.insert(0, str(Path(__file__).parents[3] / "chaos"))
 from faults import small_disk
 from proxy import CLIENT, Link, Proxy
 
-TIMEOUT = 60.0
 # `make test-doctor` is for a quiet machine: it takes the default timeout, and 100 healthy clusters.
 IS_THOROUGH = "COTERIE_DOCTOR_THOROUGH" in os.environ
 DOCTOR_TIMEOUT = "1" if IS_THOROUGH else "4"
@@ -111,10 +110,8 @@ class Members:
         self.kill(name)
         self.start(name, options=options, files=files)
         try:
-            until = time.monotonic() + TIMEOUT
             # While the member starts, the proxy closes connections.
-            while ("stopped", name) in faults(ask(self)):
-                assert time.monotonic() < until
+            eventually(lambda: ("stopped", name) not in faults(ask(self)))
             yield
         finally:
             self.kill(name)
@@ -514,7 +511,7 @@ def test_the_doctor_says_that_a_new_cluster_waits_for_its_members(tmp_path: Path
 
 
 @pytest.mark.slow
-def test_the_doctor_says_what_wiped_members_need(tmp_path: Path) -> None:
+def test_the_doctor_gives_the_remedy_for_wiped_members(tmp_path: Path) -> None:
     with coterie.Cluster(3, tmp_path, timeout=TIMEOUT) as cluster:
         cluster.member(0).kv["x"] = "1"
         words = ["doctor", cluster.url, "--json", "--timeout", DOCTOR_TIMEOUT]

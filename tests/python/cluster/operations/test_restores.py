@@ -219,7 +219,7 @@ def test_an_archive_of_the_last_release_equals_its_backups(tmp_path: Path, earli
         assert recipes(member) == earlier["recipes"]
 
 
-def test_an_outage_in_an_archive_of_the_last_release_is_told_from_an_idle_time(
+def test_an_outage_in_an_archive_of_the_last_release_is_distinguished_from_idle_time(
     tmp_path: Path, earlier: dict[str, Any]
 ) -> None:
     assert archive_reader.extract(str(tmp_path / "archive"), earlier["idle"])[1][b"phase"].value == b"idle"
@@ -313,7 +313,7 @@ def test_changes_that_two_files_have_are_applied_once(planted: Planted) -> None:
     assert archive_reader.extract(str(planted.directory), None) == (4, {b"n": Change(4, b"n", b"0", 1, 4)})
 
 
-def test_the_latest_state_comes_back_if_only_a_copy_after_the_last_note_is_kept(planted: Planted) -> None:
+def test_the_latest_state_is_restored_from_a_copy_after_the_last_checkpoint(planted: Planted) -> None:
     planted.copy(10, 7)
     planted.note(revision=5, copies=(7,))
     min(planted.directory.glob("full-*")).unlink()

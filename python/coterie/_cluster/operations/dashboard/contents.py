@@ -13,11 +13,12 @@ from coterie._cluster.client.synchronous.keyvalue import KeyValue
 from coterie._cluster.client.values import Entry
 from coterie.exceptions import AuthError
 
+#: A JSON object for the page.
 Row = dict[str, Any]
 
 # The most rows of a table, examples in a row, clients of a lock that are read, and bytes of a name that are shown.
 ROWS, _EXAMPLES, _CLIENTS, _SHOWN = 50, 8, 1000, 200
-# The longest key that may be part of an address, in bytes.
+# The longest key that may be part of a URL, in bytes.
 _LINKED = 8192
 # Readers and writers share a row.
 _KINDS = {"reader": "read-write lock", "writer": "read-write lock"}
@@ -61,7 +62,7 @@ class Contents:
         return self._recipes("service", search, describe)
 
     def keys(self, prefix: bytes, start: bytes) -> Row:
-        """Return the keys below `prefix` from `start` on. Those that agree up to the next slash are one row."""
+        """Return the keys below `prefix` from `start` on. Keys that are equal up to the next slash share a row."""
         groups = self._groups(prefix, lambda key: _through_slash(key, len(prefix)), start)
         rows = []
         for key, entry in [*groups.items()][:ROWS]:
@@ -129,10 +130,12 @@ class Contents:
             start = last + b"\0" if last == entries[-1].key else prefix_end(last) or b""
         return groups
 
-    def _range(self, prefix: bytes, **options: Any) -> list[Entry]:
+    def _range(
+        self, prefix: bytes, *, limit: int, start: bytes | None = None, keys_only: bool = False
+    ) -> list[Entry]:
         self.requests += 1
         try:
-            return self._kv.range(prefix, **options)
+            return self._kv.range(prefix, start=start, limit=limit, keys_only=keys_only)
         except AuthError:  # the role may read nothing of this range
             return []
 
@@ -145,7 +148,7 @@ class Contents:
 
 
 def shown(data: bytes) -> str:
-    """Return the beginning of a name or a value as text, with escapes for all that is not printable."""
+    """Return the beginning of a name or a value as text, with escapes for unprintable characters."""
     text = data[:_SHOWN].decode(errors="backslashreplace")
     return "".join(it if it.isprintable() else ascii(it)[1:-1] for it in text) + "…" * (len(data) > _SHOWN)
 

@@ -1,4 +1,4 @@
-"""Collects what the page shows. The cluster is asked only when a page asks, and pages share the answers."""
+"""Collects the data for the page. The cluster is asked only when a page asks, and pages share the answers."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
 from coterie._cluster.client.synchronous.keyvalue import KeyValue
-from coterie._cluster.connect.urls import member_addresses, open_core
+from coterie._cluster.connect.urls import member_addresses
+from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.operations.dashboard.contents import Contents, Row
 from coterie._cluster.operations.doctor import UPGRADE_TIME, diagnose
 from coterie._cluster.operations.examination import REFUSALS, Facts, gather
@@ -22,25 +23,24 @@ _REUSE, _REUSE_MAX, _HISTORY = 1.0, 30.0, 600
 # A member counts keys one by one. So a table is reused for this many times as long as it took to read.
 _REST = 20
 
-# The name of a method of `Contents`, and its arguments.
-_Table = tuple[Any, ...]
+
+class _Table(NamedTuple):
+    """A table of the page: a method of `Contents`, and its arguments."""
+
+    method: Callable[..., Row]
+    arguments: tuple[bytes, ...]
 
 
 class Overview:
-    """The state of a cluster. The parameters are those of `doctor.examine`; raises `AuthError` if all members refuse."""
+    """The state of the cluster at `url`. Raises `AuthError` if all members refuse the client."""
 
-    def __init__(self, url: str, timeout: float, cluster: str, trust: dict[str, Any]) -> None:
-        self._given, self._timeout, self._cluster, self._trust = (
-            member_addresses(url),
-            timeout,
-            cluster,
-            trust,
-        )
+    def __init__(self, url: str, dialer: Dialer) -> None:
+        self._given, self._dialer = member_addresses(url), dialer
         self._lock = threading.Lock()
-        # The last facts with a list of members, which outlast an outage of all.
+        # The last facts with a list of members, which the page keeps showing while all members are down.
         self._known = Facts()
         self._history: deque[Row] = deque(maxlen=_HISTORY)
-        # For each life of a member: its reads, its writes, and the seconds that the writes took.
+        # For each start of a member: its reads, its writes, and the seconds that the writes took.
         self._totals: dict[tuple[int, int], tuple[int, int, float]] = {}
         self._own_reads, self._examined = 0, -math.inf
         self._tables: dict[_Table, tuple[float, Row]] = {}
@@ -50,9 +50,11 @@ class Overview:
             raise AuthError(refusals[0])
 
     def read(self, search: bytes = b"", prefix: bytes = b"", start: bytes = b"") -> Row:
-        """Return all that the page shows. `search` begins the names of locks, queues and services; see `Contents.keys`."""
-        wanted: list[_Table] = [(name, search) for name in ("locks", "queues", "services")]
-        wanted.append(("keys", prefix, start))
+        """Return all data for the page. `search` is a prefix of the names of locks, queues and services; see `Contents.keys`."""
+        wanted = [
+            _Table(method, (search,)) for method in (Contents.locks, Contents.queues, Contents.services)
+        ]
+        wanted.append(_Table(Contents.keys, (prefix, start)))
         with self._lock:
             if time.monotonic() > self._examined + _REUSE:
                 self._examine()
@@ -60,7 +62,7 @@ class Overview:
             self._tables = {table: kept for table, kept in self._tables.items() if kept[0] > now}
             trouble = self._read_tables([table for table in wanted if table not in self._tables])
             return {
-                "cluster": self._cluster,
+                "cluster": self._dialer.cluster,
                 "available": facts.has_majority and facts.leader is not None,
                 "findings": [finding._asdict() for finding in diagnose(facts)],
                 "members": self._members(),
@@ -68,13 +70,15 @@ class Overview:
                 "quota": min((report["quota"] for report in facts.reports), default=None),
                 "history": [it for it in self._history if it["time"] > self._examined - _HISTORY],
                 "trouble": trouble,
-                **{table[0]: self._tables[table][1] for table in wanted if table in self._tables},
+                **{
+                    table.method.__name__: self._tables[table][1] for table in wanted if table in self._tables
+                },
             }
 
     def _examine(self) -> None:
-        # Also the members that were learned of, because those that were given may be the ones that fail.
+        # Also ask the members that were discovered earlier, because the given ones may be down.
         addresses = dict.fromkeys([*self._given, *(it.address for it in self._known.members if it.address)])
-        self._facts = facts = gather(_url(addresses), self._timeout, self._cluster, self._trust, ())
+        self._facts = facts = gather(_url(addresses), self._dialer, ())
         facts.upgrade_time, self._known = UPGRADE_TIME, facts if facts.members else self._known
         now, totals = time.monotonic(), {}
         for report in (report for report in facts.reports if "latency" in report):
@@ -123,11 +127,10 @@ class Overview:
         members = self._facts.answers_of(self._facts.members)
         url = _url(address for address, answer in self._facts.answers.items() if answer in members)
         try:
-            core = open_core(url, self._timeout, None, self._cluster, **self._trust, waits=False)
-            with contextlib.closing(core):
+            with contextlib.closing(self._dialer.open(url)) as core:
                 for table in tables:
-                    contents, began = Contents(KeyValue(core, self._timeout)), time.monotonic()
-                    rows = getattr(contents, table[0])(*table[1:])
+                    contents, began = Contents(KeyValue(core, self._dialer.timeout)), time.monotonic()
+                    rows = table.method(contents, *table.arguments)
                     now = time.monotonic()
                     self._tables[table] = now + max(_REUSE, min(_REST * (now - began), _REUSE_MAX)), rows
                     self._own_reads += contents.requests

@@ -1,4 +1,4 @@
-"""Serves the page and its data on loopback, to those who know the token in its address."""
+"""Serves the page and its data on loopback, to clients that know the token in its URL."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from coterie._cluster.operations.dashboard.overview import Overview
 from coterie.exceptions import CoterieError
 
 _FILES = {"": "text/html", "page.css": "text/css", "page.js": "text/javascript"}
-# Another name would be that of a site which has pointed it at loopback. The port may be that of a tunnel.
+# Any other host name would indicate DNS rebinding. The port may be that of a tunnel.
 _HOST = re.compile(r"(127\.0\.0\.1|localhost|\[::1\])(:\d+)?", re.IGNORECASE)
 _HEADERS = {
     "Content-Security-Policy": "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; "

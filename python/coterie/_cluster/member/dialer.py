@@ -1,0 +1,28 @@
+"""The settings with which members and commands connect to a cluster."""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+from coterie._cluster.client.arguments import File
+from coterie._cluster.connect.urls import open_core
+from coterie._coterie import ClientCore
+
+
+class Dialer(NamedTuple):
+    """Opens connections with these arguments of `connect`. Unlike `connect`, it reads no environment variables."""
+
+    timeout: float
+    cluster: str
+    secret: File | Literal[False] | None
+    tls: tuple[File, File, File] | None
+
+    def open(self, url: str, *, waits: bool = False, stays: bool = False) -> ClientCore:
+        """Return the core of a client; see `open_core`."""
+        return open_core(
+            url, self.timeout, None, self.cluster, self.secret, self.tls, waits=waits, stays=stays
+        )
+
+    def open_member(self, address: str) -> ClientCore:
+        """Return the core of a client that asks only the member at ``host:port``, and does not move to the leader."""
+        return self.open(f"coterie://{address}", stays=True)
