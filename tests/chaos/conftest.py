@@ -1,4 +1,4 @@
-"""Makes the modules of this folder importable, because the tests share them."""
+"""Makes the modules of this directory importable, because the tests share them."""
 
 from __future__ import annotations
 

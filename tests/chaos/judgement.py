@@ -25,7 +25,7 @@ Kept: TypeAlias = dict[str, tuple[str, int]]
 
 @dataclass
 class Judgement:
-    """What was found: `problems` is empty when all is well."""
+    """The result of the checks. `problems` is empty if all passed."""
 
     problems: list[str] = field(default_factory=list)
     operations: Counter[str] = field(default_factory=Counter)
@@ -61,7 +61,7 @@ def judge(directory: Path, kept: Kept, *, strict: bool) -> Judgement:
 
 
 def kept_below_log(client: Client) -> Kept:
-    """What the cluster has below ``log/``."""
+    """The cluster's keys below ``log/``."""
     return {
         entry.key.decode(): (entry.value.decode(), entry.mod_revision) for entry in client.kv.range("log/")
     }

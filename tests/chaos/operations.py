@@ -24,7 +24,7 @@ from machines import TIMEOUT, Group
 
 # Seconds for each request of the clients here.
 REQUEST_TIMEOUT = 3.0
-# What the greedy client asks for at once. More would overload the proxy, which all connections of the test pass.
+# The amount that the greedy client asks for at once. More would overload the proxy, which all connections of the test pass.
 QUIET_WATCHES, BUSY_WATCHES, READS, KEYS, VALUE_BYTES = 1000, 10, 16, 200, 30_000
 
 

@@ -29,7 +29,7 @@ _PIECE = 1 << 16
 _SLOW_PIECE = 1 << 13
 # A slow line that was not served in time catches up on at most so many seconds.
 _LATE_MAX = 0.5
-# What a connection holds on its way, in each direction. The kernel would take megabytes, in which small messages could
+# The bytes that a connection buffers, in each direction. The kernel would take megabytes, in which small messages could
 # not pass large ones.
 _WINDOW = 1 << 17
 # From linux/netlink.h and linux/sock_diag.h. In inet_diag_msg, 4 single bytes, the 48 bytes that identify the
@@ -42,7 +42,7 @@ _T = TypeVar("_T")
 
 @dataclass
 class Link:
-    """What happens to data that one process sends to another."""
+    """The faults that affect the data that one process sends to another."""
 
     cut: bool = False
     delay: float = 0.0

@@ -41,7 +41,7 @@ SETTINGS = {"segment_bytes": 1 << 20, "snapshot_entries": 500, "history": 60.0, 
 
 
 @pytest.mark.timeout(SECONDS * 2 + 300)
-def test_nothing_is_lost_stale_or_held_twice_whatever_happens(
+def test_no_fault_causes_a_lost_write_a_stale_read_or_two_lock_holders(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     features = drawn_features(SEED)
@@ -75,7 +75,7 @@ def test_nothing_is_lost_stale_or_held_twice_whatever_happens(
         assert not judgement.problems, f"COTERIE_CHAOS_SEED={SEED}: " + "\n".join(judgement.problems[:20])
 
 
-def test_what_a_failed_run_leaves_behind_is_kept_and_found(
+def test_the_files_of_a_failed_run_are_kept_and_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory, kept = tmp_path / "run", tmp_path / "kept"

@@ -16,14 +16,13 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-from waiting import eventually
+from waiting import TIMEOUT, eventually
 
 import coterie
 
 SECONDS = float(os.environ.get("COTERIE_CHAOS_SECONDS", "15"))
 SEED = int(os.environ.get("COTERIE_CHAOS_SEED") or secrets.randbelow(1 << 32))
 HOLDERS = 200
-TIMEOUT = 60.0
 # Seconds between two faults. A client that loses its second connection before it has replaced the first gives up.
 RECOVERY = 2.0
 

@@ -35,7 +35,9 @@ pytestmark = pytest.mark.skipif(
 
 
 @pytest.mark.timeout(SECONDS * 2 + 200)
-def test_what_was_acknowledged_outlives_the_power(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_acknowledged_writes_survive_a_power_failure(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     drawn = random.Random(SEED)
     group = grouped(tmp_path)
     rounds = writes = 0

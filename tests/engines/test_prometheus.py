@@ -8,7 +8,6 @@ import os
 import re
 import shutil
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,12 +15,12 @@ from urllib.error import HTTPError, URLError
 from urllib.request import urlopen
 
 import pytest
+from waiting import TIMEOUT, eventually
 
 import coterie
 from coterie import metrics
 from coterie._base.ports import free_ports
 
-TIMEOUT = 60.0
 ROOT = Path(__file__).parents[2]
 MONITORING = ROOT / "examples" / "monitoring"
 PROGRAMS = ROOT / ".venv/engines/unpacked/usr/bin"
@@ -68,13 +67,6 @@ def ask(url: str) -> Any:
         if isinstance(error, HTTPError):
             error.close()
         return {}  # it has not started yet
-
-
-def eventually(holds: Any) -> None:
-    end = time.monotonic() + TIMEOUT
-    while not holds():
-        assert time.monotonic() < end
-        time.sleep(0.1)
 
 
 def test_a_real_prometheus_fires_the_alerts_of_the_example(prometheus: Any) -> None:

@@ -17,7 +17,7 @@ grpc = pytest.importorskip("grpc", reason="grpcio comes with Ray, which some ver
 
 @pytest.mark.parametrize("client_tls", [False, True])
 @pytest.mark.parametrize("backend_tls", [False, True])
-def test_a_call_passes(tmp_path: Path, *, client_tls: bool, backend_tls: bool) -> None:
+def test_a_grpc_call_passes_through_the_proxy(tmp_path: Path, *, client_tls: bool, backend_tls: bool) -> None:
     main(["certs", str(tmp_path), "web"])
     certificate, key, authority = (tmp_path / f"{name}.pem" for name in ("web", "web-key", "authority"))
     settings: dict[str, Any] = {"certificate": certificate, "key": key} if client_tls else {}

@@ -37,7 +37,7 @@ http { access_log off; client_max_body_size 0; %s
   server { listen 127.0.0.1:%d;
     location / { proxy_pass http://127.0.0.1:%d; proxy_http_version 1.1; proxy_buffering off; } } }
 """
-# What makes a request malformed for both, as replacements in its bytes.
+# Replacements in the bytes of a request that make it malformed for both proxies.
 FLAWS = [
     (b"Host: site", b"Host: a b"),
     (b"Host: site", b"Host: a/b"),

@@ -25,7 +25,7 @@ OPTIONAL = (
 )
 BLOCK = re.compile(r"^```python\n(.*?)^```$(?:\n\n```text\n(.*?)^```$)?", flags=re.MULTILINE | re.DOTALL)
 OPTIONS = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
-# What the page of a package imports for all of its examples.
+# The names that the page of a package imports for all of its examples.
 IMPORTED = {"coterie.array": {"da": coterie.array}}
 
 

@@ -30,7 +30,9 @@ def test_all_descend_from_one_class(kind: type[Exception]) -> None:
         (coterie.StorageError, OSError),
     ],
 )
-def test_kin_of_builtins_can_be_caught_as_such(kind: type[Exception], builtin: type[Exception]) -> None:
+def test_subclasses_of_builtin_exceptions_can_be_caught_as_such(
+    kind: type[Exception], builtin: type[Exception]
+) -> None:
     with pytest.raises(builtin, match="why"):
         raise kind("why")
 
@@ -82,7 +84,7 @@ def test_reasons_are_a_copy() -> None:
     assert error.reasons == {"a": "ejected"}
 
 
-def test_the_drawn_tree_is_the_tree() -> None:
+def test_the_tree_in_the_docstring_matches_the_classes() -> None:
     drawn = set(
         re.findall(r"(\w+Error|InvariantViolated)\b", (exceptions.__doc__ or "").split("Each class")[0])
     )

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
 
 import pytest
+from programs import output_of
 
 # Each of these modules takes longer to import than Coterie itself, and is needed only by some features.
 HEAVY = ["asyncio", "concurrent.futures", "importlib.metadata", "multiprocessing", "numpy", "rich", "tqdm"]
@@ -13,15 +13,9 @@ HEAVY = ["asyncio", "concurrent.futures", "importlib.metadata", "multiprocessing
 
 def modules_after(statement: str) -> set[str]:
     program = f"{statement}\nimport sys\nprint(*sys.modules)"
-    done = subprocess.run(
-        [sys.executable, "-S", "-c", program], capture_output=True, text=True, check=True, env=environment()
-    )
-    return set(done.stdout.split())
-
-
-def environment() -> dict[str, str]:
     # -S keeps `.pth` files of other packages from importing modules that this test would blame on Coterie.
-    return {"PYTHONPATH": ":".join(path for path in sys.path if path)}
+    path = ":".join(path for path in sys.path if path)
+    return set(output_of("-S", "-c", program, env={"PYTHONPATH": path}).split())
 
 
 @pytest.mark.slow

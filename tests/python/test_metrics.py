@@ -15,12 +15,12 @@ from urllib.error import HTTPError
 from urllib.request import ProxyHandler, build_opener, urlopen
 
 import pytest
+from waiting import TIMEOUT
 
 import coterie
 from coterie import balance, metrics
 from coterie._base.ports import free_ports
 
-TIMEOUT = 60.0
 MONITORING = Path(__file__).parents[2] / "examples" / "monitoring"
 
 
@@ -133,7 +133,7 @@ def test_a_proxy_is_measured_with_its_balancer() -> None:
         assert samples[f'coterie_balancer_picks_total{{balancer="Proxy",backend="{address}"}}'] == 1
 
 
-def test_what_cannot_be_measured_or_served_is_refused() -> None:
+def test_invalid_sources_and_addresses_are_refused() -> None:
     with pytest.raises(coterie.ConfigError, match="source is 'text'"):
         metrics.serve("127.0.0.1:0", "text")  # type: ignore[arg-type]
     with metrics.serve("127.0.0.1:0") as server:

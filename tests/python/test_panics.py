@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
+from programs import output_of
 
 import coterie
 from coterie import _coterie
@@ -19,7 +17,7 @@ def test_a_panic_becomes_an_internal_error(capfd: pytest.CaptureFixture[str]) ->
 
 
 @pytest.mark.slow
-def test_except_exception_catches_it_and_the_process_goes_on() -> None:
+def test_except_exception_catches_a_panic_and_the_process_continues() -> None:
     program = """
 from coterie import _coterie
 for _ in range(3):
@@ -28,8 +26,7 @@ for _ in range(3):
     except Exception as error:
         print(type(error).__name__)
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
-    assert done.stdout.split() == ["InternalError"] * 3
+    assert output_of("-c", program).split() == ["InternalError"] * 3
 
 
 def test_the_message_asks_for_a_report() -> None:

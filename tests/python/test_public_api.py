@@ -6,19 +6,18 @@ import dataclasses
 import inspect
 import pickle
 import re
-import subprocess
-import sys
 import typing
 from types import ModuleType
 
 import pytest
+from programs import output_of
 
 import coterie
 import coterie.exceptions
 from coterie import _coterie
 
 
-def test_all_is_what_is_there(public_module: ModuleType) -> None:
+def test_all_lists_exactly_the_public_names(public_module: ModuleType) -> None:
     declared: list[str] = public_module.__all__
     assert len(declared) == len(set(declared)), "__all__ names something twice"
     for name in declared:
@@ -67,7 +66,7 @@ import cloudpickle, coterie
 with coterie.Cluster(1) as cluster, coterie.connect(cluster.url, secret=cluster.secret) as client:
     print(cloudpickle.dumps(type(client.status())))
 """
-    pickled = subprocess.check_output([sys.executable, "-c", program], text=True)
+    pickled = output_of("-c", program)
     assert "coterie.client" in pickled
     assert "cloudpickle" not in pickled
 
@@ -91,7 +90,7 @@ def test_the_guard_sees_compiled_names() -> None:
     assert len(coterie.__all__) >= 7
 
 
-def test_what_dir_shows_is_meant_to_be_used() -> None:
+def test_dir_shows_only_public_names() -> None:
     shown = {name for name in dir(coterie) if not name.startswith("_")}
     modules = {name for name in shown if inspect.ismodule(getattr(coterie, name))}
     assert shown - modules == set(coterie.__all__)

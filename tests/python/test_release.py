@@ -23,7 +23,7 @@ RELEASES = {
 @pytest.mark.parametrize(
     ("release", "module"), [(release, module) for release, names in RELEASES.items() for module in names]
 )
-def test_each_name_of_a_release_is_there_and_takes_what_it_took(release: str, module: str) -> None:
+def test_each_name_of_a_release_exists_and_accepts_the_same_arguments(release: str, module: str) -> None:
     present, broken = import_module(module), list[str]()
     for name, then in RELEASES[release][module].items():
         thing = getattr(present, name, ...)

@@ -1,16 +1,14 @@
 """Objects print themselves truthfully."""
 
-import subprocess
-import sys
-
 import pytest
+from programs import output_of
 
 import coterie
 from coterie import textbook
 
 
 @pytest.mark.slow
-def test_a_cluster_and_what_its_client_makes_say_their_state():
+def test_a_cluster_and_the_objects_of_its_client_show_their_state():
     with coterie.Cluster(2) as cluster, cluster.connect() as client:
         lock, election = client.lock("job"), client.election("boss")
         assert (lock.name, election.name) == ("job", "boss")
@@ -42,6 +40,6 @@ def test_the_textbooks_classes_say_their_size():
 @pytest.mark.slow
 @pytest.mark.parametrize("shell", ["fish", "zsh"])
 def test_the_completion_for_a_shell_names_commands_and_options(shell):
-    script = subprocess.check_output([sys.executable, "-m", "coterie", "completion", shell], text=True)
+    script = output_of("-m", "coterie", "completion", shell)
     assert "restore" in script
     assert "data-dir" in script

@@ -1,4 +1,4 @@
-"""What releases 0.3.0 and 0.4.0 have stored opens whole, and can be used further.
+"""The data that releases 0.3.0 and 0.4.0 have stored opens completely, and can still be used.
 
 `scripts/record_release.py` has written the data with each release. It is never recorded again to make a test pass:
 users have such files. The expected values follow from what that script does, or are what the release has answered.
@@ -18,16 +18,15 @@ import pickle
 import queue
 import re
 import shutil
-import subprocess
-import sys
 import tarfile
-import time
 import warnings
 from importlib import import_module
 from pathlib import Path
 
 import numpy as np
 import pytest
+from programs import output_of
+from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.array as da
@@ -37,7 +36,6 @@ from coterie.client import Rights, reads
 
 CENTURY = 100 * 365 * 86_400
 # Seconds; only a test that fails waits so long.
-TIMEOUT = 60
 
 
 @dataclasses.dataclass
@@ -100,10 +98,7 @@ class Bank:
 
 def command(*arguments) -> str:
     """Run a command of `coterie`, which must succeed, and return its output."""
-    line = [sys.executable, "-m", "coterie", *map(str, arguments)]
-    process = subprocess.run(line, capture_output=True, text=True, check=False)
-    assert process.returncode == 0, process.stdout + process.stderr
-    return process.stdout
+    return output_of("-m", "coterie", *map(str, arguments))
 
 
 def unpack(release: Release, directory: Path) -> Path:
@@ -317,10 +312,7 @@ def test_members_keep_their_history_and_extend_their_audit_trail(release, tmp_pa
         assert sorted(member.name for member in client.members) == ["n0", "n1", "n2"]
         assert client.kv.entry("plain/changed", revision=release.cluster[0]).value == b"1"
         client.kv["audited"] = "yes"
-        deadline = time.monotonic() + TIMEOUT
-        while not all(b'"audited"' in file.read_bytes() for file in files):
-            assert time.monotonic() < deadline, "a member has not written the line"
-            time.sleep(0.01)
+        eventually(lambda: all(b'"audited"' in file.read_bytes() for file in files), "a line is missing")
     for file in files:
         assert file.read_bytes().startswith(recorded)
         assert b"missing_lines" not in file.read_bytes()
@@ -382,7 +374,7 @@ def test_values_and_exceptions_equal_those_that_the_same_expression_makes_today(
             assert str(old) == str(new), expression
         else:
             assert old == new, expression
-        # What `==` leaves out, such as the fields of an exception.
+        # Compare the attributes that `==` ignores, such as the fields of an exception.
         fields = [name for name in getattr(new, "__dict__", ()) if not name.startswith("_")]
         assert [getattr(old, name) for name in fields] == [getattr(new, name) for name in fields], expression
 
@@ -489,7 +481,7 @@ def test_a_trace_is_filtered_and_a_diagram_is_drawn(unpickled):
     assert diagram.svg.startswith("<svg")
 
 
-def test_the_roles_of_the_textbook_go_on(unpickled):
+def test_the_pickled_roles_of_the_textbook_keep_working(unpickled):
     participant = unpickled("Participant")
     assert unpickled("Coordinator").receive_all() == ["ready"]
     participant.receive("commit")

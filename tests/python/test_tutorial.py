@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from programs import run_python
 
 from coterie._base.ports import free_ports
 
@@ -22,10 +23,7 @@ def files(tmp_path, monkeypatch):
 
 
 def python(*words, **variables):
-    command = [sys.executable, *words]
-    return subprocess.run(
-        command, env=os.environ | variables, capture_output=True, text=True, timeout=100, check=False
-    )
+    return run_python(*words, env=variables)
 
 
 def assert_prints_what_the_page_shows(program, **variables):

@@ -1,4 +1,4 @@
-"""What a user of ``coterie.balance`` may rely on."""
+"""The guarantees of ``coterie.balance``."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def test_an_empty_balancer_says_what_to_do(policy: Any) -> None:
     requests=st.lists(st.sampled_from(["pick", "done", "fail", "add", "remove"]), max_size=60),
     layered=st.booleans(),
 )
-def test_the_books_balance(policy: Any, requests: list[str], layered: bool) -> None:
+def test_the_counters_add_up(policy: Any, requests: list[str], layered: bool) -> None:
     balancer: Balancer[int] = policy([0])
     if layered:
         balancer = Healthy(balancer, slow_start=1.0)
@@ -149,7 +149,7 @@ def test_a_seed_decides_every_draw(policy: Any) -> None:
 
 
 @pytest.mark.parametrize("policy", WEIGHTED)
-def test_weights_come_as_a_mapping_a_sequence_or_beside(policy: Any) -> None:
+def test_weights_come_as_a_mapping_a_sequence_or_an_argument(policy: Any) -> None:
     for balancer in (
         policy({"a": 3, "b": 1.5}),
         policy(["a", "b"], weights=[3, 1.5]),
@@ -319,7 +319,7 @@ def test_only_the_keys_of_an_ejected_backend_move(kind: Any) -> None:
     assert moved == expected
 
 
-def test_the_ring_of_the_caller_and_that_of_the_balancer_are_two() -> None:
+def test_the_balancer_copies_the_ring() -> None:
     placed = ring.ConsistentHash(NODES)
     balancer = Hashed(placed)
     placed.remove_node(NODES[0])
@@ -385,7 +385,7 @@ def test_bounded_loads_survive_a_change_of_the_backends() -> None:
 # --- leases -----------------------------------------------------------------------------------------------------
 
 
-def test_a_lease_counts_times_and_judges() -> None:
+def test_a_lease_records_the_load_the_latency_and_the_outcome() -> None:
     clock = Clock()
     balancer = PeakEwma(["a"], clock=clock)
     with balancer.lease() as backend:
@@ -461,7 +461,7 @@ def fail(balancer: Balancer[str], backend: str, times: int) -> None:
         balancer.done(backend, 0.001, ok=False)
 
 
-def test_an_ejected_backend_comes_back_and_says_so(caplog: pytest.LogCaptureFixture) -> None:
+def test_the_return_of_an_ejected_backend_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "coterie")
     clock = Clock()
     balancer = Healthy(RoundRobin(list("abc")), consecutive_failures=3, ejection_time=10, clock=clock)
@@ -507,7 +507,7 @@ def test_without_panic_the_error_says_why_each_was_passed_over() -> None:
     assert str(again) == str(caught.value)
 
 
-def test_the_layer_below_goes_on_by_itself() -> None:
+def test_the_wrapped_balancer_stays_usable_by_itself() -> None:
     below = RoundRobin(list("ab"))
     balancer = Healthy(below, consecutive_failures=1)
     fail(balancer, "a", 1)
@@ -563,7 +563,7 @@ def test_labels_reach_every_trusted_layer() -> None:
         RoundRobin(["a"]).label("a", {})
 
 
-def test_a_backend_that_returns_is_judged_by_its_new_labels() -> None:
+def test_a_backend_that_returns_is_checked_with_its_new_labels() -> None:
     balancer = Trusted(RoundRobin(["a"]), require={"tls": True}, labels={"a": {"tls": True}})
     assert balancer.pick() == "a"
     balancer.remove("a")
@@ -630,7 +630,7 @@ def test_a_second_attempt_goes_elsewhere() -> None:
         RoundRobin(["a"]).pick(exclude="a")
 
 
-def test_one_text_is_not_several_backends() -> None:
+def test_one_string_is_not_several_backends() -> None:
     with pytest.raises(TypeError, match="put it into a list"):
         RoundRobin("10.0.0.1:80")
 
@@ -648,7 +648,7 @@ def test_weights_may_be_any_numbers() -> None:
         ring.ConsistentHash(["a"], weights=["2"])  # type: ignore[list-item]
 
 
-def test_a_closed_lease_serves_nobody() -> None:
+def test_a_closed_lease_cannot_be_used_again() -> None:
     balancer = RoundRobin(["a"])
     lease = balancer.lease()
     with lease:
@@ -708,7 +708,7 @@ def test_threads_share_a_balancer(policy: Any, wrap: Any) -> None:
 
 
 @pytest.mark.parametrize("policy", [RoundRobin, LeastConnections])
-def test_threads_add_and_remove_what_is_theirs(policy: Any) -> None:
+def test_threads_add_and_remove_their_own_backends(policy: Any) -> None:
     balancer = policy(["stays"])
     stop = threading.Event()
 
@@ -777,7 +777,7 @@ def test_equal_backends_added_at_once_are_one_backend() -> None:
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
-def test_a_child_forked_during_a_change_goes_on() -> None:
+def test_a_child_forked_during_a_change_keeps_working() -> None:
     bounded = ring.BoundedLoad([f"node-{number}" for number in range(50)])
     balancer = RoundRobin(["stays"])
     stop = threading.Event()
@@ -876,7 +876,7 @@ def test_a_clock_that_raises_leaves_everything_as_it_was() -> None:
         assert list(balancer) == ["a", "b"]
 
 
-def test_a_balancer_is_neither_copied_nor_pickled_in_silence() -> None:
+def test_a_balancer_refuses_to_be_copied_or_pickled() -> None:
     for act in (pickle.dumps, copy.copy):
         with pytest.raises(TypeError):
             act(RoundRobin(list("ab")))

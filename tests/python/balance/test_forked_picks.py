@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
+from programs import output_of
 
 PROGRAM = """
 import os
@@ -34,4 +32,4 @@ for kind in (Random, WeightedRandom, PowerOfTwoChoices, PeakEwma):
 
 @pytest.mark.slow
 def test_forked_workers_pick_alike_only_with_a_seed() -> None:
-    subprocess.run([sys.executable, "-c", PROGRAM], check=True, timeout=60)
+    output_of("-c", PROGRAM)

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from programs import output_of
 from waiting import TIMEOUT, eventually, refusing_address
 
 import coterie
@@ -372,9 +373,7 @@ def test_bytes_and_addresses_pass_over_tcp() -> None:
 @pytest.mark.slow
 def test_connections_are_encrypted_on_both_sides(tmp_path: Path, backends: Callable[[str], Backend]) -> None:
     def certificate(name: str) -> tuple[str, str, str]:
-        subprocess.run(
-            [sys.executable, "-m", "coterie", "certs", tmp_path, name], check=True, stdout=subprocess.DEVNULL
-        )
+        output_of("-m", "coterie", "certs", tmp_path, name)
         return (
             str(tmp_path / f"{name}.pem"),
             str(tmp_path / f"{name}-key.pem"),

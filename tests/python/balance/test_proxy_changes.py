@@ -192,7 +192,7 @@ def test_a_reload_keeps_the_balancer_of_a_list_and_changes_nothing_after_an_erro
         proxy.reload([first])
 
 
-def test_a_reload_parts_routes_that_shared_a_balancer(serve: Any) -> None:
+def test_a_reload_separates_routes_that_shared_a_balancer(serve: Any) -> None:
     first, second = serve(), serve()
     shared = RoundRobin([first])
     with Proxy("127.0.0.1:0", shared, routes={"/r": shared}) as proxy, Session(proxy.address) as session:

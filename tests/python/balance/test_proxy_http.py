@@ -188,7 +188,7 @@ def test_an_encrypted_backend_that_is_added_later_is_checked_by_the_system(
     assert until(client, b"ok") == OK
 
 
-def test_a_certificate_is_served_or_its_fault_is_named(files: dict[str, Any], tmp_path: Path) -> None:
+def test_a_certificate_is_served_or_its_problem_is_named(files: dict[str, Any], tmp_path: Path) -> None:
     files["certificate"].write_text(files["certificate"].read_text(), encoding="utf-8-sig")
     Proxy("127.0.0.1:0", [], **files).close()
     for curve, message in (("P-521", "not P-521"), ("P-256", "does not belong to the key")):

@@ -1,4 +1,4 @@
-"""What a site needs of a proxy: kinds of backends, routes, buffering, trust, stickiness, and the process."""
+"""The proxy's features for web sites: kinds of backends, routes, buffering, trust, stickiness, and the process."""
 
 from __future__ import annotations
 

@@ -110,7 +110,7 @@ def sequential(*rows: tuple[str, Any, Any]) -> list[Operation]:
         ),
     ],
 )
-def test_a_model_lets_pass_what_is_right_and_sees_what_is_wrong(
+def test_a_model_accepts_correct_histories_and_rejects_wrong_ones(
     model: str, right: list[Any], wrong: list[Any]
 ) -> None:
     assert linearizable(sequential(*right), model).outcome == "linearizable"
@@ -159,7 +159,7 @@ def test_a_lock_is_held_by_one_and_its_tokens_grow() -> None:
 
 
 @pytest.mark.parametrize("initial", [0, "", (), [1], None, "not in the history"])
-def test_a_register_begins_as_it_is_told(initial: Any) -> None:
+def test_a_register_starts_with_its_initial_value(initial: Any) -> None:
     reads = [Operation("c", "read", result=initial, start=0, end=1)]
     assert linearizable(reads, check.Register(initial)).is_linearizable
     assert linearizable(reads, check.Register("something else")).is_violation
@@ -221,7 +221,7 @@ def operations(rows: list[Any]) -> list[Operation]:
 
 @pytest.mark.slow
 @given(drawn)
-def test_a_model_in_python_finds_what_the_compiled_one_finds(rows: list[Any]) -> None:
+def test_a_model_in_python_agrees_with_the_compiled_one(rows: list[Any]) -> None:
     history = History(operations(rows))
     native, plain = linearizable(history, "cas-register"), linearizable(history, PlainRegister())
     assert native.outcome == plain.outcome == ("linearizable" if explained(list(history)) else "violation")
@@ -248,7 +248,7 @@ def explained(history: list[Operation]) -> bool:
 
 
 @pytest.mark.slow
-def test_a_model_in_python_is_asked_each_thing_once() -> None:
+def test_a_model_in_python_computes_each_step_once() -> None:
     rows = [
         Operation(f"c{number}", "write", number % 3, start=number, end=number + 40) for number in range(60)
     ]
@@ -259,7 +259,7 @@ def test_a_model_in_python_is_asked_each_thing_once() -> None:
 
 
 @pytest.mark.slow
-def test_a_model_in_python_may_say_what_does_not_touch() -> None:
+def test_a_model_in_python_may_declare_independent_operations() -> None:
     class Shelf:
         def initial(self) -> tuple[()]:
             return ()
@@ -289,7 +289,7 @@ def test_a_model_in_python_may_say_what_does_not_touch() -> None:
     assert {operation.value[0] for operation in verdict.conflict} == {"b"}
 
 
-def test_what_a_model_in_python_raises_arrives() -> None:
+def test_an_exception_of_a_model_in_python_reaches_the_caller() -> None:
     class Broken:
         def initial(self) -> int:
             return 0
@@ -376,7 +376,7 @@ def test_values_of_all_kinds_survive_json(tmp_path: Path) -> None:
         History([Operation("c", "write", object(), start=0, end=1)]).to_json()
 
 
-def test_times_may_be_whatever_can_be_compared() -> None:
+def test_times_may_be_any_comparable_values() -> None:
     midnight = datetime(2026, 1, 1, tzinfo=UTC)
 
     def at(rows: list[Operation], clock: Callable[[int], Any]) -> list[Operation]:
@@ -592,7 +592,9 @@ def test_a_value_that_contains_itself_is_refused() -> None:
         ("list", ("read", None, "xy"), "record 1: the result of a read must be a list"),
     ],
 )
-def test_what_a_model_does_not_know_is_refused(model: str, row: tuple[str, Any, Any], complaint: str) -> None:
+def test_an_operation_that_the_model_lacks_is_refused(
+    model: str, row: tuple[str, Any, Any], complaint: str
+) -> None:
     first = {"queue": "dequeue", "lock": "release", "set": "add", "list": "append"}.get(model, "read")
     known = Operation("c", first, 0, start=0, end=1, outcome="fail")
     with pytest.raises(coterie.ConfigError, match=complaint):
@@ -626,7 +628,7 @@ def test_settings_that_cannot_work_are_refused(arguments: dict[str, Any], compla
         ("nothing of the kind\n", "line 1 is not a Jepsen event"),
     ],
 )
-def test_a_log_that_is_none_of_jepsen_is_refused(log: str, complaint: str) -> None:
+def test_a_log_in_another_format_than_jepsens_is_refused(log: str, complaint: str) -> None:
     with pytest.raises(coterie.ConfigError, match=complaint):
         History.from_jepsen(log)
 
@@ -666,7 +668,7 @@ def test_a_violation_is_raised_with_its_conflict() -> None:
     assert sound.conflict == sound.roles == ()
 
 
-def test_the_conflict_is_told_in_words() -> None:
+def test_the_conflict_is_described_in_words() -> None:
     rows = [
         Operation("c1", "put", 1, start=0.0, end=0.3, key="x"),
         Operation("c2", "put", 2, start=0.1, outcome="unknown", key="x"),
@@ -691,7 +693,7 @@ def test_the_conflict_is_told_in_words() -> None:
 
 @pytest.mark.slow
 @given(drawn)
-def test_a_conflict_is_a_violation_by_itself_and_all_but_its_last_answer_is_not(rows: list[Any]) -> None:
+def test_a_conflict_is_a_violation_only_with_its_last_result(rows: list[Any]) -> None:
     verdict = linearizable(operations(rows), "cas-register")
     if not verdict.is_violation:
         return
@@ -763,7 +765,7 @@ def hard() -> History:
     return History([*rows, Operation(99, "get", result="nothing of the kind", start=2000, end=2001, key="k")])
 
 
-def test_a_judgement_ends_in_time() -> None:
+def test_a_check_ends_at_its_timeout() -> None:
     begun = time.monotonic()
     verdict = linearizable(hard(), "key-value", timeout=0.2, memory_limit=1 << 40)
     assert verdict.is_unknown
@@ -775,14 +777,14 @@ def test_a_judgement_ends_in_time() -> None:
 
 
 @pytest.mark.slow
-def test_a_judgement_ends_within_its_memory() -> None:
+def test_a_check_ends_at_its_memory_limit() -> None:
     verdict = linearizable(hard(), "key-value", memory_limit=4 << 20)
     assert verdict.is_unknown
     assert "memory" in verdict.reason
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="signals are sent as POSIX has them")
-def test_ctrl_c_ends_a_judgement() -> None:
+def test_ctrl_c_ends_a_check() -> None:
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
@@ -798,7 +800,7 @@ def test_ctrl_c_ends_a_judgement() -> None:
 
 
 @pytest.mark.slow
-def test_others_run_while_the_judge_works() -> None:
+def test_other_threads_run_during_a_check() -> None:
     done = threading.Event()
 
     def judge() -> None:
@@ -824,7 +826,7 @@ def test_more_operations_at_once_than_can_be_kept_apart_are_unknown() -> None:
 # ── Recording ───────────────────────────────────────────────────────────────────────────────────────────────────
 
 
-def test_a_recorder_writes_down_what_became_of_each() -> None:
+def test_a_recorder_records_the_outcome_of_each_operation() -> None:
     clock = itertools.count()
     recorder = check.Recorder(clock=lambda: next(clock), failures=(PermissionError,))
     with recorder.operation("a", "put", key="k", value=1):
@@ -860,7 +862,7 @@ def test_a_recorder_writes_down_what_became_of_each() -> None:
     assert repr(recorder) == "Recorder(8 operations)"
 
 
-def test_a_recorder_keeps_what_a_value_was_then() -> None:
+def test_a_recorder_copies_mutable_values() -> None:
     items: list[Any] = []
     buffer, recorder = bytearray(b"a"), check.Recorder()
     with recorder.operation("a", "write", value={"x": (buffer, items)}) as recording:
@@ -896,7 +898,7 @@ def test_threads_share_a_recorder() -> None:
 
 
 @pytest.mark.slow
-def test_public_histories_are_judged_as_others_have_judged_them() -> None:
+def test_public_histories_get_their_known_verdicts() -> None:
     if not PUBLIC.is_dir():
         pytest.skip("looked at no public history: the acceptance data are not there (COTERIE_HISTORIES)")
     judged = 0
@@ -915,7 +917,7 @@ def recorded() -> Iterable[Path]:
 
 
 @pytest.mark.parametrize("path", recorded(), ids=lambda path: path.stem)
-def test_our_own_histories_are_judged_as_their_names_say(path: Path) -> None:
+def test_our_own_histories_get_the_verdicts_in_their_names(path: Path) -> None:
     # A file is named MODEL_DESCRIPTION_VERDICT.jsonl.
     *words, expected = path.stem.split("_")
     verdict = linearizable(History.from_json(path), words[0])
@@ -925,8 +927,8 @@ def test_our_own_histories_are_judged_as_their_names_say(path: Path) -> None:
 
 
 @pytest.mark.parametrize("path", sorted(HISTORIES.glob("register_*.jsonl")), ids=lambda path: path.stem)
-def test_our_own_histories_are_judged_alike_as_logs_of_jepsen(path: Path) -> None:
-    """What the public histories show, in every clone."""
+def test_our_own_histories_get_the_same_verdicts_as_jepsen_logs(path: Path) -> None:
+    """The same checks as on the public histories, with files that every clone has."""
     events = []
     # Each operation is a process of its own, because a call comes before an answer at the same time.
     for process, it in enumerate(History.from_json(path)):

@@ -60,7 +60,7 @@ def test_files_are_read_as_they_were_saved(tmp_path: Path, encoding: str) -> Non
     assert History.from_json(path) == history
 
 
-def test_a_file_that_is_no_text_is_named(tmp_path: Path) -> None:
+def test_the_error_names_a_file_that_is_not_text(tmp_path: Path) -> None:
     path = tmp_path / "history.bin"
     path.write_bytes(b"\x93\xfe\x00")
     with pytest.raises(coterie.ConfigError, match=r"history\.bin' is not UTF-8 text"):
@@ -98,7 +98,7 @@ INDEPENDENT = """\
 """
 
 
-def test_independent_keys_are_judged_each_by_itself() -> None:
+def test_independent_keys_are_checked_separately() -> None:
     assert rows(INDEPENDENT) == [
         ("write", 10, None, "ok", 1),
         ("write", 20, None, "ok", 2),
@@ -145,7 +145,7 @@ def test_values_of_edn(value: str, expected: Any) -> None:
         ("[1 2]\n", "line 1 is not a Jepsen event"),
     ],
 )
-def test_what_is_malformed_is_named(log: str, complaint: str) -> None:
+def test_the_error_names_the_malformed_part(log: str, complaint: str) -> None:
     with pytest.raises(coterie.ConfigError, match=complaint):
         History.from_jepsen(log)
 
@@ -194,12 +194,12 @@ def test_a_blank_end_is_none() -> None:
     assert linearizable([unknown, read]).is_linearizable
 
 
-def test_a_text_that_is_no_time_is_refused() -> None:
+def test_a_string_that_is_not_a_time_is_refused() -> None:
     with pytest.raises(coterie.ConfigError, match="'soon' is not a time"):
         linearizable([check.Operation("a", "write", 1, start="soon", end="late")])
 
 
-def test_registers_that_are_written_together_are_judged() -> None:
+def test_transactions_on_several_registers_are_checked() -> None:
     log = """\
 {:type :invoke, :f :txn, :value [[:write :x 1] [:write :y 1]], :process 0}
 {:type :invoke, :f :txn, :value [[:read :x nil] [:read :y nil]], :process 1}

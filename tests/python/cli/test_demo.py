@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from programs import run_python
 
 import coterie
 from coterie.__main__ import main
@@ -16,8 +17,7 @@ from coterie._cli import _tour
 
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-W", "error", "-m", "coterie", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=100)
+    return run_python("-W", "error", "-m", "coterie", *arguments)
 
 
 def test_version() -> None:
@@ -31,7 +31,7 @@ def test_the_installed_command_is_the_module() -> None:
     assert done.stdout == run("--version").stdout
 
 
-def test_without_a_command_it_says_what_there_is() -> None:
+def test_without_a_command_the_commands_are_listed() -> None:
     done = run()
     assert done.returncode == 2
     assert "demo" in done.stderr
@@ -164,7 +164,7 @@ def test_the_tour_fits_a_narrow_terminal(
 
 
 @pytest.mark.slow
-def test_who_has_read_enough_ends_the_tour_quietly() -> None:
+def test_a_closed_pipe_ends_the_tour_quietly() -> None:
     command = [sys.executable, "-m", "coterie", "demo"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as tour:
         assert tour.stdout is not None

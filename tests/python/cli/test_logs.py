@@ -12,12 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import TIMEOUT
 
 import coterie
 from coterie import _coterie
 from coterie.__main__ import main
 
-TIMEOUT = 30.0
 Logs = Callable[..., tuple[list[dict[str, Any]], str]]
 
 
@@ -84,7 +84,7 @@ def test_refusals_are_logged_once_and_only_administrators_read_them(
 
 
 @pytest.mark.slow
-def test_following_goes_on_through_a_restart(cluster: coterie.Cluster, tmp_path: Path) -> None:
+def test_following_continues_after_a_restart(cluster: coterie.Cluster, tmp_path: Path) -> None:
     words = ["logs", cluster.url, "--follow", "--grep", "n1: starts at", "--secret-file", tmp_path / "secret"]
     command = [sys.executable, "-m", "coterie", *words]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as following:

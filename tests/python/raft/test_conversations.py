@@ -29,7 +29,7 @@ conversation = beside("conversation")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_it_goes_as_it_is_written(path: Path) -> None:
+def test_each_conversation_matches_its_script(path: Path) -> None:
     script = path.read_text(encoding="utf-8")
     said, commands = conversation.replay(script)
     assert commands > 0
@@ -50,6 +50,6 @@ def test_the_guard_sees_the_scripts() -> None:
         "members 1\nexpect-leader 1\n----\n",
     ],
 )
-def test_nonsense_and_broken_expectations_are_reported(line: str) -> None:
+def test_malformed_lines_and_failed_expectations_are_reported(line: str) -> None:
     with pytest.raises(conversation.Broken, match="line"):
         conversation.replay(line)

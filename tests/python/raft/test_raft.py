@@ -53,7 +53,7 @@ def test_a_cluster_of_one_leads_and_commits() -> None:
     assert [str(run) for run in node.log] == ["0/1 {1}", "1/2 blank", '1/3..4 "x" "y"']
 
 
-def test_a_follower_says_who_leads() -> None:
+def test_a_follower_names_the_leader() -> None:
     node = raft.Node(2)
     node.start(0.0, seed=1)
     assert node.request(0.0, 9, requests.Propose((b"x",))) == [
@@ -76,7 +76,7 @@ def test_the_same_inputs_give_the_same_effects() -> None:
     assert effects(raft.Node(1)) == effects(raft.Node(1))
 
 
-def test_a_machine_starts_from_what_it_persisted() -> None:
+def test_a_machine_starts_from_its_persisted_records() -> None:
     journal = [
         records.Identity(0, 1),
         records.Append((raft.Run(0, 1, raft.Membership.of([1, 2, 3])),)),
@@ -90,7 +90,7 @@ def test_a_machine_starts_from_what_it_persisted() -> None:
     assert status.membership == raft.Membership.of([1, 2, 3])
 
 
-def test_a_foreign_journal_halts_it() -> None:
+def test_the_log_of_another_cluster_halts_a_node() -> None:
     node = raft.Node(1)
     (effect,) = node.start(0.0, seed=1, records=[records.Identity(0, 2)])
     assert effect == protocol.Notify(events.Halted("the write-ahead log is another member's"))
@@ -168,7 +168,7 @@ def test_threads_may_share_a_node() -> None:
 
 
 @pytest.mark.parametrize("module", FAMILIES, ids=lambda module: module.__name__)
-def test_words_are_frozen_slotted_and_have_one_base(module: ModuleType) -> None:
+def test_value_classes_are_frozen_slotted_and_have_one_base(module: ModuleType) -> None:
     classes = words(module)
     assert len(classes) >= 4
     for kind in classes:
@@ -189,7 +189,7 @@ SAMPLES: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("kind", [kind for module in (messages, records, answers) for kind in words(module)])
-def test_a_word_s_line_and_its_pickle(kind: type) -> None:
+def test_a_value_prints_as_a_line_and_can_be_pickled(kind: type) -> None:
     given = {field.name: SAMPLES[field.name] for field in dataclasses.fields(kind)}
     special: dict[type, dict[str, Any]] = {
         messages.Rejected: {"previous": 3},

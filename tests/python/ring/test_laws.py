@@ -247,7 +247,7 @@ def test_an_unknown_node_cannot_leave(make: Callable[..., Ring[Any]]) -> None:
     assert list(ring) == ["1", "2"]
 
 
-def test_who_may_leave_is_as_declared(make: Callable[..., Ring[Any]]) -> None:
+def test_nodes_can_be_removed_as_declared(make: Callable[..., Ring[Any]]) -> None:
     ring = make(NODES)
     if ring.laws.removes == "last":
         with pytest.raises(ConfigError, match="only the node added last"):
@@ -284,7 +284,7 @@ def test_the_second_node_takes_over(make: Callable[..., Ring[Any]]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("duplicate", [copy.copy, copy.deepcopy, lambda r: pickle.loads(pickle.dumps(r))])
-def test_a_copy_answers_alike_and_lives_alone(
+def test_a_copy_has_the_same_owners_and_is_independent(
     make: Callable[..., Ring[Any]], duplicate: Callable[[Ring[Any]], Ring[Any]]
 ) -> None:
     ring = make(NODES)
@@ -306,7 +306,7 @@ def test_a_copy_answers_alike_and_lives_alone(
 
 
 @pytest.mark.slow
-def test_what_moved_is_what_the_answers_say(make: Callable[..., Ring[Any]]) -> None:
+def test_moved_agrees_with_the_lookups(make: Callable[..., Ring[Any]]) -> None:
     before, after = make(NODES), make([*NODES, "new"])
     old, new = before.get_many(KEYS), after.get_many(KEYS)
     counted = sum(one != other for one, other in zip(old, new, strict=True)) / len(KEYS)

@@ -65,7 +65,7 @@ def test_places_keys_by_the_published_rules(nodes: dict[str, float], replicas: i
 
 @pytest.mark.slow
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 8)), max_size=25))
-def test_changes_lead_where_building_leads(changes: list[tuple[bool, int]]) -> None:
+def test_a_changed_ring_equals_a_newly_built_one(changes: list[tuple[bool, int]]) -> None:
     ring: ConsistentHash[str] = ConsistentHash([], replicas=12)
     for add, which in changes:
         node = "1" * (which + 1)
@@ -249,7 +249,7 @@ def test_without_numpy_indices_say_what_to_do(monkeypatch: pytest.MonkeyPatch) -
 # Nodes
 
 
-def test_nodes_are_a_set_whatever_was_given() -> None:
+def test_nodes_are_a_set_for_any_input() -> None:
     for nodes in (COLOURS, tuple(COLOURS), set(COLOURS), dict.fromkeys(COLOURS, 2), iter(COLOURS)):
         ring = ConsistentHash(nodes)
         assert ring.nodes == set(COLOURS)
@@ -267,7 +267,7 @@ def test_nodes_may_be_any_objects_with_a_text() -> None:
     assert [] not in ring
 
 
-def test_a_name_decides_the_place() -> None:
+def test_the_name_of_a_node_decides_its_position() -> None:
     servers = [{"host": "a"}, {"host": "b"}]
     with pytest.raises(TypeError, match="unhashable"):
         ConsistentHash(servers)  # type: ignore[type-var]
@@ -350,7 +350,7 @@ def test_a_refused_change_changes_nothing() -> None:
     assert (list(ring), ring.get_many(range(500))) == (COLOURS, answers)
 
 
-def test_a_full_anchor_says_so() -> None:
+def test_a_full_anchor_refuses_a_node() -> None:
     ring = Anchor(["a"], capacity=2)
     ring.add_node("b")
     with pytest.raises(ConfigError, match="its capacity is 2 nodes"):
@@ -384,7 +384,7 @@ def test_a_ring_prints_itself(ring: Ring[str], text: str) -> None:
 # Loads
 
 
-def test_loads_count_what_was_acquired() -> None:
+def test_loads_count_the_acquired_keys() -> None:
     ring = BoundedLoad(COLOURS)
     placed = [ring.acquire(key) for key in range(300)]
     assert ring.loads == {node: placed.count(node) for node in COLOURS}
@@ -564,7 +564,7 @@ def test_every_ring_survives_pickling(nodes: set[str], asked: list[Any]) -> None
         assert pickle.loads(pickle.dumps(ring)).get_many(asked) == ring.get_many(asked)
 
 
-def test_what_the_compiled_class_documents_is_true() -> None:
+def test_the_examples_of_the_compiled_class_hold() -> None:
     finder, runner = doctest.DocTestFinder(), doctest.DocTestRunner()
     for name in ("get", "get_n", "get_many", "get_many_indices"):
         for test in finder.find(vars(_coterie.Ring)[name], name, globs={}):

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
 import re
-import subprocess
-import sys
 import threading
 from collections import Counter
 from dataclasses import dataclass
@@ -18,6 +15,7 @@ from xml.etree import ElementTree as ET
 
 import pytest
 from hypothesis import given, settings, strategies as st
+from programs import output_of
 
 import coterie
 from coterie import raft, sim
@@ -125,7 +123,7 @@ def test_each_message_has_one_arrow(seed: int, record: bool) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("budget", [0, 1, 40, 200])
-def test_what_has_no_place_is_counted(seed: int, budget: int) -> None:
+def test_events_that_do_not_fit_are_counted(seed: int, budget: int) -> None:
     world = swarm(seed)
     whole, part = world.plot(events=100_000), world.plot(events=budget)
     assert (whole.left_out, part.drawn) == (0, budget)
@@ -143,7 +141,7 @@ def test_what_has_no_place_is_counted(seed: int, budget: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("record", [False, True])
-def test_each_crash_and_each_new_life_is_drawn_however_few_events_are(seed: int, record: bool) -> None:
+def test_each_crash_and_restart_is_drawn_at_any_limit_of_events(seed: int, record: bool) -> None:
     world = swarm(seed, record=record)
     picture = Picture(world.plot(events=0))
     crashes = world.trace.filter(verb="crash")
@@ -154,7 +152,7 @@ def test_each_crash_and_each_new_life_is_drawn_however_few_events_are(seed: int,
         assert any(title.startswith(f"n{row.node} crashes at ") for title in picture.titles())
 
 
-def test_a_line_ends_with_a_crash_and_goes_on_with_the_next_life() -> None:
+def test_a_line_ends_at_a_crash_and_continues_at_the_restart() -> None:
     world = sim.World(raft.Node, members=3, seed=2, record=True)
     world.run(0.2)
     world.crash(2)
@@ -173,7 +171,7 @@ def test_a_line_ends_with_a_crash_and_goes_on_with_the_next_life() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("record", [False, True])
-def test_who_cannot_read_its_journal_stays_down(record: bool) -> None:
+def test_a_process_that_cannot_read_its_log_stays_down(record: bool) -> None:
     faults = [sim.Rot(node=3, start=4.0), sim.Crash(node=3, start=5.0, length=0.2)]
     downs = 0
     for seed in range(10):
@@ -196,7 +194,7 @@ def test_who_cannot_read_its_journal_stays_down(record: bool) -> None:
 
 
 @pytest.mark.slow
-def test_what_is_rare_is_drawn_before_what_comes_again_and_again() -> None:
+def test_rare_events_are_preferred_to_frequent_ones() -> None:
     world = sim.World(raft.Node, members=5, seed=7, record=True)
     world.run(20)
     assert len(world.trace.filter(verb="receive")) > 3000
@@ -221,7 +219,7 @@ def test_an_arrow_says_when_its_message_left_and_arrived() -> None:
     )
 
 
-def test_a_message_that_comes_twice_is_the_same_again() -> None:
+def test_a_duplicated_message_is_drawn_as_a_duplicate() -> None:
     world = pair(faults=[sim.Duplicate(rate=1.0)])
     world.run(0.0005)
     picture = Picture(world.plot())
@@ -232,7 +230,7 @@ def test_a_message_that_comes_twice_is_the_same_again() -> None:
     assert len(picture.titles("m", "d")) == len(received) - len(distinct)
 
 
-def test_who_says_a_thing_twice_is_no_broken_network() -> None:
+def test_a_message_that_is_sent_twice_is_not_drawn_as_a_duplicate() -> None:
     class Twice(sim.Process):
         def start(self, now, random, records, out):
             out.send(2, "hello")
@@ -245,7 +243,7 @@ def test_who_says_a_thing_twice_is_no_broken_network() -> None:
     assert not picture.titles("m", "d")
 
 
-def test_what_is_under_way_at_the_end_has_no_head() -> None:
+def test_a_message_in_flight_at_the_end_has_no_arrowhead() -> None:
     world = sim.World(raft.Node, members=3, seed=7, record=True, latency=(0.01, 0.0))
     world.run_until(lambda world: len(world.trace.filter(verb="send")) > 0, seconds=1, every=0.001)
     under_way = Picture(world.plot()).titles("m", "u")
@@ -296,7 +294,7 @@ def test_a_partition_is_a_band_over_the_smaller_side_until_it_heals() -> None:
     assert sum(float(band.get("height") or 0) for band in lasted.shapes("o")) >= 2 * 56
 
 
-def test_a_world_that_does_not_record_knows_who_led_and_what_was_broken_before_its_rows() -> None:
+def test_a_world_that_does_not_record_knows_the_roles_and_faults_before_its_rows() -> None:
     faults = [
         sim.SlowDisk(node=2, by=0.001, start=0.5),
         sim.Crash(node=3, start=1.0, length=0.5),
@@ -321,7 +319,7 @@ def test_a_world_that_does_not_record_knows_who_led_and_what_was_broken_before_i
     assert "slow disk +1 ms" in one.words
 
 
-def test_pauses_are_hatched_those_by_hand_too() -> None:
+def test_planned_and_manual_pauses_are_hatched() -> None:
     world = sim.World(raft.Node, members=3, seed=1, faults=[sim.Pause(node=1, start=0.05, length=0.05)])
     world.run(0.2)
     world.pause(3)
@@ -348,7 +346,7 @@ def test_pauses_are_hatched_those_by_hand_too() -> None:
         ("Heal { core: [n1, n3] }", {1, 3}, "healed: n1 n3"),
     ],
 )  # fmt: skip
-def test_faults_are_told_in_words(words: str, nodes: set[int], label: str) -> None:
+def test_faults_are_described_in_words(words: str, nodes: set[int], label: str) -> None:
     band = fault(words, [1, 2, 3, 4, 5])
     assert (band.nodes, band.label) == (nodes, label)
 
@@ -372,7 +370,7 @@ def test_every_kind_of_fault_has_words_of_its_own() -> None:
     ET.fromstring(world.plot().svg)
 
 
-def test_when_all_is_healed_no_band_goes_on() -> None:
+def test_healing_all_processes_ends_all_bands() -> None:
     faults = [
         sim.Drop(rate=0.5),
         sim.SlowDisk(node=1, by=0.001),
@@ -413,7 +411,7 @@ class VotesTwice(sim.Process):
 
 
 @pytest.mark.parametrize("record", [False, True])
-def test_what_was_violated_is_marked_in_the_trace_of_the_failure(record: bool) -> None:
+def test_the_violation_is_marked_in_the_trace_of_the_failure(record: bool) -> None:
     world = sim.World(lambda id: VotesTwice() if id == 3 else raft.Node(id), members=3, seed=1, record=record)
     world.partition([1], [2])
     with pytest.raises(coterie.InvariantViolated) as failure:
@@ -432,7 +430,7 @@ def test_what_was_violated_is_marked_in_the_trace_of_the_failure(record: bool) -
     ]
 
 
-def test_an_invariant_of_ones_own_is_marked_when_it_was_looked_at() -> None:
+def test_a_users_invariant_is_marked_at_the_time_of_its_check() -> None:
     world = sim.World(raft.Node, members=3, seed=1)
     world.invariant("nobody leads", lambda world: world.leader is None, every=0.25)
     with pytest.raises(coterie.InvariantViolated) as failure:
@@ -494,7 +492,7 @@ class Hostile(sim.Process):
         out.answer(id, error=HOSTILE)
 
 
-def test_words_of_messages_are_words_whatever_they_are() -> None:
+def test_the_text_of_a_message_is_escaped() -> None:
     world = sim.World(lambda _: Hostile(), members=3, record=True)
     world.request(1, HOSTILE)
     world.run(0.01)
@@ -555,7 +553,7 @@ def test_the_smallest_worlds_have_pictures() -> None:
     assert "leads term 1" in Picture(alone.plot()).words
 
 
-def test_a_slice_of_a_trace_knows_what_was_so_before_it() -> None:
+def test_a_slice_of_a_trace_knows_the_state_before_it() -> None:
     world = sim.World(raft.Node, members=3, seed=7, record=True)
     world.run(2)
     world.crash(1)
@@ -603,14 +601,8 @@ print(sha256((diagram.svg + str(diagram)).encode()).hexdigest())
 
 @pytest.mark.slow
 def test_pictures_are_equal_under_any_hash_seed() -> None:
-    said = set()
-    for seed in ("0", "1", "2"):
-        done = subprocess.run(
-            [sys.executable, "-W", "error", "-c", PROGRAM],
-            capture_output=True, text=True, check=True, env=os.environ | {"PYTHONHASHSEED": seed}, timeout=100,
-        )  # fmt: skip
-        said.add(done.stdout)
-    assert len(said) == 1
+    pictures = {output_of("-W", "error", "-c", PROGRAM, env={"PYTHONHASHSEED": seed}) for seed in "012"}
+    assert len(pictures) == 1
 
 
 @pytest.mark.slow
@@ -648,7 +640,7 @@ def test_light_and_dark_differ_in_colours_alone() -> None:
 
 
 @pytest.mark.slow
-def test_the_legend_tells_only_what_occurs() -> None:
+def test_the_legend_lists_only_the_symbols_that_occur() -> None:
     quiet = sim.World(raft.Node, members=3, seed=7, record=True)
     quiet.run(0.5)
     words = set(Picture(quiet.plot()).words)
@@ -698,7 +690,7 @@ def test_a_picture_is_saved_as_its_name_says(suffix: str, tmp_path: Path) -> Non
         lambda world: world.plot().save("picture.png"),
     ],
 )
-def test_what_cannot_be_drawn_is_refused(draw: Any) -> None:
+def test_invalid_settings_of_a_diagram_are_refused(draw: Any) -> None:
     world = sim.World(raft.Node, members=3)
     world.run(1)
     with pytest.raises(coterie.ConfigError):
@@ -802,7 +794,7 @@ def test_time_goes_from_left_to_right_and_ticks_do_not_touch(
     assert len(labels) == len(set(labels)) or base == ""
 
 
-def test_an_inch_is_the_same_time_everywhere_where_that_is_asked_for() -> None:
+def test_the_time_scale_is_linear_on_request() -> None:
     world = sim.World(raft.Node, members=3, seed=7, record=True)
     world.run(2)
     stretched, even = Picture(world.plot(events=60)), Picture(world.plot(events=60, scale="time"))
@@ -881,7 +873,7 @@ def test_where_there_are_too_many_columns_events_are_words() -> None:
 # --- Rows of a trace ----------------------------------------------------------------------------------------------
 
 
-def test_rows_tell_when_messages_left_and_who_became_what() -> None:
+def test_rows_have_send_times_and_role_changes() -> None:
     world = sim.World(raft.Node, members=3, seed=7, record=True, faults=[sim.Drop(rate=0.2)])
     world.run(2)
     trace = world.trace

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from typing import Any
 
 import pytest
+from programs import output_of
 
 import coterie
 from coterie import raft, sim
@@ -51,7 +50,7 @@ def test_a_shrunk_world_fails_in_the_same_way_with_less_in_it() -> None:
 
 
 @pytest.mark.slow
-def test_the_line_shows_it_again() -> None:
+def test_the_printed_line_reproduces_the_failure() -> None:
     def nobody_is_down(world: sim.World) -> bool:
         return all(world.nodes.values())
 
@@ -85,12 +84,12 @@ def test_the_line_of_a_native_world_needs_nothing_but_the_package() -> None:
     assert "Drop(start=1.0, length=2.0, rate=0.25, on=sim.Links(receiver=2))" in line
     assert "key=77" in line
     program = f"from coterie import raft, sim; world = {line.rpartition('.run')[0]}; world.run(4.25); print(world.digest)"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    digest = output_of("-c", program)
     world.run(4.25)
-    assert done.stdout.strip() == world.digest
+    assert digest.strip() == world.digest
 
 
-def test_what_was_done_by_hand_is_done_again() -> None:
+def test_shrinking_repeats_the_users_calls() -> None:
     def answers(world: sim.World) -> list[int]:
         return [answer.value for id in range(3) if (answer := world.answer(id)) is not None]
 
@@ -127,7 +126,7 @@ def test_a_world_in_which_nothing_failed_cannot_shrink() -> None:
         world.shrink()
 
 
-def test_a_failure_that_comes_from_outside_is_called_that() -> None:
+def test_a_nondeterministic_failure_is_reported_as_such() -> None:
     lives = []
 
     class Outside(sim.Process):
@@ -141,7 +140,7 @@ def test_a_failure_that_comes_from_outside_is_called_that() -> None:
         world.shrink()
 
 
-def test_an_invariant_is_looked_at_while_time_passes_and_its_exception_is_the_cause() -> None:
+def test_an_invariant_is_checked_while_time_passes_and_its_exception_is_the_cause() -> None:
     seen: list[float] = []
 
     def holds(world: sim.World) -> bool:
@@ -163,7 +162,7 @@ def test_an_invariant_is_looked_at_while_time_passes_and_its_exception_is_the_ca
             go_on()
 
 
-def test_looking_at_invariants_changes_nothing() -> None:
+def test_checking_invariants_does_not_change_the_run() -> None:
     plain = sim.World(raft.Node, members=3, seed=7, faults=sim.Faults.swarm())
     watched = sim.World(raft.Node, members=3, seed=7, faults=sim.Faults.swarm())
     watched.invariant("it is", lambda world: True, every=0.125)
@@ -173,7 +172,7 @@ def test_looking_at_invariants_changes_nothing() -> None:
 
 
 @pytest.mark.parametrize("every", [0, -1.0, float("nan"), float("inf"), "often"])
-def test_an_invariant_needs_a_time_between_looks(every: Any) -> None:
+def test_an_invariant_needs_a_positive_interval(every: Any) -> None:
     world = sim.World(raft.Node, members=3, seed=7)
     with pytest.raises(coterie.ConfigError, match="every"):
         world.invariant("x", lambda world: True, every=every)

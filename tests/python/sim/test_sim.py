@@ -8,8 +8,6 @@ import json
 import os
 import pickle
 import signal
-import subprocess
-import sys
 import threading
 import time
 import weakref
@@ -21,6 +19,7 @@ from math import inf, nan
 from typing import Any, NamedTuple
 
 import pytest
+from programs import output_of
 from waiting import eventually
 
 import coterie
@@ -68,7 +67,7 @@ def test_the_world_of_the_first_page() -> None:
 
 
 @pytest.mark.slow
-def test_the_same_seed_tells_the_same_story_and_another_seed_another() -> None:
+def test_the_same_seed_gives_the_same_run_and_another_seed_a_different_one() -> None:
     def digest(seed: int) -> str:
         world = sim.World(raft.Node, members=3, seed=seed, faults=sim.Faults.swarm(), clients=sim.Clients())
         world.run(seconds=20)
@@ -88,7 +87,7 @@ def test_a_run_in_pieces_is_the_same_run() -> None:
 
 
 @pytest.mark.slow
-def test_clients_are_answered_and_judged() -> None:
+def test_clients_get_answers_that_are_checked() -> None:
     world = sim.World(
         raft.Node, members=5, seed=5, clients=sim.Clients(operations=("put", "get", "transfer", "change"))
     )
@@ -185,7 +184,7 @@ def test_a_settings_error_of_a_node_reaches_the_caller() -> None:
         (lambda: sim.Clients(count=0), "count is 0"),
     ],
 )
-def test_what_cannot_work_is_refused(build: Any, complaint: str) -> None:
+def test_invalid_settings_are_refused(build: Any, complaint: str) -> None:
     with pytest.raises(coterie.ConfigError, match=complaint):
         build()
 
@@ -268,7 +267,7 @@ def test_a_world_that_is_to_run_twice_must_be_new_each_time() -> None:
             sim.replay(build, 1.0)  # type: ignore[arg-type]
 
 
-def test_a_request_that_is_none_is_refused() -> None:
+def test_an_invalid_request_is_refused() -> None:
     world = sim.World(raft.Node, members=3)
     with pytest.raises(TypeError, match=r"takes only the requests of coterie\.raft\.requests"):
         world.request(1, "please")
@@ -338,7 +337,7 @@ def test_a_plan_can_be_shown_kept_and_read_again() -> None:
 # --- The trace ---------------------------------------------------------------------------------------------------
 
 
-def test_a_recording_world_tells_everything_in_words() -> None:
+def test_a_recording_world_describes_every_event() -> None:
     quiet, loud = (sim.World(raft.Node, members=3, seed=7, record=record) for record in (False, True))
     quiet.run(seconds=2)
     loud.run(seconds=2)
@@ -401,7 +400,7 @@ def test_nan_keeps_its_bits() -> None:
     assert answer.value != answer.value
 
 
-def test_nobody_shares_what_was_sent() -> None:
+def test_sender_and_receiver_share_no_message() -> None:
     class Careless(sim.Process):
         def start(self, now, random, records, out):
             sent = [1]
@@ -445,7 +444,7 @@ UNENCODABLE = [
 
 
 @pytest.mark.parametrize("value", UNENCODABLE, ids=lambda value: type(value).__name__)
-def test_what_cannot_be_encoded_is_a_type_error_in_the_process(value: object) -> None:
+def test_a_value_that_cannot_be_encoded_is_a_type_error_in_the_process(value: object) -> None:
     class Sender(sim.Process):
         def start(self, now, random, records, out):
             out.send(2, value)
@@ -488,7 +487,7 @@ def test_a_process_that_raises_ends_the_world_with_its_traceback() -> None:
     assert world.now < 1
 
 
-def test_a_factory_that_raises_in_a_later_life_ends_the_world() -> None:
+def test_a_factory_that_raises_at_a_restart_ends_the_world() -> None:
     made: list[int] = []
 
     def factory(id: int) -> sim.Process:
@@ -538,7 +537,7 @@ def test_a_second_answer_is_seen() -> None:
     assert failure.value.invariant == "answered once"
 
 
-def test_a_crash_forgets_what_was_not_durable_and_keeps_what_was() -> None:
+def test_a_crash_keeps_only_durable_records() -> None:
     world = pair(seed=5, sync=(0.001, 0.0))
     world.run(seconds=1)
     heard = world.nodes[1].heard
@@ -564,7 +563,7 @@ def test_a_promise_to_oneself_comes_back() -> None:
     assert heard == [(1, "stored")]
 
 
-def test_alarms_ring_when_they_were_set_to() -> None:
+def test_timers_expire_at_their_times() -> None:
     class Clock(sim.Process):
         def start(self, now, random, records, out):
             self.due = now + 0.25
@@ -615,7 +614,7 @@ def test_hints_and_flushes_reach_a_process_that_asks_for_them() -> None:
     assert {(2, "Down"), (2, "Refused")} <= set(seen)
 
 
-def test_names_of_alarms_are_short_strings() -> None:
+def test_names_of_timers_are_short_strings() -> None:
     out = sim.Outbox()
     out.set("x" * 31, 1.0)
     with pytest.raises(ValueError, match="31 bytes"):
@@ -626,7 +625,7 @@ def test_names_of_alarms_are_short_strings() -> None:
         out.set("x", nan)
 
 
-def test_two_classes_of_one_name_are_told_apart_by_refusal() -> None:
+def test_a_second_class_with_the_same_name_is_refused() -> None:
     def another() -> Any:
         @dataclass(frozen=True)
         class Parcel:
@@ -707,7 +706,7 @@ def test_a_member_that_votes_twice_makes_the_world_report_election_safety() -> N
 
 
 @pytest.mark.slow
-def test_it_is_found_by_swarms_of_faults_too() -> None:
+def test_swarms_of_faults_find_a_double_vote_too() -> None:
     failures = 0
     for seed in range(30):
         world = sim.World(lambda id: VotesTwice() if id == 5 else raft.Node(id), members=5, seed=seed)
@@ -776,7 +775,7 @@ def test_a_member_in_python_takes_part_in_a_quorum() -> None:
     world.check()
 
 
-def test_what_is_no_message_of_raft_is_nonsense_to_a_native_member() -> None:
+def test_a_native_member_treats_other_messages_than_rafts_as_malformed() -> None:
     class Babbler(sim.Process):
         def start(self, now, random, records, out):
             out.set("babble", now + 0.01)
@@ -799,7 +798,7 @@ def test_what_is_no_message_of_raft_is_nonsense_to_a_native_member() -> None:
     assert heard == [requests.Bootstrap(raft.Membership.of([1, 2, 3]))]
 
 
-def test_a_word_of_raft_with_wrong_fields_is_a_type_error() -> None:
+def test_a_raft_message_with_wrong_fields_is_a_type_error() -> None:
     out = sim.Outbox()
     with pytest.raises(TypeError, match=r"Vote\.term"):
         out.send(1, messages.Vote("two", granted=True))  # type: ignore[arg-type]
@@ -841,17 +840,9 @@ print(*digests, world.digest)
 """
 
 
-def output_of(program: str, **environment: str) -> str:
-    done = subprocess.run(
-        [sys.executable, "-W", "error", "-c", program],
-        capture_output=True, text=True, check=True, env=os.environ | environment, timeout=100,
-    )  # fmt: skip
-    return done.stdout
-
-
 @pytest.mark.slow
 def test_digests_are_equal_under_any_hash_seed() -> None:
-    zero, one = (output_of(PROGRAM, PYTHONHASHSEED=seed) for seed in ("0", "1"))
+    zero, one = (output_of("-W", "error", "-c", PROGRAM, env={"PYTHONHASHSEED": seed}) for seed in ("0", "1"))
     assert zero == one
     assert len(set(zero.split())) == 4
 
@@ -935,7 +926,7 @@ def test_ctrl_c_ends_a_long_run_which_can_go_on_afterwards() -> None:
     assert world.digest == twin.digest
 
 
-def test_ctrl_c_in_a_verb_arrives_as_itself_and_the_world_is_over() -> None:
+def test_ctrl_c_in_a_process_is_raised_unchanged_and_ends_the_world() -> None:
     class Busy(sim.Process):
         def start(self, now, random, records, out):
             out.set("tick", now + 0.01)
@@ -977,7 +968,7 @@ def test_a_world_and_a_process_that_know_each_other_are_collected() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("clients", [None, sim.Clients()])
-def test_through_bytes_frames_are_damaged_and_journals_are_real(clients: sim.Clients | None) -> None:
+def test_with_bytes_frames_are_damaged_and_logs_are_real(clients: sim.Clients | None) -> None:
     faults = [
         sim.Corrupt(rate=0.1, start=0.5, length=5.0),
         sim.Crash(node=1, start=2.0, length=0.5),
@@ -994,7 +985,7 @@ def test_through_bytes_frames_are_damaged_and_journals_are_real(clients: sim.Cli
 
 
 @pytest.mark.slow
-def test_a_journal_that_rots_keeps_its_member_down() -> None:
+def test_a_corrupted_log_keeps_its_member_down() -> None:
     faults = [sim.Rot(node=3, start=4.0), sim.Crash(node=3, start=5.0, length=0.2)]
     downs = 0
     for seed in range(10):
@@ -1026,7 +1017,7 @@ def test_a_journal_that_rots_keeps_its_member_down() -> None:
         lambda: sim.World(raft.Node, members=3, faults=[sim.Drop(rate=0.5, on=sim.Links(sender=77))]),
     ],
 )
-def test_what_would_exhaust_memory_or_do_nothing_is_refused(make: Callable[[], object]) -> None:
+def test_settings_that_exhaust_memory_or_have_no_effect_are_refused(make: Callable[[], object]) -> None:
     with pytest.raises(coterie.ConfigError):
         make()
 
@@ -1037,7 +1028,7 @@ def test_one_fault_needs_no_list() -> None:
     assert world.nodes[1] is None
 
 
-def test_a_verb_that_returns_its_effects_is_told_where_they_go() -> None:
+def test_a_method_that_returns_its_effects_gets_a_helpful_error() -> None:
     class Returns(sim.Process):
         def start(self, now: float, random: sim.Random, records: list[object], out: sim.Outbox) -> list[str]:  # type: ignore[override]
             return ["an effect"]
@@ -1053,7 +1044,7 @@ def test_a_link_that_is_slower_than_time_delivers_nothing() -> None:
     assert world.leader is None
 
 
-def test_a_world_that_draws_from_outside_is_told_where() -> None:
+def test_replay_shows_where_a_nondeterministic_world_differs() -> None:
     drawn = iter(range(1000))
 
     class Leaky(sim.Process):
@@ -1066,7 +1057,7 @@ def test_a_world_that_draws_from_outside_is_told_where() -> None:
     assert caught.value.invariant == "the same seed, the same world"
 
 
-def test_a_world_of_seeds_alone_replays_whatever_breaks() -> None:
+def test_a_deterministic_world_replays_under_any_faults() -> None:
     def build() -> sim.World:
         return sim.World(raft.Node, members=3, seed=3, record=True, faults=sim.Faults.swarm())
 
@@ -1082,7 +1073,7 @@ def slow(start: float, nodes: tuple[int, ...] = (1, 2, 3)) -> list[sim.Fault]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
-def test_disks_that_are_all_slow_cost_no_leader_its_office(seed: int) -> None:
+def test_a_leader_stays_if_all_disks_are_slow(seed: int) -> None:
     clients = sim.Clients(count=2, rate=5)
     world = sim.World(raft.Node, members=3, seed=seed, faults=slow(2.0), clients=clients)
     world.run(2.0)

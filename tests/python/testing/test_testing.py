@@ -86,7 +86,7 @@ def project(tmp_path: Path) -> Project:
 
 
 @pytest.mark.slow
-def test_the_plugin_is_there_without_a_word_and_loads_nothing(project: Project) -> None:
+def test_the_plugin_is_found_automatically_and_loads_nothing(project: Project) -> None:
     project.write(
         "test_plain.py",
         """
@@ -185,7 +185,7 @@ def test_fixtures_parameters_and_classes_go_with_worlds(project: Project) -> Non
 
 
 @pytest.mark.slow
-def test_worlds_made_by_hand_tell_their_story_too(project: Project) -> None:
+def test_worlds_of_the_fixture_get_a_report_too(project: Project) -> None:
     project.write(
         "test_hand.py",
         """
@@ -222,7 +222,7 @@ def test_the_register_of_the_guide_is_found_too_hasty_and_its_careful_form_holds
     assert careful.returncode == 0, careful.stdout
 
 
-def test_what_is_drawn_from_outside_is_called_that() -> None:
+def test_a_nondeterministic_test_is_reported_as_such() -> None:
     calls = []
 
     @coterie.testing.worlds(seeds=1, members=1, faults=[])
@@ -237,7 +237,7 @@ def test_what_is_drawn_from_outside_is_called_that() -> None:
 
 
 @pytest.mark.slow
-def test_another_failure_is_not_what_is_shrunk_to() -> None:
+def test_shrinking_does_not_slip_to_another_failure() -> None:
     class Touchy(sim.Process):
         """Raises one exception early, and a different one later."""
 
@@ -266,7 +266,7 @@ def test_another_failure_is_not_what_is_shrunk_to() -> None:
     assert "-> 1; seconds" in "".join(raised.value.__notes__)
 
 
-def test_replay_of_a_function_raises_what_it_raised() -> None:
+def test_replay_of_a_function_raises_its_exception() -> None:
     @coterie.testing.worlds(seeds=1, members=3, faults=[])
     def test(world: sim.World) -> None:
         world.invariant("nobody crashes", lambda world: all(world.nodes.values()))
@@ -302,7 +302,7 @@ def test_a_body_that_a_call_does_not_run_is_no_test_that_passed() -> None:
 
 
 @pytest.mark.slow
-def test_replay_of_what_is_no_test_is_an_error(project: Project) -> None:
+def test_replay_without_a_simulation_is_an_error(project: Project) -> None:
     project.write(
         "test_it.py",
         """
@@ -426,7 +426,7 @@ class CopiesOnce(Copies):
 
 
 @pytest.mark.slow
-def test_a_report_shows_the_cause_and_its_replay_passes_once_that_is_mended() -> None:
+def test_a_report_shows_the_cause_and_its_replay_passes_after_the_fix() -> None:
     def all_agree(world: sim.World) -> None:
         while world.now < min(30, world.end):
             world.request(1, 1)
@@ -499,7 +499,7 @@ def test_a_short_run_is_repeated_with_a_fault_at_one_of_its_steps() -> None:
 
 
 @pytest.mark.slow
-def test_the_summary_names_what_workers_of_xdist_have_saved(project: Project) -> None:
+def test_the_summary_names_the_failures_that_xdist_workers_have_saved(project: Project) -> None:
     pytest.importorskip("xdist")
     project.write("test_bank.py", BANK)
     done = project.pytest("-n", "2", "--coterie-seed", "6", "--coterie-shrink", "0")

@@ -63,7 +63,7 @@ def test_too_few_nodes_write_nothing_until_enough_run_again() -> None:
     assert entries[-3:] == ["with three of four", "with two of four", "again"]
 
 
-def test_what_cannot_be_done_is_refused_by_name() -> None:
+def test_invalid_calls_are_refused_with_the_reason() -> None:
     ledger = Ledger(["a", "b"])
     ledger.lie("b")
     with pytest.raises(coterie.RequestError, match="b lies, so it has no one ledger; ask another node"):
@@ -191,7 +191,7 @@ def test_the_drawing_shows_each_block_of_each_honest_node() -> None:
 
 
 @pytest.mark.parametrize("protocol", ["commit", "paxos", "ledger"])
-def test_the_pictures_of_the_manual_are_what_the_protocols_do(protocol: str, tmp_path: Path) -> None:
+def test_the_pictures_of_the_manual_match_the_protocols(protocol: str, tmp_path: Path) -> None:
     """To draw them anew: `textbook.picture(protocol).save(f"docs/pictures/{protocol}.svg")`."""
     drawn = textbook.picture(protocol).save(tmp_path / "picture.svg")  # type: ignore[arg-type]
     assert drawn.read_text() == (DOCS / "pictures" / f"{protocol}.svg").read_text()

@@ -125,7 +125,7 @@ def test_the_same_seed_elects_the_same_node() -> None:
     assert len({elected(seed) for seed in range(10)}) > 1
 
 
-def test_what_makes_no_sense_is_refused() -> None:
+def test_invalid_arguments_are_refused() -> None:
     with pytest.raises(coterie.ConfigError, match="empty"):
         textbook.Raft([])
     with pytest.raises(coterie.ConfigError, match="observers"):
@@ -379,7 +379,7 @@ def test_five_nodes_vote_and_the_majority_decides() -> None:
     assert all(node.voted for node in nodes)
 
 
-def test_ten_requests_go_round(capsys: pytest.CaptureFixture[str]) -> None:
+def test_ten_requests_go_to_the_nodes_in_turn(capsys: pytest.CaptureFixture[str]) -> None:
     nodes = [textbook.Node(id) for id in range(5)]
     system = DistributedSystem(nodes)
     for request in range(10):
@@ -390,7 +390,7 @@ def test_ten_requests_go_round(capsys: pytest.CaptureFixture[str]) -> None:
     assert system.select_node() in nodes
 
 
-def test_nodes_print_what_they_set(capsys: pytest.CaptureFixture[str]) -> None:
+def test_nodes_print_the_values_that_they_set(capsys: pytest.CaptureFixture[str]) -> None:
     system = DistributedSystem(textbook.Node(1), [textbook.Node(2), textbook.Node(3)])
     system.set_data("x")
     assert system.data == "x"
@@ -463,7 +463,7 @@ def test_all_are_ready_and_commit(answer: Any) -> None:
 @pytest.mark.parametrize(
     "answer", ["no", ["ready", "no"], ["no", "ready"], ["ready"], [], None, {"a": "ready"}, OSError(), 30.0]
 )
-def test_whoever_does_not_agree_in_time_aborts_it_and_all_are_told(answer: Any) -> None:
+def test_a_participant_that_does_not_agree_in_time_aborts_for_all(answer: Any) -> None:
     timeout = 0.5 if isinstance(answer, float) else 60  # each `send` has to be in time, too
     coordinator = Scripted(answer)
     assert not coterie.two_phase_commit(coordinator, ["a", "b"], timeout=timeout)
@@ -475,7 +475,7 @@ def test_whoever_does_not_agree_in_time_aborts_it_and_all_are_told(answer: Any) 
     assert coordinator.sent[2:] == [("a", "query"), ("b", "query"), ("a", "abort"), ("b", "abort")]
 
 
-def test_who_cannot_be_asked_aborts_it() -> None:
+def test_an_unreachable_participant_aborts_the_transaction() -> None:
     coordinator = Scripted(unreachable="a", at="prepare")
     assert not coterie.two_phase_commit(coordinator, ["a", "b"])
     assert coordinator.sent == [("b", "prepare"), ("a", "abort"), ("b", "abort")]
@@ -516,7 +516,7 @@ def test_an_exception_that_aborts_a_transaction_is_in_the_log(caplog: pytest.Log
         coterie.two_phase_commit(textbook.Coordinator(), [textbook.Participant()], timeout=-1)
 
 
-def test_who_cannot_be_told_that_it_is_committed_is_named() -> None:
+def test_a_participant_that_misses_the_commit_is_named() -> None:
     coordinator = Scripted("ready", unreachable="a", at="commit")
     with pytest.raises(UnavailableError, match=r"committed.*'a'") as caught:
         coterie.two_phase_commit(coordinator, ["a", "b"])
