@@ -1,7 +1,8 @@
 """Compare the client for threads with the code generated from the one for event loops; --write updates it.
 
 The two clients differ only in how they wait, so each directory `synchronous` in `_cluster` is generated
-from `asynchronous` beside it. What really differs is in `tasks.py` and `threads.py` of `_cluster/client`.
+from `asynchronous` beside it. The real differences are in `_cluster/client`: `threads` replaces `tasks`,
+and `cores` replaces `loops`. Other prose stays as it is, so word it for both clients, or add it to `PROSE`.
 """
 
 import argparse
@@ -13,36 +14,31 @@ from pathlib import Path
 
 SOURCES = sorted(Path("python/coterie/_cluster").glob("*/asynchronous/*.py"))
 
+# Text that is true only for event loops, and its replacement. Each must occur in some source.
+PROSE = {
+    "For event loops. `scripts/unasync.py` generates `synchronous` from this directory.": "For threads.",
+    "If the lock is lost, the body of its ``async with`` is canceled, and `LockLostError` is raised.": "A thread cannot be interrupted when its lock is lost, so long work under a lock should check `lost`.",
+    "A canceled task gives up its place": "Ctrl-C ends the wait, and gives up the place",
+    "from when `async with` is entered, or otherwise from when a member receives the request": "from now on",
+    "It belongs to the event loop that first uses it, and to this process": "It is thread-safe, and belongs to this process",
+    ", for one event loop. Created by `coterie.aio.connect`.": ". Created by `coterie.connect`. It is thread-safe.",
+    "again, with the methods of `asyncio.Lock`": "again, with the methods of `threading.RLock`",
+    "an `asyncio.Lock`": "a `threading.Lock`",
+    "an `asyncio.Event`": "a `threading.Event`",
+    "the task that acquired it, but another task": "the thread that acquired it, but another thread",
+    "Tasks may share the object": "Threads may share the object",
+    "its owning task": "its owning thread",
+    "this task owns": "this thread owns",
+}
+
 RULES = [
-    (
-        "For event loops. `scripts/unasync.py` generates `synchronous` from this directory.",
-        "For threads. `scripts/unasync.py` generates this directory from `asynchronous`.",
-    ),
-    # Text in docstrings. These rules come first, because later rules change some of the words.
-    (
-        "``async with`` is a scope: when the lock is lost, what runs in it is cancelled, and `LockLostError` raised.",
-        "Nothing can stop a thread whose lock is lost: long work under a lock looks at `lost`.",
-    ),
-    ("A task that is cancelled meanwhile gives", "Ctrl-C ends the waiting, and gives"),
-    (
-        "from when `async with` is entered, or otherwise from when a member receives the request",
-        "from now on",
-    ),
-    (
-        "It belongs to the event loop that first uses it, and to this process",
-        "It is thread-safe, and belongs to this process",
-    ),
-    (
-        r", for one event loop\. Created by `coterie\.aio\.connect`\.",
-        ". Created by `coterie.connect`. It is thread-safe.",
-    ),
-    (r"again, with the methods of `asyncio\.Lock`", "again, with the methods of `threading.RLock`"),
-    (r"\b(an )?`asyncio\.(Lock|Event)", lambda match: f"{'a ' if match[1] else ''}`threading.{match[2]}"),
-    (r"\b(t|T)asks?\b", lambda match: match[0].replace("ask", "hread")),
-    # Code. In the client for threads, keys are also a mapping.
+    # In the client for threads, keys are also a mapping.
     (r"asynchronous\.keyvalue import KeyValue", "mapping import KeyValue"),
     (r"\.asynchronous\b", ".synchronous"),
     (r"client\.tasks", "client.threads"),
+    (r"client\.loops", "client.cores"),
+    (r"\bTasks(?=\(\)|\n|,\n)", "Threads"),
+    (r"\bAwaitable\[(\w+)\]", r"\1"),
     (r'@public\("coterie\.aio"\)\n(?=class KeyValue\b)', ""),
     (r'@public\("coterie\.aio"\)(?!\nclass DatabaseTransaction\b)', '@public("coterie.client")'),
     (r"`coterie\.aio\.Client\b", "`coterie.client.Client"),
@@ -60,6 +56,9 @@ def main() -> str | None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--write", action="store_true")
     write = parser.parse_args().write
+    sources = "".join(source.read_text() for source in SOURCES)
+    if unused := [text for text in PROSE if text not in sources]:
+        return f"no source contains {unused[0]!r}: update it in PROSE"
     written = {twin(source): translated(source) for source in SOURCES}
     behind = []
     for path, text in written.items():
@@ -90,13 +89,15 @@ def translated(source: Path) -> str:
     text = re.sub(
         r"^( *)>>> import asyncio\n(?:\1(?:>>>|\.\.\.).*\n)+", example, source.read_text(), flags=re.MULTILINE
     )
+    for old, new in PROSE.items():
+        text = text.replace(old, new)
     for pattern, replacement in RULES:
         text = re.sub(pattern, replacement, text)
     for command in (["check", "--select=I,F401,SIM117,UP028", "--fix", "--unsafe-fixes"], ["format"]):
         ruff = [Path(sysconfig.get_path("scripts")) / "ruff", *command, "--quiet"]
         ruff += ["--stdin-filename", twin(source), "-"]
         text = subprocess.run(ruff, input=text, capture_output=True, text=True, check=True).stdout
-    return text
+    return f"# Generated by scripts/unasync.py from ../asynchronous/{source.name}. Do not edit.\n{text}"
 
 
 def example(match: re.Match[str]) -> str:

@@ -25,23 +25,29 @@ from typing import IO, Any, Generic, Literal, NamedTuple, ParamSpec, Self, TypeV
 
 from coterie._base.interrupts import Uninterrupted
 from coterie._cluster.client.arguments import refused, seconds, text, wait_timeout, whole_number
-from coterie._cluster.client.holds import checked_ttl
-from coterie._cluster.client.keys import home_of
-from coterie._cluster.connect.synchronous import Client, WorkItem, WorkQueue, connect
-from coterie._cluster.recipes.backlog import StoredItem, checked_delay, described, unchanged
+from coterie._cluster.client.cores import OUTAGES
+from coterie._cluster.client.synchronous.contexts import context_of
+from coterie._cluster.connect.jobs import (
+    JobStatus,
+    JobStore,
+    TaskSpec,
+    to_json,
+    worker_client,
+    worker_modules,
+)
+from coterie._cluster.connect.synchronous import Client, WorkItem, WorkQueue
+from coterie._cluster.recipes.backlog import checked_delay, described, unchanged
+from coterie._cluster.recipes.synchronous.queues import follower_of, stored_item_of
 from coterie._pool import cpus
 from coterie._pool.executor import Executor
 from coterie.exceptions import (
     ConfigError,
     CoterieError,
     LockLostError,
-    OverloadedError,
     QuotaError,
     RequestError,
     StoppedError,
     TaskError,
-    UnavailableError,
-    UnknownOutcomeError,
     WorkerDiedError,
 )
 
@@ -49,26 +55,20 @@ __all__ = ["Job", "Postpone", "Task", "Tasks"]
 
 P = ParamSpec("P")
 R = TypeVar("R")
-_Status = Literal["waiting", "running", "done", "failed", "canceled", "unknown"]
 
 _log = logging.getLogger("coterie.tasks")
-_OUTAGES = OverloadedError, UnavailableError, UnknownOutcomeError
 _NO_RESULT = {
     "failed": "has failed: ",
     "canceled": "was canceled",
     "unknown": "is unknown: it is past its result_ttl, or the store was full when it ended",
 }
-# Seconds between two attempts in an outage, and the longest time between two looks at the clock for periodic tasks.
+# Seconds between two attempts in an outage, and the longest time between two checks for due periodic tasks.
 _INTERVAL = 1.0
 # Kills the process group when its input ends, which is when the process that runs jobs has ended in any way. It runs
 # in the background, so that it is not among the descendants that the pool kills.
 _WATCHDOG = "trap '' TERM; exec 3<&0 >/dev/null 2>&1; (read _ <&3; kill -9 0) &"
-# The client of `coterie worker`, for all `Tasks` that were given none.
-_default_client: list[Client] = []
-# The module that `coterie worker` has imported. Processes that are not forked import it, too.
-_modules: list[str] = []
 # By module, qualified name and task name. That is how a worker process finds a function, so none is ever pickled.
-_registered: weakref.WeakValueDictionary[tuple[str, str, str], Task[..., Any]] = weakref.WeakValueDictionary()
+_registered: weakref.WeakValueDictionary[tuple[str, str, str], TaskSpec] = weakref.WeakValueDictionary()
 
 
 class Postpone(Exception):  # noqa: N818 - no error
@@ -118,26 +118,27 @@ class Tasks:
     """
 
     def __init__(
-        self, name: str = "tasks", client: Client | None = None, *, result_ttl: float = 600.0, **settings: Any
+        self,
+        name: str = "tasks",
+        client: Client | None = None,
+        *,
+        result_ttl: float = 600.0,
+        **settings: object,
     ) -> None:
         if client is not None and not isinstance(client, Client):
             raise refused("client", client, "a client from coterie.connect, or a member")
         inspect.signature(Client.queue).bind(client, name, **settings)  # a misspelled setting fails here
-        self._name, self._home, self._client = name, home_of("queue", name), client
-        self._result_ttl, self._settings = checked_ttl(result_ttl, "result_ttl"), settings
-        self._tasks: dict[str, Task[..., Any]] = {}
+        self._store = JobStore(name, client, result_ttl, settings)
 
     @property
     def client(self) -> Client:
         """The client that enqueues jobs and stores their results."""
-        if self._client is None:
-            self._client = _default_client[0] if _default_client else connect()
-        return self._client
+        return self._store.client
 
     @property
     def queue(self) -> WorkQueue:
         """The queue, which has the counts and the failures."""
-        return self.client.queue(self._name, **self._settings)
+        return self._store.queue
 
     @overload
     def task(self, function: Callable[P, R], /) -> Task[P, R]: ...
@@ -147,13 +148,13 @@ class Tasks:
     ) -> Callable[[Callable[P, R]], Task[P, R]]: ...
     def task(
         self,
-        function: Callable[..., Any] | None = None,
+        function: Callable[..., object] | None = None,
         /,
         *,
         name: str | None = None,
         time_limit: float | None = None,
         every: float | None = None,
-    ) -> Any:
+    ) -> object:
         """Register a function as a task. Use it as a decorator, with or without arguments.
 
         Parameters
@@ -172,15 +173,17 @@ class Tasks:
         if not callable(function):
             raise refused("function", function, "a function; give a name as name=…")
         name = function.__name__ if name is None else text("name", name)
-        if name in self._tasks:
+        if name in self._store.tasks:
             raise ConfigError(f"{self!r} already has a task {name!r}: give one of them another name=")
-        task = Task(self, function, name, time_limit, every)
-        self._tasks[name] = _registered[task._address] = task
-        return task
+        spec = TaskSpec(
+            function, name, _optional_seconds("time_limit", time_limit), _optional_seconds("every", every)
+        )
+        self._store.tasks[name] = _registered[spec.address] = spec
+        return Task(self._store, spec, function)
 
     def job(self, id: str) -> Job[Any]:
         """Return the job with this `Job.id`, for example in another process."""
-        return Job(self, text("id", id))
+        return Job(self._store, text("id", id))
 
     def work(
         self, *, concurrency: int | None = None, time_limit: float | None = None, burst: bool = False
@@ -192,10 +195,10 @@ class Tasks:
         them, and returns them to the queue without using up a try.
         """
         count = cpus.available() if concurrency is None else whole_number("concurrency", concurrency, 1)
-        _Worker(self, count, _optional_seconds("time_limit", time_limit), burst=burst).run()
+        _Worker(self._store, count, _optional_seconds("time_limit", time_limit), burst=burst).run()
 
     def __repr__(self) -> str:
-        return f"Tasks({self._name!r})"
+        return repr(self._store)
 
 
 class Task(Generic[P, R]):
@@ -220,19 +223,10 @@ class Task(Generic[P, R]):
     Hello, Ann waiting
     """
 
-    def __init__(
-        self, tasks: Tasks, function: Callable[P, R], name: str, time_limit: float | None, every: float | None
-    ) -> None:
+    def __init__(self, store: JobStore, spec: TaskSpec, function: Callable[P, R]) -> None:
         functools.update_wrapper(self, function)
-        self.name, self._tasks, self._function = name, tasks, function
-        self._time_limit = _optional_seconds("time_limit", time_limit)
-        self._every = _optional_seconds("every", every)
-        self._signature = inspect.signature(function, follow_wrapped=False)
+        self.name, self._store, self._spec, self._function = spec.name, store, spec, function
         self._options: dict[str, Any] = {}
-        # A spawned process has the main script under another name.
-        self._address = function.__module__.replace("__mp_main__", "__main__"), function.__qualname__, name
-        if every is not None:
-            self._encoded((), {})
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Run the function in this process."""
@@ -246,28 +240,21 @@ class Task(Generic[P, R]):
         TypeError
             If the function does not take these arguments, or JSON cannot represent them.
         """
-        return Job(self._tasks, self._tasks.queue._put(self._encoded(args, kwargs), **self._options).decode())
+        queue = follower_of(self._store.queue)
+        return Job(self._store, queue.put(self._spec.encoded(args, kwargs), **self._options).decode())
 
     def options(
         self, *, priority: int | None = None, delay: float | None = None, key: str | None = None
     ) -> Self:
         """Return this task with these further options of `coterie.client.WorkQueue.put` for its `enqueue`."""
         key = None if key is None else json.dumps([self.name, text("key", key)])
-        task, given = copy.copy(self), {"priority": priority, "delay": delay, "key": key}
+        task: Self = copy.copy(self)
+        given = {"priority": priority, "delay": delay, "key": key}
         task._options = self._options | {name: value for name, value in given.items() if value is not None}
         return task
 
-    def _encoded(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
-        try:
-            self._signature.bind(*args, **kwargs)
-            return _json({"task": self.name, "args": args, "kwargs": kwargs})
-        except (TypeError, ValueError) as error:
-            raise TypeError(
-                f"the task {self.name!r} cannot be enqueued with these arguments: {error}"
-            ) from None
-
     def __repr__(self) -> str:
-        return f"<Task {self.name!r} of {self._tasks!r}>"
+        return f"<Task {self.name!r} of {self._store!r}>"
 
 
 class Job(Generic[R]):
@@ -288,12 +275,12 @@ class Job(Generic[R]):
     waiting True canceled
     """
 
-    def __init__(self, tasks: Tasks, id: str) -> None:
-        self.id, self._tasks = id, tasks
+    def __init__(self, store: JobStore, id: str) -> None:
+        self.id, self._store = id, store
 
-    def status(self) -> _Status:
+    def status(self) -> JobStatus:
         """Return "waiting", "running", "done", "failed" or "canceled"; "unknown" after `result_ttl`."""
-        return self._read()[0]
+        return self._store.read(self.id).status
 
     def result(self, timeout: float | None = None) -> R:
         """Wait until the job has ended, and return its result as JSON has preserved it.
@@ -308,60 +295,40 @@ class Job(Generic[R]):
         limit = wait_timeout(timeout)
         end = inf if limit is None else time.monotonic() + limit
         while True:
-            status, value, revision = self._read()
+            status, revision, item, encoded = self._store.read(self.id)
             if status == "done":
-                result: R = json.loads(value)
+                result: R = json.loads(encoded)
                 return result
-            if status in _NO_RESULT:
-                raise TaskError(f"the job {self.id} {_NO_RESULT[status]}{value.consumer if value else ''}")
+            if item is None or status == "failed":
+                raise TaskError(f"the job {self.id} {_NO_RESULT[status]}{item.consumer if item else ''}")
             if (left := end - time.monotonic()) <= 0:
                 raise TimeoutError(f"the job {self.id} is still {status} after {limit:g} seconds")
-            with self._tasks.client.watch(key=value.key, start_revision=revision + 1) as watch:
+            with self._store.client.watch(key=item.key, start_revision=revision + 1) as watch:
                 watch.next_batch(None if limit is None else left)
 
     def cancel(self) -> bool:
         """Remove the job if it is waiting, also for a retry. Return whether it is canceled; a running job goes on."""
-        client, keys = self._tasks.client, self._tasks.queue._keys
+        store = self._store
         while True:
-            status, item, _ = self._read()
-            if status != "waiting":
+            status, _, item, _ = store.read(self.id)
+            if item is None or status != "waiting":
                 return status == "canceled"
-            # First, so that no reader finds neither the job nor this key. It counts only once the job is gone.
+            # First, so that a reader always finds either the job or this key. The key counts only once the job is gone.
             with contextlib.suppress(QuotaError):
-                client.kv.put(self._key("canceled"), "", ttl=self._tasks._result_ttl)
-            if client._core.transaction([unchanged(item)], keys.removal(item), [], client._timeout)[0]:
+                store.client.kv.put(store.key("canceled", self.id), "", ttl=store.result_ttl)
+            if store.commit([unchanged(item)], store.keys.removal(item))[0]:
                 return True
 
-    def _key(self, part: str) -> str:
-        return f"{self._tasks._home}{part}/{self.id}"
-
-    def _read(self) -> tuple[_Status, Any, int]:
-        """Return the status, the result or else the item, and the revision."""
-        client = self._tasks.client
-        steps = [("get", self._key(part), False) for part in ("result", "live/item", "failed", "canceled")]
-        _, (result, live, failed, canceled), revision = client._core.transaction(
-            [], steps, [], client._timeout
-        )
-        if result:
-            return "done", result[0][1], revision
-        if live:
-            item = StoredItem.of(live[0])
-            is_running = item.consumer and self._tasks.queue._keys.consumer(item.consumer) in client.kv
-            return "running" if is_running else "waiting", item, revision
-        if failed:
-            return "failed", StoredItem.of(failed[0]), revision
-        return "canceled" if canceled else "unknown", None, revision
-
     def __repr__(self) -> str:
-        return f"<Job {self.id} of {self._tasks!r}>"
+        return f"<Job {self.id} of {self._store!r}>"
 
 
 class _Worker:
     """Has a thread for each job that may run. It takes an item, waits for a process of the pool, and ends the item."""
 
-    def __init__(self, tasks: Tasks, concurrency: int, time_limit: float | None, *, burst: bool) -> None:
-        self._tasks, self._concurrency, self._time_limit, self._burst = tasks, concurrency, time_limit, burst
-        self._queue, self._executor = tasks.queue, self._new_executor()
+    def __init__(self, store: JobStore, concurrency: int, time_limit: float | None, *, burst: bool) -> None:
+        self._store, self._concurrency, self._time_limit, self._burst = store, concurrency, time_limit, burst
+        self._queue, self._executor = store.queue, self._new_executor()
         # Guards the replacement of the executor, which must not follow an abort.
         self._lock, self._is_aborted = threading.Lock(), False
         # The error, or None, of each thread that has ended.
@@ -379,7 +346,7 @@ class _Worker:
                     slots += (threads.submit(self._consume) for _ in range(self._concurrency))
                     for slot in slots:
                         slot.add_done_callback(self._note_end)
-                _log.info("running %s, %d at a time", ", ".join(self._tasks._tasks), self._concurrency)
+                _log.info("running %s, %d at a time", ", ".join(self._store.tasks), self._concurrency)
                 while len(self._ends) < len(slots) and not any(self._ends):
                     self._sleep(_INTERVAL if self._burst else self._enqueue_periodic())
             _log.info("stopping when the running jobs have ended")
@@ -410,24 +377,26 @@ class _Worker:
 
     def _new_executor(self) -> Executor:
         return Executor(
-            self._concurrency, initializer=_start_process, initargs=(_default_client[:], _modules)
+            self._concurrency, initializer=_start_process, initargs=(worker_client[:], worker_modules)
         )
 
     def _enqueue_periodic(self) -> float:
-        """Enqueue the periodic tasks whose period has no job yet, and return the seconds until the next look."""
+        """Enqueue the periodic tasks whose period has no job yet, and return the seconds until the next check."""
         pause = _INTERVAL
-        for task in self._tasks._tasks.values():
-            if task._every is None:
+        for task in self._store.tasks.values():
+            if task.every is None:
                 continue
-            now, key = time.time(), f"{self._tasks._home}period/{task.name}".encode()
-            start = now // task._every * task._every
-            pause = min(pause, start + task._every - now)
+            now, key = time.time(), f"{self._store.home}period/{task.name}".encode()
+            start = now // task.every * task.every
+            pause = min(pause, start + task.every - now)
             try:
-                entry = self._tasks.client.kv.entry(key)
+                entry = self._store.client.kv.entry(key)
                 if entry is None or float(entry.value) < start:
                     # One transaction adds the job and notes the period, unless another worker has changed the note.
-                    self._queue._put(task._encoded((), {}), note=(key, entry, repr(start).encode()))
-            except (*_OUTAGES, QuotaError) as error:
+                    follower_of(self._queue).put(
+                        task.encoded((), {}), note=(key, entry, repr(start).encode())
+                    )
+            except (*OUTAGES, QuotaError) as error:
                 _log.warning("cannot enqueue %s now: %s", task.name, error)
         return pause
 
@@ -439,77 +408,80 @@ class _Worker:
             except Empty:
                 return
             except StoppedError:
-                if self._tasks.client._core.is_closed():
+                if context_of(self._store.client).core.is_closed():
                     raise
                 return
             except LockLostError as error:
                 _log.warning("%s", error)
-            except _OUTAGES as error:
+            except OUTAGES as error:
                 if self._burst:
                     raise
                 _log.warning("waiting for the cluster: %s", error)
                 time.sleep(_INTERVAL)
 
     def _run(self, item: WorkItem) -> None:
-        job, began = Job[Any](self._tasks, item._stored.name.decode()), time.monotonic()
+        stored, began = stored_item_of(item), time.monotonic()
+        job = stored.name.decode()
         try:
             call = json.loads(item.value)
-            task, args, kwargs = self._tasks._tasks[call["task"]], call["args"], call["kwargs"]
+            task, args, kwargs = self._store.tasks[call["task"]], call["args"], call["kwargs"]
         except (ValueError, LookupError, TypeError):
             # It has further tries, because a worker of a later release may know the task.
             name, outcome = "job", _Outcome("failed", f"no registered task matches {item.value[:200]!r}")
         else:
             name, outcome = task.name, self._call(task, args, kwargs)
         if outcome.kind == "done":
-            outcome = self._store(job, outcome)
+            outcome = self._store_result(job, outcome)
         if outcome.kind == "done":
-            _log.info("%s %s is done after %.3f s", name, job.id, time.monotonic() - began)
+            _log.info("%s %s is done after %.3f s", name, job, time.monotonic() - began)
             try:
                 item.done()
             except LockLostError:
                 # The try has counted as failed during an outage. The job needs no other one, and is no failure.
-                steps = [*self._queue._keys.removal(item._stored), ("delete", job._key("failed"), False)]
-                self._tasks.client._core.transaction([], steps, [], self._tasks.client._timeout)
+                failure = self._store.key("failed", job)
+                self._store.commit([], [*self._store.keys.removal(stored), ("delete", failure, False)])
         elif outcome.kind == "postponed":
-            _log.info("%s %s is postponed by %g s", name, job.id, outcome.value)
-            item.postpone(outcome.value)
+            _log.info("%s %s is postponed by %g s", name, job, outcome.delay)
+            item.postpone(outcome.delay)
         else:
             _log.error(
-                "%s %s has failed in try %d: %s", name, job.id, item.tries, outcome.trace or outcome.value
+                "%s %s has failed in try %d: %s", name, job, item.tries, outcome.trace or outcome.reason
             )
-            item.give_back(reason=outcome.value)
+            item.give_back(reason=outcome.reason)
 
-    def _call(self, task: Task[..., Any], args: list[Any], kwargs: dict[str, Any]) -> _Outcome:
-        executor, limit = self._executor, task._time_limit or self._time_limit
+    def _call(self, task: TaskSpec, args: list[object], kwargs: dict[str, object]) -> _Outcome:
+        executor, limit = self._executor, task.time_limit or self._time_limit
         try:
-            future = executor.submit(_call, task._address, args, kwargs)
+            future = executor.submit(_call, task.address, args, kwargs)
             if not wait([future], limit).done and future.cancel(force=True):
                 return _Outcome("failed", f"the time limit of {limit:g} seconds was exceeded")
             return future.result()
         except (CoterieError, RuntimeError, CancelledError) as error:
             with self._lock:
                 if self._is_aborted:
-                    return _Outcome("postponed", 0.0)
+                    return _Outcome("postponed")
                 if isinstance(error, WorkerDiedError) or not isinstance(error, BrokenExecutor):
                     return _Outcome("failed", described(error))
-                # The pool gives up after many deaths in a row, which need not be the fault of this job.
+                # The pool gives up after many deaths in a row, which this job need not have caused.
                 if self._executor is executor:
                     _log.error("starting new processes: %s", error)
                     self._executor = self._new_executor()
-            return _Outcome("postponed", _INTERVAL)
+            return _Outcome("postponed", delay=_INTERVAL)
 
-    def _store(self, job: Job[Any], outcome: _Outcome) -> _Outcome:
+    def _store_result(self, job: str, outcome: _Outcome) -> _Outcome:
         while True:
             try:
-                self._tasks.client.kv.put(job._key("result"), outcome.value, ttl=self._tasks._result_ttl)
-            except _OUTAGES:
+                self._store.client.kv.put(
+                    self._store.key("result", job), outcome.result, ttl=self._store.result_ttl
+                )
+            except OUTAGES:
                 if self._is_aborted:
-                    return _Outcome("postponed", 0.0)
+                    return _Outcome("postponed")
                 time.sleep(_INTERVAL)
                 continue
             except QuotaError:
-                # Finishing jobs is what makes room again.
-                _log.warning("the result of %s is dropped, because the store is full", job.id)
+                # The job still counts as done, because finishing jobs frees space.
+                _log.warning("the result of %s is dropped, because the store is full", job)
             except RequestError as error:
                 return _Outcome("failed", f"the result cannot be stored: {error}")
             return outcome
@@ -519,26 +491,23 @@ class _Outcome(NamedTuple):
     """How a try has ended."""
 
     kind: Literal["done", "postponed", "failed"]
-    #: The result as JSON, the delay, or the reason.
-    value: Any
+    reason: str = ""
     trace: str = ""
+    delay: float = 0.0
+    #: As JSON.
+    result: bytes = b""
 
 
 def __dir__() -> list[str]:
     return __all__
 
 
-def _json(value: object) -> bytes:
-    """Return JSON in UTF-8. Only a lone surrogate, as in an undecodable file name, is escaped."""
-    return json.dumps(value, ensure_ascii=False).encode(errors="backslashreplace")
-
-
 def _optional_seconds(name: str, value: float | None) -> float | None:
     return None if value is None else checked_delay(name, seconds(name, value))
 
 
-def _start_process(default_client: list[Client], modules: list[str]) -> None:
-    _default_client[:] = default_client
+def _start_process(client: list[Client], modules: list[str]) -> None:
+    worker_client[:] = client
     for module in modules:
         import_module(module)
     # The worker decides when jobs end, so a terminal's Ctrl-C must not reach them or their subprocesses.
@@ -556,16 +525,16 @@ def _start_process(default_client: list[Client], modules: list[str]) -> None:
         os.register_at_fork(after_in_child=cast("IO[bytes]", watchdog.stdin).close)
 
 
-def _call(address: tuple[str, str, str], args: list[Any], kwargs: dict[str, Any]) -> _Outcome:
+def _call(address: tuple[str, str, str], args: list[object], kwargs: dict[str, object]) -> _Outcome:
     """Run a task in a process of the pool."""
     try:
-        result = _registered[address](*args, **kwargs)
+        result = _registered[address].function(*args, **kwargs)
         if inspect.iscoroutine(result):
             result = import_module("asyncio").run(result)
-        return _Outcome("done", _json(result))
+        return _Outcome("done", result=to_json(result))
     except Postpone as postponement:
-        return _Outcome("postponed", postponement.delay)
-    except BaseException as error:  # noqa: BLE001 - also `sys.exit` is a failure of the job, and ends no worker
+        return _Outcome("postponed", delay=postponement.delay)
+    except BaseException as error:  # noqa: BLE001 - even `sys.exit` only fails the job, and ends no worker
         return _Outcome("failed", described(error), traceback.format_exc().rstrip())
     finally:
         for stream in (sys.stdout, sys.stderr):

@@ -37,7 +37,7 @@ import coterie
         "shm://name/x",
     ],
 )
-def test_what_would_be_ignored_is_refused(url: str) -> None:
+def test_an_address_with_a_part_that_would_be_ignored_is_refused(url: str) -> None:
     with pytest.raises(coterie.ConfigError, match=r"must have the form|must name|write"):
         coterie.connect(url)
 

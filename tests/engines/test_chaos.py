@@ -192,7 +192,7 @@ def test_no_lock_is_held_twice_whatever_fails(mortal: Server, proxy: Any, tmp_pa
     assert mistakes(records) == []
 
 
-def test_the_judge_finds_both_mistakes() -> None:
+def test_the_checker_finds_both_mistakes() -> None:
     good = [{"got": 1, "at": 1.0}, {"held": 1, "at": 1.9}, {"got": 2, "at": 2.0}, {"held": 2, "at": 2.1}]
     assert mistakes(good) == []
     assert mistakes([*good, {"held": 1, "at": 2.05}]) == [

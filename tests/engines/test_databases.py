@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -14,6 +12,7 @@ from typing import Any
 
 import pytest
 from database_servers import Postgres
+from programs import run_python
 
 import coterie
 import coterie.aio
@@ -109,13 +108,13 @@ def test_a_database_that_refuses_to_prepare_rolls_everything_back(
     assert [database.prepared() for database in databases] == [0, 0]
 
 
-def test_what_is_no_connection_for_two_phases_is_refused(client: coterie.client.Client) -> None:
+def test_a_connection_without_two_phase_methods_is_refused(client: coterie.client.Client) -> None:
     for wrong in ((), ("text",)):
         with pytest.raises(coterie.ConfigError):
             coterie.transaction(client, *wrong)
 
 
-def test_a_connection_that_waits_in_the_other_way_is_refused(
+def test_a_blocking_connection_is_refused_in_asyncio_and_vice_versa(
     cluster: coterie.Cluster, client: coterie.client.Client, databases: tuple[Postgres, Postgres]
 ) -> None:
     async def main() -> None:
@@ -411,13 +410,7 @@ def test_a_kill_at_any_step_leaves_nothing_half_done(
     program = KILLED.format(url=cluster.url, secret=cluster.secret)
     moved, outcomes = 0, set[str]()
     for step in range(100):
-        ended = subprocess.run(
-            [sys.executable, "-c", program, str(step), *(database.address for database in databases)],
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=60,
-        )
+        ended = run_python("-c", program, str(step), *(database.address for database in databases))
         connections = [database.connect() for database in databases]
         end = time.monotonic() + 20
         while found := coterie.recover(client, *connections):
@@ -461,7 +454,7 @@ def test_a_database_that_dies_before_its_commit_completes_it_later(
     assert [database.amount() for database in databases] == [99, 101]
 
 
-def test_other_engines_keep_decisions_too(
+def test_other_backends_keep_decisions_too(
     server: Any, databases: tuple[Postgres, Postgres], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     decide = coterie.DatabaseTransaction._decide
@@ -489,7 +482,7 @@ def test_other_engines_keep_decisions_too(
     assert [database.amount() for database in databases] == [98, 102]
 
 
-def test_what_somebody_ends_by_hand_is_reported(
+def test_a_part_that_was_ended_by_hand_is_reported(
     client: coterie.client.Client, databases: tuple[Postgres, Postgres], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, other = (database.connect() for database in databases)

@@ -165,7 +165,7 @@ def recover(client: Client, *connections: Any) -> list[str]:
 
 
 @pytest.mark.parametrize("sales", ALL, indirect=True)
-def test_both_sides_change_or_none_and_the_connections_go_on(
+def test_both_databases_change_or_none_and_the_connections_stay_usable(
     client: Client, stock: Database, sales: Database
 ) -> None:
     one, other = stock.connect(), sales.connect()
@@ -185,7 +185,7 @@ def test_both_sides_change_or_none_and_the_connections_go_on(
 
 
 @pytest.mark.parametrize("sales", ALL, indirect=True)
-def test_recovery_does_what_was_decided(client: Client, stock: Database, sales: Database) -> None:
+def test_recovery_carries_out_the_stored_decision(client: Client, stock: Database, sales: Database) -> None:
     lose_the_connections(client, 1, stock.connect(), sales.connect())
     lose_the_connections(client, 2, stock.connect(), sales.connect(), step="roll_back")
     one, other = stock.connect(), sales.connect()
@@ -425,7 +425,7 @@ class OtherDriver:
 
 
 @pytest.mark.parametrize("sales", ["psycopg plain"], indirect=True)
-def test_another_driver_is_believed_only_when_nothing_is_left_prepared(
+def test_another_driver_is_trusted_only_when_nothing_is_left_prepared(
     client: Client, stock: Database, sales: Database
 ) -> None:
     sell(client, 1, OtherDriver(stock.connect()), OtherDriver(sales.connect()))

@@ -72,7 +72,7 @@ def done(client: coterie.client.Client, do: Callable[[coterie.client.Client], An
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_whatever_is_done_comes_out_as_with_members(client: coterie.client.Client, seed: int) -> None:
+def test_each_operation_comes_out_as_with_members(client: coterie.client.Client, seed: int) -> None:
     with coterie.connect("memory:") as members:
         for number in range(200):
             ours, theirs = (done(each, step(random.Random(f"{seed}/{number}"))) for each in (client, members))
@@ -94,7 +94,7 @@ def events_of(
 
 
 @pytest.mark.parametrize("server", ["zookeeper"], indirect=True)
-def test_many_keys_are_read_and_deleted_in_pieces_that_each_have_the_time_out(
+def test_many_keys_are_read_and_deleted_in_pieces_that_each_have_the_timeout(
     client: coterie.client.Client, server: Server
 ) -> None:
     client.kv.put_many({f"many/{number:05}": b"x" * 100 for number in range(3000)})
@@ -104,7 +104,7 @@ def test_many_keys_are_read_and_deleted_in_pieces_that_each_have_the_time_out(
         assert impatient.kv.count("many/") == 0
 
 
-def test_it_is_a_mapping(client: coterie.client.Client) -> None:
+def test_the_store_is_a_mapping(client: coterie.client.Client) -> None:
     kv = client.kv
     many = {f"{number:05}": str(number) for number in range(2500)}
     kv.update(many)
@@ -119,7 +119,7 @@ def test_it_is_a_mapping(client: coterie.client.Client) -> None:
 @pytest.mark.parametrize(
     ("server", "pause", "times"), [("redis", 0.003, 50), ("zookeeper", 1.5, 10)], indirect=["server"]
 )
-def test_no_count_is_lost_when_connections_are(
+def test_no_increment_is_lost_when_connections_are_cut(
     client: coterie.client.Client, server: Server, pause: float, times: int
 ) -> None:
     """A transaction whose answer was lost is sent again, but done once. With etcd, its outcome is unknown."""
@@ -174,7 +174,7 @@ def test_many_changes_at_once_all_happen_each_at_a_revision_of_its_own(
     assert {int(event.value or b""): event.revision for event in seen} == dict(enumerate(revisions))
 
 
-def test_transactions_that_meet_see_each_other(client: coterie.client.Client) -> None:
+def test_concurrent_transactions_see_each_other(client: coterie.client.Client) -> None:
     """ZooKeeper commits them together."""
 
     def append(number: int) -> bool:
@@ -217,7 +217,7 @@ def test_a_watch_sees_everything_in_order_while_connections_are_cut(
 @pytest.mark.parametrize(
     ("server", "history"), [("redis", 10_000), ("zookeeper", 1_000)], indirect=["server"]
 )
-def test_a_watch_that_comes_too_late_says_so(client: coterie.client.Client, history: int) -> None:
+def test_a_watch_of_compacted_history_raises(client: coterie.client.Client, history: int) -> None:
     client.kv.put_many((f"{number}", "") for number in range(2000))
     first = client.kv.put("last", "")
     with ThreadPoolExecutor(20) as threads:
@@ -233,7 +233,7 @@ def test_a_watch_that_comes_too_late_says_so(client: coterie.client.Client, hist
 
 
 @pytest.mark.parametrize("server", ["etcd"], indirect=True)
-def test_history_goes_as_far_as_etcd_has_it(client: coterie.client.Client) -> None:
+def test_old_revisions_can_be_read_until_etcd_compacts_them(client: coterie.client.Client) -> None:
     first = client.kv.put("a", "1")
     second = client.kv.put("a", "2")
     entry = client.kv.entry("a", revision=first)
@@ -249,7 +249,7 @@ def test_history_goes_as_far_as_etcd_has_it(client: coterie.client.Client) -> No
         assert raised.value.revision == second
 
 
-def test_closing_a_watch_ends_who_waits_for_it(client: coterie.client.Client) -> None:
+def test_closing_a_watch_ends_the_wait_of_its_reader(client: coterie.client.Client) -> None:
     watch = client.watch("never")
     waiting = threading.Thread(target=lambda: list(watch))
     waiting.start()
@@ -305,7 +305,7 @@ def test_a_cancelled_change_replaces_no_later_one(server: Server) -> None:
 
 
 @pytest.mark.parametrize("server", ["redis"], indirect=True)
-def test_what_redis_cannot_do_is_refused(client: coterie.client.Client) -> None:
+def test_requests_that_redis_does_not_support_are_refused(client: coterie.client.Client) -> None:
     revision = client.kv.put("a", "1")
     for ask in (
         lambda: client.kv.entry("a", revision=revision),
@@ -322,7 +322,7 @@ def test_what_redis_cannot_do_is_refused(client: coterie.client.Client) -> None:
         client.kv.put("a", 5)  # type: ignore[arg-type]
 
 
-def test_a_server_that_is_gone_says_whether_it_may_have_happened(mortal: Server) -> None:
+def test_the_error_in_an_outage_says_whether_a_change_may_have_happened(mortal: Server) -> None:
     with coterie.connect(mortal.url, timeout=3) as client:
         client.kv.put("a", "1")
         mortal.stop()
@@ -334,7 +334,7 @@ def test_a_server_that_is_gone_says_whether_it_may_have_happened(mortal: Server)
         assert time.monotonic() - begun < 8
 
 
-def test_a_fence_stands_on_it(client: coterie.client.Client) -> None:
+def test_a_fence_works_on_each_backend(client: coterie.client.Client) -> None:
     fence = coterie.Fence(client.kv, "fence")
     assert fence.admits(5)
     assert not fence.admits(4)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
 import tomllib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import eventually
 
 import coterie
 
@@ -41,23 +41,16 @@ def connect(server: Server) -> Iterator[Connect]:
         client.close()
 
 
-def until(holds: Callable[[], bool]) -> None:
-    end = time.monotonic() + 60
-    while not holds():
-        assert time.monotonic() < end
-        time.sleep(0.01)
-
-
 def test_clients_share_objects_and_results(server: Server, connect: Connect) -> None:
     assert is_promised(server, "shared objects, counters, mirrors, cached functions")
     one, other = connect(), connect()
     prices, same, mirror = one.object("prices", dict), other.object("prices", dict), other.mirror("prices/")
     for number in range(300):  # more than between two snapshots
         prices[number] = number
-    until(lambda: bool(same == dict(zip(range(300), range(300), strict=True))))
+    eventually(lambda: bool(same == dict(zip(range(300), range(300), strict=True))))
     late = other.object("prices", dict)
     late["late"] = True
-    until(lambda: bool(prices.get("late")))
+    eventually(lambda: bool(prices.get("late")))
     counters = [one.counter("hits"), other.counter("hits")]
     with ThreadPoolExecutor(2) as threads:
         sums = list(threads.map(lambda hits: [hits.add() for _ in range(10)], counters))
@@ -88,7 +81,7 @@ def test_two_releases_of_a_class_share_an_object(connect: Connect) -> None:
     assert [account.withdraw() for account in (old, new, old, new)] == [99, 89, 88, 78]
 
 
-def test_what_vanishes_with_its_process_works_or_is_refused(server: Server, connect: Connect) -> None:
+def test_recipes_that_need_leases_work_or_are_refused(server: Server, connect: Connect) -> None:
     one, other = connect(), connect()
     if not is_promised(server, "leases, services, queues, barriers"):
         for call in (
@@ -118,11 +111,11 @@ with coterie.connect({server.url!r}) as client:
     with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE) as process:
         assert process.stdout is not None
         assert process.stdout.readline() == b"ready\n"
-        until(lambda: set(web) == {"here:80", "killed:80"})
+        eventually(lambda: set(web) == {"here:80", "killed:80"})
         process.kill()
     with jobs.get(timeout=60) as job:
         assert (job.value, job.tries) == (b"job", 2)
-    until(lambda: list(web) == ["here:80"])
+    eventually(lambda: list(web) == ["here:80"])
     barriers = [client.barrier("start", 2, ttl=2) for client in (one, other)]
     with ThreadPoolExecutor(2) as threads:
         assert sorted(threads.map(lambda barrier: barrier.wait(timeout=60), barriers)) == [0, 1]

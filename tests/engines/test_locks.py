@@ -23,6 +23,7 @@ import pytest
 import urllib3
 from kazoo.client import KazooClient
 from kazoo.exceptions import LockTimeout
+from programs import output_of
 
 import coterie
 import coterie.aio
@@ -108,7 +109,7 @@ def test_one_at_a_time_and_each_holder_has_a_greater_token(connect: Connect) -> 
     assert tokens == sorted(set(tokens))
 
 
-def test_the_order_is_the_one_that_is_promised(connect: Connect, url: str) -> None:
+def test_waiters_get_the_lock_in_the_documented_order(connect: Connect, url: str) -> None:
     if not promised(url, "order of waiters").startswith("first come"):
         pytest.skip("none is promised")
     served = list[int]()
@@ -128,7 +129,7 @@ def test_the_order_is_the_one_that_is_promised(connect: Connect, url: str) -> No
 
 
 @pytest.mark.parametrize("name", ["a/b c", "{tag}*?[x]", "ключ", b"\x00\xff"])
-def test_any_name_is_a_name(connect: Connect, name: str | bytes) -> None:
+def test_a_lock_can_have_any_name(connect: Connect, name: str | bytes) -> None:
     one, other = connect(), connect()
     with one.lock(name) as lock:
         assert not other.lock(name).acquire(blocking=False)
@@ -144,7 +145,7 @@ def test_a_lock_is_renewed_as_long_as_it_is_held(connect: Connect) -> None:
     assert other.lock("long").acquire(blocking=False)
 
 
-def test_whoever_waits_gets_it_at_once_when_it_is_given_back(connect: Connect) -> None:
+def test_a_waiter_gets_the_lock_as_soon_as_it_is_released(connect: Connect) -> None:
     one, other = connect(), connect()
     held = one.lock("handed")
     held.acquire()
@@ -297,10 +298,10 @@ held.acquire()
 gevent.spawn_later(0.2, held.release)
 assert two.lock("green").acquire(timeout=10)
 """
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+    output_of("-c", program)
 
 
-def test_one_leads_and_all_know_what_it_says_of_itself(connect: Connect, url: str) -> None:
+def test_one_candidate_leads_and_all_read_its_value(connect: Connect, url: str) -> None:
     one, other = connect().election("primary/1"), connect().election("primary/1")
     assert one.leader() is None
     term = one.campaign("host 1: é")
@@ -331,7 +332,7 @@ def test_nothing_is_left_of_a_client_that_was_closed(mortal: Server) -> None:
         time.sleep(0.05)
 
 
-def test_whoever_observes_an_election_hears_who_leads(connect: Connect) -> None:
+def test_an_observer_of_an_election_sees_each_leader(connect: Connect) -> None:
     leaders = connect().election("observed").observe()
     assert next(leaders) is None
     election = connect().election("observed")
@@ -343,7 +344,7 @@ def test_whoever_observes_an_election_hears_who_leads(connect: Connect) -> None:
     assert next(leaders) is None
 
 
-def test_whoever_saw_the_file_before_it_was_written_takes_no_token_away(
+def test_a_process_that_saw_the_file_empty_does_not_erase_its_token(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with coterie.connect(f"file://{tmp_path}") as client:
@@ -386,7 +387,7 @@ def test_tasks_lock_as_threads_do(url: str, settings: dict[str, Any]) -> None:
     asyncio.run(main())
 
 
-def test_what_an_engine_does_not_offer_is_refused_with_a_reason(connect: Connect, url: str) -> None:
+def test_a_feature_that_a_backend_lacks_is_refused_with_a_reason(connect: Connect, url: str) -> None:
     client = connect()
     calls: dict[str, list[Callable[[], Any]]] = {
         "keys, transactions, watches": [

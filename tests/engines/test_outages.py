@@ -42,7 +42,7 @@ def test_a_lock_that_is_released_during_an_outage_is_free_afterwards(mortal: Ser
         assert other.lock("job").acquire(timeout=30)
 
 
-def test_a_place_that_is_given_up_during_an_outage_blocks_nobody(mortal: Server) -> None:
+def test_a_waiter_that_gives_up_during_an_outage_blocks_nobody(mortal: Server) -> None:
     with (
         coterie.connect(mortal.url, timeout=1) as one,
         coterie.connect(mortal.url, timeout=30) as other,
@@ -156,7 +156,7 @@ def test_clients_go_on_with_a_server_that_has_lost_its_data(mortal: Server) -> N
             seen.result()
 
 
-def test_whoever_observes_an_election_goes_on_after_an_outage(mortal: Server) -> None:
+def test_an_observer_of_an_election_continues_after_an_outage(mortal: Server) -> None:
     with (
         coterie.connect(mortal.url, timeout=1) as one,
         coterie.connect(mortal.url, timeout=30) as other,
@@ -196,7 +196,7 @@ def test_silent_connections_are_replaced(mortal: Server, proxy: Any) -> None:
         assert not kept.lost.wait(20)
 
 
-def test_whoever_waits_goes_on_through_a_pause_with_few_threads(mortal: Server) -> None:
+def test_waiters_outlast_a_paused_server_with_few_threads(mortal: Server) -> None:
     with coterie.connect(mortal.url, timeout=1) as one, coterie.connect(mortal.url, timeout=30) as other:
         held = other.lock("job", ttl=600)
         held.acquire()
@@ -289,7 +289,7 @@ class TestRedis:
             client.acl_deluser("app")
         assert "it may delete locks" in caplog.text
 
-    def test_busy_and_full_servers(self, server: Server) -> None:
+    def test_a_busy_server_is_retried_and_a_full_one_raises(self, server: Server) -> None:
         client = self.settings(server, busy_reply_threshold=100)
         slow = "local t = redis.call('TIME')[1] + 2; while redis.call('TIME')[1] + 0 < t do end"
         with coterie.connect(server.url, timeout=20) as ours, ThreadPoolExecutor(1) as thread:
@@ -336,7 +336,9 @@ class TestRedis:
 
 
 class TestEtcd:
-    def test_an_ordinary_restart_costs_time_only(self, tmp_path: Path, kind_of: Callable[[str], Any]) -> None:
+    def test_an_orderly_restart_only_delays_requests(
+        self, tmp_path: Path, kind_of: Callable[[str], Any]
+    ) -> None:
         """A member that ends by SIGTERM cancels requests."""
         with kind_of("etcd")(tmp_path) as server, ThreadPoolExecutor(8) as threads:
             ended = threading.Event()
@@ -367,9 +369,7 @@ class TestEtcd:
         server.clear()
         return server
 
-    def test_a_user_needs_no_permission_but_for_the_keys_that_are_used(
-        self, tmp_path: Path, kind_of: Any
-    ) -> None:
+    def test_a_user_needs_permission_only_for_the_keys_in_use(self, tmp_path: Path, kind_of: Any) -> None:
         with kind_of("etcd")(tmp_path) as server:
             allowed = {"permType": "READWRITE", "key": "Ym9iLw==", "range_end": "Ym9iMA=="}  # bob/ to bob0
             for path, question in (
@@ -472,7 +472,7 @@ class TestZookeeper:
             client.kv.put_many({f"a/{number}": b"x" * 10_000 for number in range(128)})
             assert client.kv.delete(prefix="a/") == 128
 
-    def test_clients_that_write_at_once_take_turns_and_keep_no_place(self, server: Server) -> None:
+    def test_concurrent_writers_take_turns_and_leave_no_waiter_behind(self, server: Server) -> None:
         with contextlib.ExitStack() as stack, ThreadPoolExecutor(8) as threads:
             clients = [stack.enter_context(coterie.connect(server.url, timeout=90)) for _ in range(8)]
 
@@ -495,7 +495,7 @@ class TestZookeeper:
             assert put.answer.result(0)[0]
             assert client.kv["a"] == b"2"
 
-    def test_the_folder_of_the_address_is_created(self, server: Server) -> None:
+    def test_the_directory_of_the_address_is_created(self, server: Server) -> None:
         with (
             coterie.connect(f"{server.url}/teams/blue", timeout=30) as blue,
             coterie.connect(f"{server.url}/teams/red", timeout=30) as red,

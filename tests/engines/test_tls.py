@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+from programs import output_of
 
 import coterie
 
@@ -22,8 +21,7 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Certificates of two authorities that no machine trusts."""
     directory = tmp_path_factory.mktemp("certificates")
     for authority in ("ours", "theirs"):
-        command = [sys.executable, "-m", "coterie", "certs", directory / authority, "server", "client"]
-        subprocess.run(command, check=True, capture_output=True)
+        output_of("-m", "coterie", "certs", directory / authority, "server", "client")
     return directory
 
 
@@ -31,7 +29,7 @@ def files(directory: Path) -> tuple[Path, Path, Path]:
     return directory / "client.pem", directory / "client-key.pem", directory / "authority.pem"
 
 
-def test_both_sides_see_who_the_other_is(kinds: Servers, certificates: Path, tmp_path: Path) -> None:
+def test_client_and_server_verify_each_other(kinds: Servers, certificates: Path, tmp_path: Path) -> None:
     with kinds(tmp_path, certificates / "ours") as server:
         with coterie.connect(server.tls_url, tls=files(certificates / "ours"), timeout=60) as client:
             client.kv["a"] = b"1"

@@ -194,7 +194,7 @@ def test_all_workers_together_enqueue_one_job_in_each_period(
     tasks: Tasks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tasks.task(name="tick", every=60)(lambda: None)
-    workers, now = [_Worker(tasks, 1, None, burst=True) for _ in range(4)], [0]
+    workers, now = [_Worker(tasks._store, 1, None, burst=True) for _ in range(4)], [0]
     monkeypatch.setattr(time, "time", lambda: now[0])
     with ThreadPoolExecutor(4) as threads:
         for now[0], count in ((6010, 1), (6059, 1), (6060, 2), (6030, 2), (9000, 3)):
@@ -248,7 +248,9 @@ def test_a_signal_lets_jobs_end_and_a_second_one_returns_them(
 
 
 @pytest.mark.slow
-def test_only_its_job_ends_a_subprocess(member: coterie.Member, tmp_path: Path) -> None:
+def test_a_signal_to_the_worker_does_not_end_the_subprocess_of_a_job(
+    member: coterie.Member, tmp_path: Path
+) -> None:
     job = Tasks("shop", member).task(name="supervise")(lambda: None).enqueue()
     with worker(tmp_path, "shop", "--url", member.url, "--concurrency", "1") as process:
         assert process.stderr is not None
@@ -286,7 +288,7 @@ def test_threads_and_programs_of_a_job_end_with_its_process(
 
 def test_a_job_that_succeeds_after_its_worker_was_given_up_is_no_failure(tasks: Tasks) -> None:
     tasks = Tasks("shop", tasks.client, tries=1)
-    job, cut_off = tasks.task(abs).enqueue(-1), _Worker(tasks, 1, None, burst=True)
+    job, cut_off = tasks.task(abs).enqueue(-1), _Worker(tasks._store, 1, None, burst=True)
     call = cut_off._call
 
     def call_in_an_outage(*arguments: Any) -> Any:

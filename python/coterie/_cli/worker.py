@@ -11,6 +11,7 @@ from pathlib import Path
 from coterie import tasks
 from coterie._cli._keys import add_client, client_of
 from coterie._cli._shared import add_notes, log_to_stderr, positive, whole_number
+from coterie._cluster.connect.jobs import worker_client, worker_modules
 from coterie.exceptions import ConfigError
 
 _NOTES = """
@@ -36,7 +37,7 @@ def declare(command: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Run jobs until a signal arrives."""
     with client_of(args) as client:
-        tasks._default_client[:] = [client]  # before the import, which may use it
+        worker_client[:] = [client]  # before the import, which may use it
         chosen = _load(args.module)
         default = args.commands["worker"].get_default
         if chosen.client is not client and any(getattr(args, it) != default(it) for it in _CLIENT_OPTIONS):
@@ -61,11 +62,13 @@ def _load(target: str) -> tasks.Tasks:
         if not f"{path}.".startswith(f"{error.name}."):
             raise  # the module's own import, whose traceback the user needs
         raise ConfigError(f"there is no module {path!r}: start in its directory, or set PYTHONPATH") from None
-    tasks._modules[:] = [path]
-    found = {it: key for key, it in vars(module).items() if isinstance(it, tasks.Tasks) and name in ("", key)}
-    if not found:
+    worker_modules[:] = [path]
+    candidates = {
+        it: key for key, it in vars(module).items() if isinstance(it, tasks.Tasks) and name in ("", key)
+    }
+    if not candidates:
         raise ConfigError(f"{target!r} has no coterie.tasks.Tasks object: name the module that creates it")
-    if len(found) > 1:
-        choices = " or ".join(f"{path}:{key}" for key in found.values())
+    if len(candidates) > 1:
+        choices = " or ".join(f"{path}:{key}" for key in candidates.values())
         raise ConfigError(f"{path!r} has several Tasks objects: choose {choices}")
-    return next(iter(found))
+    return next(iter(candidates))

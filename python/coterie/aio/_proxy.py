@@ -135,7 +135,7 @@ class Proxy:
         finally:
             self._closed.set()
 
-    def __await__(self) -> Generator[Any, None, Self]:
+    def __await__(self) -> Generator[object, None, Self]:
         return self.start().__await__()
 
     async def __aenter__(self) -> Self:

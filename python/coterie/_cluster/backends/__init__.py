@@ -1,1 +1,1 @@
-"""Cores of a client for other services than Coterie's members: etcd, Redis, ZooKeeper and locked files."""
+"""Cores of a client for the backends other than Coterie's members: etcd, Redis, ZooKeeper and locked files."""

@@ -1,4 +1,4 @@
-"""How callers wait for a lock of another service, through outages, and leave nothing behind."""
+"""How callers wait for a backend's lock, also through outages, and clean up when they give up."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from math import inf
-from typing import Any
 
-from coterie._cluster.backends.core import STOP_EVERY, key_bytes, now, should_stop, value_bytes
+from coterie._cluster.backends.core import STOP_EVERY, now, should_stop, value_bytes
 from coterie._cluster.backends.renewals import Cleanups, Renewals, RenewedHold
 from coterie._cluster.backends.server import Server
+from coterie._cluster.client.keys import encoded
+from coterie._cluster.client.values import Key, Value
 from coterie.exceptions import CoterieError, UnavailableError
 
 # Seconds that a caller whose time is over may spend on giving up its claim.
@@ -19,7 +20,7 @@ _LEAVE_TIMEOUT = 0.5
 
 
 class Claim(ABC):
-    """What one caller does to acquire a lock. Each method may be called again after an outage."""
+    """One caller's attempts to acquire a lock. Each method may be called again after an outage."""
 
     @abstractmethod
     def attempt(self, timeout: float) -> RenewedHold | None:
@@ -31,7 +32,7 @@ class Claim(ABC):
 
     @abstractmethod
     def withdraw(self, timeout: float) -> None:
-        """Free on the server whatever the attempts may have left there."""
+        """Delete anything that the attempts may have left on the server."""
 
 
 class Claims(Server):
@@ -39,11 +40,7 @@ class Claims(Server):
 
     def __init__(self, hosts: str, timeout: float, files: Sequence[str] = ()) -> None:
         super().__init__(hosts, timeout, files)
-        self.renewals, self.cleanups = Renewals(self._renew), Cleanups()
-
-    @abstractmethod
-    def _renew(self, hold: Any, timeout: float) -> None:
-        """Renew a lock, and record whether it is still held."""
+        self.renewals, self.cleanups = Renewals(), Cleanups()
 
     @abstractmethod
     def _claim(self, name: bytes, value: bytes, ttl: float, *, elects: bool) -> Claim:
@@ -51,8 +48,8 @@ class Claims(Server):
 
     def acquire(
         self,
-        name: str | bytes,
-        value: bytes | str,
+        name: Key,
+        value: Value,
         ttl: float,
         wait: float | None,
         timeout: float,
@@ -60,9 +57,8 @@ class Claims(Server):
         purpose: str = "lock",
         stop: threading.Event | None = None,
     ) -> RenewedHold | None:
-        """Acquire a lock; return None if it was held elsewhere for `wait` seconds, or if `stop` was set."""
         until = inf if wait is None else now() + wait
-        claim = self._claim(key_bytes(name), value_bytes(value), ttl, elects=self.elects(purpose))
+        claim = self._claim(encoded(name), value_bytes(value), ttl, elects=self.elects(purpose))
         answered = False
         try:
             while True:
@@ -75,7 +71,7 @@ class Claims(Server):
                         return hold
                     answered = True
                     if not should_stop(until, stop):
-                        # The wait cannot be interrupted, so it ends from time to time for a look at `stop`.
+                        # The wait cannot be interrupted, so it ends from time to time to check `stop`.
                         claim.wait(until if stop is None else min(until, now() + STOP_EVERY))
                 except UnavailableError:
                     # A caller that waits tries again through an outage. For one that does not, None would
@@ -98,7 +94,6 @@ class Claims(Server):
         return None
 
     def close(self) -> None:
-        """Release all locks, and close the client."""
         # First, because a closed client sends no requests.
         self.renewals.release_all()
         super().close()

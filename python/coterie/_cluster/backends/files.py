@@ -17,20 +17,21 @@ import time
 from hashlib import sha256
 from math import inf
 from pathlib import Path
-from typing import Any
 from urllib.parse import quote, unquote, urlsplit
 
 from coterie._base.durable import make_directories, sync, sync_directory
-from coterie._cluster.backends.core import Backend, RawEntry, key_bytes, now, should_stop, value_bytes
+from coterie._cluster.backends.core import Backend, now, should_stop, value_bytes
+from coterie._cluster.client.keys import encoded
+from coterie._cluster.client.values import Key, RawEntry, Value
 from coterie._coterie import Bell
 from coterie.exceptions import ConfigError, StoppedError, StorageError, UnavailableError
 
 # A waiting process is woken when the lock is released. It also checks at this interval (in seconds),
 # in case the holder has died.
 _NAP = 0.02
-# Seconds until a candidate tries again whom a question for the leader has kept out.
+# Seconds until a candidate retries if a process that asks for the leader has briefly locked the file.
 _PROBE = 0.0005
-# The number of elections of which a client remembers that they have no leader.
+# How many elections without a leader a client remembers.
 _VACANT_MAX = 1024
 # The position of the token in the file.
 _HEAD = 8
@@ -41,7 +42,7 @@ _POLL_INTERVAL = 0.5
 # File systems allow names of 255 bytes. This leaves room for the ending.
 _NAME_MAX = 200
 # Seconds after its opening during which a file in shared memory serves further acquisitions. Opening takes most of an
-# acquisition's time, but that pause is also the chance of waiting processes against one that locks again and again.
+# acquisition's time, but that pause also gives waiting processes a chance against one that locks in a loop.
 _REUSE_FOR = 0.005
 # The greatest number of unlocked files that a process keeps open.
 _IDLE_MAX = 16
@@ -61,16 +62,16 @@ class _File:
                 os.pwrite(self.descriptor, b"\0", _HEAD - 1)
             # No other file gets this inode while the descriptor is open.
             self._status = os.fstat(self.descriptor)
-            self.bell = self._hang_bell()
+            self.bell = self._map_bell()
         except BaseException:
             os.close(self.descriptor)
             raise
         _OPEN.add(self)
 
-    def _hang_bell(self) -> Bell:
+    def _map_bell(self) -> Bell:
         """Map the file's first bytes, through another descriptor than the one that locks the file.
 
-        A forked child closes its copy of the descriptor, but keeps what is mapped. Through the same descriptor,
+        A forked child closes its copy of the descriptor, but keeps the mapping. Through the same descriptor,
         that would keep the lock after its holder has died.
         """
         try:
@@ -144,7 +145,7 @@ class _File:
 
 
 class _FileHold:
-    """One acquisition of a lock, held by a locked open file. Like `coterie._coterie.ClientHold`, but it never expires."""
+    """One acquisition of a lock, held by a locked open file. It never expires."""
 
     lease = 0
 
@@ -160,7 +161,6 @@ class _FileHold:
         return self not in _HELD or self._file.process != os.getpid() or self._file.size() is None
 
     def wait_lost(self, timeout: float | None) -> bool:
-        """Wait until the lock is lost, for at most `timeout` seconds, and return whether it is lost."""
         end = inf if timeout is None else now() + timeout
         while not self.is_lost() and (left := end - now()) > 0:
             if self._latch.acquire(timeout=min(left, _POLL_INTERVAL)):
@@ -168,7 +168,6 @@ class _FileHold:
         return self.is_lost()
 
     def release(self, _timeout: float) -> bool | None:
-        """Release the lock, and return whether it was held until then; None if it was released already."""
         was_held = not self.is_lost()
         # In one step, so that only one of two threads goes on: the file may soon serve another acquisition.
         if _HELD.pop(self, None) is None:
@@ -244,18 +243,17 @@ class FilesCore(Backend):
 
     def acquire(
         self,
-        name: str | bytes,
-        value: bytes | str,
+        name: Key,
+        value: Value,
         _ttl: float,
         wait: float | None,
         timeout: float,
         *,
         purpose: str = "lock",
         stop: threading.Event | None = None,
-    ) -> Any:
-        """Acquire a lock; return None if it was held elsewhere for `wait` seconds, or if `stop` was set."""
+    ) -> _FileHold | None:
         elects = self.elects(purpose)
-        path, value = _path(self._directory, key_bytes(name), elects), value_bytes(value)
+        path, value = _path(self._directory, encoded(name), elects), value_bytes(value)
         try:
             if (hold := self._lock_again(path, value)) is not None:
                 return hold
@@ -284,7 +282,7 @@ class FilesCore(Backend):
     def _wait(
         self, path: Path, value: bytes, until: float, stop: threading.Event | None, probes: float | None
     ) -> _FileHold | None:
-        """Lock a file. `probes` is how many seconds after `until` questions for the leader are waited out; None for locks."""
+        """Lock a file. A candidate waits up to `probes` more seconds for processes that only ask for the leader."""
         file, is_probed = _File(path, self._reuse_for), False
         try:
             while not self._closed:
@@ -319,9 +317,9 @@ class FilesCore(Backend):
             )
         return None
 
-    def holder(self, name: str | bytes, _timeout: float) -> RawEntry | None:
+    def holder(self, name: Key, _timeout: float) -> RawEntry | None:
         """Return an election's leader as an entry with the file's path as its key; None without a leader."""
-        path = _path(self._directory, key_bytes(name), True)
+        path = _path(self._directory, encoded(name), True)
         try:
             with path.open("rb") as file:
                 # A probe keeps candidates out for a moment, and those of earlier releases then give up. Each new leader
@@ -347,7 +345,6 @@ class FilesCore(Backend):
         return self._closed
 
     def close(self) -> None:
-        """Release all locks, and close the client."""
         self._closed = True
         for hold, client in _HELD.copy().items():
             if client is self:
@@ -360,7 +357,7 @@ def _size(descriptor: int) -> int:
 
 
 def _state(descriptor: int) -> tuple[int, ...]:
-    """Return what differs after each acquisition, also if the file was deleted and its inode used again."""
+    """Return numbers that change with each acquisition, even if the file was deleted and its inode used again."""
     status = os.fstat(descriptor)
     return status.st_ino, status.st_ctime_ns, _read(descriptor, status.st_size)[0]
 

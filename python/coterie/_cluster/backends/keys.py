@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Sequence
-from typing import Any
 
-from coterie._cluster.backends.core import Backend, RawEntry, key_bytes, key_range, value_bytes
-from coterie._cluster.backends.records import STEPS_MAX, Compare, Step
+from coterie._cluster.backends.core import Backend, key_range, value_bytes
+from coterie._cluster.client.cores import STEPS_MAX, Compare, Step, TransactionReply
+from coterie._cluster.client.keys import encoded
+from coterie._cluster.client.values import Key, Value
 from coterie.exceptions import RequestError
 
 
@@ -23,36 +24,27 @@ class Keys(Backend):
     puts_at_once, bytes_at_once = STEPS_MAX, 500_000
 
     @abstractmethod
-    def entry(self, key: str | bytes, revision: int | None, timeout: float) -> RawEntry | None:
-        """Return the entry of a key; None if the key does not exist."""
-
-    @abstractmethod
     def _commit(
         self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
-    ) -> tuple[bool, list[Any], int]:
-        """Run the steps in `success` if all conditions hold, else those in `failure`.
-
-        Returns whether the conditions held, the results of the steps, and the revision.
-        """
+    ) -> TransactionReply:
+        """Run a transaction, without the limits that `transaction` checks."""
 
     def _names(self, low: bytes, high: bytes | None, timeout: float) -> list[bytes]:
         """Return the keys from `low` on and before `high`."""
-        entries = self.range(low, high, False, None, False, True, False, None, timeout)[0]
+        entries = self.range(low, high, False, 0, False, True, False, None, timeout)[0]
         return [entry[0] for entry in entries]
 
-    def get(self, key: str | bytes, timeout: float) -> bytes | None:
-        """Return the value of a key; None if the key does not exist."""
+    def get(self, key: Key, timeout: float) -> bytes | None:
         entry = self.entry(key, None, timeout)
         return None if entry is None else entry[1]
 
-    def put(self, key: str | bytes, value: Any, _lease: int, timeout: float) -> int:
-        """Set a key, and return the revision."""
+    def put(self, key: Key, value: Value, _lease: int, timeout: float) -> int:
         return self._commit([], [("put", key, value)], [], timeout)[2]
 
-    def put_many(self, items: Sequence[tuple[str | bytes, Any]], timeout: float) -> list[int]:
+    def put_many(self, items: Sequence[tuple[Key, Value]], timeout: float) -> list[int]:
         """Set many keys in transactions of limited size, which each may take `timeout`; return the revisions."""
         # A transaction may not set a key twice, so only its last value is sent.
-        latest = {key_bytes(key): value_bytes(value) for key, value in items}
+        latest = {encoded(key): value_bytes(value) for key, value in items}
         revisions, some, size = list[int](), list[Step](), 0
         for key, value in latest.items():
             if some and (len(some) == self.puts_at_once or size + len(key) + len(value) > self.bytes_at_once):
@@ -62,10 +54,10 @@ class Keys(Backend):
             size += len(key) + len(value)
         return revisions + (self._in_pieces(some, timeout)[1] if some else [])
 
-    def _in_pieces(self, steps: Sequence[Step], timeout: float) -> tuple[list[Any], list[int]]:
+    def _in_pieces(self, steps: Sequence[Step], timeout: float) -> tuple[list[int], list[int]]:
         """Run steps in one transaction, or in several if the server refuses one of this size.
 
-        Returns the results and the revisions.
+        Returns the results, which matter only for deletions, and the revisions.
         """
         try:
             _, results, revision = self._commit([], steps, [], timeout)
@@ -77,13 +69,13 @@ class Keys(Backend):
             return some[0] + others[0], some[1] + others[1]
         return results, [revision]
 
-    def delete(self, key: str | bytes, prefix: bool, timeout: float) -> int:
+    def delete(self, key: Key, prefix: bool, timeout: float) -> int:
         """Delete a key, or all keys with a prefix, and return their number.
 
         If they are too many for one transaction, the keys that exist now are deleted in several, which each may
         take `timeout`.
         """
-        name = key_bytes(key)
+        name = encoded(key)
         try:
             count: int = self._commit([], [("delete", name, prefix)], [], timeout)[1][0]
         except TooLargeError:
@@ -99,15 +91,13 @@ class Keys(Backend):
         return sum(sum(self._in_pieces(piece, timeout)[0]) for piece in pieces)
 
     def compare_and_swap(
-        self, key: str | bytes, expected: Any, revision: int | None, value: Any, timeout: float
+        self, key: Key, expected: Value | None, revision: int | None, value: Value | None, timeout: float
     ) -> bool:
-        """Set or delete a key if its value or revision is as expected, and return whether it was."""
-        compare: Compare = ("value", "==", key, False, expected)
-        # A missing key has revision 0, so one condition serves for an entry and for a key that must not
-        # exist.
-        if expected is None:
-            compare = ("mod_revision", "==", key, False, revision or 0)
-        step = ("delete", key, False) if value is None else ("put", key, value)
+        # A missing key has revision 0, so one condition serves for an entry and for a key that must not exist.
+        compare: Compare = ("mod_revision", "==", key, False, revision or 0)
+        if expected is not None:
+            compare = ("value", "==", key, False, expected)
+        step: Step = ("delete", key, False) if value is None else ("put", key, value)
         return self._commit([compare], [step], [], timeout)[0]
 
     def _refuse_history(self, revision: int | None) -> None:
@@ -116,7 +106,7 @@ class Keys(Backend):
 
     def transaction(
         self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
-    ) -> tuple[bool, list[Any], int]:
+    ) -> TransactionReply:
         """Run a transaction of a user, with the same limits for conditions and steps as in members."""
         for part in (compares, success, failure):
             if len(part) > STEPS_MAX:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from typing import Any
 
 from coterie._cluster.backends.claims import Claim, Claims
-from coterie._cluster.backends.core import key_bytes
 from coterie._cluster.backends.renewals import RenewedHold
-from coterie._cluster.client.values import Entry
+from coterie._cluster.client.keys import encoded
+from coterie._cluster.client.values import Entry, Key, RawEntry
 
 
 class Ticket(Claim):
@@ -75,6 +74,5 @@ class Queues(Claims):
     def await_change(self, waiter: Entry, until: float) -> None:
         """Wait until a waiter has left, or until `until`."""
 
-    def holder(self, name: str | bytes, timeout: float) -> Any:
-        """Return the entry of the key that an election's leader holds; None if there is no leader."""
-        return next(iter(self.waiters(self._queue_of(key_bytes(name), elects=True), timeout)), None)
+    def holder(self, name: Key, timeout: float) -> RawEntry | None:
+        return next(iter(self.waiters(self._queue_of(encoded(name), elects=True), timeout)), None)

@@ -1,6 +1,6 @@
-"""Revisions of keys for services without revisions, such as Redis and ZooKeeper.
+"""Revisions of keys for backends without revisions, such as Redis and ZooKeeper.
 
-The service stores a record for each key, and a record of the changes of each recent revision.
+The backend stores a record for each key, and a record of the changes of each recent revision.
 """
 
 from __future__ import annotations
@@ -8,23 +8,18 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Sequence
 from math import inf
-from typing import Any, Protocol
+from typing import Protocol
 
-from coterie._cluster.backends.core import Event, RawEntry, covered, is_within, key_bytes, now, value_bytes
+from coterie._cluster.backends.core import BackendWatch, covered, is_within, now, value_bytes
+from coterie._cluster.client.cores import Step
+from coterie._cluster.client.keys import encoded
+from coterie._cluster.client.values import Key, RawEntry, RawEvent, Value
 from coterie.exceptions import CompactedError, ConfigError, RequestError
 
 #: A key with its record after the change and before the change. A missing record is empty.
 Change = tuple[bytes, bytes, bytes]
-#: A condition of the client's interface: the property, the operator, the key, whether the key is a prefix, and the
-#: expected value.
-Compare = tuple[str, str, str | bytes, bool, Any]
 #: A checked condition: the property, the operator, the key, and the expected value.
-Condition = tuple[str, str, bytes, Any]
-#: A step: ``put``, ``get`` or ``delete``, the key, and the value or whether the key is a prefix.
-Step = tuple[str, Any, Any]
-
-#: The greatest number of conditions or steps in a transaction, as in Coterie's members.
-STEPS_MAX = 128
+Condition = tuple[str, str, bytes, bytes | int]
 
 
 def decode_record(key: bytes, record: bytes) -> RawEntry:
@@ -48,20 +43,20 @@ def _unpacked(changes: bytes) -> Iterable[Change]:
         at = last + before
 
 
-def condition(what: str, comparison: str, key: str | bytes, _prefix: bool, expected: Any) -> Condition:
+def condition(what: str, comparison: str, key: Key, _prefix: bool, expected: Value | int) -> Condition:
     """Check a condition of the client's interface, and convert it."""
     if comparison not in ("==", "!=", "<", ">"):
         raise ConfigError(f"comparison is {comparison!r}; it must be '==', '!=', '<' or '>'")
-    return what, comparison, key_bytes(key), value_bytes(expected) if what == "value" else int(expected)
+    return what, comparison, encoded(key), value_bytes(expected) if what == "value" else int(expected)
 
 
 def check_steps(steps: Sequence[Step]) -> None:
     """Raise an exception if two steps change the same key. Deleting a key twice is allowed."""
-    written = [key_bytes(key) for kind, key, _ in steps if kind == "put"]
+    written = [encoded(key) for kind, key, _ in steps if kind == "put"]
     if b"" in written:
         raise RequestError("a key must not be empty")
-    taken = [covered(key, prefix=more) for kind, key, more in steps if kind == "delete"]
-    if len(set(written)) < len(written) or any(is_within(key, *each) for each in taken for key in written):
+    deleted = [covered(key, prefix=bool(more)) for kind, key, more in steps if kind == "delete"]
+    if len(set(written)) < len(written) or any(is_within(key, *each) for each in deleted for key in written):
         raise RequestError("two steps of a transaction change the same key")
 
 
@@ -75,24 +70,19 @@ class Changes(Protocol):
         """Return whether the client was closed."""
 
 
-class RecordWatch:
-    """A watch of the keys from `low` on and before `high`, like `coterie._coterie.ClientWatch`."""
+class RecordWatch(BackendWatch):
+    """A watch of the keys from `low` on and before `high`."""
 
     def __init__(self, keys: Changes, low: bytes, high: bytes | None, start: int, *, previous: bool) -> None:
         self._keys, self._low, self._high, self._previous = keys, low, high, previous
         # An empty store is at revision 1, so its first change makes revision 2.
         self.next_revision = max(2, start)
-        self._closed = False
 
-    def next(self, timeout: float | None) -> list[Event] | None:
-        """Wait for the next events, and return them.
-
-        Returns an empty list after `timeout` seconds, and None when the watch or the client was closed.
-        """
+    def next(self, timeout: float | None) -> list[RawEvent] | None:
         until = inf if timeout is None else now() + timeout
         while not self._closed and not self._keys.is_closed():
             left = until - now()
-            events: list[Event] = []
+            events: list[RawEvent] = []
             for revision, changes in self._keys.changes_after(self.next_revision - 1, max(0.0, left)):
                 # Each revision has a record, so a gap means that the oldest ones were discarded.
                 if revision != self.next_revision:
@@ -107,12 +97,8 @@ class RecordWatch:
                 return events
         return None
 
-    def _events(self, revision: int, changes: bytes) -> Iterable[Event]:
+    def _events(self, revision: int, changes: bytes) -> Iterable[RawEvent]:
         for key, after, before in _unpacked(changes):
             if is_within(key, self._low, self._high):
                 entry = decode_record(key, after) if after else (key, b"", 0, revision, 0, 0)
                 yield bool(after), entry, decode_record(key, before) if before and self._previous else None
-
-    def close(self) -> None:
-        """End the watch."""
-        self._closed = True

@@ -1,4 +1,4 @@
-"""Locks with a time to live: their renewal in the background, and what frees them after an outage."""
+"""Locks with a time to live: their renewal in the background, and their cleanup after an outage."""
 
 from __future__ import annotations
 
@@ -6,16 +6,13 @@ import os
 import threading
 import warnings
 import weakref
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Protocol
 
-from coterie._cluster.backends.core import Hold, now
+from coterie._cluster.backends.core import now
 from coterie.exceptions import CoterieError, OverloadedError, UnavailableError, UnknownOutcomeError
-
-if TYPE_CHECKING:
-    from coterie._cluster.backends.claims import Claims
-
 
 #: The part of a lock's time to live that is not relied on, because clocks run at different speeds.
 DRIFT = 0.01
@@ -24,18 +21,59 @@ CLOSE_TIMEOUT = 2.0
 # Many locks are renewed by several threads, so that none expires because a slow network delays each request: one more
 # thread for each `_LOCKS_PER_HELPER` locks, up to `_HELPERS_MAX`.
 _LOCKS_PER_HELPER, _HELPERS_MAX = 2, 20
-# Seconds between two attempts to free what an outage has left behind.
+# Seconds between two attempts of a cleanup that an outage has prevented.
 _RETRY_EVERY = 0.5
 
 
-class RenewedHold(Hold):
-    """An acquisition that expires `ttl` seconds after `asked`, when its last renewal was requested."""
+class Renewer(Protocol):
+    """The part of a backend that its holds use."""
 
-    def __init__(self, core: Claims, key: bytes, token: int, ttl: float, asked: float) -> None:
-        super().__init__(key, token, asked + ttl * (1 - DRIFT))
+    renewals: Renewals
+    cleanups: Cleanups
+    #: The number of requests that got no answer.
+    troubles: int
+
+
+class RenewedHold(ABC):
+    """A `Hold` that expires `ttl` seconds after `asked`, when its last renewal was requested."""
+
+    lease = 0
+
+    def __init__(self, core: Renewer, key: bytes, token: int, ttl: float, asked: float) -> None:
+        self.key, self.token = key, token
+        self._until, self._process = asked + ttl * (1 - DRIFT), os.getpid()
+        self._news = threading.Condition()
         # Renewing after a third of the time leaves two thirds for attempts through an outage.
         self.core, self.ttl, self.renew_at = core, ttl, asked + ttl / 3
         self._is_released = False
+
+    @abstractmethod
+    def renew(self, timeout: float) -> None:
+        """Renew the lock, and call `renewed` with the result."""
+
+    @abstractmethod
+    def free(self, timeout: float) -> bool:
+        """Free the lock on the server, and return whether this acquisition still held it there."""
+
+    def holds_until(self, until: float) -> None:
+        """Set when the lock expires. A time in the past means that it is lost. A lost lock stays lost."""
+        with self._news:
+            # A late answer to a renewal must not revive the lock: the program may already know of the loss.
+            if now() < self._until:
+                self._until = until
+            self._news.notify_all()
+
+    def is_lost(self) -> bool:
+        """Return whether the lock is lost. In a forked child it always is: only the parent holds it."""
+        return os.getpid() != self._process or now() >= self._until
+
+    def wait_lost(self, timeout: float | None) -> bool:
+        end = inf if timeout is None else now() + timeout
+        with self._news:
+            while not self.is_lost() and (left := min(end, self._until) - now()) > 0:
+                # A lock may never expire, and waiting for an infinite time raises `OverflowError`.
+                self._news.wait(min(left, threading.TIMEOUT_MAX))
+        return self.is_lost()
 
     def renewed(self, asked: float, *, held: bool) -> None:
         """Record the result of a renewal that was sent at `asked`: whether the lock is still held."""
@@ -48,16 +86,11 @@ class RenewedHold(Hold):
         self.core.renewals.discard(self)
         self.holds_until(0.0)
 
-    def free(self, timeout: float) -> bool:
-        """Free the lock on the server, and return whether this acquisition still held it there."""
-        raise NotImplementedError
-
     def free_later(self) -> None:
         """Free the lock on the server in the background, as soon as the server answers."""
         self.core.cleanups.add(self.free)
 
     def release(self, timeout: float) -> bool | None:
-        """Release the lock, and return whether it was held until then; None if it was released already."""
         if os.getpid() != self._process:
             return False  # only the process that acquired the lock may free it
         with self._news:
@@ -102,8 +135,8 @@ class Background:
         if os.getpid() != self._process:
             self._begin()
 
-    def _work(self) -> float | None:
-        """Do what is due, and return the seconds until there is more to do; None if nothing is left."""
+    def work(self) -> float | None:
+        """Do the work that is due, and return the seconds until there is more to do; None if nothing is left."""
         raise NotImplementedError
 
     def _ensure_thread(self) -> bool:
@@ -121,9 +154,9 @@ class Background:
 def _work_all(reference: weakref.ref[Background], news: threading.Event, pause: float) -> None:
     news.wait(pause)
     while (background := reference()) is not None:
-        # Before the work, so that news that comes during it ends the wait below.
+        # Before the work, so that a notification during it ends the wait below.
         news.clear()
-        seconds = background._work()
+        seconds = background.work()
         del background  # so that a client to which nobody refers disappears, and its locks expire
         if seconds is None:
             return
@@ -136,10 +169,6 @@ class Renewals(Background):
     # A client that is dropped right after it has acquired a lock must not be in use by this thread just then, because
     # it would stay until the next garbage collection.
     _pause = 0.05
-
-    def __init__(self, renew: Callable[[Any, float], None]) -> None:
-        super().__init__()
-        self._renew = renew
 
     def _begin(self) -> None:
         super()._begin()
@@ -162,7 +191,7 @@ class Renewals(Background):
             self._held.discard(hold)
         return known
 
-    def _work(self) -> float | None:
+    def work(self) -> float | None:
         with self._lock:
             due = [hold for hold in self._held if hold.renew_at <= now()]
             # While a lock with a long time to live is renewed through an outage, one with a short time must not expire.
@@ -198,7 +227,7 @@ class Renewals(Background):
             hold.renew_at = now() + hold.ttl / 3
             if not hold.is_lost():
                 try:
-                    self._renew(hold, limit)
+                    hold.renew(limit)
                 except CoterieError:  # try again until the lock expires
                     hold.renew_at = now() + limit / 4
             # A lost lock stays lost. The server may still have it, if the server itself was down.
@@ -239,7 +268,7 @@ class Cleanups(Background):
             self._pending.append((cleanup, until))
             self._ensure_thread()
 
-    def _work(self) -> float | None:
+    def work(self) -> float | None:
         with self._lock:
             self._pending = [each for each in self._pending if now() < each[1]]
             if not self._pending:

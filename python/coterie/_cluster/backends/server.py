@@ -1,4 +1,4 @@
-"""The connection to a service: how long to wait for an answer, when to ask again, and what to report."""
+"""The connection to a backend's server: how long to wait for an answer, when to ask again, and what to report."""
 
 from __future__ import annotations
 
@@ -7,13 +7,16 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from math import inf
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from coterie._cluster.backends.core import Backend, now
 from coterie._cluster.backends.tls import hidden_refusal
 from coterie.exceptions import AuthError, StoppedError, UnavailableError, UnknownOutcomeError
 
-#: Why a request got no answer, if nothing worse is known.
+if TYPE_CHECKING:
+    import logging
+
+#: The reason for a missing answer if there was no error.
 SILENT = "the connection is open, but silent"
 #: Seconds between two attempts to reach a server that does not answer.
 PAUSE = 0.05
@@ -21,7 +24,7 @@ PAUSE = 0.05
 LARGE = 100_000
 # A request gets at least this time, in seconds, even if its caller has less left.
 _TIMEOUT_MIN = 0.05
-# The log says after this time, in seconds, that no server answers.
+# Seconds after which an outage is logged.
 _REPORTED_AFTER = 2.0
 
 _T = TypeVar("_T")
@@ -49,7 +52,7 @@ class Server(Backend):
         # Whether a server may still refuse the certificate.
         self._is_doubtful = bool(files)
         self._trouble: str | None = None
-        # Since when no request was answered, and whether the log says so.
+        # When the present outage began, and whether it was logged.
         self._silent_since, self._is_reported = inf, False
         #: The number of requests that got no answer.
         self.troubles = 0
@@ -84,8 +87,7 @@ class Server(Backend):
                 self._failed(error)
                 # A refused certificate can look like an outage, which no repetition would end.
                 self._check_certificate(min(1.0, until - now()))
-                # One attempt that may have arrived makes the outcome unknown, whatever becomes of the later
-                # ones.
+                # One attempt that may have arrived makes the outcome unknown, even if later ones are refused.
                 sent = sent or error.sent
                 if now() + PAUSE >= until or (sent and not repeatable):
                     if changes and sent:
@@ -141,7 +143,7 @@ class Server(Backend):
         if was_reported:
             self._log().info("the server at %s answers again", self._shown)
 
-    def _log(self) -> Any:
+    def _log(self) -> logging.Logger:
         import logging  # noqa: PLC0415 - slow to import, and seldom needed
 
         return logging.getLogger("coterie.client")
@@ -155,5 +157,4 @@ class Server(Backend):
         return self._closed or not (self.survives_fork or os.getpid() == self._process)
 
     def close(self) -> None:
-        """Close the client."""
         self._closed = True

@@ -1,4 +1,4 @@
-"""Certificates for connections to other services, and what their refusal looks like."""
+"""Certificates for connections to backends, and how to recognize their refusal."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import os
 import socket
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 from coterie.exceptions import ConfigError
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     import ssl
 
 
-def tls_files(tls: Any) -> tuple[str, ...]:
+def tls_files(tls: object) -> tuple[str, ...]:
     """Return the paths in ``tls=``: certificate, key and authority; an empty tuple if there are none."""
     if tls is None:
         return ()

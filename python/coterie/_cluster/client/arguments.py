@@ -9,7 +9,7 @@ import threading
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Literal, SupportsFloat, SupportsIndex
+from typing import Literal, SupportsFloat, SupportsIndex
 
 from coterie._base.types import float_or_nan
 from coterie._cluster.client.values import Key
@@ -22,7 +22,7 @@ SECRET_BYTES_MIN = 16
 
 
 def refused(name: str, value: object, expected: str) -> ConfigError:
-    """Return the exception for an argument that is not what is expected."""
+    """Return the exception for an invalid argument."""
     return ConfigError(f"{name} is {value!r}; it must be {expected}")
 
 
@@ -47,7 +47,7 @@ def duration(name: str, value: SupportsFloat) -> timedelta:
 
 
 class _Applying(threading.local):
-    """The method of a shared object that this thread calls because some process has called it."""
+    """The name of the shared object's method that this thread is applying from the log of calls."""
 
     name = ""
 
@@ -56,7 +56,7 @@ applying = _Applying()
 
 
 def check_not_applying() -> None:
-    """Refuse requests of a method of a shared object: they would be made by each process, again and again."""
+    """Refuse a request from a shared object's method, because every process that applies the call would repeat it."""
     if applying.name:
         raise RequestError(
             f"{applying.name} must not use the cluster, because every process that has the object calls it: return what is to be done, and let the caller do it"
@@ -152,7 +152,7 @@ def _may_be_secret(name: str) -> bool:
     return not os.path.exists(name.partition("/")[0])  # noqa: PTH110 - `Path.exists` raises for a long name
 
 
-def secret_source(secret: File | Literal[False] | None) -> Any:
+def secret_source(secret: File | Literal[False] | None) -> File | Literal[False] | None:
     """Return the argument for the shared secret. Errors never show a secret."""
     if isinstance(secret, str) and _may_be_secret(secret):
         raise ConfigError("secret is a str, but no file has that path; pass the secret itself as bytes")

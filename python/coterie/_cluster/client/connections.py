@@ -1,4 +1,4 @@
-"""Clients in other processes: the core that connects again after a fork, and what the pickle of a client holds."""
+"""Clients in other processes: the core that reconnects after a fork, and the contents of a client's pickle."""
 
 from __future__ import annotations
 
@@ -7,41 +7,60 @@ import threading
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import Any, NoReturn
+from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar, cast
+
+_T = TypeVar("_T")
 
 # How many unpickled clients a process keeps for later tasks, and how many shared objects each of them keeps.
 _KEPT_MAX = 16
 
-_connections: weakref.WeakSet[Connection] = weakref.WeakSet()
+_connections: weakref.WeakSet[Connection[Any]] = weakref.WeakSet()
 # The unpickled clients of this process, by the token of their origin. Never the original, which a copy must not close.
-_clients: weakref.WeakValueDictionary[bytes, Any] = weakref.WeakValueDictionary()
-_unpickled: dict[bytes, Any] = {}
-# Guards the opening of clients and cores. A list, because a forked child needs another lock.
-_opening = [threading.RLock()]
+_clients: weakref.WeakValueDictionary[bytes, PortableClient] = weakref.WeakValueDictionary()
+_unpickled: dict[bytes, PortableClient] = {}
+#: Guards the opening of clients, cores and shared objects. A list, because a forked child needs another lock.
+opening = [threading.RLock()]
 # The cores of the parent process. Dropping them could close descriptors whose numbers are in use again.
-_inherited: list[Any] = []
+_inherited: list[object] = []
+
+
+class PortableClient(Protocol):
+    """The part of `Client` that this module needs, in the version for threads or for event loops."""
+
+    @property
+    def kv(self) -> object: ...
+    @property
+    def _core(self) -> object: ...
+    @classmethod
+    def _of(cls, origin: Origin, *, is_unpickled: bool = False) -> Self: ...
+
+
+_C = TypeVar("_C", bound=PortableClient)
 
 
 @dataclass(frozen=True)
 class Origin:
     """How a client was made. All of its pickles have the same token, and so share one client in each process."""
 
-    kind: Any
+    kind: type[PortableClient]
     url: str = field(repr=False)
     options: dict[str, Any] = field(repr=False)
     token: bytes = field(default_factory=lambda: os.urandom(16))
 
-    def client(self) -> Any:
+    def new_client(self, kind: type[_C], *, is_unpickled: bool = False) -> _C:
+        """Return a client that opens its core at the first use in each process."""
+        return kind._of(self, is_unpickled=is_unpickled)  # noqa: SLF001 - the one way to this constructor
+
+    def client(self) -> PortableClient:
         """Return the unpickled client of this process. A new one connects at its first use, where errors reach the task."""
-        with _opening[0]:
+        with opening[0]:
             client = _clients.get(self.token)
-            if client is None or not client._core.is_usable():
-                client = _clients[self.token] = self.kind._of(self)
-                client._serve_successive_loops()
+            if client is None or not connection_of(client).is_usable():
+                client = _clients[self.token] = self.new_client(self.kind, is_unpickled=True)
                 keep(_unpickled, self.token, client)
             return client
 
-    def kv(self) -> Any:
+    def kv(self) -> object:
         """Return the keys of that client."""
         return self.client().kv
 
@@ -49,7 +68,7 @@ class Origin:
         return replace(self, token=os.urandom(16))  # so that each deep copy can be closed by itself
 
 
-def keep(kept: dict[bytes, Any], token: bytes, value: object) -> None:
+def keep(kept: dict[bytes, _T], token: bytes, value: _T) -> None:
     """Keep a value for later tasks, in place of the oldest one if there are too many."""
     kept[token] = value
     for oldest in [*kept][:-_KEPT_MAX]:
@@ -57,46 +76,64 @@ def keep(kept: dict[bytes, Any], token: bytes, value: object) -> None:
 
 
 def refuse_pickling(_core: object) -> NoReturn:
-    """Raise the error for all that cannot leave its process."""
+    """Raise the error for an object that cannot leave its process."""
     raise TypeError(
         "locks, leases, watches, members and clients of memory: belong to their process; "
         "pass a client of a cluster, or in another process, connect again"
     )
 
 
-class Connection:
-    """Stands for the core of a client, and opens one in each process that uses it."""
+class _Closable(Protocol):
+    def is_closed(self) -> bool: ...
+    def close(self) -> object: ...
+
+
+_Core = TypeVar("_Core", bound=_Closable)
+
+
+class Connection(Generic[_Core]):
+    """A proxy for the core of a client, which opens a core in each process that uses it."""
 
     # The dictionary holds nothing but the methods of the core, so that only their first use comes to `__getattr__`.
-    __slots__ = ("__dict__", "__weakref__", "_inner", "_open_inner", "_was_closed", "on_open", "origin")
+    __slots__ = (
+        "__dict__",
+        "__weakref__",
+        "_inner",
+        "_is_stale",
+        "_open_inner",
+        "_was_closed",
+        "on_open",
+        "origin",
+    )
 
-    def __init__(self, origin: Origin, open_inner: Callable[[], Any]) -> None:
-        self.origin, self._open_inner = origin, open_inner
-        self._inner: Any = None
+    def __init__(
+        self, origin: Origin, open_inner: Callable[[], _Core], is_stale: Callable[[_Core], bool]
+    ) -> None:
+        self.origin, self._open_inner, self._is_stale = origin, open_inner, is_stale
+        self._inner: _Core | None = None
         self._was_closed = False
         #: Called before the core is opened in a process.
-        self.on_open: Callable[[], None] = lambda: None
+        self.on_open: Callable[[], object] = lambda: None
         _connections.add(self)
 
-    def opened(self) -> Any:
+    def opened(self) -> _Core:
         """Return the core of this process."""
         if self._inner is None:
             self.on_open()
-            with _opening[0]:
+            with opening[0]:
                 if self._inner is None:
                     self._inner = self._open_inner()
         return self._inner
 
     def is_closed(self) -> bool:
         """Return whether the client is closed in this process."""
-        return self._was_closed if self._inner is None else bool(self._inner.is_closed())
+        return self._was_closed if self._inner is None else self._inner.is_closed()
 
     def is_usable(self) -> bool:
         """Return whether the client is open, and not bound to an event loop that has ended."""
-        loop = vars(self._inner).get("_loop") if hasattr(self._inner, "__dict__") else None
-        return not self.is_closed() and not (loop is not None and loop.is_closed())
+        return not self.is_closed() and (self._inner is None or not self._is_stale(self._inner))
 
-    def close(self) -> Any:
+    def close(self) -> object:
         """Close the core of this process. It stays closed in processes that are forked later."""
         self._was_closed = True
         return self.opened().close()
@@ -106,7 +143,13 @@ class Connection:
         self._inner = None
         vars(self).clear()
 
-    def __getattr__(self, name: str) -> Any:
+    def leave_parent(self) -> None:
+        """Forget the parent's core in a forked child, unless it was closed."""
+        if self._inner is not None and not self._was_closed:
+            _inherited.append(self._inner)
+            self.reset()
+
+    def __getattr__(self, name: str) -> object:
         attribute = getattr(self.opened(), name)
         if callable(attribute):
             vars(self)[name] = attribute
@@ -116,17 +159,20 @@ class Connection:
         refuse_pickling(self)
 
 
+def connection_of(client: PortableClient) -> Connection[Any]:
+    """Return the core of a client that `Origin.new_client` has created."""
+    return cast("Connection[Any]", client._core)  # noqa: SLF001 - the one way to it
+
+
 def origin_of(core: object) -> Origin | None:
     """Return the origin of the client with this core; None if it cannot leave its process."""
     return core.origin if isinstance(core, Connection) else None
 
 
 def _leave_parent() -> None:
-    _opening[0] = threading.RLock()
+    opening[0] = threading.RLock()
     for connection in [*_connections]:
-        if connection._inner is not None and not connection._was_closed:
-            _inherited.append(connection._inner)
-            connection.reset()
+        connection.leave_parent()
 
 
 if hasattr(os, "register_at_fork"):

@@ -11,8 +11,8 @@ from coterie._cluster.client.holds import shown
 from coterie.exceptions import LockLostError
 
 if TYPE_CHECKING:
+    from coterie._cluster.client.mapping import KeyValue
     from coterie._cluster.client.values import Key
-    from coterie._cluster.connect.synchronous import KeyValue
 
 
 @public("coterie")

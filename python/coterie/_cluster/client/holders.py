@@ -1,4 +1,4 @@
-"""Who holds a lock or waits for it: what a client writes into its key of a lock, and how such keys are read."""
+"""The holders and waiters of locks: the labels that clients write into the keys of locks, and how to list these keys."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from coterie._cluster.client.values import Entry, LockInfo, LockKind
 
-#: The prefix of the keys of all locks. `src/cluster/store/places.rs` has their layout and the rule for who holds.
+#: The prefix of the keys of all locks. `src/cluster/store/places.rs` has their layout and the rule that chooses the holder.
 PLACES = b"\0queue/"
 #: Each `client.lease()` holds a lock whose name has this prefix.
 LEASES = b"coterie/lease/"
@@ -31,10 +31,10 @@ _LABEL = re.compile(rb"(\d{1,10}\.\d+) (\d{1,10}) (.*)")
 
 
 class Labels:
-    """Makes the values with which one client says who asks for a lock, and when.
+    """Makes the labels of one client's lock requests, which contain the time, the process and the host.
 
-    Members in format 1 have one command for locks and elections, which the core uses once they have refused the
-    later one. They take a lock with a value for an election, which would not exclude other locks after an upgrade.
+    Members in format 1 have one command for both locks and elections, and the core falls back to it. They treat a request
+    with a value as an election, which would not exclude other locks after an upgrade. So they get no labels.
     """
 
     def __init__(self) -> None:

@@ -50,7 +50,7 @@ class Holds(Generic[_H]):
         return keys[-1] if keys else None
 
     def of(self, owner: object) -> _H | None:
-        """Return the unreleased acquisition of `owner`, or else the last one, which anyone may release."""
+        """Return the unreleased acquisition of `owner`, or else the last one, because any owner may release a lock."""
         while (key := self._find(owner)) is not None:
             if (hold := self._held.get(key)) is not None:  # None: another thread has just released it
                 return hold

@@ -1,4 +1,4 @@
-"""Keys, prefixes and ranges, as the compiled client takes them."""
+"""Keys, prefixes and ranges, as a client's core takes them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 from urllib.parse import quote
 
 from coterie._cluster.client.arguments import checked_name, text
-from coterie._cluster.client.values import Key
+from coterie._cluster.client.values import Key, Value
 from coterie.exceptions import ConfigError
 
 
@@ -17,7 +17,7 @@ def home_of(kind: str, name: str) -> str:
     return f"coterie/{kind}/{quote(text('name', name), safe='')}/"
 
 
-def pairs_of(items: Mapping[Any, Any] | Iterable[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
+def pairs_of(items: Mapping[Any, Value] | Iterable[tuple[Key, Value]]) -> list[tuple[Key, Value]]:
     """Return the items of a mapping, or an iterable of pairs as a list."""
     if isinstance(items, Mapping):
         return list(items.items())
@@ -51,7 +51,7 @@ def watched_keys(prefix: Key, key: Key | None, *, exact: bool) -> tuple[Key, boo
 def range_arguments(prefix: Key, start: Key | None, end: Key | None) -> tuple[Key, Key | None, bool]:
     """Return the start of a range, its end, and whether the start is a prefix instead.
 
-    With a prefix and a start or an end, the range is what they have in common.
+    With a prefix and a start or an end, the range is their intersection.
     """
     if start is None and end is None:
         return prefix, None, True
@@ -75,8 +75,10 @@ def keys_after(
 
 def encoded(key: Key) -> bytes:
     """Return a key as bytes."""
-    key = checked_name(key, "key")
-    return key.encode() if isinstance(key, str) else key
+    if isinstance(key, str):
+        return key.encode()
+    checked_name(key, "key")
+    return key
 
 
 def prefix_end(prefix: bytes) -> bytes | None:

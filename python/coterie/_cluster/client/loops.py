@@ -1,66 +1,265 @@
-"""Backends in event loops: each blocking call runs in its own thread."""
+"""The asyncio versions of the interfaces in `cores`: their requests return awaitables.
+
+The compiled client resolves futures by itself. With a backend, each blocking call runs in its own thread.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import threading
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
-from coterie._cluster.client import threads
-from coterie._cluster.client.values import Key, Value
+from coterie import _coterie
+from coterie._cluster.client import cores, threads
+from coterie._cluster.client.values import Key, RawEvent, Value
+from coterie.exceptions import StoppedError, UnavailableError
 
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+_Batch = list[RawEvent] | None
 
-def _in_thread(call: Callable[..., Any], *arguments: Any, **named: Any) -> asyncio.Future[Any]:
-    """Run `call` in a daemon thread, and return a future of its result."""
-    loop = asyncio.get_running_loop()
-    future: asyncio.Future[Any] = loop.create_future()
-
-    def settle(result: Any, error: BaseException | None) -> None:
-        # The task may have been cancelled while the call went on.
-        if future.done():
-            return
-        if error is None:
-            future.set_result(result)
-        else:
-            future.set_exception(error)
-
-    def run() -> None:
-        result, error = None, None
-        try:
-            result = call(*arguments, **named)
-        except BaseException as raised:  # noqa: BLE001 - the future raises it
-            error = raised
-        with contextlib.suppress(RuntimeError):  # the loop has ended
-            loop.call_soon_threadsafe(settle, result, error)
-
-    threading.Thread(target=run, name="coterie-engine", daemon=True).start()
-    return future
-
-
-# The methods that change something on the server.
+# Seconds for which a closed client still receives the answers to its pending calls.
+_LINGER = 1.0
+# The requests that change something on a backend's server.
 _CHANGES = ("put", "put_many", "delete", "compare_and_swap", "transaction")
 
 
-class LoopCore:
-    """A backend with the interface of `coterie._cluster.client.tasks.ClientCore`: its methods return futures."""
+class _Request(Generic[_P, _T]):
+    """The asyncio version of a method of `cores.Core`, with the same parameters."""
 
-    def __init__(self, backend: Any, timeout: float) -> None:
-        self._backend, self._timeout = backend, timeout
-        # These do not wait, so they must not go through `__getattr__`.
-        self.trouble, self.is_closed = backend.trouble, backend.is_closed
-        # Changes that go on in their threads though their tasks were cancelled.
-        self._abandoned: set[asyncio.Future[Any]] = set()
+    def __init__(self, declaration: Callable[Concatenate[cores.Core, _P], _T]) -> None:
+        self._name = declaration.__name__
 
-    def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
-        method = getattr(self._backend, name)
-        if name in _CHANGES:
-            return lambda *arguments: self._change(method, *arguments)
-        return lambda *arguments: _in_thread(method, *arguments)
+    def __get__(self, core: _Requests, _owner: object) -> Callable[_P, Awaitable[_T]]:
+        request = core.awaitable(self._name)
+        setattr(core, self._name, request)  # so that the next access does not come here
+        return request
 
-    async def _change(self, method: Callable[..., Any], *arguments: Any) -> Any:
-        """Make a change after all that were abandoned, so that none of them replaces a later one."""
+
+class _Requests:
+    """The requests that the two cores for event loops have in common."""
+
+    get = _Request(cores.Core.get)
+    entry = _Request(cores.Core.entry)
+    range = _Request(cores.Core.range)
+    put = _Request(cores.Core.put)
+    put_many = _Request(cores.Core.put_many)
+    delete = _Request(cores.Core.delete)
+    compare_and_swap = _Request(cores.Core.compare_and_swap)
+    transaction = _Request(cores.Core.transaction)
+    compact = _Request(cores.Core.compact)
+    grant = _Request(cores.Core.grant)
+    revoke = _Request(cores.Core.revoke)
+    holder = _Request(cores.Core.holder)
+    take_item = _Request(cores.Core.take_item)
+    return_item = _Request(cores.Core.return_item)
+    held_items = _Request(cores.Core.held_items)
+    member_status = _Request(cores.Core.member_status)
+    store_status = _Request(cores.Core.store_status)
+    report = _Request(cores.Core.report)
+    disarm = _Request(cores.Core.disarm)
+    members = _Request(cores.Core.members)
+    add = _Request(cores.Core.add)
+    promote = _Request(cores.Core.promote)
+    demote = _Request(cores.Core.demote)
+    remove = _Request(cores.Core.remove)
+    transfer = _Request(cores.Core.transfer)
+
+    #: The event loop that the core is bound to, if any.
+    loop: asyncio.AbstractEventLoop | None = None
+
+    def __init__(self, blocking: cores.Core, timeout: float) -> None:
+        self.trouble, self.is_closed, self.timeout = blocking.trouble, blocking.is_closed, timeout
+
+    def awaitable(self, name: str) -> Callable[..., Awaitable[Any]]:
+        """Return the asyncio version of the blocking core's method with this name."""
+        raise NotImplementedError
+
+
+class ClientCore(_Requests):
+    """The compiled client, for one event loop."""
+
+    def __init__(self, compiled: _coterie.ClientCore, timeout: float) -> None:
+        super().__init__(compiled, timeout)
+        self.compiled = compiled
+        self._queue: _coterie.ClientQueue | None = None
+
+    def awaitable(self, name: str) -> Callable[..., Awaitable[Any]]:
+        return functools.partial(self.ask, getattr(self.compiled, name))
+
+    def ask(self, method: Callable[..., _T], *arguments: object) -> Awaitable[_T]:
+        """Call a compiled method, whose last argument is the timeout, and return a future of its answer."""
+        loop = asyncio.get_running_loop()
+        if loop is not self.loop or self._queue is None:
+            self.expect()
+        # `expect` is inlined, because a busy event loop spends most of its time here.
+        future = loop.create_future()
+        method(*arguments[:-1], (arguments[-1], self._queue, future))
+        return future
+
+    def expect(self) -> tuple[_coterie.ClientQueue, asyncio.Future[Any]]:
+        """Return the destination of an answer: the queue of the running event loop, and a new future."""
+        loop = asyncio.get_running_loop()
+        # The loop is chosen at the first request, because `connect` may be called before any loop runs.
+        if loop is not self.loop:
+            self._enter(loop)
+        if self._queue is None:
+            raise StoppedError("stopped: the client is closed")
+        return self._queue, loop.create_future()
+
+    def _enter(self, loop: asyncio.AbstractEventLoop) -> None:
+        if self.loop is not None:
+            raise RuntimeError(
+                "this client belongs to another event loop; connect in each loop that needs one"
+            )
+        self.loop, self._queue = loop, _coterie.ClientQueue()
+        # Answers come through a pipe. `call_soon_threadsafe` would make the client's thread wait for the GIL,
+        # and that thread must renew leases in time.
+        loop.add_reader(self._queue.fileno(), self._queue.resolve)
+
+    async def acquire(
+        self,
+        name: Key,
+        value: Value,
+        ttl: float,
+        wait: float | None,
+        timeout: float,
+        *,
+        purpose: str = "lock",
+    ) -> _CompiledHold | None:
+        """Acquire a lock, or return None after `wait` seconds. A canceled task has left the lock's queue."""
+        to = self.expect()
+        future = to[1]
+        queueing = self.compiled.acquire(name, value, ttl, wait, (timeout, *to), purpose=purpose)
+        try:
+            if wait is not None and wait > 0:
+                # Unlike `wait_for`, this leaves the future alone when the time is up. If it is too late to
+                # leave the queue, the result is on its way, and must not be dropped.
+                done, _ = await asyncio.wait([future], timeout=wait)
+                if not done and queueing.cancel():
+                    return None
+            hold: _coterie.ClientHold | None = await future
+        except asyncio.CancelledError:
+            queueing.cancel()
+            future.cancel()  # or it would keep a lock that is on its way, as long as the exception lives
+            if future.done() and not future.cancelled() and future.exception() is None:
+                # The lock was granted just before the cancellation.
+                hold = future.result()
+                if hold is not None:
+                    hold.release((timeout, *self.expect()))
+            raise
+        return None if hold is None else _CompiledHold(self, hold)
+
+    def watch(self, key: Key, is_prefix: bool, start: int | None, previous: bool) -> _CompiledWatch:
+        return _CompiledWatch(self, self.compiled.watch(key, is_prefix, start, previous))
+
+    def watch_queue(self, name: Key, start: int | None) -> _CompiledWatch:
+        return _CompiledWatch(self, self.compiled.watch_queue(name, start))
+
+    async def close(self) -> None:
+        """Close the client. No further calls are accepted."""
+        with contextlib.suppress(StoppedError):
+            to = self.expect()
+            self.compiled.close(to)
+            await to[1]
+        if self.loop is not None and self._queue is not None and not self.loop.is_closed():
+            # Pending calls get their answers a moment after `close` gets its own.
+            self.loop.call_later(_LINGER, self.loop.remove_reader, self._queue.fileno())
+        self._queue = None
+
+
+class _CompiledHold:
+    def __init__(self, core: ClientCore, compiled: _coterie.ClientHold) -> None:
+        self._core, self._compiled = core, compiled
+        self.token, self.key, self.lease = compiled.token, compiled.key, compiled.lease
+        self.is_lost = compiled.is_lost
+        self._loss: asyncio.Future[bool] | None = None
+
+    def release(self, timeout: float) -> Awaitable[bool | None]:
+        return self._core.ask(self._compiled.release, timeout)
+
+    def lost(self) -> asyncio.Future[bool]:
+        """Return a future that is done when the lock is lost."""
+        to = self._core.expect()
+        self._compiled.wait_lost(None, to)
+        return to[1]
+
+    async def wait_lost(self, timeout: float | None) -> bool:
+        # All waits share one future, because the compiled client keeps each future until the lock is lost.
+        if self._loss is None:
+            self._loss = self.lost()
+        done, _ = await asyncio.wait([self._loss], timeout=timeout)
+        # The clock is checked too, because the thread that reports a loss may not have run yet.
+        return bool(done) or self.is_lost()
+
+
+class _CompiledWatch:
+    def __init__(self, core: ClientCore, compiled: _coterie.ClientWatch) -> None:
+        self._core, self._compiled = core, compiled
+        # The future of a batch that was requested and not yet read.
+        self._late: asyncio.Future[_Batch] | None = None
+
+    @property
+    def next_revision(self) -> int | None:
+        return self._compiled.next_revision
+
+    async def begun(self) -> None:
+        to = self._core.expect()
+        self._compiled.begun(to)
+        try:
+            await asyncio.wait_for(to[1], self._core.timeout)
+        except TimeoutError:
+            raise UnavailableError("the watch could not start in time: no quorum answered") from None
+
+    async def next(self, timeout: float | None) -> _Batch:
+        future = self._late
+        if future is None:
+            to = self._core.expect()
+            self._late = future = to[1]
+            self._compiled.next(None, to)
+        try:
+            done, _ = await asyncio.wait([future], timeout=timeout)
+            if not done:
+                # If it is too late to cancel, a batch is on its way, and dropping it would lose its events.
+                if self._compiled.cancel():
+                    self._late = None
+                    return []
+                await asyncio.wait([future])
+        except asyncio.CancelledError:
+            if self._compiled.cancel():
+                self._late = None
+            # Retrieve a late error, which asyncio would otherwise log if the event loop ends now.
+            future.add_done_callback(lambda late: late.cancelled() or late.exception())
+            raise  # a batch that is already on its way stays in `_late`, for the next call
+        self._late = None
+        return future.result()
+
+    def close(self) -> None:
+        self._compiled.close()
+
+
+class BackendCore(_Requests):
+    """A backend, for event loops."""
+
+    def __init__(self, backend: cores.StoppableCore, timeout: float) -> None:
+        super().__init__(backend, timeout)
+        self._backend = backend
+        # The changes that continue in their threads although their tasks were canceled.
+        self._abandoned: set[asyncio.Future[object]] = set()
+
+    def awaitable(self, name: str) -> Callable[..., Awaitable[object]]:
+        return functools.partial(
+            self._change if name in _CHANGES else _in_thread, getattr(self._backend, name)
+        )
+
+    def close(self) -> Awaitable[None]:
+        return _in_thread(self._backend.close)
+
+    async def _change(self, method: Callable[..., object], *arguments: object) -> object:
+        """Make a change after all abandoned ones have ended, so that none of them overwrites it."""
         while self._abandoned:
             await asyncio.wait(self._abandoned)
         change = _in_thread(method, *arguments)
@@ -74,7 +273,7 @@ class LoopCore:
                 change.add_done_callback(self._forget)
             raise
 
-    def _forget(self, change: asyncio.Future[Any]) -> None:
+    def _forget(self, change: asyncio.Future[object]) -> None:
         self._abandoned.discard(change)
         if not change.cancelled():
             change.exception()  # nobody waits for it
@@ -88,18 +287,18 @@ class LoopCore:
         timeout: float,
         *,
         purpose: str = "lock",
-    ) -> _LoopHold | None:
-        """Acquire a lock, or return None after `wait` seconds. A cancelled task soon leaves the queue."""
+    ) -> _BackendHold | None:
+        """Acquire a lock, or return None after `wait` seconds. A canceled task soon leaves the queue."""
         stop = threading.Event()
 
-        def acquire() -> Any:
+        def acquire() -> cores.Hold | None:
             hold = self._backend.acquire(name, value, ttl, wait, timeout, purpose=purpose, stop=stop)
             if hold is not None and stop.is_set():
                 hold.release(timeout)  # the lock was granted just before the cancellation
                 return None
             return hold
 
-        def give_back(done: asyncio.Future[Any]) -> None:
+        def give_back(done: asyncio.Future[cores.Hold | None]) -> None:
             if done.exception() is None and (late := done.result()) is not None:
                 _in_thread(late.release, timeout)
 
@@ -111,63 +310,54 @@ class LoopCore:
             # The thread may have looked at `stop` just before it was set, and still return the lock.
             acquiring.add_done_callback(give_back)
             raise
-        return None if hold is None else _LoopHold(hold)
+        return None if hold is None else _BackendHold(hold)
 
-    def watch(self, key: Key, is_prefix: bool, start: int | None, previous: bool) -> _LoopWatch:
-        """Return a watch of keys."""
+    def watch(self, key: Key, is_prefix: bool, start: int | None, previous: bool) -> _BackendWatch:
 
-        def begin() -> Any:
-            first = threads.first_revision(self._backend, start, self._timeout)
+        def begin() -> cores.WatchCore:
+            first = threads.first_revision(self._backend, start, self.timeout)
             return self._backend.watch(key, is_prefix, first, previous)
 
-        return _LoopWatch(begin, start)
+        return _BackendWatch(begin, start)
 
-    def watch_queue(self, name: Key, start: int | None) -> _LoopWatch:
-        """Return a watch of an election's leader."""
-        return _LoopWatch(lambda: self._backend.watch_queue(name, start), start)
+    def watch_queue(self, name: Key, start: int | None) -> _BackendWatch:
+        return _BackendWatch(lambda: self._backend.watch_queue(name, start), start)
 
 
-class _LoopHold:
-    """One acquisition of a lock, like `coterie._cluster.client.tasks.ClientHold`."""
-
-    def __init__(self, hold: Any) -> None:
+class _BackendHold:
+    def __init__(self, hold: cores.Hold) -> None:
         self._hold = hold
         self.token, self.key, self.lease = hold.token, hold.key, hold.lease
         self.is_lost = hold.is_lost
 
     def release(self, timeout: float) -> Awaitable[bool | None]:
-        """Release the lock, and return whether it was held until then."""
         return _in_thread(self._hold.release, timeout)
 
-    def lost(self) -> asyncio.Future[Any]:
+    def lost(self) -> asyncio.Future[bool]:
         """Return a future that is done when the lock is lost or released."""
         return _in_thread(self._hold.wait_lost, None)
 
     def wait_lost(self, timeout: float | None) -> Awaitable[bool]:
-        """Wait until the lock is lost, for at most `timeout` seconds, and return whether it is lost."""
         return _in_thread(self._hold.wait_lost, timeout)
 
 
-class _LoopWatch:
-    """A watch, like `coterie._cluster.client.tasks.ClientWatch`. It begins when a task first waits for it."""
+class _BackendWatch:
+    """A watch that begins when a task first waits for it."""
 
-    def __init__(self, begin: Callable[[], Any], start: int | None) -> None:
+    def __init__(self, begin: Callable[[], cores.WatchCore], start: int | None) -> None:
         self._begin, self._start = begin, start
-        self._watch: Any = None
+        self._watch: cores.WatchCore | None = None
         self._is_closed = False
-        # A cancelled task leaves its thread behind, which must not begin a second watch beside the next task's.
+        # A canceled task leaves its thread behind, which must not begin a second watch beside the next task's.
         self._beginning = threading.Lock()
         # The future of a batch that was requested and not yet read.
-        self._late: asyncio.Future[Any] | None = None
+        self._late: asyncio.Future[_Batch] | None = None
 
     @property
     def next_revision(self) -> int | None:
-        """The revision from which a new watch would miss no event; None while it is unknown."""
-        revision: int | None = self._start if self._watch is None else self._watch.next_revision
-        return revision
+        return self._start if self._watch is None else self._watch.next_revision
 
     async def begun(self) -> None:
-        """Begin the watch, and wait until its first revision is known."""
         if self._watch is None and not self._is_closed:
             await _in_thread(self._begin_once)
 
@@ -179,10 +369,9 @@ class _LoopWatch:
         if self._is_closed:
             self._watch.close()
 
-    async def next(self, timeout: float | None) -> Any:
-        """Return the next batch of events; an empty list after `timeout`; None when the watch was closed."""
+    async def next(self, timeout: float | None) -> _Batch:
         await self.begun()
-        if self._is_closed:
+        if self._is_closed or self._watch is None:
             return None
         # The thread waits without a limit, and outlasts this call. Its batch then goes to the next call.
         if self._late is None:
@@ -194,7 +383,32 @@ class _LoopWatch:
         return late.result()
 
     def close(self) -> None:
-        """End the watch."""
         self._is_closed = True
         if self._watch is not None:
             self._watch.close()
+
+
+def _in_thread(call: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs) -> asyncio.Future[_T]:
+    """Run `call` in a daemon thread, and return a future of its result."""
+    loop = asyncio.get_running_loop()
+    future: asyncio.Future[_T] = loop.create_future()
+
+    def settle(set_outcome: Callable[[], None]) -> None:
+        if not future.done():  # the task may have been canceled during the call
+            set_outcome()
+
+    def run() -> None:
+        try:
+            set_outcome = functools.partial(future.set_result, call(*arguments, **named))
+        except BaseException as error:  # noqa: BLE001 - the future raises it
+            set_outcome = functools.partial(future.set_exception, error)
+        with contextlib.suppress(RuntimeError):  # the loop has ended
+            loop.call_soon_threadsafe(settle, set_outcome)
+
+    threading.Thread(target=run, name="coterie-engine", daemon=True).start()
+    return future
+
+
+Core = ClientCore | BackendCore
+Hold = _CompiledHold | _BackendHold
+WatchCore = _CompiledWatch | _BackendWatch

@@ -10,7 +10,7 @@ from coterie._cluster.client.keys import pairs_of
 from coterie._cluster.client.synchronous import keyvalue
 from coterie._cluster.client.values import Key, Value
 
-_MISSING: Any = object()
+_MISSING = object()
 
 
 @public("coterie.client")
@@ -55,7 +55,7 @@ class KeyValue(keyvalue.KeyValue):
         """Set many keys, as `put_many` does."""
         self.put_many([*pairs_of(items), *more.items()])
 
-    def pop(self, key: Key, default: Any = _MISSING) -> Any:
+    def pop(self, key: Key, default: object = _MISSING) -> Any:
         """Delete a key and return its value. Only one client can pop the same value."""
         # The swap fails if another client has set or popped the key since the read.
         while (entry := self.entry(key)) is not None:

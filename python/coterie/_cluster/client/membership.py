@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
 from coterie._cluster.client.values import MemberInfo
 from coterie.exceptions import ConfigError, NotLeaderError, RequestError
 
 #: How a member is given: by its name, by its id (a number, or hexadecimal text), or as a `MemberInfo`.
 MemberName: TypeAlias = str | int | MemberInfo
+#: The methods of a client's core that change the membership.
+Change: TypeAlias = Literal["add", "promote", "demote", "remove", "transfer"]
 
 #: Seconds between two attempts, while a leader is elected or an observer catches up.
 RETRY_INTERVAL = 0.01
@@ -62,7 +64,7 @@ class Retries:
         if type(refusal) not in (NotLeaderError, RequestError, ConfigError):
             return True
         # The member that was asked may not have heard of a name that was added a moment ago.
-        is_of_a_moment = isinstance(refusal, ConfigError) or (
+        is_short_lived = isinstance(refusal, ConfigError) or (
             self._settles and not isinstance(refusal, NotLeaderError)
         )
-        return time.monotonic() > (self._settled if is_of_a_moment else self._until)
+        return time.monotonic() > (self._settled if is_short_lived else self._until)

@@ -12,9 +12,9 @@ from coterie._cluster.client.values import Key
 from coterie.exceptions import ConfigError
 
 ROLES_KEY = b"\0queue/roles"
-#: The number of a first record with which a member's report has none.
+#: As the number of the first log record to report, this asks a member for no records.
 NO_RECORDS = (1 << 64) - 1
-#: What the error says if a member's release has no reports.
+#: Part of the error message from a member whose release has no reports.
 NO_REPORT = "does not understand the request"
 
 #: One prefix, or several.
@@ -29,7 +29,7 @@ _NAME_MAX = 64
 
 @public("coterie.client")
 class Rights(NamedTuple):
-    """What a user may do while roles are on.
+    """The permissions of a user while roles are enabled.
 
     Attributes
     ----------

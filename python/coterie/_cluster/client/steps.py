@@ -6,11 +6,10 @@ from typing import Any, Literal, Self
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import whole_number
+from coterie._cluster.client.cores import Compare, Step, TransactionReply
 from coterie._cluster.client.keys import chosen_keys
 from coterie._cluster.client.values import Entry, Key, TransactionResult, Value
 from coterie.exceptions import ConfigError
-
-_Step = tuple[str, Key, Any]
 
 
 @public("coterie.client")
@@ -28,7 +27,7 @@ class Steps:
     """
 
     def __init__(self) -> None:
-        self._steps: list[_Step] = []
+        self._steps: list[Step] = []
 
     def put(self, key: Key, value: Value) -> Self:
         """Set a key."""
@@ -45,14 +44,19 @@ class Steps:
         self._steps.append(("get", key, False))
         return self
 
+    @staticmethod
+    def _list(steps: Steps) -> list[Step]:
+        return steps._steps
+
 
 class Conditional(Steps):
     """Steps with conditions, and with other steps for when the conditions do not hold."""
 
     def __init__(self) -> None:
         super().__init__()
-        self._compares: list[tuple[str, str, Key, bool, Any]] = []
+        self._compares: list[Compare] = []
         self._otherwise = Steps()
+        self._otherwise_steps = self._list(self._otherwise)
 
     def require(
         self,
@@ -108,16 +112,13 @@ class Conditional(Steps):
         """The steps to do when the conditions do not hold."""
         return self._otherwise
 
-    def _arguments(self) -> tuple[Any, Any, Any]:
-        return self._compares, self._steps, self._otherwise._steps
-
-    def _result(self, reply: tuple[bool, list[Any], int]) -> TransactionResult:
-        succeeded, results, revision = reply
-        steps = self._steps if succeeded else self._otherwise._steps
-        shown: list[Entry | int | None] = []
-        for (kind, _, _), result in zip(steps, results, strict=True):
+    def _result(self, reply: TransactionReply) -> TransactionResult:
+        succeeded, raw_results, revision = reply
+        steps = self._steps if succeeded else self._otherwise_steps
+        results: list[Entry | int | None] = []
+        for (kind, _, _), result in zip(steps, raw_results, strict=True):
             if kind == "get":
-                shown.append(Entry(*result[0]) if result else None)
+                results.append(Entry(*result[0]) if result else None)
             else:
-                shown.append(result)
-        return TransactionResult(succeeded, shown, revision)
+                results.append(result)
+        return TransactionResult(succeeded, results, revision)

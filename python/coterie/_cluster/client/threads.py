@@ -6,45 +6,37 @@ import atexit
 import contextlib
 import functools
 import os
+import threading
+import time
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
-from threading import Condition, Lock as Mutex, Thread, get_ident as owner
-from time import sleep
-from typing import Any, Final
+from threading import Thread
+from typing import Final, Generic, TypeVar, TypeVarTuple
 
+from coterie._cluster.client.cores import PRESENT, Core, Hold
 from coterie._cluster.client.greenlets import beside_greenlets
-from coterie._coterie import ClientCore, ClientHold, ClientWatch
 from coterie.exceptions import CoterieError
 
-__all__ = [
-    "OPERATORS_WAIT",
-    "PRESENT",
-    "ClientCore",
-    "ClientHold",
-    "ClientWatch",
-    "Condition",
-    "Mutex",
-    "Reply",
-    "Scopes",
-    "adapt_core",
-    "at_loop_end",
-    "first_revision",
-    "is_shutdown",
-    "owner",
-    "run_beside",
-    "run_later",
-    "sleep",
-]
+_T = TypeVar("_T")
+_Ts = TypeVarTuple("_Ts")
 
-#: Arguments of a minimal range request, whose answer contains the present revision.
-PRESENT = ("", None, True, 1, False, True, False, None)
+Condition = threading.Condition
+Mutex = threading.Lock
+owner, sleep = threading.get_ident, time.sleep
 #: Whether an operator such as ``x[key] = value`` can wait for the cluster.
 OPERATORS_WAIT: Final = True
+# Seconds that an exiting program waits for each background thread.
+_JOIN_TIMEOUT = 1.0
 
 
-def adapt_core(core: ClientCore, _timeout: float) -> ClientCore:
+def adapt_core(core: Core, _timeout: float) -> Core:
     """Return a core whose methods block only their caller, also if that is a greenlet."""
     return beside_greenlets(core)
+
+
+def has_loop_ended(_core: Core) -> bool:
+    """Return False: a client for threads belongs to no event loop."""
+    return False
 
 
 def at_loop_end(_method: object) -> object:
@@ -52,15 +44,12 @@ def at_loop_end(_method: object) -> object:
     return None
 
 
-def first_revision(core: ClientCore, start: int | None, timeout: float) -> int:
+def first_revision(core: Core, start: int | None, timeout: float) -> int:
     """Return the first revision of a watch: `start`, or else the revision after the present one.
 
     The present revision is read at once, so that the watch sees every change after this call, by any client.
     """
-    if start is not None:
-        return start
-    present: int = core.range(*PRESENT, timeout)[3]
-    return present + 1
+    return core.range(*PRESENT, timeout)[3] + 1 if start is None else start
 
 
 def is_shutdown(error: BaseException) -> bool:
@@ -73,9 +62,9 @@ def is_shutdown(error: BaseException) -> bool:
 
 
 class Scopes:
-    """Does nothing: threads cannot be cancelled, so a ``with`` of a lock goes on when the lock is lost."""
+    """Does nothing: threads cannot be canceled, so a ``with`` of a lock goes on when the lock is lost."""
 
-    def enter(self, _hold: ClientHold) -> None:
+    def enter(self, _hold: Hold) -> None:
         """Do nothing."""
 
     def leave(self, _kind: type[BaseException] | None) -> bool:
@@ -83,17 +72,17 @@ class Scopes:
         return False
 
 
-class Reply:
+class Reply(Generic[_T]):
     """A value that another thread gives once."""
 
     def __init__(self) -> None:
-        self._queue: SimpleQueue[Any] = SimpleQueue()
+        self._queue: SimpleQueue[_T] = SimpleQueue()
 
-    def give(self, value: Any) -> None:
+    def give(self, value: _T) -> None:
         """Give the value to the thread that waits for it."""
         self._queue.put(value)
 
-    def take(self, timeout: float) -> Any:
+    def take(self, timeout: float) -> _T:
         """Wait for the value, and return it; raise `TimeoutError` after `timeout` seconds."""
         try:
             return self._queue.get(timeout=timeout)
@@ -101,20 +90,15 @@ class Reply:
             raise TimeoutError from None
 
 
-# Threads that may be waiting in compiled code, and the functions that end their waiting.
-_beside: dict[Thread, Callable[[], None] | None] = {}
+# The background threads, which may be waiting in compiled code, and the functions that end their waiting.
+_spawned: dict[Thread, Callable[[], None] | None] = {}
+_is_exiting = [False]
 
 
-# Seconds that the end of the program waits for each of them.
-_JOIN_TIMEOUT = 1.0
-# Whether the program ends.
-_ends = [False]
+def spawn(function: Callable[[*_Ts], None], *arguments: *_Ts, end: Callable[[], None] | None = None) -> None:
+    """Run a function in a background thread. If it may wait long, `end` makes it return when the program exits.
 
-
-def run_beside(function: Callable[..., None], *arguments: Any, end: Callable[[], None] | None = None) -> None:
-    """Run a function in a thread of its own. At the end of the program, `end` makes it return if it may wait long.
-
-    Nobody waits for its errors: those of Coterie are dropped, because the client may be closed at any time.
+    Coterie's errors in the thread are dropped, because the client may be closed at any time.
     """
 
     def run() -> None:
@@ -122,24 +106,34 @@ def run_beside(function: Callable[..., None], *arguments: Any, end: Callable[[],
             with contextlib.suppress(CoterieError):
                 function(*arguments)
         finally:
-            _beside.pop(thread, None)
+            _spawned.pop(thread, None)
 
-    if _ends[0]:
+    if _is_exiting[0]:
         raise RuntimeError("the program ends: a new thread would never begin")
     thread = Thread(target=run, name="coterie-follower", daemon=True)
     # Before the start, or a thread that ends at once would remove its entry before it is there.
-    _beside[thread] = end
+    _spawned[thread] = end
     thread.start()
+
+
+def try_spawn(
+    function: Callable[[*_Ts], None], *arguments: *_Ts, end: Callable[[], None] | None = None
+) -> bool:
+    """Call `spawn`, and return True; return False if no thread can start, as when the program is exiting."""
+    with contextlib.suppress(RuntimeError):
+        spawn(function, *arguments, end=end)
+        return True
+    return False
 
 
 def run_later(
     delay: float, function: Callable[[], None], is_progressing: Callable[[], bool]
 ) -> Callable[[], None]:
-    """Run a function in a thread after `delay` seconds, or earlier if the program ends. Return what ends the delay.
+    """Run a function in a thread after `delay` seconds, or earlier if the program ends. Return a function that ends the delay.
 
     The end of the program waits for the function as long as it is progressing.
     """
-    reply = Reply()
+    reply = Reply[None]()
 
     def run() -> None:
         with contextlib.suppress(TimeoutError):
@@ -147,16 +141,18 @@ def run_later(
         function()
 
     _register_end_of_delays()
-    end = _EndOfDelay(reply.give, None)
-    end.is_progressing = is_progressing
-    run_beside(run, end=end)
+    spawn(run, end=(end := _EndOfDelay(reply, is_progressing)))
     return end
 
 
-class _EndOfDelay(functools.partial[None]):
-    """Marks the threads of `run_later`."""
+class _EndOfDelay:
+    """Ends the delay of a thread of `run_later` when it is called."""
 
-    is_progressing: Callable[[], bool]
+    def __init__(self, reply: Reply[None], is_progressing: Callable[[], bool]) -> None:
+        self._reply, self.is_progressing = reply, is_progressing
+
+    def __call__(self) -> None:
+        self._reply.give(None)
 
 
 @functools.cache
@@ -166,7 +162,7 @@ def _register_end_of_delays() -> None:
 
 
 def _end_delays() -> None:
-    for thread, end in [*_beside.items()]:
+    for thread, end in [*_spawned.items()]:
         if isinstance(end, _EndOfDelay):
             end()
             _join(thread)
@@ -174,11 +170,11 @@ def _end_delays() -> None:
                 _join(thread)
 
 
-def _end_beside() -> None:
-    _ends[0] = True
+def _end_spawned() -> None:
+    _is_exiting[0] = True
     # Python would end these threads inside compiled code, which aborts the process.
     # The latest first, because it may need the events that an earlier one reads.
-    for thread, end in reversed([*_beside.items()]):
+    for thread, end in reversed([*_spawned.items()]):
         if end is not None:
             end()
         _join(thread)
@@ -190,6 +186,6 @@ def _join(thread: Thread) -> None:
         thread.join(_JOIN_TIMEOUT)
 
 
-atexit.register(_end_beside)
+atexit.register(_end_spawned)
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_beside.clear)
+    os.register_at_fork(after_in_child=_spawned.clear)

@@ -11,8 +11,19 @@ from coterie._base.exports import public
 Key: TypeAlias = str | bytes
 #: A value. Text is encoded as UTF-8.
 Value: TypeAlias = bytes | bytearray | memoryview | str
-#: What a client asks for under a name.
+#: The kind of lock that a client has requested.
 LockKind: TypeAlias = Literal["lock", "reader", "writer", "semaphore", "election"]
+
+# A client's core returns plain tuples, which are faster to create than named ones.
+#: The fields of an `Entry`.
+RawEntry: TypeAlias = tuple[bytes, bytes, int, int, int, int]
+#: Whether a key was set, its entry, and its previous entry.
+RawEvent: TypeAlias = tuple[bool, RawEntry, RawEntry | None]
+#: The term, its leader, and the id, name, address and vote of each member.
+MemberList: TypeAlias = tuple[int, int | None, list[tuple[int, str, str, int | None]]]
+#: The statuses of a member and of its store. `status_of` names their fields.
+MemberStatus: TypeAlias = tuple[int, int, str, str, int, int | None, tuple[int, int, int, int]]
+StoreStatus: TypeAlias = tuple[int, int, int, int, int, bool, int]
 
 
 @public("coterie.client")
@@ -134,7 +145,7 @@ class LockInfo(NamedTuple):
     name : bytes
         The lock's name.
     kind : {"lock", "reader", "writer", "semaphore", "election"}
-        What the client has asked for.
+        The kind of lock that the client has requested.
     holds : bool
         Whether the client holds the lock. Otherwise it waits.
     token : int
@@ -174,7 +185,7 @@ class Leader(NamedTuple):
     Attributes
     ----------
     value : bytes
-        What the leader publishes about itself: the `value` given to `Election.campaign`.
+        The leader's description of itself: the `value` given to `Election.campaign`.
     term : int
         The leader's fencing token: greater than the term of any earlier leader.
     key : bytes
@@ -320,21 +331,21 @@ class TransactionResult(NamedTuple):
         return self.succeeded
 
 
-def events_of(batch: list[tuple[bool, tuple[bytes, bytes, int, int, int, int], object]]) -> list[Event]:
-    """Return a batch of events from the compiled client as `Event` objects."""
+def events_of(batch: list[RawEvent]) -> list[Event]:
+    """Return a batch of events from a core as `Event` objects."""
     return [
-        Event("put" if put else "delete", Entry(*entry), None if previous is None else Entry(*previous))  # type: ignore[misc]
+        Event("put" if put else "delete", Entry(*entry), None if previous is None else Entry(*previous))
         for put, entry, previous in batch
     ]
 
 
-def leader_of(holder: tuple[bytes, bytes, int, int, int, int] | None) -> Leader | None:
+def leader_of(holder: RawEntry | None) -> Leader | None:
     """Return the holder of an election's oldest key as a `Leader`; None if there is none."""
     entry = holder and Entry(*holder)
     return entry and Leader(entry.value, entry.create_revision, entry.key)
 
 
-def status_of(member: tuple, store: tuple) -> Status:  # type: ignore[type-arg]
+def status_of(member: MemberStatus, store: StoreStatus) -> Status:
     """Return the `Status` for the reports of a member and of its store."""
     cluster, id, name, role, term, leader, (last, commit, applied, pending) = member
     revision, compacted, keys, leases, weight, alarm, _digest = store
@@ -344,7 +355,7 @@ def status_of(member: tuple, store: tuple) -> Status:  # type: ignore[type-arg]
     )  # fmt: skip
 
 
-def members_of(reply: tuple) -> list[MemberInfo]:  # type: ignore[type-arg]
+def members_of(reply: MemberList) -> list[MemberInfo]:
     """Return the members from one member's report as `MemberInfo` objects."""
     _term, leader, members = reply
     return [MemberInfo(id, name, address, vote, id == leader) for id, name, address, vote in members]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import re
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -69,9 +70,9 @@ def cluster_url() -> str:
     return url
 
 
-def completed(url: str, **options: Any) -> dict[str, Any]:
+def completed(url: str, **options: object) -> dict[str, Any]:
     """Return the options for a client of `url`, with omitted options filled in from the environment."""
-    readers: dict[str, Any] = {"timeout": _seconds, "grace": _seconds, "tls": _tls}
+    readers: dict[str, Callable[[str], object]] = {"timeout": _seconds, "grace": _seconds, "tls": _tls}
     # Other servers never get the cluster's secret.
     if url.startswith("coterie:"):
         readers |= {"cluster": variable, "secret": lambda name: secret_in(f"COTERIE_{name}")}

@@ -7,28 +7,34 @@ import os
 import re
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Literal, cast
+from typing import Any, Literal, NamedTuple
 
 from coterie import _coterie
 from coterie._base.address import Address, wrong_address
 from coterie._cluster.client.arguments import File, certificates, seconds, secret_source, text
 from coterie._cluster.client.connections import refuse_pickling
+from coterie._cluster.client.cores import Capabilities, StoppableCore
 from coterie._cluster.connect.environment import SecretLines
 from coterie.exceptions import ConfigError
 
 _FORM = "coterie://host:port,host:port"
 _LOOPBACK = re.compile(r"(localhost|127\.[\d.]+|\[::1\]):\d+")
-# Modules and classes of the other backends, by scheme. They are imported on first use.
-_BACKENDS = {
-    "etcd": ("coterie._cluster.backends.etcd.locks", "EtcdCore"),
-    "etcds": ("coterie._cluster.backends.etcd.locks", "EtcdCore"),
-    "file": ("coterie._cluster.backends.files", "FilesCore"),
-    "redis": ("coterie._cluster.backends.redis.locks", "RedisCore"),
-    "rediss": ("coterie._cluster.backends.redis.locks", "RedisCore"),
-    "shm": ("coterie._cluster.backends.files", "FilesCore"),
-    "zookeeper": ("coterie._cluster.backends.zookeeper.locks", "ZookeeperCore"),
-    "zookeepers": ("coterie._cluster.backends.zookeeper.locks", "ZookeeperCore"),
-}
+
+
+class _Backend(NamedTuple):
+    """Describes a backend without importing it."""
+
+    module: str
+    class_name: str
+    has_leases: bool = False
+
+
+_ETCD = _Backend("etcd.locks", "EtcdCore", has_leases=True)
+_FILES = _Backend("files", "FilesCore")
+_REDIS = _Backend("redis.locks", "RedisCore")
+_ZOOKEEPER = _Backend("zookeeper.locks", "ZookeeperCore")
+_BACKENDS = {"etcd": _ETCD, "file": _FILES, "redis": _REDIS, "shm": _FILES, "zookeeper": _ZOOKEEPER}
+_BACKENDS |= {"etcds": _ETCD, "rediss": _REDIS, "zookeepers": _ZOOKEEPER}
 # The schemes that support TLS.
 _ENCRYPTED = ("coterie", "etcds", "rediss", "zookeepers")
 
@@ -48,7 +54,7 @@ def open_core(
     *,
     waits: bool = True,
     stays: bool = False,
-) -> _coterie.ClientCore:
+) -> _coterie.ClientCore | StoppableCore:
     """Return the core of a client for `url`.
 
     With `waits` false, calls fail at once when no member is reachable, instead of waiting for one. With `stays`, the
@@ -68,11 +74,11 @@ def open_core(
             raise ConfigError(
                 f"{scheme}:// does not use TLS: tls= can be used only with {', '.join(_ENCRYPTED)}"
             )
-        module, name = _BACKENDS[scheme]
-        # The class implements the methods that the backend supports, and refuses the others.
-        kind = getattr(import_module(module), name)
+        backend = _BACKENDS[scheme]
+        kind = getattr(import_module(f"coterie._cluster.backends.{backend.module}"), backend.class_name)
         copyreg.pickle(kind, refuse_pickling)
-        return cast("_coterie.ClientCore", kind(str(url), timeout, tls))
+        core: StoppableCore = kind(str(url), timeout, tls)
+        return core
     if scheme == "memory" and colon:
         return _coterie.ClientCore.memory(rest or None, grace)
     if scheme == "coterie" and rest.startswith("//"):
@@ -85,9 +91,10 @@ def open_core(
 def anchored(options: dict[str, Any]) -> dict[str, Any]:
     """Return a client's options with absolute paths, so that they stay valid in another working directory."""
 
-    def anchor(file: Any) -> Any:
-        is_path = isinstance(file, (str, os.PathLike)) and not isinstance(file, SecretLines)
-        return str(Path(file).absolute()) if is_path else file
+    def anchor(file: object) -> object:
+        if isinstance(file, (str, os.PathLike)) and not isinstance(file, SecretLines):
+            return str(Path(file).absolute())
+        return file
 
     tls = certificates(options["tls"])
     return options | {
@@ -96,9 +103,12 @@ def anchored(options: dict[str, Any]) -> dict[str, Any]:
     }
 
 
-def is_backend(url: str) -> bool:
-    """Return whether `url` names another backend than Coterie's members."""
-    return str(url).partition(":")[0] in _BACKENDS
+def capabilities_of(url: str) -> Capabilities:
+    """Return the capabilities of the core for an address."""
+    scheme = str(url).partition(":")[0]
+    if scheme in _BACKENDS:
+        return Capabilities(scheme, has_leases=_BACKENDS[scheme].has_leases)
+    return Capabilities(scheme, has_leases=True, has_members=True, is_in_memory=scheme == "memory")
 
 
 def leaves_machine(url: str) -> bool:

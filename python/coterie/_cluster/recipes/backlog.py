@@ -13,19 +13,20 @@ import time
 import uuid
 from collections.abc import Iterable
 from math import inf, isfinite
-from typing import Any, Literal, NamedTuple, cast
+from typing import NamedTuple, TypeVar
 
 from coterie._cluster.client.arguments import refused, seconds, text, whole_number
+from coterie._cluster.client.cores import Compare, OfferKind, Step
 from coterie._cluster.client.keys import home_of
-from coterie._cluster.client.values import Entry, Value
+from coterie._cluster.client.values import Entries, Entry, Event, RawEntry, RawEvent, Value
+from coterie._cluster.recipes.copies import View
 from coterie.exceptions import QuotaError, RequestError
 
-#: A step of a transaction, as a client's core takes it.
-Step = tuple[str, bytes, Any]
+_Row = TypeVar("_Row", "StoredItem", tuple[float, bytes])
 
 #: A request may have 1.5 MiB. One that writes an item has its value, several keys, and these bytes at most.
 REQUEST_MAX, REQUEST_OVERHEAD = 3 << 19, 1024
-# The most characters of the reason of a failure.
+# The maximum length of a failure's reason, in characters.
 _REASON_MAX = 300
 
 
@@ -49,8 +50,8 @@ class StoredItem(NamedTuple):
     value: bytes
 
     @classmethod
-    def of(cls, entry: Entry) -> StoredItem:
-        """Return the item that a key holds. The entry may be the plain tuple of a client's core."""
+    def of(cls, entry: RawEntry) -> StoredItem:
+        """Return the item that a key holds."""
         key, record, created, revision, _, _ = entry
         head, _, value = record.partition(b"\n")
         priority, due, tries, consumer = _fields_of(head)
@@ -73,7 +74,7 @@ class StoredItem(NamedTuple):
         return self._replace(consumer=reason)
 
     def has_tries_left(self) -> bool:
-        """Return whether the item's consumer allows another try. The ids of earlier releases do not say so."""
+        """Return whether the item's consumer allows another try. The ids of earlier releases contain no limit."""
         limit = self.consumer.partition("x")[2]
         return limit.isdecimal() and self.tries < int(limit)
 
@@ -102,16 +103,16 @@ def _head_of(*fields: float | str) -> bytes:
 
 
 class Offer(NamedTuple):
-    """The answer to a request for an item, like `WorkOffer` in `store/messages.rs`."""
+    """The answer to a request for an item."""
 
-    kind: Literal["taken", "exhausted", "empty", "expired"]
+    kind: OfferKind
     item: StoredItem | None
     #: If no item is free: when the next one is due, in seconds since 1970.
     due: float
     revision: int
 
     @classmethod
-    def of(cls, answer: tuple[Any, Entry | None, int | None, int]) -> Offer:
+    def of(cls, answer: tuple[OfferKind, RawEntry | None, int | None, int]) -> Offer:
         """Return the offer in an answer of the members."""
         kind, entry, due, revision = answer
         return cls(kind, entry and StoredItem.of(entry), inf if due is None else due / 1e6, revision)
@@ -203,11 +204,11 @@ class Layout:
         """Return the steps that delete an item and its ticket."""
         return [("delete", item.key, False), ("delete", self.home + b"ticket/" + item.name, False)]
 
-    def last_freeing(self, batch: list[Any]) -> int:
+    def last_freeing(self, batch: list[RawEvent]) -> int:
         """Return the last revision among a core's events in which a consumer left, or an item was added or given back."""
         for is_put, (key, record, _, revision, _, _), _ in reversed(batch):
             if not is_put if key.startswith(self.consumers) else is_put and _names_nobody(record):
-                return cast("int", revision)
+                return revision
         return 0
 
 
@@ -219,8 +220,8 @@ def _names_nobody(record: bytes) -> bool:
     return record.endswith(b'""}', 0, record.find(b"\n"))
 
 
-def unchanged(item: StoredItem) -> tuple[str, str, bytes, bool, int]:
-    """Return the condition that an item has not changed. A `Transaction` would take longer than the request itself."""
+def unchanged(item: StoredItem) -> Compare:
+    """Return the condition that an item has not changed. Building a `Transaction` would take longer than the request."""
     return "mod_revision", "==", item.key, False, item.revision
 
 
@@ -230,16 +231,46 @@ def is_unwritable(item: StoredItem, error: RequestError) -> bool:
     return isinstance(error, QuotaError) or (is_large and type(error) is RequestError)
 
 
-class Backlog:
-    """The items and the living consumers of a queue. It chooses by the same rules as `store/work.rs`."""
+class Backlog(View):
+    """A copy of the items and the living consumers of a queue. It chooses by the same rules as `store/work.rs`."""
 
-    def __init__(self) -> None:
+    def __init__(self, prefix: bytes) -> None:
+        self._prefix = prefix
         self.items: dict[bytes, StoredItem] = {}
         self.consumers: set[str] = set()
+        #: The items whose tickets this consumer has deleted, or has found missing.
+        self.without_ticket: set[bytes] = set()
         # Each item is in one of these three: it names a consumer, it is due, or it is not yet known to be due.
         self._held: dict[bytes, StoredItem] = {}
         self._free: list[StoredItem] = []
         self._later: list[tuple[float, bytes]] = []
+
+    def install(self, entries: Entries) -> None:
+        self.consumers.clear()
+        for key in self.items.keys() - {entry.key for entry in entries}:
+            self._take_deletion(key)
+        # Oldest first, so that most items go to the end of their list.
+        for entry in sorted(entries, key=lambda entry: entry.create_revision):
+            self._take_entry(entry)
+
+    def apply(self, events: list[Event]) -> None:
+        for kind, entry, _ in events:
+            if kind == "put":
+                self._take_entry(entry)
+            else:
+                self._take_deletion(entry.key)
+
+    def _take_entry(self, entry: Entry) -> None:
+        kind, _, name = entry.key[len(self._prefix) :].partition(b"/")
+        if kind == b"consumer":
+            self.consumers.add(name.decode())
+        elif (known := self.items.get(entry.key)) is None or known.revision < entry.mod_revision:
+            self.store(StoredItem.of(entry))
+
+    def _take_deletion(self, key: bytes) -> None:
+        self.remove(key)
+        self.consumers.discard(key.rpartition(b"/")[2].decode())
+        self.without_ticket.discard(key)
 
     def store(self, item: StoredItem) -> None:
         """Note the state of an item."""
@@ -261,7 +292,7 @@ class Backlog:
     def first_free(self, count: int, now: float, consumer: str, last_try: int | None) -> list[StoredItem]:
         """Return up to `count` of the first free items, all of one priority.
 
-        While `consumer` has an item in the try `last_try`, leave out the items of dead consumers that are about to have it.
+        While `consumer` has an item in try number `last_try`, skip the items of dead consumers whose next try has that number.
         """
         while self._later and self._later[0][0] <= now:
             bisect.insort(self._free, self.items[self._later.pop(0)[1]])
@@ -277,6 +308,6 @@ class Backlog:
         return self._later[0][0] if self._later else inf
 
 
-def _discard(rows: list[Any], row: tuple[Any, ...]) -> None:
+def _discard(rows: list[_Row], row: _Row) -> None:
     if rows[(at := bisect.bisect_left(rows, row)) : at + 1] == [row]:
         del rows[at]

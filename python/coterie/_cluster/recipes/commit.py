@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from coterie._coterie import TextbookCommit
 from coterie.exceptions import ConfigError, UnavailableError
@@ -16,9 +16,12 @@ from coterie.exceptions import ConfigError, UnavailableError
 AGREED = frozenset({"ready", "yes"})
 
 _log = logging.getLogger("coterie.commit")
+_T = TypeVar("_T")
 
 
-def two_phase_commit(coordinator: Any, participants: Iterable[Any], *, timeout: float | None = 30.0) -> bool:
+def two_phase_commit(
+    coordinator: Any, participants: Iterable[object], *, timeout: float | None = 30.0
+) -> bool:
     """Run a two-phase commit: either all participants commit, or all abort.
 
     The coordinator sends "prepare" to each participant. If all participants answer "ready", it sends "commit"
@@ -72,7 +75,7 @@ def two_phase_commit(coordinator: Any, participants: Iterable[Any], *, timeout: 
 
 
 def three_phase_commit(
-    coordinator: Any, participants: Iterable[Any], *, timeout: float | None = 30.0
+    coordinator: Any, participants: Iterable[object], *, timeout: float | None = 30.0
 ) -> bool:
     """Run a three-phase commit: :func:`two_phase_commit` plus a phase that announces that all are ready.
 
@@ -112,7 +115,7 @@ def three_phase_commit(
 
 
 def _decide(
-    coordinator: Any, participants: Sequence[Any], timeout: float | None, *, three_phases: bool
+    coordinator: Any, participants: Sequence[object], timeout: float | None, *, three_phases: bool
 ) -> bool:
     # Written this way round, it also refuses NaN.
     if timeout is not None and not timeout > 0:
@@ -148,7 +151,7 @@ def _decide(
 
 
 def _send(
-    coordinator: Any, participants: Sequence[Any], messages: list[tuple[int, str]], timeout: float | None
+    coordinator: Any, participants: Sequence[object], messages: list[tuple[int, str]], timeout: float | None
 ) -> dict[int, Exception]:
     """Send all messages, even after errors; return the exceptions by the participant's position."""
     failed: dict[int, Exception] = {}
@@ -162,14 +165,14 @@ def _send(
     return failed
 
 
-def _answers(coordinator: Any, participants: Sequence[Any], timeout: float | None) -> list[Any]:
+def _answers(coordinator: Any, participants: Sequence[object], timeout: float | None) -> list[object]:
     """Return the participants' answers in their order. Missing answers are None or cut off at the end."""
     try:
         received = _in_time(coordinator.receive_all, timeout)
     except Exception as error:  # noqa: BLE001 - any error counts as a missing answer
         _warn("the coordinator has not received all answers", error)
         received = None
-    # One answer for all. A text must not be taken for a list of its letters.
+    # One answer for all. A string must not be treated as a list of its letters.
     if received is None or isinstance(received, str | bool):
         return [received] * len(participants)
     if isinstance(received, Mapping):
@@ -177,16 +180,16 @@ def _answers(coordinator: Any, participants: Sequence[Any], timeout: float | Non
     return list(received)[: len(participants)]
 
 
-def _warn(what: str, error: Exception) -> None:
+def _warn(message: str, error: Exception) -> None:
     """Log an exception that counts as a refusal, because it may be a bug in the caller's classes."""
-    _log.warning("%s: %r", what, error, exc_info=None if isinstance(error, TimeoutError) else error)
+    _log.warning("%s: %r", message, error, exc_info=None if isinstance(error, TimeoutError) else error)
 
 
-def _in_time(call: Callable[[], Any], timeout: float | None) -> Any:
+def _in_time(call: Callable[[], _T], timeout: float | None) -> _T:
     """Return the result of `call`. Raise its exception, or a `TimeoutError` if it takes too long."""
     if timeout is None:
         return call()
-    done: Future[Any] = Future()
+    done: Future[_T] = Future()
 
     def run() -> None:
         try:
@@ -205,6 +208,6 @@ def _in_time(call: Callable[[], Any], timeout: float | None) -> Any:
         raise TimeoutError(f"there was no answer within {timeout} seconds") from None
 
 
-def _agrees(answer: Any) -> bool:
+def _agrees(answer: object) -> bool:
     # Any other true value, such as an error message or "no", must not count as agreement.
     return answer is True or (isinstance(answer, str) and answer.strip().casefold() in AGREED)

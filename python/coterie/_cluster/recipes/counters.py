@@ -9,7 +9,7 @@ from typing import Any
 from coterie._cluster.recipes.methods import reads
 
 
-def _comparing(compare: Callable[[Any, Any], Any]) -> Any:
+def _comparing(compare: Callable[[int, Any], object]) -> Any:
     return reads(lambda tally, other: compare(tally.value, other))
 
 

@@ -1,6 +1,6 @@
 """Code for database transactions that threads and event loops share, and their ways to make concurrent calls.
 
-`scripts/unasync.py` replaces `Tasks` with `Threads`.
+Where the asyncio client uses `Tasks`, the generated client for threads uses `Threads`.
 """
 
 from __future__ import annotations
@@ -26,6 +26,12 @@ _GRACE = 3.0
 LAST_STEP = 0.5
 # Seconds for a call to end after each of its two cancellations.
 _UNWINDING = 0.1
+
+#: The id of a part as its driver lists it: a triple as in PEP 249, or a row of MariaDB's XA RECOVER.
+Xid = Sequence[Any]
+PartOutcome = Literal["committed", "rolled back", "in progress", "ended by hand", "of another cluster"]
+# The calls for a helper thread, each with the queue for its exception. None ends the thread.
+_Inbox = SimpleQueue[tuple[Callable[[], object], SimpleQueue[BaseException | None]] | None]
 
 
 @public("coterie")
@@ -57,15 +63,27 @@ class RecoveredPart(NamedTuple):
 
     transaction: str
     database: int
-    outcome: Literal["committed", "rolled back", "in progress", "ended by hand", "of another cluster"]
+    outcome: PartOutcome
 
 
-def other_kind(connection: Any) -> str:
+def packages_of(connection: object) -> set[str]:
+    """Return the packages that define a connection's class and its bases."""
+    # Not `type`: the proxies of tracing libraries forward `__class__`.
+    return {kind.__module__.partition(".")[0] for kind in connection.__class__.__mro__}
+
+
+def name_in(xid: Xid) -> str:
+    """Return the name of the transaction in an id, or in a row of XA RECOVER: format, two lengths, both names."""
+    name = xid[3][: xid[1]] if len(xid) == 4 else xid[1]
+    return name if isinstance(name, str) else name.decode(errors="replace")
+
+
+def other_kind(connection: object) -> str:
     """Return the message for an asynchronous connection in a blocking function, or vice versa."""
     return f"{connection!r} is the wrong kind of connection: asynchronous connections need coterie.aio.transaction and coterie.aio.recover, and blocking connections need coterie.transaction and coterie.recover"
 
 
-def watch_part(connection: Any) -> Callable[[], bool]:
+def watch_part(connection: object) -> Callable[[], bool]:
     """Return a function that tells whether a statement has ended the part that a connection has just begun.
 
     It costs no round trip, so it relies on the driver's state, which only PostgreSQL drivers expose.
@@ -80,7 +98,7 @@ def watch_part(connection: Any) -> Callable[[], bool]:
     return lambda: status_of(connection) == IDLE or bool(attributes["_begin_statement"])
 
 
-def status_of(connection: Any) -> int | None:
+def status_of(connection: object) -> int | None:
     """Return the state of a connection's transaction, as libpq numbers it; None for other drivers."""
     # psycopg's `info` gives the same, but makes two objects for it.
     source = getattr(connection, "pgconn", None) or getattr(connection, "info", None)
@@ -142,7 +160,7 @@ class Threads:
     """Makes concurrent calls in reusable threads. A `ThreadPoolExecutor` adds more latency than a nearby database."""
 
     def __init__(self) -> None:
-        self._idle, self._all = deque[SimpleQueue[Any]](), list[SimpleQueue[Any]]()
+        self._idle, self._all = deque[_Inbox](), list[_Inbox]()
         # The helpers do not refer to this object, so it can be collected, and then they end.
         weakref.finalize(self, _dismiss, self._all).atexit = False
 
@@ -162,7 +180,7 @@ class Threads:
         try:
             inbox = self._idle.pop()
         except IndexError:
-            self._all.append(inbox := SimpleQueue())
+            self._all.append(inbox := _Inbox())
             helper = threading.Thread(
                 target=_help, args=(inbox, self._idle), name="coterie-databases", daemon=True
             )
@@ -175,7 +193,7 @@ class Threads:
         return reply.get
 
 
-def _help(inbox: SimpleQueue[Any], idle: deque[SimpleQueue[Any]]) -> None:
+def _help(inbox: _Inbox, idle: deque[_Inbox]) -> None:
     for call, reply in iter(inbox.get, None):
         failure = _raised(call)
         # Before the reply, so that the caller's next call finds this thread and starts no other.
@@ -184,7 +202,7 @@ def _help(inbox: SimpleQueue[Any], idle: deque[SimpleQueue[Any]]) -> None:
         del call, failure  # they refer to a connection
 
 
-def _dismiss(inboxes: list[SimpleQueue[Any]]) -> None:
+def _dismiss(inboxes: list[_Inbox]) -> None:
     for inbox in inboxes:
         inbox.put(None)
 

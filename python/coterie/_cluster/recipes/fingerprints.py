@@ -38,7 +38,7 @@ _CONSTANTS = (
 _WRAPPED = ("fget", "fset", "func", "__func__", "__wrapped__")
 
 
-def fingerprint_of(kind: type, parts: Iterable[Any] = ()) -> str:
+def fingerprint_of(kind: type, parts: Iterable[object] = ()) -> str:
     """Return a digest of a class's methods, and of the program's functions, classes and constants that they name.
 
     It leaves out comments, line numbers, the names of modules and files, and the code of installed libraries.
@@ -61,14 +61,14 @@ class _Reader:
     def __init__(self, home: str, caches: set[str]) -> None:
         self._home, self._caches, self._seen = home, caches, set[int]()
         self._imported = set[str]()
-        #: The names that were taken for constants, and those whose contents some function changes.
+        #: The names that were treated as constants, and those whose contents some function changes.
         self.constants, self.changed = set[str](), set[str]()
         # The source files of the functions, each with its package, and whether they count as a whole.
         self._files, self._needs_files = dict[str, str](), False
 
-    def describe_classes(self, kinds: list[type]) -> list[Any]:
+    def describe_classes(self, kinds: list[type]) -> list[object]:
         # A class that is described already, or belongs to a library, is only a name.
-        parts = [each for kind in kinds if not isinstance(each := self.describe("", kind), str)]
+        parts: list[object] = [each for kind in kinds if not isinstance(each := self.describe("", kind), str)]
         for path, package in self._files.items() if self._needs_files else ():
             if (module := code_in(path)) is not None:
                 parts += self.describe("", module), self._imports(module, package)
@@ -81,7 +81,7 @@ class _Reader:
         path = path or getattr(sys.modules.get(module or ""), "__file__", None) or ""
         return package == self._home.partition(".")[0] or "-packages" not in path
 
-    def describe(self, name: str, value: Any, names: Iterable[str] = ()) -> Any:
+    def describe(self, name: str, value: object, names: Iterable[str] = ()) -> object:
         if isinstance(value, CodeType):
             constants = [self.describe("", each) for each in value.co_consts]
             # The names of parameters count, because calls may use them.
@@ -95,7 +95,7 @@ class _Reader:
             )
         return self._data(name, value)
 
-    def _data(self, name: str, value: Any) -> Any:
+    def _data(self, name: str, value: object) -> object:
         default = self.describe("", value.default_factory) if isinstance(value, defaultdict) else None
         # A list or a dict is usually the state of one process, unless its name says that it is a constant.
         if isinstance(value, dict | list | tuple) and (name.isupper() or isinstance(value, tuple)):
@@ -115,8 +115,8 @@ class _Reader:
             return self.describe(name, (value.__func__, value.__self__))
         return self._instance(name, value)
 
-    def _instance(self, name: str, value: Any) -> Any:
-        kind, contents = type(value), list[Any]()
+    def _instance(self, name: str, value: Any) -> object:
+        kind, contents = type(value), list[object]()
         if _is_alias(value):
             return None if self._is_repeated(value) else self._annotation(value)
         if is_own := self.is_own(kind.__module__):
@@ -135,16 +135,16 @@ class _Reader:
             contents += self._wrapped(value)
         return contents or None
 
-    def _is_repeated(self, value: Any) -> bool:
+    def _is_repeated(self, value: object) -> bool:
         is_repeated = id(value) in self._seen
         self._seen.add(id(value))
         return is_repeated
 
-    def _wrapped(self, value: Any) -> Any:
+    def _wrapped(self, value: object) -> list[object]:
         functions = [getattr(value, name, None) for name in _WRAPPED if name in dir(value)]
         return [self.describe("", each) for each in functions if isinstance(each, FunctionType)]
 
-    def _definition(self, value: ModuleType | type | FunctionType, names: Iterable[str]) -> Any:
+    def _definition(self, value: ModuleType | type | FunctionType, names: Iterable[str]) -> object:
         if isinstance(value, ModuleType):
             # Each name once, because packages refer to each other.
             return self._lookups(vars(value), names) if self.is_own(value.__name__) else None
@@ -186,8 +186,8 @@ class _Reader:
             ],
         )
 
-    def _fields(self, kind: type) -> list[Any]:
-        """Describe what a class declares about its fields, and keeps neither in attributes nor in its methods' code."""
+    def _fields(self, kind: type) -> list[object]:
+        """Describe the declarations of a class's fields that are neither in its attributes nor in its methods' code."""
         declared = [
             *(field.default_factory for field in vars(kind).get("__dataclass_fields__", {}).values()),
             *(getattr(field.default, "factory", None) for field in vars(kind).get("__attrs_attrs__", ())),
@@ -209,7 +209,7 @@ class _Reader:
             )
         return fields
 
-    def _annotation(self, hint: Any) -> Any:
+    def _annotation(self, hint: object) -> object:
         """Describe the classes in a type, and the validators and constraints that `Annotated` adds to its parts."""
         metadata = [each for part in _parts_of([hint]) for each in getattr(part, "__metadata__", ())]
         metadata = [inner for each in metadata for inner in getattr(each, "metadata", [each])]  # of a `Field`
@@ -219,14 +219,14 @@ class _Reader:
         constraints = sorted(digest_of(each, self._home) or type(each).__name__ for each in metadata)
         return constraints, self.describe("", (*functions, *_classes_in([hint])))
 
-    def _named(self, name: str, value: Any, names: Iterable[str] = (), *, is_constant: bool) -> Any:
+    def _named(self, name: str, value: object, names: Iterable[str] = (), *, is_constant: bool) -> object:
         if is_constant:
             self.constants.add(name)
         return self.describe(
             "" if name in self._caches else name.upper() if is_constant else name, value, names
         )
 
-    def _imports(self, code: CodeType, package: str) -> list[Any]:
+    def _imports(self, code: CodeType, package: str) -> list[object]:
         """Describe the program's modules that some code imports, directly or not, without importing them."""
         waiting, modules = imports_in(code, package), []
         while waiting:
@@ -241,7 +241,7 @@ class _Reader:
                 )
         return modules
 
-    def _lookups(self, scope: dict[str, Any], names: Iterable[str], strings: Iterable[str] = ()) -> Any:
+    def _lookups(self, scope: dict[str, object], names: Iterable[str], strings: Iterable[str] = ()) -> object:
         return [
             (name, self._named(name, scope[name], {*names, *strings} - {name}, is_constant=name.isupper()))
             for name in sorted(scope.keys() & names)
@@ -249,19 +249,19 @@ class _Reader:
         ]
 
 
-def _is_table(name: str, value: Any) -> bool:
+def _is_table(name: str, value: object) -> bool:
     return type(value) in (dict, list, set) and not name.startswith("_")
 
 
 def _classes_in_annotations(function: FunctionType) -> list[type]:
     try:
         hints = [*typing.get_type_hints(function).values()]
-    except Exception:  # noqa: BLE001 - an annotation is any expression, and may name what only type checkers import
+    except Exception:  # noqa: BLE001 - an annotation is any expression, and may use names that only type checkers import
         return []
     return _classes_in(hints)
 
 
-def _is_alias(value: Any) -> bool:
+def _is_alias(value: object) -> bool:
     return type(value).__name__ == "TypeAliasType"  # of `typing` or of `typing_extensions`
 
 
@@ -271,12 +271,12 @@ def _parts_of(hints: list[Any]) -> list[Any]:
         hints += [*typing.get_args(hint), *filter(None, [typing.get_origin(hint)])]  # visited, too
         if _is_alias(hint) and hint not in aliases:
             aliases.add(hint)
-            with contextlib.suppress(Exception):  # its value may name what only type checkers import
+            with contextlib.suppress(Exception):  # its value may use names that only type checkers import
                 hints.append(hint.__value__)
     return hints
 
 
-def _classes_in(hints: list[Any]) -> list[type]:
+def _classes_in(hints: list[object]) -> list[type]:
     hints = _parts_of(hints)
     # Sorted, because `typing` may return an equal union in another order from its cache.
     return sorted((hint for hint in hints if isinstance(hint, type)), key=lambda kind: kind.__qualname__)

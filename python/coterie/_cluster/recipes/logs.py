@@ -32,11 +32,12 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from math import inf
 from types import MemberDescriptorType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from coterie._cluster.client.cores import Compare, Step
 from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.values import Entries, Entry, Event
-from coterie._cluster.recipes.methods import class_attribute
+from coterie._cluster.recipes.methods import Arguments, Keywords, class_attribute
 from coterie._cluster.recipes.pickles import IMMUTABLE, copier_of, copy_of
 from coterie._cluster.recipes.records import PART, Saved, Snapshot, packed, tag_of
 from coterie._cluster.recipes.replicas import LOCAL_ERRORS, CannotFollowError, Outcome, Replica, log
@@ -72,14 +73,18 @@ class Writer(NamedTuple):
 class Answer(NamedTuple):
     """The end of a call of this process."""
 
-    caller: Any
+    caller: Caller
     outcome: Outcome
     #: A state that the caller stores before it returns.
     saved: Saved | None = None
 
 
+#: The function that hands an answer to the thread or task that waits for it.
+Caller = Callable[[Answer], None]
+
+
 class Effects:
-    """What the owner of a log has to do after a change, in this order."""
+    """The actions that the owner of a log has to take after a change, in this order."""
 
     def __init__(self) -> None:
         #: States to store in the background.
@@ -89,17 +94,17 @@ class Effects:
         self.answers: list[Answer] = []
 
 
-class Items(dict[Any, Any]):
+class Items(dict[object, object]):
     """The immutable values of a shared dict that were read since its last change, and copiers for the others."""
 
     __slots__ = ("copiers", "read")
     #: Returns the value for any other key.
-    read: Callable[[Any], Any]
+    read: Callable[[object], object]
 
     def __init__(self) -> None:
-        self.copiers: dict[Any, Callable[[], Any]] = {}
+        self.copiers: dict[object, Callable[[], object]] = {}
 
-    def __missing__(self, key: Any) -> Any:
+    def __missing__(self, key: object) -> object:
         try:
             return self.copiers[key]()
         except KeyError:
@@ -108,7 +113,7 @@ class Items(dict[Any, Any]):
 
 
 class Progress:
-    """Tells a slow snapshot, which is worth waiting for, from one that the cluster does not answer."""
+    """Distinguishes a slow snapshot, which is worth waiting for, from one that the cluster does not answer."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock, self._latest = clock, -inf
@@ -149,12 +154,8 @@ class CallLog:
     """Applies the keys of a log to a replica, and decides who may add calls and when a snapshot is due."""
 
     def __init__(self, kind: str, replica: Replica, timeout: float, clock: Callable[[], float]) -> None:
-        self.replica, self._timeout, self._clock, self._is_counter = (
-            replica,
-            timeout,
-            clock,
-            kind == "counter",
-        )
+        self.replica, self._timeout, self._clock = replica, timeout, clock
+        self._is_counter = kind == "counter"
         self.home = home_of(kind, replica.name)
         self.prefix = f"{self.home}log/".encode()
         self.header_key, self.kind_key = self.prefix + b"snapshot", self.prefix + b"kind"
@@ -171,7 +172,7 @@ class CallLog:
         #: Whether the copy is behind or stopped, so that reads need a check.
         self.is_troubled = False
         #: The cache of reads since the last change.
-        self.items, self.attributes = Items(), dict[str, Any]()
+        self.items, self.attributes = Items(), dict[str, object]()
         # Until the object is open, the copy may lack calls that a migration has to see.
         self._is_open = self._is_stopped = False
         # The calls that the latest snapshot does not contain.
@@ -180,14 +181,14 @@ class CallLog:
         self._mixed_until = 0.0
         self._id, self._numbers = uuid.uuid4().hex, itertools.count()
         # Calls that wait until this process has sent the ones before: all of them then go in one key.
-        self._unsent: deque[tuple[bytes, Any]] = deque()
+        self._unsent: deque[tuple[bytes, Caller]] = deque()
         self._is_sending = False
         #: The callers of the keys that were sent, and have not yet been applied.
-        self.callers: dict[bytes, list[Any]] = {}
+        self.callers: dict[bytes, list[Caller]] = {}
         self._effects = Effects()
 
     def take_effects(self) -> Effects:
-        """Return what has to be done since the last call of this method."""
+        """Return the effects that have accumulated since the last call of this method."""
         effects, self._effects = self._effects, Effects()
         return effects
 
@@ -209,7 +210,7 @@ class CallLog:
 
     # Reading the copy
 
-    def read(self, name: str, args: Any, named: dict[str, Any]) -> Any:
+    def read(self, name: str, args: Arguments, named: Keywords) -> object:
         """Return the result of a read-only method, or an attribute."""
         value = self.replica.read(name, args, named)
         # Not the results of methods and properties, which may depend on the time.
@@ -218,7 +219,7 @@ class CallLog:
             self.attributes[name] = value
         return value
 
-    def read_item(self, key: Any) -> Any:
+    def read_item(self, key: object) -> object:
         """Return the value for a key of a dict, and remember it."""
         value = self.replica.state[key]
         if not self.behind and key in self.replica.state:
@@ -261,7 +262,7 @@ class CallLog:
 
     # Adding calls
 
-    def submit(self, method: str, command: bytes, caller: object) -> bool:
+    def submit(self, method: str, command: bytes, caller: Caller) -> bool:
         """Queue a call, and return whether its caller has to start sending."""
         self.replica.check_call(command)
         if method == "sort":
@@ -277,7 +278,7 @@ class CallLog:
 
     def next_batch(self) -> tuple[bytes, bytes]:
         """Return a key and a value with as many of the waiting calls as fit."""
-        batch, size = list[tuple[bytes, Any]](), 0
+        batch, size = list[tuple[bytes, Caller]](), 0
         # The first call is always taken, even if it alone is larger than a part.
         while self._unsent and (not batch or size + len(self._unsent[0][0]) < PART):
             batch.append(self._unsent.popleft())
@@ -295,17 +296,17 @@ class CallLog:
         """Note that the request with a batch has failed."""
         self._fail_calls(self.callers.pop(key, ()), error)
 
-    def _fail_calls(self, callers: Iterable[Any], error: CoterieError) -> None:
+    def _fail_calls(self, callers: Iterable[Caller], error: CoterieError) -> None:
         self._effects.answers += [Answer(caller, Outcome(None, error)) for caller in callers]
 
     def may_write(self) -> bool:
         """Return whether calls can be added without stopping those of other code first."""
         return not self.behind and self.writer.tag in (None, self.replica.tag.encode())
 
-    def appending(self, writer: Writer, key: bytes, value: bytes) -> tuple[list[Any], list[Any]]:
+    def appending(self, writer: Writer, key: bytes, value: bytes) -> tuple[list[Compare], list[Step]]:
         """Return the conditions and steps of the transaction that adds a batch if `writer` is unchanged."""
-        conditions: list[Any] = [("mod_revision", "==", self.writer_key, False, writer.revision)]
-        steps: list[Any] = [("put", key, value)]
+        conditions: list[Compare] = [("mod_revision", "==", self.writer_key, False, writer.revision)]
+        steps: list[Step] = [("put", key, value)]
         if writer.tag != (tag := self.replica.tag.encode()):
             conditions.append(("create_revision", "==", self.kind_key, False, self.created))
             steps.append(("put", self.writer_key, tag))
@@ -400,7 +401,7 @@ class CallLog:
         self.needs_read = self._needs(snapshot) and self.behind is not None
 
     def _take_calls(self, key: bytes, revision: int, batch: bytes) -> None:
-        """Apply commands. If they came from this process, the callers get the outcomes, and one a state to save."""
+        """Apply commands. If they came from this process, answer their callers, who may have to save a state."""
         self._forget_reads()
         commands, tag = self.replica.commands, tag_of(key.decode(errors="replace"))
         try:

@@ -13,7 +13,11 @@ from typing import Any, Final, TypeVar
 from coterie._cluster.recipes.pickles import digest_of
 from coterie.exceptions import ConfigError
 
-_F = TypeVar("_F", bound=Callable[..., Any])
+_F = TypeVar("_F", bound=Callable[..., object])
+
+#: The positional and the keyword arguments of a call.
+Arguments = tuple[Any, ...]
+Keywords = dict[str, Any]
 
 _BITWISE = ["and", "or", "xor", "lshift", "rshift"]
 _ARITHMETIC = ["add", "sub", "mul", "truediv", "floordiv", "mod", "pow", "matmul", *_BITWISE]
@@ -33,7 +37,7 @@ _ITERATING = frozenset({"extend", "extendleft", "update", "subtract", "__iadd__"
 
 
 @functools.cache
-def class_attribute(kind: type, name: str) -> Any:
+def class_attribute(kind: type, name: str) -> object:
     """Return a class's attribute with this name; None if it has none, or only inherits it from `object`."""
     # Every class has a method that reads attributes.
     default = object.__getattribute__ if name == "__getattribute__" else None
@@ -82,16 +86,17 @@ def reads(method: _F) -> _F:
     ...     print(bank.balance("bob"))
     3
     """
-    method._coterie_reads = True  # type: ignore[attr-defined]
+    # An attribute and not a registry, so that the mark survives `functools.wraps` and pickling by value.
+    method._coterie_reads = True  # type: ignore[attr-defined]  # noqa: SLF001 - on the user's function
     return method
 
 
 @functools.cache
 def is_read(kind: type, name: str) -> bool:
-    """Return whether looking up this name, and calling what is there, changes nothing.
+    """Return whether looking up this name, and calling the result, changes nothing.
 
-    That holds for attributes of instances, constants of the class, reading methods of built-in classes, and what
-    `reads` has marked. Everything else counts as a change.
+    That holds for attributes of instances, constants of the class, reading methods of built-in classes, and methods
+    marked with `reads`. Everything else counts as a change.
     """
     attribute = class_attribute(kind, name)
     if name == "__getitem__" and class_attribute(kind, "__missing__") is not None:
@@ -121,7 +126,7 @@ def check_method(kind: type, name: str) -> None:
         )
 
 
-def depends_on_order(kind: type, name: str, first: Any) -> bool:
+def depends_on_order(kind: type, name: str, first: object) -> bool:
     """Return whether a call is one of a built-in method whose effect depends on the order of its last argument."""
     if issubclass(kind, set) or not (name in _ITERATING or (name == "__setitem__" and type(first) is slice)):
         return False
@@ -139,7 +144,7 @@ def may_store(kind: type, name: str) -> bool:
     return name != "remove" and class_attribute(kind, name) is not None and _is_built_in(kind, name)
 
 
-def compared_arguments(kind: type, method: str, args: tuple[Any, ...]) -> list[Any]:
+def compared_arguments(kind: type, method: str, args: Arguments) -> list[object]:
     """Return the parts of its arguments that a method of a built-in class compares with the object's contents."""
     if issubclass(kind, Sequence):
         return [*args] if method == "remove" else []
@@ -159,14 +164,14 @@ def _is_built_in(kind: type, name: str) -> bool:
     return home in ("array", "builtins", "collections", "collections.abc")
 
 
-def pop_least(elements: set[Any], home: str) -> Any:
+def pop_least(elements: set[object], home: str) -> object:
     """Remove and return the same element in all processes. `set.pop` depends on hashes and on the set's history."""
     least = min(set.__iter__(elements), key=functools.partial(_rank, home))
     set.remove(elements, least)
     return least
 
 
-def _rank(home: str, value: Any) -> tuple[str, Any]:
+def _rank(home: str, value: Any) -> tuple[str, object]:
     """Return a key by which values of any types have the same order in all processes."""
     kind = type(value)
     # The type's name comes first, so that values of different types are never compared. NaN has no order.

@@ -11,7 +11,7 @@ import pickle
 import sys
 from collections.abc import Callable
 from enum import Enum
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, Self, TypeVar
 
 from coterie._cluster.client.connections import Origin
 from coterie._cluster.recipes.shapes import (
@@ -26,6 +26,8 @@ from coterie._cluster.recipes.shapes import (
 )
 from coterie.exceptions import StoppedError
 
+_T = TypeVar("_T")
+
 #: Immutable types, whose values need no copy.
 IMMUTABLE: Final = frozenset({bool, bytes, complex, float, int, str, type(None)})
 
@@ -33,7 +35,7 @@ IMMUTABLE: Final = frozenset({bool, bytes, complex, float, int, str, type(None)}
 class _StorePickler(pickle.Pickler):
     """Pickles values for the store. It refuses clients, whose pickles would reveal the secret to all readers."""
 
-    def reducer_override(self, value: Any) -> Any:
+    def reducer_override(self, value: object) -> Any:
         if type(value) is Origin:
             raise TypeError(
                 "a client, or a queue or shared object of one, cannot be stored in the cluster; store its name"
@@ -49,7 +51,7 @@ class _Pickler(_StorePickler):
         self._kind = kind
         self.shapes: dict[str, Shape] = {}
 
-    def persistent_id(self, value: Any) -> Any:
+    def persistent_id(self, value: object) -> object:
         if not isinstance(value, type):
             return None
         name = "" if value is self._kind else value.__qualname__
@@ -58,26 +60,26 @@ class _Pickler(_StorePickler):
             self.shapes[name if is_at_home else f"{value.__module__}:{name}"] = shape
         return name if is_at_home else None
 
-    def reducer_override(self, value: Any) -> Any:
+    def reducer_override(self, value: object) -> Any:
         return reduced_by_name(value) if isinstance(value, Enum) else super().reducer_override(value)
 
 
 class _ShapeFinder(_Pickler):
     """Only collects shapes, so it accepts classes that cannot be imported."""
 
-    def persistent_id(self, value: Any) -> Any:
+    def persistent_id(self, value: object) -> object:
         super().persistent_id(value)
         return "" if isinstance(value, type) else None
 
 
 class _ResultPickler(_StorePickler):
-    """Writes what `pickle.loads` can read, with members of enums by name, and collects the shapes."""
+    """Writes an ordinary pickle that has enum members by name, and collects the shapes."""
 
     def __init__(self, stream: io.BytesIO) -> None:
         super().__init__(stream, 4)
         self.shapes: dict[str, Shape] = {}
 
-    def reducer_override(self, value: Any) -> Any:
+    def reducer_override(self, value: object) -> Any:
         if isinstance(value, type) and (shape := shape_of(value)):
             self.shapes[f"{value.__module__}:{value.__qualname__}"] = shape
         return reduced_by_name(value) if isinstance(value, Enum) else super().reducer_override(value)
@@ -88,7 +90,7 @@ class _ResultUnpickler(pickle.Unpickler):
         super().__init__(io.BytesIO(data))
         self._shapes = json.loads(shapes_in(data))
 
-    def find_class(self, module: str, name: str) -> Any:
+    def find_class(self, module: str, name: str) -> object:
         kind = super().find_class(module, name)
         if isinstance(kind, type) and shape_of(kind) != self._shapes.get(f"{module}:{name}"):
             raise ShapeError(f"{name} had other fields or members")
@@ -99,27 +101,27 @@ class Unreadable:
     """Stands for a value whose class is not used here. It runs no code, and cannot be copied, compared or stored."""
 
     name, problem = "", "make its class importable"
-    arguments: tuple[Any, ...]
+    arguments: tuple[object, ...]
     state: Any = None
 
-    def __new__(cls, *arguments: Any, **_named: Any) -> Any:
+    def __new__(cls, *arguments: object, **_named: object) -> Self:
         value = super().__new__(cls)
         value.arguments = arguments
         return value
 
-    def __setstate__(self, state: Any) -> None:
+    def __setstate__(self, state: object) -> None:
         self.state = state
 
-    def __class_getitem__(cls, _member: str) -> Any:
+    def __class_getitem__(cls, _member: str) -> Self:
         return cls()
 
-    def __or__(self, _flag: object) -> Any:
+    def __or__(self, _flag: object) -> Self:
         return self
 
-    def _ignore(self, *_: Any) -> None:
+    def _ignore(self, *_: object) -> None:
         pass
 
-    def _refuse(self, *_: Any) -> NoReturn:
+    def _refuse(self, *_: object) -> NoReturn:
         raise StoppedError(
             f"this process cannot unpickle a stored {self.name}: {self.problem}, or replace or delete the entry"
         )
@@ -149,22 +151,22 @@ class _Classes:
         super().__init__(io.BytesIO(data))  # type: ignore[call-arg]
         self.whole, self._imports, self.unconverted, self._problem = kind, imports, unconverted, problem
         self._shapes, self.changed = json.loads(shapes_in(data) or "{}"), dict[type, Shape]()
-        self.keys: dict[int, tuple[Any, set[Any]]] = {}
-        self._found: dict[str, Any] = {}
+        self.keys: dict[int, tuple[object, set[object]]] = {}
+        self._at_home: dict[str, object] = {}
 
-    def persistent_load(self, name: str) -> Any:
+    def persistent_load(self, name: str) -> object:
         # A class comes here once for each of its instances.
-        if name not in self._found:
-            self._found[name] = self._find_at_home(name)
-        return self._found[name]
+        if name not in self._at_home:
+            self._at_home[name] = self._find_at_home(name)
+        return self._at_home[name]
 
-    def _find_at_home(self, name: str) -> Any:
+    def _find_at_home(self, name: str) -> object:
         module = self.whole.__module__
         if self._imports is not None and (name or not self._imports(module)):
             return self.find_class(module, name)
         return self._compared(operator.attrgetter(name)(sys.modules[module]) if name else self.whole, name)
 
-    def find_class(self, module: str, name: str) -> Any:
+    def find_class(self, module: str, name: str) -> object:
         try:
             if self._imports is None or self._imports(module):
                 kind = super().find_class(module, name)  # type: ignore[misc]
@@ -176,10 +178,10 @@ class _Classes:
             Unreadable.__name__, (Unreadable,), {"name": f"{module}.{name}", "problem": self._problem}
         )
 
-    def _compared(self, kind: Any, name: str) -> Any:
+    def _compared(self, kind: Any, name: str) -> object:
         """Return a class, and note whether its shape has changed."""
         shape = shape_of(kind) if isinstance(kind, type) else None
-        # The values of what was a plain class have no shape, and are matched by the names of their attributes.
+        # The values of a formerly plain class have no shape, and are matched by the names of their attributes.
         stored = self._shapes.get(name, UNKNOWN if shape and shape[0] not in ("enum", "tuple") else shape)
         if stored == shape:
             return kind
@@ -227,7 +229,7 @@ class _DigestPickler(_StorePickler):
         # object.
         self.fast, self._home = True, home
 
-    def persistent_id(self, value: Any) -> Any:
+    def persistent_id(self, value: object) -> object:
         if not isinstance(value, _SPECIAL):
             return None
         if isinstance(value, type):
@@ -239,7 +241,7 @@ class _DigestPickler(_StorePickler):
             (kind.__name__, elements) if kind in (set, frozenset) else (kind, elements, value.__getstate__())
         )
 
-    def _element(self, value: Any) -> str:
+    def _element(self, value: object) -> str:
         return _digest(type(self), value, self._home)
 
 
@@ -250,21 +252,21 @@ class _CyclePickler(_DigestPickler):
         super().__init__(stream, home)
         self.fast = False
 
-    def persistent_id(self, value: Any) -> Any:
+    def persistent_id(self, value: object) -> object:
         # Numbers and new lists, because the memo never has those.
         if type(value) in (str, bytes):
             return int.from_bytes(ascii(value).encode())
         if isinstance(value, _SPECIAL):
-            name = super().persistent_id(value)
+            name: Any = super().persistent_id(value)
             return [name] if isinstance(name, str) else [*name]
         if isinstance(value, tuple):
             return [*value]
-        hash_of: Any = type(value).__hash__
+        hash_of: object = type(value).__hash__
         if type(value) in IMMUTABLE or callable(value) or hash_of in (None, object.__hash__):
             return None
         return [value.__reduce_ex__(4)]
 
-    def _element(self, value: Any) -> str:
+    def _element(self, value: object) -> str:
         # An element may lead back to its set.
         return digest_of(value, self._home) if type(value) in IMMUTABLE else type(value).__name__
 
@@ -285,20 +287,20 @@ def with_shapes(data: bytes, shapes: dict[str, Shape]) -> bytes:
     return data + b"\n" + json.dumps(shapes, sort_keys=True).encode() if shapes else data
 
 
-def dumps_result(value: Any) -> bytes:
+def dumps_result(value: object) -> bytes:
     """Return the result of a cached function as a pickle, followed by the shapes of its classes."""
     (pickler := _ResultPickler(stream := io.BytesIO())).dump(value)
     return stream.getvalue() + b"\n" + json.dumps(pickler.shapes).encode()
 
 
-def loads_result(data: bytes) -> Any:
+def loads_result(data: bytes) -> object:
     """Return the value for the bytes of `dumps_result`, or for a bare pickle. Raise `ShapeError` if a class has changed."""
     if shapes_in(data):
         return _ResultUnpickler(data).load()
     return pickle.loads(data)  # noqa: S301 - from clients of the same cluster
 
 
-def shapes_of(values: list[Any], kind: type = object) -> dict[str, Shape]:
+def shapes_of(values: list[object], kind: type = object) -> dict[str, Shape]:
     """Return the shapes of the classes in some values, named as `dumps` names them."""
     if IMMUTABLE.issuperset(map(type, values)):
         return {}
@@ -314,9 +316,7 @@ def shapes_in(data: bytes) -> bytes:
 def loads(data: bytes, kind: type, unconverted: Unconverted | None = None) -> Any:
     """Return the value for its bytes, which a client of the same cluster has written."""
     try:
-        if (
-            data.endswith(b".") and pickle.STACK_GLOBAL not in data
-        ):  # no shapes follow, and it imports nothing
+        if data.endswith(b".") and pickle.STACK_GLOBAL not in data:  # it has no shapes, and imports nothing
             return pickle.loads(data)  # noqa: S301 - as above
     except pickle.UnpicklingError:  # it refers to a class of the module of `kind`
         pass
@@ -330,13 +330,13 @@ def loads_partly(data: bytes, kind: type, unconverted: Unconverted | None, error
         problem = f"{error}; deploy the newer code if a later release has stored it, or migrate it"
     try:
         return _unpickle(data, kind, lambda _: True, unconverted, problem)
-    except Exception:  # noqa: BLE001 - a class is there, but refuses what was stored
+    except Exception:  # noqa: BLE001 - a class is there, but refuses the stored value
         return _unpickle(
             data, kind, lambda module: module.partition(".")[0] in sys.stdlib_module_names, None, problem
         )
 
 
-def loads_number(data: bytes, kind: type) -> Any:
+def loads_number(data: bytes, kind: type) -> object:
     """Return the state or a call of a counter. It imports and calls nothing that the bytes name."""
     value = _Unpickler(data, kind, lambda _: False).load()
     if type(value) is tuple:
@@ -350,7 +350,7 @@ def loads_number(data: bytes, kind: type) -> Any:
     return tally
 
 
-def _number(value: Any) -> Any:
+def _number(value: object) -> object:
     """Return the int for a member of an `IntEnum` or an integer of NumPy's, which earlier releases stored as they were."""
     match value:
         case Unreadable(arguments=(int(number),)):
@@ -360,7 +360,7 @@ def _number(value: Any) -> Any:
     return value
 
 
-def digest_of(value: Any, home: str | None = None) -> str:
+def digest_of(value: object, home: str | None = None) -> str:
     """Return a digest that is equal for equal objects in all processes.
 
     It is empty for an object that contains itself or cannot be pickled.
@@ -373,7 +373,7 @@ def digest_of(value: Any, home: str | None = None) -> str:
         return ""
 
 
-def state_digest(value: Any, home: str) -> str:
+def state_digest(value: object, home: str) -> str:
     """Return `digest_of`, also for an object that contains itself."""
     try:
         return digest_of(value, home) or _digest(_CyclePickler, value, home)
@@ -381,13 +381,13 @@ def state_digest(value: Any, home: str) -> str:
         return ""
 
 
-def _digest(pickler: type[_DigestPickler], value: Any, home: str | None) -> str:
+def _digest(pickler: type[_DigestPickler], value: object, home: str | None) -> str:
     stream = io.BytesIO()
     pickler(stream, home).dump(value)
     return hashlib.blake2b(stream.getbuffer(), digest_size=16).hexdigest()
 
 
-def copier_of(value: Any) -> Callable[[], Any] | None:
+def copier_of(value: _T) -> Callable[[], _T] | None:
     """Return a fast function that returns copies of plain data as it is now; None for other values."""
     try:
         return _copier(value, set()) or (lambda: value)
@@ -424,7 +424,7 @@ def _copier(value: Any, seen: set[int]) -> Callable[[], Any] | None:
     return (lambda: tuple(deep())) if kind is tuple else deep if inner else shallow
 
 
-def copy_of(value: Any) -> Any:
+def copy_of(value: _T) -> _T:
     """Return a deep copy."""
     copier = copier_of(value)
     return copy.deepcopy(value) if copier is None else copier()

@@ -12,7 +12,7 @@ from typing import Any
 
 _AS_IT_IS = (type(None), bool, int, float, str)
 # A value that JSON cannot represent becomes an object with a single key: a dollar sign and one of these names.
-_MAKERS: dict[str, Callable[[Any], Any]] = {
+_MAKERS: dict[str, Callable[[Any], object]] = {
     "$tuple": tuple,
     "$set": set,
     "$frozenset": frozenset,
@@ -21,22 +21,22 @@ _MAKERS: dict[str, Callable[[Any], Any]] = {
 }
 
 
-def dumps(value: Any, kind: type) -> bytes:
+def dumps(value: object, kind: type) -> bytes:
     """Return a value as JSON. It may contain plain data, and objects of the class `kind`."""
     return json.dumps(_encoded(value, kind), separators=(",", ":")).encode()
 
 
-def loads(data: bytes, kind: type) -> Any:
+def loads(data: bytes, kind: type) -> object:
     """Return the value for its JSON."""
     return json.loads(data, object_hook=lambda members: _decoded(members, kind))
 
 
-def _encoded(value: Any, kind: type) -> Any:
+def _encoded(value: Any, kind: type) -> object:
     # Exact types only: an instance of a subclass would come back as one of its base class.
     value_type = type(value)
     if value_type in _AS_IT_IS:
         return value
-    # JSON would turn other keys into text, and a key with a dollar sign could be taken for a marker.
+    # JSON would turn other keys into text, and a key with a dollar sign could be mistaken for a marker.
     if value_type is dict and all(type(key) is str and key[:1] != "$" for key in value):
         return {key: _encoded(each, kind) for key, each in value.items()}
     if value_type is dict:
@@ -52,7 +52,7 @@ def _encoded(value: Any, kind: type) -> Any:
     raise TypeError(f"JSON cannot represent a {value_type.__name__}: use codec='pickle'")
 
 
-def _decoded(members: dict[str, Any], kind: type) -> Any:
+def _decoded(members: dict[str, Any], kind: type) -> object:
     [*names] = members
     name = names[0] if len(names) == 1 else ""
     if name in _MAKERS:

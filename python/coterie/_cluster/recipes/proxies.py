@@ -19,8 +19,15 @@ if TYPE_CHECKING:
     AnyFollower = ObjectFollower | ThreadFollower
 
 
+# Bypasses `Proxy.__setattr__`, which refuses all attributes.
+_assign = object.__setattr__
+
+
 class Proxy:
-    """The base class of `SharedObject` in both clients. It passes calls on to the copy of the object."""
+    """The base class of `SharedObject` in both clients. It passes calls on to the copy of the object.
+
+    All its own names are private, because the public ones belong to the program's class.
+    """
 
     __slots__ = ("__dict__", "__weakref__", "_follower", "_is_attached")
     # After a fork or unpickling it is not set, and its first use comes to `__getattr__`.
@@ -28,11 +35,11 @@ class Proxy:
     _is_attached: bool
     _kind: ClassVar[type]
     _reads_locally: ClassVar[bool]
-    # What differs between the client for threads and the one for event loops.
+    # These differ between the client for threads and the one for event loops.
     _operators_wait: ClassVar[bool]
-    _reopen: Callable[..., Any]
-    _reopen_and_call: Callable[..., Any]
-    _close: Callable[..., Any]
+    _reopen: Callable[..., object]
+    _reopen_and_call: Callable[..., object]
+    _close: Callable[..., object]
 
     def __getattr__(self, name: str) -> Any:
         if name == "_follower":
@@ -43,11 +50,11 @@ class Proxy:
             return self._reopen()
         if name.startswith("_"):
             raise AttributeError(f"a shared object does not expose private attributes, such as {name!r}")
-        if name == "close" and not hasattr(self._follower._replica.state, name):
+        if name == "close" and not hasattr(self._follower.replica.state, name):
             return self._close
-        return call_method(self, name)
+        return self._call(name)
 
-    def __setattr__(self, name: str, _value: Any) -> None:
+    def __setattr__(self, name: str, _value: object) -> None:
         raise AttributeError(f"a shared object changes only through its methods, so {name!r} cannot be set")
 
     def __delattr__(self, name: str) -> None:
@@ -56,12 +63,12 @@ class Proxy:
         )
 
     def __dir__(self) -> list[str]:
-        return [name for name in dir(self._follower._replica.state) if not name.startswith("_")]
+        return [name for name in dir(self._follower.replica.state) if not name.startswith("_")]
 
     def __copy__(self) -> Any:
         if self._operators_wait and not self._reads_locally:
             self._follower.update()
-        whole = self._follower.whole()
+        whole = self._whole()
         return FrozenTally(whole.value) if self._kind is Tally else whole
 
     def __deepcopy__(self, _memo: object) -> Any:
@@ -71,100 +78,92 @@ class Proxy:
         if not self._is_attached:
             return "<SharedObject: not open in this process>"
         follower = self._follower
-        with follower._changed:
+        with follower.changed:
             if is_marked(self._kind, "__repr__"):
-                follower._replica.note_read("__repr__")
-            return f"<SharedObject {follower._replica.name!r}: {follower._replica.state!r}>"
+                follower.replica.note_read("__repr__")
+            return f"<SharedObject {follower.replica.name!r}: {follower.replica.state!r}>"
+
+    def _call(self, name: str, /, *args: object, **named: object) -> Any:
+        """Call a method of the shared object, in this process or in all."""
+        if not (
+            self._operators_wait or self._is_attached or (self._reads_locally and is_read(self._kind, name))
+        ):
+            return self._reopen_and_call(name, args, named)
+        follower = self._follower
+        args = tuple(map(Proxy._contents, args))
+        if named:
+            named = {key: Proxy._contents(each) for key, each in named.items()}
+        kind = follower.replica.kind
+        if is_read(kind, name):
+            if not self._reads_locally:
+                return follower.read_latest(self, name, args, named)
+            value = follower.read(name, args, named)
+            return self if value is WHOLE else value
+        if not TALLIES.isdisjoint(map(type, (*args, *named.values()))) and may_store(kind, name):
+            raise ConfigError(
+                "a counter cannot be stored in the cluster, where it would stop counting; store its name or its `value`"
+            )
+        return follower.change(self, name, args, named)
+
+    @staticmethod
+    def _contents(argument: object) -> object:
+        """Return an argument as it is, but a copy of the current contents for another shared object."""
+        return Proxy._whole(argument) if isinstance(argument, Proxy) else argument
+
+    def _whole(self) -> Any:
+        return self._follower.whole()
+
+    def _attach(self, follower: AnyFollower) -> None:
+        """Give this object its copy."""
+        _assign(self, "_follower", follower)
+        _assign(self, "_is_attached", True)
+        if self._reads_locally:
+            # This lets Python find previously read attributes without running any of our code.
+            _assign(self, "__dict__", follower.log.attributes)
+            if _is_dict(self._kind):
+                _assign(self, "__getitem__", follower.log.items.__getitem__)
+
+    def _detach(self) -> None:
+        """Leave this object without a copy, until its next use."""
+        _assign(self, "_is_attached", False)
+        _assign(self, "__dict__", {})
+        if self._reads_locally and _is_dict(self._kind):
+            _assign(self, "__getitem__", functools.partial(self._call, "__getitem__"))
+
+    def _leave_parent(self) -> None:
+        """Detach this object in a forked child, unless it was closed."""
+        if self._is_attached and self._follower.was_open:
+            object.__delattr__(self, "_follower")
+            self._detach()
 
 
-def call_method(shared: Proxy, name: str, /, *args: Any, **named: Any) -> Any:
-    """Call a method of a shared object, in this process or in all."""
-    if not (
-        shared._operators_wait
-        or shared._is_attached
-        or (shared._reads_locally and is_read(shared._kind, name))
-    ):
-        return shared._reopen_and_call(name, args, named)
-    follower = shared._follower
-    # Another shared object as an argument stands for what it contains now.
-    args = tuple(map(_plain, args))
-    if named:
-        named = {key: _plain(each) for key, each in named.items()}
-    if is_read(follower._replica.kind, name):
-        if not shared._reads_locally:
-            return follower.read_latest(shared, name, args, named)
-        value = follower.read(name, args, named)
-        return shared if value is WHOLE else value
-    if not TALLIES.isdisjoint(map(type, (*args, *named.values()))) and may_store(
-        follower._replica.kind, name
-    ):
-        raise ConfigError(
-            "a counter cannot be stored in the cluster, where it would stop counting; store its name or its `value`"
-        )
-    return follower.change(shared, name, args, named)
-
-
-# Bypasses `__setattr__`, which refuses all attributes.
-_assign = object.__setattr__
-
-
-def attach(shared: Proxy, follower: AnyFollower) -> None:
-    """Give a shared object its copy."""
-    _assign(shared, "_follower", follower)
-    _assign(shared, "_is_attached", True)
-    if shared._reads_locally:
-        # This lets Python find previously read attributes without running any of our code.
-        _assign(shared, "__dict__", follower._log.attributes)
-        if _is_dict(shared._kind):
-            _assign(shared, "__getitem__", follower._log.items.__getitem__)
-
-
-def detach(shared: Proxy) -> None:
-    """Leave a shared object without a copy, until its next use."""
-    _assign(shared, "_is_attached", False)
-    _assign(shared, "__dict__", {})
-    if shared._reads_locally and _is_dict(shared._kind):
-        _assign(shared, "__getitem__", functools.partial(call_method, shared, "__getitem__"))
-
-
-def leave_parent(shared: Proxy) -> None:
-    """Detach a shared object in a forked child, unless it was closed."""
-    if shared._is_attached and shared._follower._was_open:
-        object.__delattr__(shared, "_follower")
-        detach(shared)
-
-
-def _plain(value: Any) -> Any:
-    return value._follower.whole() if isinstance(value, Proxy) else value
-
-
-def _method(kind: type, name: str) -> Callable[..., Any]:
-    def call(shared: Proxy, /, *args: Any, **named: Any) -> Any:
-        return call_method(shared, name, *args, **named)
+def _method(kind: type, name: str) -> Callable[..., object]:
+    def call(self: Proxy, /, *args: object, **named: object) -> object:
+        return self._call(name, *args, **named)
 
     return functools.wraps(getattr(kind, name))(call)
 
 
-def _reading(kind: type, name: str) -> Callable[..., Any]:
+def _reading(kind: type, name: str) -> Callable[..., object]:
     """Return a faster version of `_method` for a read-only method, without the steps that most calls skip."""
     method, may_change = getattr(kind, name), is_marked(kind, name)
 
-    def read(shared: Proxy, /, *args: Any, **named: Any) -> Any:
-        follower = shared._follower
-        if named or follower._log.is_troubled or (args and not IMMUTABLE.issuperset(map(type, args))):
-            return call_method(shared, name, *args, **named)
-        with follower._changed:
+    def read(self: Proxy, /, *args: object, **named: object) -> object:
+        follower = self._follower
+        if named or follower.log.is_troubled or (args and not IMMUTABLE.issuperset(map(type, args))):
+            return self._call(name, *args, **named)
+        with follower.changed:
             if may_change:
-                follower._replica.note_read(name)
-            value = method(follower._replica.state, *args)
+                follower.replica.note_read(name)
+            value = method(follower.replica.state, *args)
             if type(value) in IMMUTABLE:
                 return value
-            value = follower._replica.outside(value)
-        return shared if value is WHOLE else value
+            value = follower.replica.outside(value)
+        return self if value is WHOLE else value
 
-    def get(shared: Proxy, key: Any, default: Any = None, /) -> Any:
+    def get(self: Proxy, key: object, default: object = None, /) -> object:
         try:
-            return shared[key]  # type: ignore[index]
+            return self[key]  # type: ignore[index]
         except KeyError:
             return default
 
@@ -175,25 +174,25 @@ def _is_dict(kind: type) -> bool:
     return class_attribute(kind, "__getitem__") is dict.__getitem__ and is_read(kind, "__getitem__")
 
 
-def _operator(name: str) -> Callable[..., Any]:
-    def operate(shared: Proxy, *args: Any) -> Any:
-        kind = shared._follower._replica.kind
-        if not (shared._operators_wait or (shared._reads_locally and is_read(kind, name))):
+def _operator(name: str) -> Callable[..., object]:
+    def operate(self: Proxy, *args: object) -> object:
+        kind = self._follower.replica.kind
+        if not (self._operators_wait or (self._reads_locally and is_read(kind, name))):
             raise TypeError(
                 f"{name} would have to wait for the cluster: await a method instead, such as update()"
             )
-        return call_method(shared, name, *args)
+        return self._call(name, *args)
 
     return operate
 
 
 @functools.cache
-def class_for(base: type[Proxy], kind: type, *, reads_locally: bool) -> Any:
+def class_for(base: type[Proxy], kind: type, *, reads_locally: bool, operators_wait: bool) -> type:
     """Return a subclass of `base` with the methods and operators of `kind`."""
     # Python looks up operators in the class, and never asks `__getattr__` for them.
     operators = {name: _operator(name) for name in OPERATORS if class_attribute(kind, name) is not None}
     # Only if they are marked as reads, because printing an object must not change it.
-    for name in ("__format__", "__str__") if reads_locally or base._operators_wait else ():
+    for name in ("__format__", "__str__") if reads_locally or operators_wait else ():
         if class_attribute(kind, name) is not None and is_read(kind, name):
             operators[name] = _operator(name)
     methods = {
@@ -201,7 +200,7 @@ def class_for(base: type[Proxy], kind: type, *, reads_locally: bool) -> Any:
         for name in dir(kind)
         if not name.startswith("_") and callable(getattr(kind, name))
     }
-    members: dict[str, Any] = operators | methods
+    members: dict[str, object] = {**operators, **methods}
     for name in members if reads_locally else ():
         # Not static methods, class methods and inner classes, which do not take the object.
         if (
@@ -213,4 +212,5 @@ def class_for(base: type[Proxy], kind: type, *, reads_locally: bool) -> Any:
     if reads_locally and _is_dict(kind):
         del members["__getitem__"]
         members["__slots__"] = ("__getitem__",)
-    return type(base.__name__, (base,), members | {"_kind": kind, "_reads_locally": reads_locally})
+    members |= {"_kind": kind, "_reads_locally": reads_locally, "_operators_wait": operators_wait}
+    return type(base.__name__, (base,), members)

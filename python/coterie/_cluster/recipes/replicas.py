@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import copyreg
 import functools
 import inspect
 import json
 import logging
 import operator
 import zlib
-from collections.abc import Callable, Generator, ItemsView, Iterator, KeysView, Sequence, ValuesView
+from collections.abc import Callable, Generator, ItemsView, Iterable, Iterator, KeysView, Sequence, ValuesView
 from typing import Any, Final, NamedTuple
 
 from coterie._cluster.client.arguments import applying, refused, whole_number
@@ -18,6 +17,8 @@ from coterie._cluster.recipes import pickles, plain
 from coterie._cluster.recipes.counters import Tally
 from coterie._cluster.recipes.fingerprints import fingerprint_of
 from coterie._cluster.recipes.methods import (
+    Arguments,
+    Keywords,
     check_method,
     class_attribute,
     compared_arguments,
@@ -28,15 +29,15 @@ from coterie._cluster.recipes.methods import (
 )
 from coterie._cluster.recipes.pickles import IMMUTABLE, copy_of, state_digest
 from coterie._cluster.recipes.records import Snapshot, tag_of, unpacked, version_of
-from coterie._cluster.recipes.shapes import Shape, ShapeError, Unconverted
+from coterie._cluster.recipes.shapes import Shape, ShapeError, Unconverted, slots_of
 from coterie.exceptions import ConfigError, StoppedError, UnknownOutcomeError
 
 log = logging.getLogger("coterie.client")
 
 # The name of a method, and its arguments.
-_Call = tuple[str, tuple[Any, ...], dict[str, Any]]
+_Call = tuple[str, Arguments, Keywords]
 
-_CODECS: dict[str, tuple[Callable[[Any, type], bytes], Callable[[bytes, type], Any]]] = {
+_CODECS: dict[str, tuple[Callable[[object, type], bytes], Callable[[bytes, type], Any]]] = {
     "pickle": (pickles.dumps, pickles.loads),
     "json": (plain.dumps, plain.loads),
 }
@@ -63,7 +64,7 @@ WHOLE: Final = object()
 class Outcome(NamedTuple):
     """The result or exception of a command."""
 
-    value: Any
+    value: object
     error: BaseException | None
 
 
@@ -91,7 +92,7 @@ class _Unmigrated(NamedTuple):
 
 
 class _Reads:
-    """Knows which of the program's reading methods may have changed a copy, for example by filling a cache.
+    """Tracks which of the program's reading methods may have changed a copy, for example by filling a cache.
 
     A small state is compared before and after each series of reads. In a large one, every read counts.
     """
@@ -129,7 +130,7 @@ class Replica:
         factory: Callable[[], Any],
         codec: str = "pickle",
         version: int = 0,
-        migrate: Callable[[Any, int], Any] | None = None,
+        migrate: Callable[[Any, int], object] | None = None,
     ) -> None:
         if codec not in _CODECS:
             raise refused("codec", codec, " or ".join(map(repr, _CODECS)))
@@ -144,7 +145,7 @@ class Replica:
             )
         self.name, self._factory, self.state = name, factory, factory()
         self._codec, (self._dumps, self._loads) = codec, _CODECS[codec]
-        self.kind: Any = type(self.state)
+        self.kind: type = type(self.state)
         if self.kind is Tally:
             self._loads = pickles.loads_number
         if self.kind in (*IMMUTABLE, tuple, frozenset):
@@ -172,9 +173,9 @@ class Replica:
         self.commands, self.interval = 0, COMMANDS_MIN
         # The size of the latest snapshot, and that of the calls since.
         self.state_bytes = self._log_bytes = 0
-        # The number of commands that had raised an exception at that snapshot, and which ones have since.
+        # The number of commands that had raised an exception at that snapshot, and the numbers of those that have since.
         self._errors, self._failed = 0, list[int]()
-        #: The latest command of another process that has raised an exception here, perhaps unlike there.
+        #: The latest command of another process that has raised an exception here, and perhaps not in that process.
         self.doubted = 0
         #: The latest command whose effect may depend on the fields of a class, so that not all code can repeat it.
         self.compared = 0
@@ -202,7 +203,7 @@ class Replica:
                 f"{self.name!r} is shared as another kind of object: a {name}, and not a {self.kind_name()}"
             )
 
-    def command(self, method: str, args: tuple[Any, ...], named: dict[str, Any]) -> bytes:
+    def command(self, method: str, args: Arguments, named: Keywords) -> bytes:
         """Return a call of a method as bytes."""
         check_method(self.kind, method)
         if not IMMUTABLE.issuperset(map(type, args)) and takes_iterables(self.kind, method):
@@ -246,7 +247,7 @@ class Replica:
             copy_of(self.state)  # other code may need a snapshot from this process
 
     def _compared_shapes(self, command: bytes, call: _Call) -> dict[str, Shape]:
-        """Return the shapes here of the classes with fields whose instances a call may compare."""
+        """Return this process's shapes of the classes whose instances a call may compare by their fields."""
         if self._codec != "pickle" or not pickles.shapes_in(command):
             return {}
         method, args, named = call
@@ -409,7 +410,7 @@ class Replica:
             self._is_partial = True
             return value
 
-    def _apply(self, revision: int, method: str, args: tuple[Any, ...], named: dict[str, Any]) -> Outcome:
+    def _apply(self, revision: int, method: str, args: Arguments, named: Keywords) -> Outcome:
         self._called[method] = revision
         self.commands += 1
         # While the name is set, this thread's requests to the cluster are refused.
@@ -432,7 +433,7 @@ class Replica:
             return outcome
         try:
             return Outcome(self.outside(outcome.value), outcome.error)
-        except StoppedError as error:  # which would say that nothing has changed
+        except StoppedError as error:  # this error would imply that nothing has changed
             message = f"the call has taken effect in {self.name!r}, but its result is lost: {error}"
             return Outcome(None, UnknownOutcomeError(message))
         except BaseException as error:  # noqa: BLE001 - it concerns only the caller
@@ -537,7 +538,7 @@ class Replica:
                 f"a {self.kind.__name__} cannot be shared, because it cannot be stored: {error}"
             ) from error
 
-    def checked(self, data: bytes) -> Any:
+    def checked(self, data: bytes) -> object:
         """Return the state for the bytes of `saved`. An unreadable snapshot must not replace the calls."""
         try:
             return self._loads(data, self.kind)
@@ -632,7 +633,7 @@ class Replica:
         self._declared = self._complete(state, old.version, declared, is_migrated=self._migrate is not None)
         self.state, self._needs_migration = state, False
 
-    def _convert(self, old: _Unmigrated) -> tuple[Any, set[str]]:
+    def _convert(self, old: _Unmigrated) -> tuple[object, set[str]]:
         unconverted = Unconverted()
         try:
             return self._migrated(old, unconverted)
@@ -657,15 +658,15 @@ class Replica:
                 continue
         return state
 
-    def _load_for_migration(self, data: bytes, unconverted: Unconverted) -> Any:
+    def _load_for_migration(self, data: bytes, unconverted: Unconverted) -> object:
         try:
             return self._load(data, unconverted, is_call=False)
         except (AttributeError, ShapeError):  # a stored attribute has no slot any more
-            if not copyreg._slotnames(self.kind):  # type: ignore[attr-defined]
+            if not slots_of(self.kind):
                 raise
             return pickles.loads(data, _with_dict(self.kind), unconverted)
 
-    def _migrated(self, old: _Unmigrated, unconverted: Unconverted) -> tuple[Any, set[str]]:
+    def _migrated(self, old: _Unmigrated, unconverted: Unconverted) -> tuple[object, set[str]]:
         """Return the state after `migrate`, and those declared attributes that it has not removed."""
         state = self._before_migration(old, unconverted)
         before, loaded_kind = set(_attributes(state)), type(state)
@@ -683,7 +684,7 @@ class Replica:
             ) from error
         return state, declared - (before - _attributes(state).keys())
 
-    def _complete(self, state: Any, version: int, declared: set[str], *, is_migrated: bool) -> set[str]:
+    def _complete(self, state: object, version: int, declared: set[str], *, is_migrated: bool) -> set[str]:
         """Give a state of other code the attributes that are new in this code, and return all declared ones."""
         if type(state) is not self.kind:
             raise StoppedError(
@@ -701,7 +702,7 @@ class Replica:
             object.__setattr__(state, name, initial[name])
         return set(initial) if is_migrated else declared | initial.keys()
 
-    def read(self, name: str, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+    def read(self, name: str, args: Arguments, named: Keywords) -> object:
         """Return the result of a read-only method, or the value of an attribute."""
         if is_marked(self.kind, name):
             self.note_read(name)
@@ -712,14 +713,14 @@ class Replica:
         if name not in self._reads.unchecked and self.has_code:
             self._reads.begin(name, self.saved)
 
-    def _call(self, state: Any, name: str, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
+    def _call(self, state: Any, name: str, args: Arguments, named: Keywords) -> object:
         is_set_pop = name == "pop" and class_attribute(self.kind, name) is set.pop
         if is_set_pop and state and not (args or named):
             return pop_least(state, self.kind.__module__)
         member = getattr(state, name)
         return member(*args, **named) if callable(member) and class_attribute(self.kind, name) else member
 
-    def outside(self, value: Any) -> Any:
+    def outside(self, value: object) -> object:
         """Return a copy of a part of the state, so that a caller cannot change the state through it.
 
         Returns `WHOLE` instead of the whole state, for which the caller has a shared object.
@@ -736,8 +737,8 @@ class Replica:
         return copy_of(value)
 
 
-def _plain_copy(value: Any) -> Any:
-    with contextlib.suppress(Exception):  # whatever a user's class raises
+def _plain_copy(value: object) -> object:
+    with contextlib.suppress(Exception):  # a user's class may raise any exception
         return copy_of(value) if isinstance(value, dict | list | set | tuple) else value
     return value
 
@@ -748,14 +749,14 @@ def _with_dict(kind: type) -> type:
     return type(kind.__name__, (kind,), {"__module__": kind.__module__})
 
 
-def _attributes(value: Any) -> dict[str, Any]:
-    slots = copyreg._slotnames(type(value))  # type: ignore[attr-defined]
+def _attributes(value: object) -> dict[str, object]:
+    slots = slots_of(type(value))
     return getattr(value, "__dict__", {}) | {
         name: getattr(value, name) for name in slots if hasattr(value, name)
     }
 
 
-def _view_of(view: KeysView[Any] | ItemsView[Any, Any] | ValuesView[Any]) -> Any:
+def _view_of(view: Iterable[Any]) -> object:
     """Return the same view of a copy."""
     # The views of a dict cannot be copied, and a list would lack their set operations.
     parts = copy_of(list(view))

@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 from coterie._base.sizes import parse_bytes
 from coterie._cluster.client.arguments import refused
 from coterie._cluster.client.values import Entry
+from coterie._cluster.recipes.methods import Arguments, Keywords
 from coterie._cluster.recipes.pickles import digest_of, dumps_result, loads_result, shapes_of
 from coterie._cluster.recipes.shapes import ShapeError
 from coterie.exceptions import ConfigError
@@ -32,17 +33,17 @@ _LONGEST_COMPUTATION = 3600.0
 _FREE_SHARE = 1 / 8
 # The share of the budget that an eviction frees, and that a process may fill before its next eviction.
 _SLACK = 1 / 4
-# About the bytes that the store needs for a key, beside its name and its value.
+# The approximate bytes that the store needs for a key, in addition to its name and its value.
 _KEY_OVERHEAD = 100
-# What replaces an ignored argument, if not None.
-_EMPTY: dict[Any, Any] = {inspect.Parameter.VAR_POSITIONAL: (), inspect.Parameter.VAR_KEYWORD: {}}
+# The replacements for ignored variadic arguments. Other ignored arguments become None.
+_EMPTY: dict[object, object] = {inspect.Parameter.VAR_POSITIONAL: (), inspect.Parameter.VAR_KEYWORD: {}}
 _DATA = (int, float, str, bytes, tuple, frozenset, list, dict)
 
 
 class Keys:
     """Gives all spellings of a call one key, or `invalidate` would miss some."""
 
-    def __init__(self, home: str, function: Callable[..., Any], ignore: tuple[str, ...]) -> None:
+    def __init__(self, home: str, function: Callable[..., object], ignore: tuple[str, ...]) -> None:
         self._home, self._ignore, self._signature = home, ignore, None
         with contextlib.suppress(ValueError):  # some compiled functions have none
             self._signature = inspect.signature(function, follow_wrapped=False)
@@ -53,7 +54,7 @@ class Keys:
             raise refused("ignore", ignore, f"some of the function's parameters, which are {names}{advice}")
         self._ending = _ending_of(function) + ",".join(sorted(ignore)).encode()
 
-    def of(self, args: tuple[Any, ...], named: dict[str, Any]) -> tuple[str, bytes]:
+    def of(self, args: Arguments, named: Keywords) -> tuple[str, bytes]:
         """Return the key of a call, and the bytes that follow its result if the key still means that call."""
         if self._signature is not None:
             bound = self._bind(self._signature, args, named)
@@ -66,9 +67,7 @@ class Keys:
         # A key has a member of an enum by its value, so with other members it may mean another call.
         return self._home + digest, self._ending + _shapes_digest([*args, *named.values()])
 
-    def _bind(
-        self, signature: inspect.Signature, args: tuple[Any, ...], named: dict[str, Any]
-    ) -> inspect.BoundArguments:
+    def _bind(self, signature: inspect.Signature, args: Arguments, named: Keywords) -> inspect.BoundArguments:
         if self._ignore:
             bound = signature.bind_partial(*args, **named)
             for each in map(signature.parameters.__getitem__, self._ignore):
@@ -95,7 +94,7 @@ class Call:
 
     def __init__(self, key: str, ending: bytes, age_max: float) -> None:
         self.key, self.marker, self._ending, self._age_max = key, key + COMPUTING, ending, age_max
-        self.result: Any = None
+        self.result: object = None
         #: Whether the function was started for this call, and whether it has returned.
         self.is_started = self.is_computed = False
 
@@ -193,17 +192,17 @@ class Method:
         functools.update_wrapper(self, call)
         self._call = call
 
-    def __get__(self, instance: Any, _owner: type | None = None) -> Any:
+    def __get__(self, instance: object, _owner: type | None = None) -> object:
         if instance is None:
             return self._call
         bound = Method(self._call)
-        vars(bound)["invalidate"] = functools.partial(self._call._invalidate_method, instance)
+        vars(bound)["invalidate"] = functools.partial(self._call._invalidate_method, instance)  # noqa: SLF001 - hidden from users
         return MethodType(bound, instance)
 
-    def __call__(self, /, *args: Any, **named: Any) -> Any:
+    def __call__(self, /, *args: object, **named: object) -> Any:
         return self._call(*args, **named)
 
-    def __getattr__(self, name: str) -> Any:
+    def __getattr__(self, name: str) -> object:
         return getattr(self._call, name)
 
     @property  # type: ignore[misc]
@@ -217,15 +216,15 @@ class Method:
     def __hash__(self) -> int:
         return hash(self._call)
 
-    def __reduce__(self) -> Any:
+    def __reduce__(self) -> str | tuple[object, ...]:
         # The name leads to this object if it is a static method, and otherwise to its function.
-        found: Any = inspect.getmodule(self._call)
+        target: object = inspect.getmodule(self._call)
         for name in self._call.__qualname__.split("."):
-            found = getattr(found, name, None)
-        return self._call.__qualname__ if found is self else (Method, (self._call,))
+            target = getattr(target, name, None)
+        return self._call.__qualname__ if target is self else (Method, (self._call,))
 
 
-def is_in_class(function: Callable[..., Any]) -> bool:
+def is_in_class(function: Callable[..., object]) -> bool:
     """Return whether a function was defined in the body of a class."""
     scope = function.__qualname__.rpartition(".")[0] if inspect.isfunction(function) else ""
     return bool(scope) and not scope.endswith(">")
@@ -253,12 +252,12 @@ def _age_of(stored: bytes) -> float:
     return abs(time.time() - float(stored.partition(b"\n")[0]))
 
 
-def _is_same(value: Any, default: Any) -> bool:
+def _is_same(value: object, default: object) -> bool:
     # Not `==`: 1 and True are different arguments. Other objects may be sentinels, which differ only in identity.
     return value is default or (isinstance(default, _DATA) and digest_of(value) == digest_of(default) != "")
 
 
-def _ending_of(function: Callable[..., Any]) -> bytes:
+def _ending_of(function: Callable[..., object]) -> bytes:
     """Return the bytes that follow a function's results: with other parameters or defaults, a key means another call."""
     try:
         parameters = inspect.signature(function).parameters.values()
@@ -269,12 +268,12 @@ def _ending_of(function: Callable[..., Any]) -> bytes:
     described = [
         (each.name, digest_of(each.default) if isinstance(each.default, plain) else "") for each in parameters
     ]
-    defaults = [
+    defaults: list[object] = [
         each.default for each in parameters if isinstance(each.default, plain) and digest_of(each.default)
     ]
     return f"\n{digest_of(described)}".encode() + _shapes_digest(defaults)
 
 
-def _shapes_digest(values: list[Any]) -> bytes:
+def _shapes_digest(values: list[object]) -> bytes:
     shapes = shapes_of(values)
     return digest_of(sorted(shapes.items())).encode() if shapes else b""

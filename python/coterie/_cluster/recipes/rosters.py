@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from coterie._cluster.client.values import Entry, Event
 from coterie.exceptions import ConfigError, UnknownNodeError
-
-if TYPE_CHECKING:
-    from coterie.balance import Balancer
 
 log = logging.getLogger("coterie.client")
 
@@ -20,6 +17,18 @@ log = logging.getLogger("coterie.client")
 # the lease of a living process, which needs a moment to register again. Balancers keep the last addresses of a
 # list that becomes empty for as long.
 _REPRIEVE = 2.0
+
+
+class Balancer(Protocol):
+    """The part of a `coterie.balance.Balancer` that a service uses."""
+
+    # The service that it follows.
+    _source: Any
+
+    @property
+    def backends(self) -> Collection[object]: ...
+    def add(self, backend: str, /) -> None: ...
+    def remove(self, backend: str, /) -> None: ...
 
 
 class Roster:
@@ -40,7 +49,7 @@ class Roster:
         #: While a probe waits for its response: the time at which the wait counts as an outage.
         self.answer_due = inf
         #: A layer comes before the balancer that it wraps, because a layer also has to check new backends.
-        self.balancers: list[weakref.ref[Balancer[Any]]] = []
+        self.balancers: list[weakref.ref[Balancer]] = []
 
     def install(self, entries: Iterable[Entry], now: float) -> None:
         """Replace the addresses with those of all keys."""
@@ -58,9 +67,9 @@ class Roster:
                 addresses[event.key] = event.value.decode()
         self._change(addresses, now)
 
-    def note_probe(self, now: float, *, is_away: bool) -> None:
-        """Take the result of a look at the cluster, and end the grace periods that are over."""
-        if is_away or now > self.answer_due:
+    def note_probe(self, now: float, *, is_down: bool) -> None:
+        """Take the result of a probe of the cluster, and end the grace periods that are over."""
+        if is_down or now > self.answer_due:
             self.unsettled_until = now + self._ttl
         self.answer_due = inf
         self._end_reprieves([address for address, end in self.reprieved.items() if end <= now], now)
@@ -72,10 +81,16 @@ class Roster:
         self._end_reprieves([*addresses], now)
         self._drop_last_backends()
 
-    def feed(self, balancer: Balancer[Any], taken: Iterable[Any]) -> None:
+    def feed(self, balancer: Balancer, taken: Iterable[object]) -> None:
         """Keep a balancer up to date. `taken` are its backends that came from this service."""
         self.balancers.insert(0, weakref.ref(balancer))
         self._update(balancer, {*taken})
+
+    def hand_over(self, service: object) -> None:
+        """Make a service the source of the balancers, which then keep it alive."""
+        for each in self.balancers:
+            if (balancer := each()) is not None:
+                balancer._source = service  # noqa: SLF001 - the other half of `Balancer._follow`
 
     def _end_reprieves(self, addresses: list[str], now: float) -> None:
         if any([self.reprieved.pop(address, None) for address in addresses]):  # noqa: C419 - all must go
@@ -108,7 +123,7 @@ class Roster:
             if (balancer := each()) is not None:
                 self._update(balancer, before)
 
-    def _update(self, balancer: Balancer[Any], before: set[str]) -> None:
+    def _update(self, balancer: Balancer, before: set[Any]) -> None:
         """Add new addresses to a balancer, and remove those that are gone. Its other backends stay."""
         now, known = self.backends, balancer.backends
         # Additions come first, so that the balancer is not empty while one address replaces another.

@@ -17,7 +17,7 @@ import weakref
 import zlib
 from collections.abc import Callable, Iterable
 from enum import Enum, EnumType, Flag
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 #: How a class pickles its instances, and then the names of its fields. An enum has a checksum of its members instead.
 Shape = list[str]
@@ -55,7 +55,7 @@ def shape_of(kind: type) -> Shape | None:
     if restorer == "dataclasses":  # frozen, and with slots
         form = "list"
     elif restorer is None and kind.__getstate__ is object.__getstate__:
-        form = "slots" if _slots(kind) else "dict"
+        form = "slots" if slots_of(kind) else "dict"
     return [form, *defaults_of(kind)] if form and is_pickled_as_usual else None
 
 
@@ -65,10 +65,10 @@ def model_fields(kind: type) -> dict[str, Any]:
     return fields if isinstance(fields, dict) and hasattr(kind, "__pydantic_validator__") else {}
 
 
-def defaults_of(kind: Any) -> dict[str, Callable[[], Any] | None]:
+def defaults_of(kind: Any) -> dict[str, Callable[[], object] | None]:
     """Return the fields of a class, each with a function that returns its default if it has one."""
 
-    def constant(value: Any) -> Callable[[], Any] | None:
+    def constant(value: object) -> Callable[[], object] | None:
         return None if value is dataclasses.MISSING else lambda: value
 
     if issubclass(kind, tuple):
@@ -84,7 +84,7 @@ def defaults_of(kind: Any) -> dict[str, Callable[[], Any] | None]:
     }
 
 
-def _validated(kind: Any, state: dict[str, Any], name: str) -> Any:
+def _validated(kind: Any, state: dict[str, object], name: str) -> object:
     """Return the value of one field as a pydantic model validates it, or raise `ShapeError`."""
     try:
         # In a copy, because the validators of the whole model run too, and have seen the other fields before.
@@ -95,11 +95,12 @@ def _validated(kind: Any, state: dict[str, Any], name: str) -> Any:
     return vars(model)[name]
 
 
-def _slots(kind: type) -> list[str]:
-    return copyreg._slotnames(kind)  # type: ignore[attr-defined, no-any-return]
+def slots_of(kind: type) -> list[str]:
+    """Return the names of the slots of a class and its bases."""
+    return copyreg._slotnames(kind)  # type: ignore[attr-defined, no-any-return]  # noqa: SLF001 - as pickle finds them
 
 
-def reduced_by_name(member: Enum) -> Any:
+def reduced_by_name(member: Enum) -> object:
     """Return how to pickle a member of an enum by its name, in a way that needs no code of ours to be read."""
     kind = type(member)
     if kind.__members__.get(member._name_) is member:
@@ -117,9 +118,9 @@ class StandIn:
     """Gives a migration a stored value that its class can no longer hold: its fields, or a member's `name`."""
 
     _shape: ClassVar[Shape]
-    _note: ClassVar[Callable[[Any], None]]
+    _note: ClassVar[Callable[[StandIn], None]]
 
-    def __new__(cls, *values: Any) -> Any:
+    def __new__(cls, *values: object) -> Self:
         cls._note(value := super().__new__(cls))
         vars(value).update(zip(cls._shape[1:], values, strict=False))
         return value
@@ -129,11 +130,11 @@ class StandIn:
             state = state["__dict__"] | (state["__pydantic_extra__"] or {})
         vars(self).update(_by_name(self._shape, state))
 
-    def __class_getitem__(cls, name: str) -> Any:
+    def __class_getitem__(cls, name: str) -> Self:
         vars(member := cls())["name"] = name
         return member
 
-    def __or__(self, flag: Any) -> Any:
+    def __or__(self, flag: Any) -> Self:
         return self.__class_getitem__(f"{vars(self)['name']}|{flag.name}")
 
     __ror__ = __or__
@@ -158,7 +159,7 @@ def can_hold(kind: type, stored: Shape) -> bool:
     return all(defaults[name] for name in added) and not (removed and (added or not has_dict))
 
 
-def _by_name(shape: Shape, state: Any) -> dict[str, Any]:
+def _by_name(shape: Shape, state: Any) -> dict[str, object]:
     """Return the pickled state of a dataclass as a dict."""
     if shape[0] == "list":
         return dict(zip(shape[1:], state, strict=True))
@@ -171,10 +172,10 @@ class Unconverted:
 
     def __init__(self, *, makes_stand_ins: bool = True) -> None:
         self.makes_stand_ins = makes_stand_ins
-        self._values: list[tuple[weakref.ref[Any], list[str], list[str], str]] = []
-        self.stand_ins: dict[type, Any] = {}
+        self._values: list[tuple[weakref.ref[object], list[str], list[str], str]] = []
+        self.stand_ins: dict[type, type] = {}
 
-    def stand_in(self, kind: type, stored: Shape) -> Any:
+    def stand_in(self, kind: type, stored: Shape) -> type:
         """Return the class for those stored values of a class that it cannot hold."""
         reason = f"migrate has left a stored {kind.__name__} that the class can no longer hold"
         note = staticmethod(lambda value: self.add(value, [], [], reason))
@@ -182,7 +183,7 @@ class Unconverted:
             self.stand_ins[kind] = type(kind.__name__, (StandIn,), {"_shape": stored, "_note": note})
         return self.stand_ins[kind]
 
-    def add(self, value: Any, removed: list[str], missing: list[str], reason: str) -> None:
+    def add(self, value: object, removed: list[str], missing: list[str], reason: str) -> None:
         """Note a value with the attributes that it has to lose, and those that it has to get."""
         self._values.append((weakref.ref(value), removed, missing, reason))
 
@@ -204,13 +205,13 @@ class Unconverted:
         return ""
 
 
-class ShapeUnpickler(pickle._Unpickler):
+class ShapeUnpickler(pickle._Unpickler):  # noqa: SLF001 - the version in Python has no public name
     """Fits values to classes whose shape has changed. It is the slow unpickler, because only that one has hooks."""
 
     stack: list[Any]
-    metastack: list[list[Any]]
+    metastack: list[list[object]]
     #: Each dict and set by its id, with the keys that it has received.
-    keys: dict[int, tuple[Any, set[Any]]]
+    keys: dict[int, tuple[object, set[object]]]
     #: The stored shapes of those classes.
     changed: dict[type, Shape]
     #: The class of the shared object, which gets new attributes from its factory.
@@ -246,7 +247,7 @@ class ShapeUnpickler(pickle._Unpickler):
         self._check_distinct(set(), self.stack)
         self._usual[pickle.FROZENSET[0]](self)
 
-    def _check_distinct(self, container: Any, keys: Iterable[Any]) -> None:
+    def _check_distinct(self, container: object, keys: Iterable[object]) -> None:
         """Raise `ShapeError` if a dict or a set would merge keys that were distinct for their writer."""
         if not isinstance(container, dict | set):
             return
@@ -287,7 +288,7 @@ class ShapeUnpickler(pickle._Unpickler):
             self._build_model(instance, state)
             return
         for name, value in self._fitted(kind, _by_name(stored, state), instance).items():
-            if name in _slots(kind) or not hasattr(instance, "__dict__"):
+            if name in slots_of(kind) or not hasattr(instance, "__dict__"):
                 object.__setattr__(instance, name, value)
             else:
                 vars(instance)[name] = value
@@ -319,7 +320,7 @@ class ShapeUnpickler(pickle._Unpickler):
                 values[name] = _validated(kind, state, name)
         model.__setstate__(state)
 
-    def _fitted(self, kind: type, values: dict[str, Any], instance: Any = None) -> dict[str, Any]:
+    def _fitted(self, kind: type, values: dict[str, object], instance: object = None) -> dict[str, object]:
         """Return the stored attributes of a value with the defaults of its new fields, or raise `ShapeError`."""
         stored, defaults = self.changed[kind][1:], defaults_of(kind)
         if not stored:
@@ -354,7 +355,7 @@ class ShapeUnpickler(pickle._Unpickler):
                 values[name] = default()
         return values
 
-    _usual: ClassVar[dict[int, Any]] = pickle._Unpickler.dispatch
+    _usual: ClassVar[dict[int, Any]] = pickle._Unpickler.dispatch  # noqa: SLF001 - as above
     dispatch: ClassVar[dict[int, Any]] = {
         **_usual,
         pickle.REDUCE[0]: _reduce,

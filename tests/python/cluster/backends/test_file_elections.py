@@ -22,7 +22,7 @@ def question(tmp_path: Path) -> Iterator[IO[bytes]]:
         yield file
 
 
-def test_a_campaign_without_waiting_outlasts_a_question_but_not_a_leader(
+def test_a_campaign_without_waiting_outlasts_a_probe_but_not_a_leader(
     tmp_path: Path, question: IO[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     nap = Mock(side_effect=lambda *_: question.close())
@@ -35,7 +35,7 @@ def test_a_campaign_without_waiting_outlasts_a_question_but_not_a_leader(
 
 
 @pytest.mark.usefixtures("question")
-def test_a_question_that_never_ends_is_an_error_and_no_lost_election(tmp_path: Path) -> None:
+def test_a_probe_that_never_ends_raises_instead_of_losing_the_election(tmp_path: Path) -> None:
     with (
         coterie.connect(f"file://{tmp_path}", timeout=0.05) as client,
         pytest.raises(coterie.UnavailableError, match="may be suspended"),

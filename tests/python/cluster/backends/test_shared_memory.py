@@ -5,13 +5,13 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
-import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from programs import output_of
 
 import coterie
 from coterie._cluster.backends import files
@@ -115,7 +115,7 @@ os._exit(lock.acquire(blocking=False))
 def test_a_forked_child_does_not_share_the_lock_that_its_parent_takes_later(
     tmp_path: Path, fork: str
 ) -> None:
-    subprocess.run([sys.executable, "-c", FORKS.format(fork=fork), tmp_path], check=True, timeout=60)
+    output_of("-c", FORKS.format(fork=fork), tmp_path)
 
 
 FORKS_WHILE_WAITING = """
@@ -144,4 +144,4 @@ with open(path) as holder:
 
 def test_a_forked_child_keeps_no_file_of_a_lock_for_which_its_parent_waits(tmp_path: Path) -> None:
     """Through that file, the child would hold the lock after the death of its parent."""
-    subprocess.run([sys.executable, "-c", FORKS_WHILE_WAITING, tmp_path.resolve()], check=True, timeout=60)
+    output_of("-c", FORKS_WHILE_WAITING, tmp_path.resolve())

@@ -79,7 +79,9 @@ async def test_a_thousand_puts_at_once(one: coterie.aio.Client, other: coterie.a
 
 @pytest.mark.slow
 @looped
-async def test_a_range_comes_whole(one: coterie.aio.Client, other: coterie.aio.Client, name: str) -> None:
+async def test_a_large_range_is_read_completely(
+    one: coterie.aio.Client, other: coterie.aio.Client, name: str
+) -> None:
     await one.kv.put_many({f"{name}{n:02}": b"v" * 200_000 for n in range(50)})
     assert len(await one.kv.range(name)) == 50
     assert len(await one.kv.range(name, limit=49, descending=True)) == 49
@@ -135,7 +137,9 @@ async def test_a_cancelled_wait_loses_no_event(
 
 
 @looped
-async def test_history_that_is_gone(one: coterie.aio.Client, other: coterie.aio.Client, name: str) -> None:
+async def test_compacted_history_raises(
+    one: coterie.aio.Client, other: coterie.aio.Client, name: str
+) -> None:
     first = await one.kv.put(name, "1")
     last = await one.kv.put(name, "2")
     await one.compact(last)
@@ -164,7 +168,7 @@ async def test_locks_exclude_tasks(one: coterie.aio.Client, other: coterie.aio.C
 
 
 @looped
-async def test_who_is_cancelled_leaves_the_queue(
+async def test_a_canceled_waiter_leaves_the_queue(
     one: coterie.aio.Client, other: coterie.aio.Client, name: str
 ) -> None:
     lock = one.lock(name)
@@ -182,7 +186,7 @@ async def test_who_is_cancelled_leaves_the_queue(
 
 @pytest.mark.slow
 @looped
-async def test_who_is_cancelled_in_the_moment_of_success_holds_nothing(
+async def test_a_task_that_is_canceled_as_it_gets_the_lock_holds_nothing(
     one: coterie.aio.Client, other: coterie.aio.Client, name: str
 ) -> None:
     for n in range(100):
@@ -200,9 +204,7 @@ async def test_who_is_cancelled_in_the_moment_of_success_holds_nothing(
 
 
 @looped
-async def test_acquire_takes_a_time_out(
-    one: coterie.aio.Client, other: coterie.aio.Client, name: str
-) -> None:
+async def test_acquire_takes_a_timeout(one: coterie.aio.Client, other: coterie.aio.Client, name: str) -> None:
     async with one.lock(name):
         assert not await other.lock(name).acquire(blocking=False)
         assert not await other.lock(name).acquire(timeout=0.01)
@@ -320,7 +322,7 @@ async def test_status_and_members(one: coterie.aio.Client, other: coterie.aio.Cl
 
 
 @looped
-async def test_what_waits_when_the_client_is_closed_hears_of_it(
+async def test_closing_the_client_ends_the_calls_that_wait(
     one: coterie.aio.Client, other: coterie.aio.Client, name: str
 ) -> None:
     async with other.lock(name):

@@ -151,7 +151,7 @@ def test_a_member_is_given_by_its_number_or_name() -> None:
             cluster.stop("n1")
 
 
-def test_a_data_folder_that_is_a_file_is_named(tmp_path: Path) -> None:
+def test_a_data_directory_that_is_a_file_is_named(tmp_path: Path) -> None:
     file = tmp_path / "program.py"
     file.touch()
     for start in (coterie.Cluster, lambda **where: coterie.Member("a", listen="127.0.0.1:0", **where)):

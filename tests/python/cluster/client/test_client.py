@@ -18,6 +18,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from programs import run_python
 from waiting import TIMEOUT, eventually, refusing_address
 
 import coterie
@@ -154,13 +155,11 @@ with coterie.connect("memory:", timeout=20) as client:
     order.append(next(watch).value.decode())
 print(order[0::2] == ["a", "b", "c", "v"] or order)
 """
-    done = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, check=False, timeout=60
-    )
+    done = run_python("-c", program)
     assert (done.stdout, done.stderr) == ("True\n", "")
 
 
-def test_what_one_client_puts_another_one_gets(connect: Connect, prefix: str) -> None:
+def test_one_client_reads_the_writes_of_another(connect: Connect, prefix: str) -> None:
     one, other = connect(), connect()
     first = one.kv.put(prefix + "k", "grün")
     assert other.kv.get(prefix + "k") == "grün".encode()
@@ -176,7 +175,7 @@ def test_values_are_bytes_of_any_kind(client: Client, prefix: str, value: bytes)
 
 
 @pytest.mark.parametrize("wrong", [1, None, ["a"], 1.5])
-def test_what_is_no_key_or_value_is_refused_before_anything_is_sent(
+def test_an_invalid_key_or_value_is_refused_before_anything_is_sent(
     client: Client, prefix: str, wrong: object
 ) -> None:
     with pytest.raises(TypeError, match="must be"):
@@ -191,7 +190,7 @@ def test_an_empty_key_is_refused(client: Client) -> None:
         client.kv.put("", "v")
 
 
-def test_an_entry_knows_its_revisions_now_and_then(client: Client, prefix: str) -> None:
+def test_an_entry_can_be_read_now_and_at_an_earlier_revision(client: Client, prefix: str) -> None:
     first = client.kv.put(prefix, "1")
     second = client.kv.put(prefix, "2")
     assert client.kv.entry(prefix) == Entry(prefix.encode(), b"2", first, second, 2, 0)
@@ -257,7 +256,9 @@ def test_a_watch_continues_from_a_range_after_a_compaction(
 
 
 @pytest.mark.slow
-def test_a_range_that_no_answer_holds_comes_whole_and_as_of_one_revision(client: Client, prefix: str) -> None:
+def test_a_range_larger_than_one_answer_is_read_completely_at_one_revision(
+    client: Client, prefix: str
+) -> None:
     client.kv.put_many({f"{prefix}{n:03}": bytes([n % 256]) * 100_000 for n in range(100)})
     for descending in (False, True):
         entries = client.kv.range(prefix, descending=descending)
@@ -266,7 +267,7 @@ def test_a_range_that_no_answer_holds_comes_whole_and_as_of_one_revision(client:
     assert [int(entry.key[-3:]) for entry in client.kv.range(prefix, limit=90)] == list(range(90))
 
 
-def test_it_is_a_mapping(client: Client, prefix: str) -> None:
+def test_the_store_is_a_mapping(client: Client, prefix: str) -> None:
     kv = client.kv
     kv[prefix] = "v"
     assert kv[prefix] == b"v"
@@ -282,7 +283,7 @@ def test_it_is_a_mapping(client: Client, prefix: str) -> None:
     assert bool(kv)
 
 
-def test_compare_and_swap_sets_only_what_is_as_expected(client: Client, prefix: str) -> None:
+def test_compare_and_swap_sets_a_key_only_if_it_is_as_expected(client: Client, prefix: str) -> None:
     swap = client.kv.compare_and_swap
     assert not swap(prefix, "old", "new")
     assert swap(prefix, None, "1")
@@ -360,14 +361,16 @@ def test_a_transaction_does_all_or_nothing_in_one_revision(client: Client, prefi
         ({"create_revision": 0}, False),
     ],
 )
-def test_conditions(client: Client, prefix: str, condition: dict[str, object], holds: bool) -> None:
+def test_each_kind_of_condition_is_checked(
+    client: Client, prefix: str, condition: dict[str, object], holds: bool
+) -> None:
     client.kv.put(prefix, "u")
     client.kv.put(prefix, "v")
     transaction = client.kv.transaction().require(prefix, **condition).put(prefix, "w")  # type: ignore[arg-type]
     assert transaction.commit().succeeded is holds
 
 
-def test_a_transaction_that_makes_no_sense_changes_nothing(client: Client, prefix: str) -> None:
+def test_an_invalid_transaction_changes_nothing(client: Client, prefix: str) -> None:
     with pytest.raises(coterie.RequestError, match="same key"):
         client.kv.transaction().put(prefix, "1").put(prefix, "2").commit()
     many = client.kv.transaction()
@@ -385,7 +388,7 @@ def test_a_transaction_that_makes_no_sense_changes_nothing(client: Client, prefi
 
 
 @pytest.mark.slow
-def test_a_watch_sees_all_that_happens_and_nothing_else(connect: Connect, prefix: str) -> None:
+def test_a_watch_sees_all_changes_of_its_keys_and_no_others(connect: Connect, prefix: str) -> None:
     one, other = connect(), connect()
     with one.watch(prefix) as watch:
         for n in range(100):
@@ -411,7 +414,7 @@ def test_a_watch_goes_on_where_another_one_stopped(client: Client, prefix: str) 
     assert seen == [str(n).encode() for n in range(10)]
 
 
-def test_a_watch_of_one_key_tells_what_was_before(client: Client, prefix: str) -> None:
+def test_a_watch_of_one_key_reports_the_previous_entry(client: Client, prefix: str) -> None:
     client.kv.put(prefix, "1")
     with client.watch(prefix, exact=True, previous=True) as watch:
         client.kv.put(prefix + "below", "v")
@@ -421,7 +424,7 @@ def test_a_watch_of_one_key_tells_what_was_before(client: Client, prefix: str) -
     assert (event.previous.value, event.value) == (b"1", b"2")
 
 
-def test_one_key_and_a_prefix_are_said_alike_in_all_calls(client: Client, prefix: str) -> None:
+def test_all_calls_take_a_key_or_a_prefix_in_the_same_way(client: Client, prefix: str) -> None:
     client.kv.put_many({f"{prefix}{name}": name for name in "abcd"})
     with client.watch(key=f"{prefix}b") as watch:
         assert client.kv.delete(f"{prefix}a") == 1
@@ -449,7 +452,7 @@ def test_waiting_for_events_ends_in_time_and_by_closing(client: Client, prefix: 
     assert not waiting.is_alive()
 
 
-def test_who_is_too_late_is_told_where_history_begins(client: Client, prefix: str) -> None:
+def test_a_compacted_error_says_where_the_history_begins(client: Client, prefix: str) -> None:
     first = client.kv.put(prefix, "1")
     client.kv.put(prefix, "2")
     last = client.kv.put(prefix, "3")
@@ -490,7 +493,7 @@ def test_a_lock_excludes_threads_and_clients_and_its_tokens_grow(connect: Connec
 
 
 @pytest.mark.slow
-def test_who_asks_first_gets_it_first(client: Client, prefix: str) -> None:
+def test_a_lock_is_granted_in_the_order_of_requests(client: Client, prefix: str) -> None:
     order: list[int] = []
     first = client.lock(prefix)
     first.acquire()
@@ -510,7 +513,7 @@ def test_who_asks_first_gets_it_first(client: Client, prefix: str) -> None:
     assert order == list(range(10))
 
 
-def test_acquire_is_that_of_threading(client: Client, prefix: str) -> None:
+def test_acquire_takes_the_arguments_of_a_threading_lock(client: Client, prefix: str) -> None:
     lock, other = client.lock(prefix), client.lock(prefix)
     assert lock.acquire()
     assert lock.locked()
@@ -533,7 +536,7 @@ def test_acquire_is_that_of_threading(client: Client, prefix: str) -> None:
         client.lock(prefix, ttl=0)
 
 
-def test_with_a_time_out_raises(client: Client, prefix: str) -> None:
+def test_a_with_statement_raises_after_its_timeout(client: Client, prefix: str) -> None:
     in_vain = pytest.raises(coterie.LockTimeoutError, match=r"held by another for 0\.05 seconds")
     with client.lock(prefix), in_vain, client.lock(prefix, timeout=0.05):
         pytest.fail("it is another's")
@@ -549,14 +552,14 @@ def test_a_lock_outlives_its_time_to_live_as_long_as_its_process_does(client: Cl
 
 
 @pytest.mark.slow
-def test_holding_the_interpreter_loses_no_lock(client: Client, prefix: str) -> None:
+def test_holding_the_gil_loses_no_lock(client: Client, prefix: str) -> None:
     with client.lock(prefix, ttl=1.5) as lock:
         assert ctypes.PyDLL(None).sleep(2) == 0  # no other thread runs Python meanwhile
         assert not lock.lost.is_set()
 
 
 @pytest.mark.slow
-def test_a_lost_lock_says_so_and_the_next_one_has_it(connect: Connect, prefix: str) -> None:
+def test_a_lost_lock_raises_and_passes_to_the_next_waiter(connect: Connect, prefix: str) -> None:
     one, other = connect(), connect()
     lock = one.lock(prefix)
     lock.acquire()
@@ -577,7 +580,9 @@ def test_a_lost_lock_says_so_and_the_next_one_has_it(connect: Connect, prefix: s
     assert not one.lock(prefix).acquire(blocking=False)
 
 
-def test_what_fails_in_a_lost_lock_is_told_first(client: Client, prefix: str) -> None:
+def test_an_error_of_the_block_takes_precedence_over_the_loss_of_its_lock(
+    client: Client, prefix: str
+) -> None:
     def fail() -> None:
         with client.lock(prefix) as lock:
             client.kv.delete(lock.key)
@@ -656,7 +661,7 @@ def test_rlock_is_reentrant_for_its_thread_alone(client: Client, prefix: str) ->
     assert client.lock(prefix).acquire(timeout=TIMEOUT)
 
 
-def test_a_fence_refuses_who_held_before(client: Client, prefix: str) -> None:
+def test_a_fence_refuses_an_earlier_holder(client: Client, prefix: str) -> None:
     fence = coterie.Fence(client.kv, prefix)
     fence.check(7)
     fence.check(7)
@@ -727,7 +732,7 @@ def test_status_and_members_say_who_leads(client: Client, prefix: str) -> None:
     assert not status.alarm
 
 
-def test_what_is_closed_says_so(connect: Connect, prefix: str) -> None:
+def test_a_closed_client_raises(connect: Connect, prefix: str) -> None:
     client = connect()
     waiting: list[BaseException] = []
     lock = connect().lock(prefix)
@@ -759,7 +764,7 @@ def test_addresses_that_name_nothing_are_refused() -> None:
         coterie.connect("memory:", timeout=0)
 
 
-def test_memories_are_their_own_unless_they_are_named() -> None:
+def test_stores_in_memory_are_separate_unless_they_have_a_name() -> None:
     with coterie.connect("memory:") as one, coterie.connect("memory:") as other:
         one.kv.put("k", "v")
         assert other.kv.get("k") is None
@@ -863,7 +868,7 @@ def test_a_forked_child_of_a_client_in_memory_is_told_to_connect_anew_and_harms_
     assert run(program) == "done\n"
 
 
-def test_the_interpreter_ends_whatever_is_open() -> None:
+def test_the_interpreter_exits_although_clients_are_open() -> None:
     program = """
         import threading
         import coterie
@@ -878,13 +883,7 @@ def test_the_interpreter_ends_whatever_is_open() -> None:
 
 
 def run(program: str) -> str:
-    done = subprocess.run(
-        [sys.executable, "-W", "ignore", "-c", textwrap.dedent(program)],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    done = run_python("-W", "ignore", "-c", textwrap.dedent(program))
     assert done.returncode == 0, done.stderr
     return done.stdout
 

@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+from programs import output_of, run_python
 from waiting import TIMEOUT, eventually, refusing_address
 
 import coterie
@@ -35,7 +36,7 @@ def queue_length(client: coterie.client.Client, name: str) -> int:
     return client.kv.count(f"\0queue/lock/{name}\0")
 
 
-def test_who_waits_while_all_members_restart_is_the_only_one_who_gets_the_lock() -> None:
+def test_a_client_that_waits_while_all_members_restart_gets_the_lock_alone() -> None:
     with (
         Cluster(1) as cluster,
         cluster.connect(timeout=TIMEOUT) as a,
@@ -86,7 +87,7 @@ asyncio.run(main())
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="the system does not tell the memory")
 def test_waiting_for_the_loss_of_a_lock_again_and_again_takes_no_memory() -> None:
-    grown = subprocess.check_output([sys.executable, "-c", WAITING_IN_A_LOOP], text=True).split()
+    grown = output_of("-c", WAITING_IN_A_LOOP).split()
     assert [int(size) >> 21 for size in grown] == [0, 0], grown
 
 
@@ -245,7 +246,7 @@ with coterie.connect(sys.argv[1], secret=sys.argv[2].encode()) as client:
 
 
 @pytest.mark.slow
-def test_who_wakes_from_a_pause_knows_at_once_that_the_lock_is_lost(cluster: Cluster) -> None:
+def test_a_holder_knows_right_after_a_pause_that_its_lock_is_lost(cluster: Cluster) -> None:
     with cluster.connect(timeout=TIMEOUT) as client:
         for _ in range(5):
             arguments = [sys.executable, "-c", HOLDER, cluster.url, cluster.secret.decode()]
@@ -277,14 +278,15 @@ def test_a_member_that_cannot_be_reached_is_named_with_the_reason(address: str) 
         with pytest.raises(LockTimeoutError, match=refused), client.lock("x", timeout=0.2):
             pass
         assert not client.lock("x").acquire(timeout=0.1)
-    command = [sys.executable, "-m", "coterie", "status", f"coterie://{address}", "--timeout", "600"]
-    completed = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    completed = run_python(
+        "-m", "coterie", "status", f"coterie://{address}", "--timeout", "600", timeout=TIMEOUT
+    )
     assert completed.returncode != 0
     assert "refused" in completed.stderr
 
 
 @pytest.mark.slow
-def test_many_who_wait_for_one_lock_all_get_it(cluster: Cluster) -> None:
+def test_many_waiters_for_one_lock_all_get_it(cluster: Cluster) -> None:
     clients = [cluster.connect(timeout=TIMEOUT) for _ in range(50)]
     count, inside = 0, 0
 

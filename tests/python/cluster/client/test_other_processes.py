@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import copy
 import pickle
-import subprocess
-import sys
 import textwrap
 import uuid
 from collections.abc import Iterator
@@ -13,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from programs import run_python
 from waiting import TIMEOUT
 
 import coterie
@@ -47,17 +46,8 @@ def fails(function, kind=coterie.StoppedError):
 
 def run(cluster: coterie.Cluster, directory: Path, program: str, *arguments: str) -> str:
     (script := directory / "program.py").write_text(PRELUDE + textwrap.dedent(program))
-    command = [
-        sys.executable,
-        "-Wignore::DeprecationWarning",
-        script,
-        cluster.url,
-        cluster.secret.hex(),
-        uuid.uuid4().hex,
-    ]
-    done = subprocess.run(
-        [*command, *arguments], capture_output=True, text=True, timeout=3 * TIMEOUT, check=False
-    )
+    arguments = cluster.url, cluster.secret.hex(), uuid.uuid4().hex, *arguments
+    done = run_python("-Wignore::DeprecationWarning", script, *arguments, timeout=3 * TIMEOUT)
     assert (done.returncode, done.stderr) == (0, "")
     return done.stdout
 
@@ -69,7 +59,7 @@ def client(cluster: coterie.Cluster) -> Iterator[Client]:
 
 
 @pytest.mark.slow
-def test_all_that_was_opened_before_a_fork_works_in_children_and_grandchildren(
+def test_objects_opened_before_a_fork_work_in_children_and_grandchildren(
     cluster: coterie.Cluster, tmp_path: Path
 ) -> None:
     program = """
@@ -102,7 +92,7 @@ def test_all_that_was_opened_before_a_fork_works_in_children_and_grandchildren(
 
 
 @pytest.mark.slow
-def test_what_the_parent_holds_stays_with_it(cluster: coterie.Cluster, tmp_path: Path) -> None:
+def test_the_locks_and_items_of_a_parent_stay_with_it(cluster: coterie.Cluster, tmp_path: Path) -> None:
     program = """
         client = coterie.connect(**settings)
         lock, rlock, election = client.lock(name), client.rlock(name + "r"), client.election(name)
@@ -310,7 +300,7 @@ def test_a_secret_file_is_found_from_another_directory_and_its_loss_fails_only_t
             visits.add()
 
 
-def test_what_belongs_to_a_process_cannot_be_pickled(client: Client, cluster: coterie.Cluster) -> None:
+def test_objects_that_belong_to_a_process_cannot_be_pickled(client: Client, cluster: coterie.Cluster) -> None:
     name, member = uuid.uuid4().hex, cluster.member(0)
     (jobs := client.queue(name)).put("job")
     with coterie.connect("memory:") as memory, client.lease() as lease, jobs.get(timeout=TIMEOUT) as job:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from waiting import eventually
+from waiting import TIMEOUT, eventually
 
 import coterie
 import coterie.aio
@@ -22,8 +22,6 @@ from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.connect.urls import open_core
 from coterie._cluster.operations.certificates import issue
 from coterie.client import Client
-
-TIMEOUT = 30.0
 
 
 def named(cluster: coterie.Cluster, user: str) -> bytes:
@@ -164,7 +162,7 @@ def test_a_lease_is_its_owners_and_a_lock_outlasts_the_right_to_it(admin: Client
 
 
 @pytest.mark.slow
-def test_the_kit_works_with_the_prefixes_that_the_manual_names(
+def test_the_recipes_work_with_the_prefixes_that_the_manual_names(
     cluster: coterie.Cluster, admin: Client
 ) -> None:
     def use_queue(client: Client) -> None:

@@ -142,7 +142,7 @@ def test_a_read_write_lock_alone_names_its_two_locks() -> None:
         pass
 
 
-def test_what_has_the_same_name_is_independent() -> None:
+def test_different_kinds_of_locks_with_one_name_are_independent() -> None:
     with (
         coterie.connect("memory:") as client,
         client.lock("x", timeout=TIMEOUT),
@@ -152,7 +152,7 @@ def test_what_has_the_same_name_is_independent() -> None:
         assert client.election("x").campaign(timeout=TIMEOUT)
 
 
-def test_tasks_share_them_too() -> None:
+def test_semaphores_and_read_write_locks_work_in_asyncio() -> None:
     async def main() -> None:
         async with coterie.aio.connect("memory:") as client:
             semaphore = client.semaphore("s", 2)
@@ -171,7 +171,7 @@ def test_tasks_share_them_too() -> None:
 
 
 @pytest.mark.slow
-def test_they_are_refused_until_every_member_is_upgraded_and_locks_are_kept_meanwhile() -> None:
+def test_shared_locks_are_refused_until_every_member_is_upgraded_and_locks_are_kept() -> None:
     with (
         Cluster(3, format_version=2) as cluster,
         cluster.connect(timeout=TIMEOUT) as client,
@@ -188,7 +188,7 @@ def test_they_are_refused_until_every_member_is_upgraded_and_locks_are_kept_mean
             assert not job.lost.is_set()
 
 
-def test_what_only_members_offer_is_refused_with_a_reason(tmp_path: object) -> None:
+def test_another_backend_refuses_shared_locks_with_a_reason(tmp_path: object) -> None:
     with coterie.connect(f"file://{tmp_path}") as client:
         for ask in (client.semaphore("s", 2).acquire, client.rwlock("t").reading().acquire):
             with pytest.raises(RequestError, match="not read-write locks and semaphores"):

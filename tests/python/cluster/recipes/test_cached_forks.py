@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
+from programs import output_of
 
 import coterie
 
@@ -49,7 +47,4 @@ assert worker.exitcode == 0
 with coterie.connect(url, secret=secret, timeout=30) as other:
     assert other.cached(name, ttl=600)(lambda number: None)(0) == worker.pid
 """
-    done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, check=False, timeout=90
-    )
-    assert done.returncode == 0, done.stderr
+    output_of("-c", code)

@@ -22,8 +22,9 @@ from waiting import eventually
 import coterie
 import coterie.aio
 from coterie import _coterie
+from coterie._cluster.recipes import copies
 from coterie._cluster.recipes.backlog import Backlog, Offer, StoredItem
-from coterie._cluster.recipes.synchronous import choosers, mirrors, queues
+from coterie._cluster.recipes.synchronous import choosers, queues
 from coterie.client import Client
 
 HOME, COUNT = "coterie/queue/jobs/", 40
@@ -81,7 +82,7 @@ def die(jobs: Any, *items: Any) -> None:
     """Do all that the cluster sees of a consumer's death."""
     for item in items:
         item._is_over = True
-    jobs._taken.clear()
+    jobs._follower._taken.clear()
     jobs.close()
 
 
@@ -115,7 +116,7 @@ def check_offer(client: Any, name: str, now: int, isolates: bool) -> bool:
         assert not name or client.kv[expected.key] == expected.record()
     # A copy takes the item of a dead consumer for due, as it was when that consumer took it.
     if answer.kind != "expired" and all(item.due <= now for item in items if item.consumer):
-        copy = Backlog()
+        copy = Backlog(LIVE.encode())
         copy.consumers = alive
         for item in items:
             copy.store(item)
@@ -125,7 +126,7 @@ def check_offer(client: Any, name: str, now: int, isolates: bool) -> bool:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_a_claim_takes_what_a_search_of_all_items_finds(client: Client, seed: int) -> None:
+def test_a_claim_takes_the_item_that_a_full_search_finds(client: Client, seed: int) -> None:
     choice, names, taken = random.Random(seed).choice, ["a", "b", "c"], 0
     for _ in range(1500):
         key, name = f"{LIVE}item/{choice(range(12))}", choice(names)
@@ -160,11 +161,11 @@ def test_members_choose_by_priority_and_age(client: Client) -> None:
 def test_a_busy_consumer_keeps_no_copy_and_follows_no_events_until_it_waits_again(client: Client) -> None:
     jobs = with_backlog(client)
     assert drain(jobs) == numbers()
-    eventually(lambda: jobs._events is None)
-    assert isinstance(jobs._chooser, choosers.MemberChooser)
+    eventually(lambda: jobs._follower._events is None)
+    assert isinstance(jobs._follower._chooser, choosers.MemberChooser)
     with ThreadPoolExecutor(1) as threads, coterie.connect(client._url, timeout=30) as other:
         waiting = threads.submit(take, jobs, 30)
-        eventually(lambda: jobs._waiting)
+        eventually(lambda: jobs._follower._waiting)
         other.queue("jobs").put("next")
         assert waiting.result(30) == (b"next", 1)
 
@@ -173,13 +174,13 @@ def test_a_waiting_consumer_outlasts_the_loss_of_its_history(client: Client) -> 
     jobs = client.queue("jobs")
     with ThreadPoolExecutor(1) as threads, coterie.connect(client._url, timeout=30) as other:
         waiting = threads.submit(take, jobs, 30)
-        eventually(lambda: jobs._waiting)
-        with jobs._changed:
+        eventually(lambda: jobs._follower._waiting)
+        with jobs._follower.changed:
             revision = client.status().revision
-            jobs._has_new_watch = True
+            jobs._follower._has_new_watch = True
             other.queue("jobs").put("next")
             client.compact(client.kv.put("later", ""))
-            jobs._replace_watch(revision, is_prefix=True)
+            jobs._follower._replace_watch(revision, is_prefix=True)
         assert waiting.result(30) == (b"next", 1)
 
 
@@ -207,7 +208,7 @@ def test_last_tries_after_a_crash_wait_for_other_threads_but_not_for_their_own(
     batch = [jobs.get(timeout=0) for _ in range(2)]
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(take, jobs, 30)
-        eventually(lambda: jobs._waiting)
+        eventually(lambda: jobs._follower._waiting)
         for job in batch:
             job.done()
         assert waiting.result(30) == (b"c", 2)
@@ -247,7 +248,7 @@ def test_a_full_store_counts_tries_and_keeps_failures(tmp_path: Path) -> None:
 def test_a_consumer_waits_again_after_each_backlog_and_leaves_nothing(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mirrors, "_LINGER", 0.05)
+    monkeypatch.setattr(copies, "LINGER", 0.05)
     before = set(threading.enumerate())
     for _ in range(3):
         jobs = with_backlog(client)
@@ -359,7 +360,7 @@ def test_consumers_choose_until_all_members_know_the_commands(tmp_path: Path, ve
             jobs.put(str(value))
         assert take(jobs) == (b"first", 1)
         with pytest.raises(coterie.RequestError, match="malformed"):
-            claim(member, jobs._consumer)
+            claim(member, jobs._follower._consumer)
         assert drain(jobs) == numbers()
 
 
@@ -377,7 +378,7 @@ def test_claims_are_replayed_after_a_restart(tmp_path: Path) -> None:
 
 def test_a_claim_needs_the_rights_to_read_and_to_write_the_whole_queue() -> None:
     with coterie.Cluster(1) as cluster, cluster.connect(timeout=30) as admin:
-        consumer, part = with_backlog(admin)._consumer, LIVE
+        consumer, part = with_backlog(admin)._follower._consumer, LIVE
         admin.roles.enable()
         for user, (read, write) in {"ann": (HOME, part), "bob": (part, HOME), "eve": (HOME, HOME)}.items():
             admin.roles.grant(user, read=read, write=write)

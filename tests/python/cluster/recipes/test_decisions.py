@@ -200,14 +200,14 @@ def test_an_item_fails_in_its_last_try_and_is_revived_with_its_key() -> None:
     assert revived.key.startswith(group)
 
 
-@pytest.mark.parametrize("is_away", [False, True])
-def test_only_after_an_outage_does_an_address_outlast_its_key(is_away: bool) -> None:
+@pytest.mark.parametrize("is_down", [False, True])
+def test_an_address_outlasts_its_key_only_after_an_outage(is_down: bool) -> None:
     roster, balancer = Roster("web", 10), RoundRobin(["own:80"])
     roster.feed(balancer, [])
     roster.install([entry(b"a", b"a:80")], 1)
-    roster.note_probe(1, is_away=is_away)
+    roster.note_probe(1, is_down=is_down)
     roster.install([], 2)
-    assert (roster.listed, balancer.backends) == (["a:80"] * is_away, ["own:80", "a:80"])
+    assert (roster.listed, balancer.backends) == (["a:80"] * is_down, ["own:80", "a:80"])
     for now in (4, 6):
-        roster.note_probe(now, is_away=False)
+        roster.note_probe(now, is_down=False)
     assert (roster.listed, balancer.backends) == ([], ["own:80"])

@@ -23,6 +23,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from programs import output_of
+from waiting import eventually
 
 import coterie
 import coterie.aio
@@ -89,13 +91,6 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logs.CallLog, "patience", lambda self: 0 if self.behind else patience(self))
 
 
-def until(holds: Callable[[], bool]) -> None:
-    end = time.monotonic() + 30
-    while not holds():
-        assert time.monotonic() < end
-        time.sleep(0.002)
-
-
 def kill(client: Client) -> None:
     """End a client as the death of its process does: nothing more is stored."""
     client._core.close()
@@ -125,7 +120,7 @@ def test_a_deployment_changes_no_acknowledged_call(connect: Connect, change: tup
 def test_comments_modules_and_hashes_do_not_change_the_fingerprint() -> None:
     source = ACCOUNT.replace("+ FEE", '+ FEE + (amount in {"a", "b", "c"})')
     show = "\nfrom coterie._cluster.recipes.fingerprints import *; print(fingerprint_of(Account), end='')"
-    other = subprocess.check_output([sys.executable, "-c", f"# a comment\n{source}{show}"], text=True)
+    other = output_of("-c", f"# a comment\n{source}{show}")
     assert other == fingerprint_of(release((ACCOUNT, source)))
 
 
@@ -217,7 +212,7 @@ def fingerprint_in_file(source: str, directory: Path, *, is_used: bool = False) 
         ("class Rates: pass\nrates = Rates(); rates.fee = SEED", "", "return rates.fee"),
     ],
 )
-def test_of_a_changeable_value_the_fingerprint_covers_the_source_and_not_the_present_contents(
+def test_the_fingerprint_covers_the_source_of_a_mutable_value_and_not_its_contents(
     tmp_path: Path, in_module: str, in_class: str, statement: str
 ) -> None:
     source = f"{in_module}\nclass Account:\n {in_class}\n def fee(self, amount): {statement}\n"
@@ -257,7 +252,7 @@ def test_a_changed_factory_changes_no_stored_object(connect: Connect) -> None:
     early = connect().object("flags", lambda: {"dark": 0, "beta": 0})
     connect().object("flags", lambda: {"dark": 1}).setdefault("beta", 2)
     assert connect().object("flags", dict) == {"dark": 1, "beta": 2}
-    until(lambda: bool(early == {"dark": 1, "beta": 2}))
+    eventually(lambda: bool(early == {"dark": 1, "beta": 2}))
 
 
 @pytest.mark.slow
@@ -272,7 +267,7 @@ def test_two_releases_change_an_object_at_the_same_time(connect: Connect) -> Non
     balance = 1000
     for after, fee in steps:
         assert after == (balance := balance - 1 - fee)
-    until(lambda: all(account.balance == 800 for account in accounts))
+    eventually(lambda: all(account.balance == 800 for account in accounts))
 
 
 @pytest.mark.usefixtures("no_timer")
@@ -289,7 +284,7 @@ def test_while_two_releases_run_a_killed_process_leaves_no_calls(connect: Connec
 def test_an_object_is_stored_soon_after_a_change(connect: Connect) -> None:
     client = connect()
     client.object("account", release()).withdraw(100)
-    until(lambda: json.loads(client.kv["coterie/object/account/log/snapshot"])["commands"] == 1)
+    eventually(lambda: json.loads(client.kv["coterie/object/account/log/snapshot"])["commands"] == 1)
     kill(client)
     assert connect().object("account", release(NEW_FEE)).balance == 900
 
@@ -352,7 +347,7 @@ replicas.Replica.snapshot = lambda *given: time.sleep(1.5 * bool(given[0].comman
 member = coterie.Member("a", listen="127.0.0.1:0", data_dir={str(tmp_path)!r}, timeout=30)
 member.object("account", Account).withdraw(100)
 """
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=90)
+    output_of("-c", program)
     with coterie.Member("a", listen="127.0.0.1:0", data_dir=tmp_path, timeout=30) as member:
         assert member.object("account", release(NEW_FEE)).balance == 900
 
@@ -467,7 +462,7 @@ def test_the_old_release_changes_a_dict_until_the_new_version_does(connect: Conn
     connect().object("prices", dict, version=1, migrate=migrate).close()
     new = connect().object("prices", dict, version=1, migrate=migrate)
     old["tea"] = 4
-    until(lambda: bool(new["tea"] == 4 * unit))
+    eventually(lambda: bool(new["tea"] == 4 * unit))
     old["tea"] = 5
     assert new.setdefault("tea") == 5 * unit
     with pytest.raises(coterie.StoppedError, match="version 1"):
@@ -729,7 +724,7 @@ def test_releases_with_other_fields_share_a_dict(connect: Connect, monkeypatch: 
         release_with_fees("plain", "buy: int; sell: int = 7", monkeypatch),
     )
     # The old process sleeps while the new one has its class installed.
-    with old._follower._changed, connect().object("fees", dict) as new:
+    with old._follower.changed, connect().object("fees", dict) as new:
         new["b"] = new_kind(2, 3)
         sys.modules["fees"] = old_module
     old["c"] = old_kind(4)
@@ -896,8 +891,8 @@ with coterie.connect(sys.argv[1], secret=bytes.fromhex(sys.argv[2]), timeout=30)
 def test_two_releases_with_other_fields_remove_at_the_same_time_and_agree() -> None:
     sources = REMOVER.format(field="", name="old"), REMOVER.format(field="tier: int = 0", name="new")
     with coterie.Cluster(1) as cluster, ThreadPoolExecutor() as pool:
-        commands = [[sys.executable, "-c", each, cluster.url, cluster.secret.hex()] for each in sources]
-        outputs = [*pool.map(lambda each: subprocess.check_output(each, text=True, timeout=90), commands)]
+        commands = [["-c", each, cluster.url, cluster.secret.hex()] for each in sources]
+        outputs = [*pool.map(lambda each: output_of(*each), commands)]
     expected = [("new", 1), ("new", 1), ("old", 0), ("old", 1), ("new", 1), ("old", 0)]
     assert outputs == [f"{expected}\n"] * 2
 
@@ -938,11 +933,11 @@ def test_a_process_that_cannot_read_the_stored_state_sends_no_call(
     def refuse(*_: Any, **__: Any) -> None:
         raise ShapeError("Fees has no member 'SELL'")
 
-    monkeypatch.setattr(old._follower._replica, "_load", refuse)
+    monkeypatch.setattr(old._follower.replica, "_load", refuse)
     new["bank"] = 1
-    until(lambda: old._follower._log.behind)
+    eventually(lambda: old._follower.log.behind)
     # The snapshot arrives while the process waits for it.
-    monkeypatch.setattr(old._follower._log, "patience", lambda: 0 if old._follower._log.stored == 1 else 30)
+    monkeypatch.setattr(old._follower.log, "patience", lambda: 0 if old._follower.log.stored == 1 else 30)
     with pytest.raises(coterie.StoppedError, match="is intact"):
         old["other"] = 2
     assert connect().object("fees", dict) == {"bank": 1}
@@ -1028,9 +1023,9 @@ def test_an_exception_that_only_one_copy_raises_is_not_stored(
     check = "        self.balance -=", "        if amount in broken: raise error\n        self.balance -="
     sound = connect().object("account", release(check, broken=[], error=error))
     faulty = connect().object("account", release(check, broken=[100], error=error))
-    assert sound._follower._replica.tag == faulty._follower._replica.tag
+    assert sound._follower.replica.tag == faulty._follower.replica.tag
     sound.withdraw(100)
-    until(lambda: faulty._follower._replica.commands == 1)
+    eventually(lambda: faulty._follower.replica.commands == 1)
     faulty.withdraw(1)
     faulty.close()
     assert sound.withdraw(0) == connect().object("account", release(NEW_FEE)).balance == 899
@@ -1108,7 +1103,7 @@ def test_another_kind_is_refused_after_a_snapshot_too(
 
 
 @pytest.mark.slow
-def test_the_right_to_read_is_enough_at_any_age(tmp_path: Path) -> None:
+def test_the_right_to_read_is_enough_to_open_a_new_or_an_old_object(tmp_path: Path) -> None:
     with coterie.Cluster(1) as cluster, cluster.connect(timeout=30) as admin:
         (tmp_path / "secret").write_bytes(cluster.secret)
         command = [sys.executable, "-m", "coterie", "roles", "secret", "web", "--secret-file", "secret"]
@@ -1120,7 +1115,7 @@ def test_the_right_to_read_is_enough_at_any_age(tmp_path: Path) -> None:
             admin.object("shop:account", release()).withdraw(100)
             with web.object("shop:account", release(NEW_FEE)) as late:
                 assert late.balance == 900
-            until(lambda: bool(early.balance == 900))
+            eventually(lambda: bool(early.balance == 900))
             with pytest.raises(coterie.AuthError):
                 early.withdraw(1)
 
@@ -1146,7 +1141,7 @@ def test_copies_with_cycles_are_compared(connect: Connect, monkeypatch: pytest.M
     changes = ("= 1000", "= 1000; self.me = self"), ("+ FEE", "+ luck[0]")
     one, other = (connect().object("account", release(*changes, luck=[luck])) for luck in (0, 1))
     one.withdraw(1)
-    until(lambda: other._follower._log.is_troubled)
+    eventually(lambda: other._follower.log.is_troubled)
     with pytest.raises(coterie.StoppedError, match="differs between processes"):
         other.balance  # noqa: B018 - it raises
 
@@ -1205,7 +1200,7 @@ def test_large_calls_are_soon_replaced_by_a_snapshot(connect: Connect) -> None:
     files = client.object("files", dict)
     for _ in range(30):
         files["one"] = os.urandom(1_000_000)
-    until(lambda: sum(len(entry.value) for entry in client.kv.range("coterie/")) < 8_000_000)
+    eventually(lambda: sum(len(entry.value) for entry in client.kv.range("coterie/")) < 8_000_000)
 
 
 class Marker:
@@ -1282,7 +1277,7 @@ def test_closed_objects_and_mirrors_leave_no_threads(connect: Connect) -> None:
         assert account.withdraw(1) == account.balance
     prices = client.object("prices", dict)
     prices.close()
-    until(lambda: set(threading.enumerate()) <= before)
+    eventually(lambda: set(threading.enumerate()) <= before)
     for use in (
         lambda: account.balance,
         lambda: account.withdraw(1),
@@ -1310,7 +1305,7 @@ def test_each_recipe_can_be_deleted(connect: Connect) -> None:
 
 
 @pytest.mark.slow
-def test_what_924b318_has_stored_opens_whole(connect: Connect) -> None:
+def test_the_recipes_that_release_0_3_has_stored_open_completely(connect: Connect) -> None:
     client = connect()
     for revision, key, value in json.loads(
         (Path(__file__).parents[3] / "data/recipes-924b318.json").read_text()

@@ -24,7 +24,7 @@ import coterie
 import coterie.aio
 from coterie._cluster.recipes import replicas
 from coterie._cluster.recipes.asynchronous.choosers import MemberChooser
-from coterie._cluster.recipes.asynchronous.queues import WorkQueue
+from coterie._cluster.recipes.asynchronous.queues import QueueFollower, WorkQueue
 
 FIRST = int(os.environ.get("COTERIE_MODEL_SEED") or 0)
 SEEDS = range(FIRST, FIRST + int(os.environ.get("COTERIE_MODEL_SEEDS") or 1))
@@ -204,7 +204,7 @@ class Run:
         """Fill the store. Nothing can be added, but items can be done."""
         await self.until(
             "calls are not saved",
-            lambda: not any(each.ledger._follower._log.has_unsaved_calls() for each in self.processes),
+            lambda: not any(each.ledger._follower.log.has_unsaved_calls() for each in self.processes),
         )
         with pytest.raises(coterie.QuotaError):
             await process.client.kv.put("much", bytes(QUOTA))
@@ -307,7 +307,7 @@ class Run:
     async def delay(self, process: Process) -> None:
         await self.drain(process)
         getting, value = asyncio.create_task(process.jobs.get()), str(next(self.numbers)).encode()
-        await self.until("the consumer does not wait", lambda: process.jobs._changed._waiting)
+        await self.until("the consumer does not wait", lambda: process.jobs._follower.changed._waiting)
         await self.random.choice(self.processes).jobs.put(value, delay=0.1)
         self.items[value] = Item(None)
         await self.receive(process, getting, self.delay_timeout)
@@ -360,7 +360,7 @@ def test_the_model_finds_calls_that_are_replayed_with_other_code(
 def test_the_model_finds_a_consumer_that_sleeps_through_a_delay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sleep = WorkQueue._sleep
-    monkeypatch.setattr(WorkQueue, "_sleep", lambda self, timeout, _due: sleep(self, timeout, inf))
+    sleep = QueueFollower._sleep
+    monkeypatch.setattr(QueueFollower, "_sleep", lambda self, timeout, _due: sleep(self, timeout, inf))
     with pytest.raises(AssertionError, match="a waiting consumer gets no item"):
         asyncio.run(Run(0, tmp_path, delay_timeout=0.5).run())

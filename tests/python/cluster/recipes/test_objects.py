@@ -20,6 +20,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from programs import run_python
+from waiting import eventually
 
 import coterie
 import coterie.aio
@@ -43,13 +45,6 @@ def connect() -> Iterator[Connect]:
     yield connect
     for client in clients:
         client.close()
-
-
-def until(holds: Callable[[], bool]) -> None:
-    end = time.monotonic() + 20
-    while not holds():
-        assert time.monotonic() < end
-        time.sleep(0.001)
 
 
 class Bank:
@@ -107,7 +102,7 @@ def test_a_shared_dict_is_used_like_a_dict(connect: Connect) -> None:
     prices["tea"] = 3
     prices.update(milk=1, cake=[4])
     assert prices.pop("milk") == 1
-    until(lambda: others == {"tea": 3, "cake": [4]})
+    eventually(lambda: others == {"tea": 3, "cake": [4]})
     assert "tea" in others
     assert sorted(others) == ["cake", "tea"]
     assert (len(others), others["tea"], others.get("milk", 0)) == (2, 3, 0)
@@ -116,7 +111,7 @@ def test_a_shared_dict_is_used_like_a_dict(connect: Connect) -> None:
     same = others
     others |= {"rum": 9}
     assert others is same, "|= must not replace the shared object by a dict of this process"
-    until(lambda: prices == {"tea": 3, "rum": 9})
+    eventually(lambda: prices == {"tea": 3, "rum": 9})
     with pytest.raises(KeyError, match="milk"):
         del prices["milk"]
     with pytest.raises(KeyError, match="milk"):
@@ -138,7 +133,7 @@ def test_other_collections_are_shared_too(
 ) -> None:
     one, other = connect().object("it", factory), connect().object("it", factory)
     change(one)
-    until(lambda: bool(other == state))
+    eventually(lambda: bool(other == state))
     assert one == state
 
 
@@ -239,14 +234,16 @@ def test_a_copy_of_a_shared_object_is_a_plain_one(connect: Connect) -> None:
 
 
 @pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt, asyncio.CancelledError, GeneratorExit])
-def test_whatever_a_method_raises_the_object_goes_on(connect: Connect, kind: type[BaseException]) -> None:
+def test_an_object_stays_usable_after_any_exception_of_a_method(
+    connect: Connect, kind: type[BaseException]
+) -> None:
     walker, other = connect().object("walker", Walker), connect().object("walker", Walker)
     with pytest.raises(kind):
         walker.stumble(kind)
     assert other.forward(1) is other
     late = connect().object("walker", Walker)
     late.forward(1)
-    until(lambda: walker.place == other.place == late.place == 3)
+    eventually(lambda: walker.place == other.place == late.place == 3)
 
 
 @pytest.mark.slow
@@ -269,9 +266,7 @@ with coterie.connect("memory:") as client:
         except KeyboardInterrupt:
             print(job.begun, job.ended)
 """
-    done = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, check=False, timeout=60
-    )
+    done = run_python("-c", program)
     assert (done.stdout, done.stderr) == ("1 1\n2 2\n3 3\n", "")
 
 
@@ -289,10 +284,10 @@ def test_a_value_that_was_read_is_a_copy(connect: Connect) -> None:
     assert bank.accounts["ann"] == 100
 
 
-def test_a_class_of_ones_own_is_shared(connect: Connect) -> None:
+def test_a_class_of_the_program_is_shared(connect: Connect) -> None:
     bank, other = connect().object("bank", Bank), connect().object("bank", Bank)
     assert bank.pay("ann", "bob", 30) == 70
-    until(lambda: other.accounts == {"ann": 70, "bob": 130, "eve": 100})
+    eventually(lambda: other.accounts == {"ann": 70, "bob": 130, "eve": 100})
     with pytest.raises(ValueError, match="ann has only 70"):
         other.pay("ann", "eve", 71)
     assert other.audit() is other
@@ -344,7 +339,7 @@ def test_a_call_is_not_sent_if_its_copy_stops_meanwhile(
 ) -> None:
     names = connect().object("names", list)
     names.append("ann")
-    monkeypatch.setattr(names._follower, "_keep", lambda: names._follower._close("'names'"))
+    monkeypatch.setattr(names._follower, "keep", lambda: names._follower.stop("'names'"))
     with pytest.raises(coterie.StoppedError, match="is closed"):
         names.append("bob")
     assert connect().object("names", list) == ["ann"]
@@ -364,7 +359,7 @@ def test_a_linearizable_read_sees_what_others_have_completed(connect: Connect) -
         assert (copy.copy(current) if price % 2 else current)["tea"] == price
 
 
-def test_what_cannot_be_shared_is_refused_when_it_is_opened_or_sent(connect: Connect) -> None:
+def test_an_unshareable_value_is_refused_when_it_is_opened_or_sent(connect: Connect) -> None:
     client = connect()
     with pytest.raises(coterie.ConfigError, match="cannot change"):
         client.object("number", int)
@@ -427,7 +422,7 @@ with coterie.connect({cluster.url!r}, secret={cluster.secret!r}, timeout=20) as 
             client.compact(client.status().revision)
             process.send_signal(signal.SIGCONT)
             assert process.stdout.read() == "True\n"
-        until(lambda: bool(numbers[-1] == "back"))
+        eventually(lambda: bool(numbers[-1] == "back"))
 
 
 @pytest.mark.slow
@@ -436,25 +431,25 @@ def test_a_copy_whose_history_was_discarded_begins_anew_from_a_snapshot(
 ) -> None:
     monkeypatch.setattr(replicas, "COMMANDS_MIN", 4)
     again = list[Any]()
-    follow_again = Follower._follow_again
-    monkeypatch.setattr(Follower, "_follow_again", lambda self: (again.append(self), follow_again(self)))
+    follow_again = Follower.follow_again
+    monkeypatch.setattr(Follower, "follow_again", lambda self: (again.append(self), follow_again(self)))
     client = connect()
     files, late = client.object("files", dict), connect().object("files", dict)
-    with late._follower._changed:  # its thread waits, while more happens than a watch keeps
+    with late._follower.changed:  # its thread waits, while more happens than a watch keeps
         for number in range(50):
             files[number % 4] = bytes([number]) * 100_000
         client.compact(client.status().revision)
-    until(lambda: bool(late == files))
+    eventually(lambda: bool(late == files))
     assert late._follower in again
     late["late"] = 1
-    until(lambda: files.get("late") == 1)
+    eventually(lambda: files.get("late") == 1)
 
 
-def test_what_methods_return_is_the_same_as_without_sharing(connect: Connect) -> None:
+def test_methods_return_the_same_as_without_sharing(connect: Connect) -> None:
     one, other = connect().object("walker", Walker), connect().object("walker", Walker)
     assert one.forward(2).forward(3) is one
     assert list(one.steps()) == [1, 2, 3]
-    until(lambda: other.place == 8)
+    eventually(lambda: other.place == 8)
     assert one.place == 8
     with pytest.raises(coterie.ConfigError, match="coroutine"):
         one.wait()
@@ -470,12 +465,12 @@ def test_a_snapshot_replaces_the_calls_that_it_contains(connect: Connect) -> Non
             assert client.kv.count("coterie/object/numbers/log/") == 10 + 2, (
                 "the snapshot's header and the kind"
             )
-    until(lambda: client.kv.count("coterie/object/numbers/log/") == 10 + 2)
-    until(lambda: client.kv.count("coterie/object/numbers/state/") == 1)
+    eventually(lambda: client.kv.count("coterie/object/numbers/log/") == 10 + 2)
+    eventually(lambda: client.kv.count("coterie/object/numbers/state/") == 1)
     late = connect().object("numbers", list)
     assert late == list(range(2 * replicas.COMMANDS_MIN + 10))
     late.append("late")
-    until(lambda: bool(numbers[-1] == "late"))
+    eventually(lambda: bool(numbers[-1] == "late"))
 
 
 def test_a_large_state_is_stored_in_parts(connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -504,10 +499,10 @@ def test_many_threads_of_several_clients_change_an_object_at_once(
         thread.join()
     expected = Counter(dict.fromkeys(range(12), 50))
     for each in (*counts, connect().object("counts", Counter)):
-        until(lambda each=each: bool(each == expected))  # type: ignore[misc]
+        eventually(lambda each=each: bool(each == expected))  # type: ignore[misc]
 
 
-def test_a_method_that_is_not_the_same_everywhere_is_found_and_named(
+def test_a_nondeterministic_method_is_found_and_named(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replicas, "COMMANDS_MIN", 8)
@@ -543,7 +538,7 @@ def test_a_closed_client_does_not_show_an_old_state(connect: Connect) -> None:
             return True
         return False
 
-    until(is_stopped)
+    eventually(is_stopped)
     with pytest.raises(coterie.StoppedError):
         prices["tea"] = 1
 
@@ -595,7 +590,7 @@ def test_when_one_process_is_killed_another_goes_on_with_the_object(cluster: cot
             process.kill()
             done += process.stdout.readlines()
         last = int(next(line for line in reversed(done) if line.endswith("\n")))
-        until(lambda: prices["killed"] >= last)
+        eventually(lambda: prices["killed"] >= last)
         prices["alive"] = 1
         assert client.object("prices", dict) == {"killed": prices["killed"], "alive": 1}
         assert prices["killed"] - last in (0, 1), "an acknowledged change was lost"
@@ -658,7 +653,7 @@ def test_a_bank_on_three_processes_survives_kills_with_its_sum_intact() -> None:
 
 
 @pytest.mark.slow
-def test_a_forked_child_does_not_read_a_copy_that_stands_still() -> None:
+def test_a_forked_child_does_not_read_a_stale_copy() -> None:
     program = textwrap.dedent("""
         import os, coterie
         with coterie.connect("memory:") as client:
@@ -674,20 +669,7 @@ def test_a_forked_child_does_not_read_a_copy_that_stands_still() -> None:
             os.wait()
             print(prices["tea"])
     """)
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-W",
-            "ignore:This process:DeprecationWarning",
-            "-Wignore::DeprecationWarning",
-            "-uc",
-            program,
-        ],
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=60,
-    )
+    done = run_python("-Wignore::DeprecationWarning", "-uc", program)
     assert (done.stdout, done.stderr) == ("stopped\nstopped\nstopped\n1\n", "")
 
 

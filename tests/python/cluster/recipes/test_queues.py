@@ -16,10 +16,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import eventually
 
 import coterie
 import coterie.aio
-from coterie._cluster.recipes.synchronous import mirrors, queues
+from coterie._cluster.recipes import copies
+from coterie._cluster.recipes.asynchronous.queues import QueueFollower
+from coterie._cluster.recipes.synchronous import queues
 from coterie.client import Client
 
 Connect = Callable[[], Client]
@@ -40,13 +43,6 @@ def connect() -> Iterator[Connect]:
         client.close()
 
 
-def until(holds: Callable[[], bool]) -> None:
-    end = time.monotonic() + 30
-    while not holds():
-        assert time.monotonic() < end
-        time.sleep(0.002)
-
-
 def take(jobs: Any, timeout: float | None = 30) -> tuple[bytes, int]:
     with jobs.get(timeout=timeout) as job:
         return job.value, job.tries
@@ -56,7 +52,7 @@ def test_waiting_consumers_wake_for_delayed_items(connect: Connect) -> None:
     jobs, producer = connect().queue("jobs"), connect().queue("jobs")
     with ThreadPoolExecutor(3) as threads, jobs:
         results = [threads.submit(take, jobs, None) for _ in range(3)]
-        until(lambda: len(jobs._changed._waiters) == 3)  # type: ignore[attr-defined]
+        eventually(lambda: len(jobs._follower.changed._waiters) == 3)  # type: ignore[attr-defined]
         for delay in (1e300, 0.2, 0.1, 0.1):
             producer.put(str(delay), delay=delay)
         assert sorted(each.result(30)[0] for each in results) == [b"0.1", b"0.1", b"0.2"]
@@ -110,10 +106,10 @@ def test_an_item_whose_end_gets_no_answer_is_ended_later(
     jobs = connect().queue("jobs")
     jobs.put("job")
     job = jobs.get(timeout=30)
-    monkeypatch.setattr(jobs, "_finish", unavailable)
+    monkeypatch.setattr(jobs._follower, "finish", unavailable)
     with pytest.raises(coterie.UnavailableError), job:
         pass
-    until(lambda: jobs.qsize() == 0)
+    eventually(lambda: jobs.qsize() == 0)
 
 
 @pytest.mark.slow
@@ -163,7 +159,7 @@ def test_an_item_whose_consumer_dies_in_a_full_store_comes_again(tmp_path: Path,
 
 
 @pytest.mark.slow
-def test_what_put_accepts_can_be_delivered(connect: Connect) -> None:
+def test_each_item_that_put_accepts_can_be_delivered(connect: Connect) -> None:
     client = connect()
     jobs, size = client.queue("jobs", tries=2), 3 << 19
     while True:
@@ -209,7 +205,7 @@ def test_the_pause_between_tries_grows(connect: Connect, monkeypatch: pytest.Mon
             connect().queue("jobs", retry_delays=wrong)  # type: ignore[arg-type]
 
 
-def test_an_orderly_shutdown_is_no_try(connect: Connect) -> None:
+def test_an_orderly_shutdown_uses_up_no_try(connect: Connect) -> None:
     jobs = connect().queue("jobs", tries=1)
     jobs.put("job")
     for kind in (KeyboardInterrupt, SystemExit, asyncio.CancelledError):
@@ -254,8 +250,8 @@ def test_the_item_of_a_dead_consumer_keeps_its_key_if_it_gets_another_try(
     job = dying.get(timeout=30)
     # All that the cluster sees of a death.
     job._is_over = True
-    assert dying._lease is not None
-    dying._lease.release()
+    assert dying._follower._lease is not None
+    dying._follower._lease.release()
     producer.put("second", key="page/1")
     heir = connect().queue("jobs", tries=tries)
     assert [take(heir) for _ in expected] == expected
@@ -272,7 +268,7 @@ def test_a_closed_queue_finishes_its_items_and_leaves_nothing(connect: Connect) 
         with pytest.raises(coterie.StoppedError, match="is closed"):
             waiting.result(30)
     assert client.status().keys == 0
-    until(lambda: set(threading.enumerate()) <= before)
+    eventually(lambda: set(threading.enumerate()) <= before)
     client.queue("jobs").put("next")
     assert take(client.queue("jobs")) == (b"next", 1)
 
@@ -281,17 +277,17 @@ def test_a_closed_queue_finishes_its_items_and_leaves_nothing(connect: Connect) 
 def test_queues_that_nobody_refers_to_leave_nothing(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mirrors, "_LINGER", 0.05)
+    monkeypatch.setattr(copies, "LINGER", 0.05)
     client, before = connect(), set(threading.enumerate())
     for number in range(10):
         client.queue(f"reply-{number}").put("answer")
         take(client.queue(f"reply-{number}"))
     gc.collect()
-    until(lambda: set(threading.enumerate()) <= before and client.status().keys == 0)
+    eventually(lambda: set(threading.enumerate()) <= before and client.status().keys == 0)
 
 
 def test_the_work_for_an_item_does_not_grow_with_the_waiting_tasks(monkeypatch: pytest.MonkeyPatch) -> None:
-    looks, ask = [0], coterie.aio.WorkQueue._ask
+    looks, ask = [0], QueueFollower._ask
 
     def counted(jobs: Any, consumer: str) -> Any:
         looks[0] += 1
@@ -307,9 +303,9 @@ def test_the_work_for_an_item_does_not_grow_with_the_waiting_tasks(monkeypatch: 
                         done.put_nowait(None)
 
             workers = [asyncio.create_task(work()) for _ in range(500)]
-            while len(jobs._changed._waiting) < 500:
+            while len(jobs._follower.changed._waiting) < 500:
                 await asyncio.sleep(0.001)
-            monkeypatch.setattr(coterie.aio.WorkQueue, "_ask", counted)
+            monkeypatch.setattr(QueueFollower, "_ask", counted)
             for number in range(20):
                 await jobs.put("job", delay=number % 2 / 100)
                 await done.get()
@@ -324,14 +320,14 @@ def test_the_work_for_an_item_does_not_grow_with_the_waiting_tasks(monkeypatch: 
 def test_a_waiting_get_outlasts_an_outage_but_not_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     with coterie.connect("memory:", timeout=30) as client:
         jobs, errors = client.queue("jobs"), [coterie.UnavailableError("no quorum") for _ in range(3)]
-        claim = jobs._ask
+        claim = jobs._follower._ask
 
         def claim_after_outage(*arguments: Any) -> Any:
             if errors:
                 raise errors.pop()
             return claim(*arguments)
 
-        monkeypatch.setattr(jobs, "_ask", claim_after_outage)
+        monkeypatch.setattr(jobs._follower, "_ask", claim_after_outage)
         jobs.put("job")
         with pytest.raises(coterie.UnavailableError):
             jobs.get(timeout=0)
@@ -347,7 +343,7 @@ def test_the_next_get_completes_a_give_back_that_has_failed(connect, monkeypatch
     jobs.put("mail")
     job = jobs.get()
     with monkeypatch.context() as patch, pytest.raises(coterie.UnavailableError):  # noqa: PT012 - the patch is part of it
-        patch.setattr(jobs, "_finish", fail)
+        patch.setattr(jobs._follower, "finish", fail)
         job.give_back()
     with jobs.get(timeout=30) as again:
         assert (again.value, again.tries) == (job.value, 2)

@@ -20,6 +20,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
+from programs import run_python
+from waiting import eventually
 
 import coterie
 import coterie.aio
@@ -48,13 +50,6 @@ def connect() -> Iterator[Connect]:
 def name() -> str:
     """A name that no other test uses."""
     return f"test-{uuid.uuid4()}"
-
-
-def until(holds: Callable[[], bool]) -> None:
-    end = time.monotonic() + 30
-    while not holds():
-        assert time.monotonic() < end
-        time.sleep(0.002)
 
 
 @contextlib.contextmanager
@@ -106,7 +101,7 @@ def test_a_mirror_of_a_closed_client_is_not_read(connect: Connect) -> None:
     client.kv["a"] = "1"
     mirror = client.mirror("")
     client.close()
-    until(lambda: "stopped" in repr(mirror))
+    eventually(lambda: "stopped" in repr(mirror))
     for read in (
         lambda: mirror["a"],
         lambda: mirror.get("b"),
@@ -124,7 +119,7 @@ def test_a_mirror_that_nobody_uses_stops_following(connect: Connect) -> None:
     for _ in range(10):
         client.mirror("")
     client.kv["a"] = "1"
-    until(lambda: threading.active_count() <= before)
+    eventually(lambda: threading.active_count() <= before)
 
 
 @pytest.mark.slow
@@ -164,7 +159,7 @@ def test_keys_vanish_when_the_process_of_their_lease_is_killed(cluster: coterie.
         with program(cluster, code) as process:
             assert client.kv[name] == b"up"
             process.kill()
-            until(lambda: client.kv.get(name) is None)
+            eventually(lambda: client.kv.get(name) is None)
 
 
 def test_balancers_follow_a_service(connect: Connect) -> None:
@@ -175,15 +170,15 @@ def test_balancers_follow_a_service(connect: Connect) -> None:
         Healthy(Trusted(RoundRobin(other), require={"tls": True}, labels=lambda _: {"tls": True})),
     )
     for balancer in (plain, layered):
-        until(lambda balancer=balancer: balancer.backends == ["a:80"])  # type: ignore[misc]
+        eventually(lambda balancer=balancer: balancer.backends == ["a:80"])  # type: ignore[misc]
     other.register("b:80")
     for balancer in (plain, layered):
-        until(lambda balancer=balancer: balancer.backends == ["a:80", "b:80"])  # type: ignore[misc]
+        eventually(lambda balancer=balancer: balancer.backends == ["a:80", "b:80"])  # type: ignore[misc]
         assert {balancer.pick(), balancer.pick()} == {"a:80", "b:80"}
     web.unregister("a:80")
     plain.add("local")
     for balancer in (plain, layered):
-        until(lambda balancer=balancer: "a:80" not in balancer.backends)  # type: ignore[misc]
+        eventually(lambda balancer=balancer: "a:80" not in balancer.backends)  # type: ignore[misc]
     assert plain.backends == ["b:80", "local"], "a backend of the program's own must stay"
     assert list(web) == ["b:80"]
     with pytest.raises(coterie.RequestError, match="was not registered"):
@@ -208,7 +203,7 @@ def test_a_service_goes_on_when_a_function_of_the_program_fails(
     assert "a balancer does not follow the service 'web': 'b:80'" in caplog.text
 
 
-def test_copies_of_what_follows_the_cluster_stand_still_or_are_refused(connect: Connect) -> None:
+def test_copying_a_recipe_gives_a_static_copy_or_is_refused(connect: Connect) -> None:
     client = connect()
     client.kv["a"] = "1"
     mirror, jobs = client.mirror(""), client.queue("jobs")
@@ -234,9 +229,9 @@ def test_the_address_of_a_killed_process_leaves_the_list(cluster: coterie.Cluste
         web = client.service(name)
         web.register("here:80")
         with program(cluster, code) as process:
-            until(lambda: list(web) == ["here:80", "killed:80"])
+            eventually(lambda: list(web) == ["here:80", "killed:80"])
             process.kill()
-            until(lambda: list(web) == ["here:80"])
+            eventually(lambda: list(web) == ["here:80"])
 
 
 @pytest.mark.slow
@@ -251,11 +246,11 @@ def test_a_stopped_process_leaves_the_list_and_comes_back_when_it_goes_on(
     with cluster.connect() as client:
         web = client.service(name)
         with program(cluster, code) as process:
-            until(lambda: list(web) == ["stopped:80"])
+            eventually(lambda: list(web) == ["stopped:80"])
             process.send_signal(signal.SIGSTOP)
-            until(lambda: not list(web))
+            eventually(lambda: not list(web))
             process.send_signal(signal.SIGCONT)
-            until(lambda: list(web) == ["stopped:80"])
+            eventually(lambda: list(web) == ["stopped:80"])
 
 
 # ── Queues ──────────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -369,7 +364,7 @@ def test_no_item_is_lost_when_consumers_are_killed_and_stopped(cluster: coterie.
                 victim = consumers.pop(0)
                 victim.send_signal(signal.SIGKILL if number % 2 else signal.SIGSTOP)
                 consumers.append(stack.enter_context(program(cluster, code)))
-            until(lambda: jobs.qsize() == 0)
+            eventually(lambda: jobs.qsize() == 0)
         assert client.kv.count(f"{name}/done/") == 400
 
 
@@ -405,7 +400,7 @@ def test_a_barrier_opens_again_and_again(connect: Connect) -> None:
     assert sorted(rounds) == sorted([*range(5)] * 3)
 
 
-def test_who_leaves_a_barrier_does_not_count(connect: Connect) -> None:
+def test_a_participant_that_leaves_a_barrier_does_not_count(connect: Connect) -> None:
     one, other = connect().barrier("start", 2), connect().barrier("start", 2)
     with pytest.raises(coterie.LockTimeoutError, match="1 of 2"):
         one.wait(timeout=0.1)
@@ -419,7 +414,7 @@ def test_a_barrier_has_one_number_of_parties(connect: Connect) -> None:
     three, two = connect().barrier("start", 3), connect().barrier("start", 2)
     with ThreadPoolExecutor(2) as threads:
         first = threads.submit(three.wait, timeout=1)
-        until(lambda: bool(three._arrived))
+        eventually(lambda: bool(three._arrivals.waiting))
         with pytest.raises(coterie.ConfigError, match="waits for 3 parties, not 2"):
             two.wait(timeout=20)
         with pytest.raises(coterie.LockTimeoutError, match="1 of 3"):
@@ -473,9 +468,9 @@ def test_a_killed_process_does_not_count_at_a_barrier(cluster: coterie.Cluster, 
     arrived = f"coterie/barrier/{name}/arrived/"
     with cluster.connect() as client:
         with program(cluster, code) as process:
-            until(lambda: client.kv.count(arrived) == 1)
+            eventually(lambda: client.kv.count(arrived) == 1)
             process.kill()
-            until(lambda: client.kv.count(arrived) == 0)
+            eventually(lambda: client.kv.count(arrived) == 0)
         barrier = client.barrier(name, 2)
         with pytest.raises(coterie.LockTimeoutError):
             barrier.wait(timeout=0.2)
@@ -559,7 +554,7 @@ def test_old_results_that_nobody_asks_for_are_deleted(connect: Connect) -> None:
     assert client.kv.count("coterie/cached/double/") < 200
 
 
-def test_event_loops_have_the_same(name: str) -> None:
+def test_the_same_calls_work_in_asyncio(name: str) -> None:
     async def main() -> None:
         async with coterie.aio.connect("memory:") as client:
             jobs, barrier = client.queue(name), client.barrier(name, 2)
@@ -590,9 +585,7 @@ def test_event_loops_have_the_same(name: str) -> None:
 
 
 def run(code: str) -> tuple[int, str, str]:
-    done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, check=False, timeout=90
-    )
+    done = run_python("-c", code)
     return done.returncode, done.stdout, done.stderr
 
 
@@ -647,10 +640,10 @@ def test_a_consumer_that_is_interrupted_before_its_answer_can_still_take_the_ite
         raise KeyboardInterrupt
 
     jobs = connect().queue("jobs", tries=1)
-    ask = jobs._ask
+    ask = jobs._follower._ask
     jobs.put("job")
     with monkeypatch.context() as patch:
-        patch.setattr(jobs, "_ask", interrupt)
+        patch.setattr(jobs._follower, "_ask", interrupt)
         with pytest.raises(KeyboardInterrupt):
             jobs.get(timeout=5)
     assert take(jobs) == b"job"

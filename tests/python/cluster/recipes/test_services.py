@@ -9,7 +9,7 @@ import os
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from decimal import Decimal
 from typing import Any
@@ -27,13 +27,6 @@ from coterie.ring import Anchor, BoundedLoad, ConsistentHash, Jump, Ketama, Magl
 
 # How many seeds the comparison with the model tries.
 SEEDS = int(os.environ.get("COTERIE_MODEL_SEEDS", "2"))
-
-
-def until(holds: Callable[[], object]) -> None:
-    end = time.monotonic() + 60
-    while not holds():
-        assert time.monotonic() < end
-        time.sleep(0.002)
 
 
 def followers() -> set[threading.Thread]:
@@ -93,29 +86,32 @@ def test_after_an_outage_a_living_server_stays_listed_and_a_dead_one_leaves(
     ):
         # The follower's long `ttl` keeps a busy machine from using up the reprieve.
         web, living = front.service("web", ttl=600), worker.service("web", ttl=1)
-        monkeypatch.setattr(web, "_look_at_cluster", lambda asks, look=web._look_at_cluster: look(asks=True))
+        monkeypatch.setattr(web._follower, "probe", lambda asks, look=web._follower.probe: look(asks=True))
         worker.kv.put("coterie/service/web/dead", "dead:80")
         living.register("living:80")
-        until(lambda: len(web) == 2)
-        old = living._own["living:80"]
+        eventually(lambda: len(web) == 2)
+        old = living._follower._own["living:80"]
         getattr(cluster, failure)(0)
-        until(
+        eventually(
             lambda: (
                 old.lease.lost.is_set()
-                and (web._roster.unsettled_until or web._roster.answer_due < time.monotonic())
+                and (
+                    web._follower.roster.unsettled_until or web._follower.roster.answer_due < time.monotonic()
+                )
             )
         )
         removed = Removals(web)
         (cluster.restart if failure == "kill" else cluster.resume)(0)
         worker.kv.delete("coterie/service/web/dead")
-        until(
+        eventually(
             lambda: (
-                old.key not in web._roster.addresses and [*web._roster.addresses.values()] == ["living:80"]
+                old.key not in web._follower.roster.addresses
+                and [*web._follower.roster.addresses.values()] == ["living:80"]
             )
         )
         assert removed.addresses == []
-        web._roster.reprieved["dead:80"] = time.monotonic()
-        until(lambda: removed.addresses == ["dead:80"])
+        web._follower.roster.reprieved["dead:80"] = time.monotonic()
+        eventually(lambda: removed.addresses == ["dead:80"])
         assert list(web) == ["living:80"]
 
 
@@ -127,12 +123,12 @@ def test_no_error_ends_the_attempts_to_register_again(
     with mortal.connect(timeout=30) as client:
         web = client.service("web", ttl=2)
         web.register("a:80")
-        old = web._own["a:80"]
+        old = web._follower._own["a:80"]
         fail_once(monkeypatch, coterie.client.KeyLease, "put", kind("planted"))
         mortal.kill(0)
-        until(old.lease.lost.is_set)
+        eventually(old.lease.lost.is_set)
         mortal.restart(0)
-        until(lambda: web._own["a:80"] != old and client.kv.count("coterie/service/web/") == 1)
+        eventually(lambda: web._follower._own["a:80"] != old and client.kv.count("coterie/service/web/") == 1)
         assert list(web) == ["a:80"]
     assert "the service 'web' is not up to date" in caplog.text
 
@@ -145,7 +141,7 @@ def test_an_address_whose_removal_has_failed_is_removed_later(
     fail_once(monkeypatch, type(client.kv), "delete", coterie.UnavailableError("planted"))
     with pytest.raises(coterie.UnavailableError):
         web.unregister("a:80")
-    until(lambda: not list(web))
+    eventually(lambda: not list(web))
 
 
 def test_a_deleted_service_stays_empty_until_a_process_registers(client: Client) -> None:
@@ -156,7 +152,7 @@ def test_a_deleted_service_stays_empty_until_a_process_registers(client: Client)
     web.register("a:80")  # perhaps before it has noticed the deletion
     assert list(web) == ["a:80"]
     operator.delete()
-    until(lambda: not client._registered)
+    eventually(lambda: not client._registered)
     assert client.status().keys == 0
 
 
@@ -170,7 +166,7 @@ def test_a_closed_service_leaves_no_threads_or_keys(client: Client) -> None:
     assert (client.status().keys, balancer.backends) == (0, [])
     with pytest.raises(coterie.StoppedError, match="'web' is closed"):
         web.register("a:80")
-    until(lambda: followers() <= before)
+    eventually(lambda: followers() <= before)
 
 
 def test_a_balancer_keeps_its_last_backend_while_the_list_is_briefly_empty(
@@ -179,19 +175,19 @@ def test_a_balancer_keeps_its_last_backend_while_the_list_is_briefly_empty(
     monkeypatch.setattr("coterie._cluster.recipes.rosters._REPRIEVE", 600)
     web, worker = client.service("web", ttl=600), client.service("web", ttl=600)
     # On a busy machine, a slow read would pass for an outage.
-    monkeypatch.setattr(web, "_look_at_cluster", lambda asks, look=web._look_at_cluster: look(asks=False))
-    web._roster.unsettled_until = 0.0
+    monkeypatch.setattr(web._follower, "probe", lambda asks, look=web._follower.probe: look(asks=False))
+    web._follower.roster.unsettled_until = 0.0
     balancer = RoundRobin(web)
     worker.register("a:80")
-    until(lambda: balancer.backends)
+    eventually(lambda: balancer.backends)
     worker.unregister("a:80")
-    until(lambda: not list(web))
+    eventually(lambda: not list(web))
     assert Healthy(balancer).pick() == "a:80"
     worker.register("b:80")
-    until(lambda: balancer.backends == ["b:80"])
+    eventually(lambda: balancer.backends == ["b:80"])
     monkeypatch.setattr("coterie._cluster.recipes.rosters._REPRIEVE", 0.05)
     worker.unregister("b:80")
-    until(lambda: not balancer.backends)
+    eventually(lambda: not balancer.backends)
 
 
 @pytest.mark.parametrize("kind", [Anchor, BoundedLoad, ConsistentHash, Ketama, Maglev, Rendezvous])
@@ -199,18 +195,18 @@ def test_a_hashed_balancer_follows_the_service_of_its_ring(client: Client, kind:
     web = client.service("web")
     balancer = Healthy(Hashed(kind(web)))
     web.register("a:80")
-    until(lambda: balancer.backends == ["a:80"])
+    eventually(lambda: balancer.backends == ["a:80"])
     web.unregister("a:80")
     assert not balancer.backends
     web.register("b:80")
-    until(lambda: balancer.backends == ["b:80"])
+    eventually(lambda: balancer.backends == ["b:80"])
     assert Hashed(kind(web)).pick("key") == "b:80"
 
 
 def test_a_balancer_catches_up_with_the_service_and_keeps_other_nodes_of_its_ring(client: Client) -> None:
     with client.service("web") as web:
         web.register("old:80")
-        until(lambda: list(web))
+        eventually(lambda: list(web))
         ring = ConsistentHash(web)
         ring.add_node("static:80")
         web.register("new:80")
@@ -228,7 +224,7 @@ def test_a_ring_that_cannot_follow_a_service_says_so(
     balancer = Hashed(Anchor(web, capacity=1))
     web.register("a:80")
     web.register("b:80")
-    until(lambda: "'b:80' could not be added" in caplog.text)
+    eventually(lambda: "'b:80' could not be added" in caplog.text)
     assert balancer.backends == ["a:80"]
 
 
@@ -292,7 +288,7 @@ def test_a_function_that_fails_is_called_once_and_leaves_no_key(client: Client) 
     with pytest.raises(coterie.UnavailableError, match="of another cluster"):
         broken()
     assert calls == [1]
-    until(lambda: client.status().keys == 0)
+    eventually(lambda: client.status().keys == 0)
 
 
 def test_a_cached_function_answers_in_an_outage_and_shares_again_after_it(
@@ -311,14 +307,14 @@ def test_a_cached_function_answers_in_an_outage_and_shares_again_after_it(
             double.invalidate(1)
         assert closed(1) == 2
         closed.close()
-        until(lambda: len(followers() - before) == 1)
+        eventually(lambda: len(followers() - before) == 1)
         with pytest.raises(coterie.StoppedError):
             closed(1)
         mortal.restart(0)
         with mortal.connect(timeout=30) as other:
             assert other.cached("double", ttl=600)(lambda n: "shared")(7) == "shared"
-        until(lambda: double(7) == "shared")
-        until(lambda: followers() <= before)
+        eventually(lambda: double(7) == "shared")
+        eventually(lambda: followers() <= before)
 
 
 @pytest.mark.slow
@@ -332,7 +328,7 @@ def test_an_outage_during_a_computation_holds_up_neither_it_nor_those_who_wait(
         assert begun.wait(60)
         keys = client.status(timeout=30).keys
         second = threads.submit(client.cached("work", ttl=600)(lambda: "second"))
-        until(lambda: second.done() or client.status(timeout=30).keys > keys)
+        eventually(lambda: second.done() or client.status(timeout=30).keys > keys)
         mortal.kill(0)
         assert second.result(60) == "second"
         goes_on.set()
@@ -366,7 +362,7 @@ def test_the_documented_rights_suffice(mortal: coterie.Cluster) -> None:
             web, absolute = ann.service("shop:prices"), ann.cached("shop:prices", ttl=600)(abs)
             web.register("a:80")
             admin.service("shop:prices").delete()
-            until(lambda: not ann._registered)
+            eventually(lambda: not ann._registered)
             assert absolute(-1) == absolute(-2) - 1 == 1
             absolute.invalidate(-1)
             absolute.delete()
@@ -384,16 +380,16 @@ def test_a_registered_service_recovers_when_its_right_to_read_returns(mortal: co
             web.register("a:80")
             admin.roles.revoke("ann", read=home)
             admin.service("web").register("b:80")
-            until(lambda: web._refusal)
+            eventually(lambda: web._follower._refusal)
             with pytest.raises(coterie.AuthError):
                 list(web)
             admin.roles.grant("ann", read=home)
-            until(lambda: web._refusal is None)
+            eventually(lambda: web._follower._refusal is None)
             assert sorted(web) == ["a:80", "b:80"]
 
 
 @pytest.mark.slow
-def test_event_loops_have_the_same(mortal: coterie.Cluster) -> None:
+def test_the_same_calls_work_in_asyncio(mortal: coterie.Cluster) -> None:
     computed = []
 
     async def double(number: int) -> int:
@@ -413,13 +409,13 @@ def test_event_loops_have_the_same(mortal: coterie.Cluster) -> None:
             await shared.delete()
             async with await client.service("web") as web:
                 await web.register("a:80")
-                old = web._own["a:80"]
+                old = web._follower._own["a:80"]
                 await asyncio.to_thread(mortal.kill, 0)
                 assert await alone(2) == 4
                 await old.lease.lost.wait()
                 await alone.close()
                 await asyncio.to_thread(mortal.restart, 0)
-                while web._own["a:80"] == old:
+                while web._follower._own["a:80"] == old:
                     await asyncio.sleep(0.002)
             assert await client.kv.count("coterie/") == 0
             await client.close()
@@ -438,7 +434,7 @@ class Process:
         self.price = self.client.cached("shop:prices", ttl=600)(prices.__getitem__)
 
     def leases(self) -> list[Any]:
-        return [own.lease for own in [*self.web._own.values()]]
+        return [own.lease for own in [*self.web._follower._own.values()]]
 
 
 class Shop:
@@ -457,17 +453,21 @@ class Shop:
         )
         keys = sum(len(each.addresses) for each in everyone)
         for each in everyone:
-            if {*each.web._own} != each.addresses or any(lease.lost.is_set() for lease in each.leases()):
+            if {*each.web._follower._own} != each.addresses or any(
+                lease.lost.is_set() for lease in each.leases()
+            ):
                 return False
-            if {*each.web._roster.addresses} != {
-                own.key for one in everyone for own in [*one.web._own.values()]
+            if {*each.web._follower.roster.addresses} != {
+                own.key for one in everyone for own in [*one.web._follower._own.values()]
             }:
                 return False
         for each in everyone:  # the model has no clock: all are registered again, so the reprieves may end
-            with each.web._changed:
-                each.web._roster._end_reprieves([*each.web._roster.reprieved], time.monotonic())
-            with each.web._changed:
-                each.web._roster.withdraw([], time.monotonic())
+            with each.web._follower.changed:
+                each.web._follower.roster._end_reprieves(
+                    [*each.web._follower.roster.reprieved], time.monotonic()
+                )
+            with each.web._follower.changed:
+                each.web._follower.roster.withdraw([], time.monotonic())
         stored = self.observer.client.kv.count("coterie/service/")
         return stored == keys and all(
             {*each.web} == {*self.balancer.backends} == expected for each in everyone
@@ -519,13 +519,13 @@ class Shop:
         """Kill the member. Half of the time, its history is compacted while the others connect again."""
         web = self.observer.web
         self.balancer.addresses.clear()
-        web._roster.unsettled_until = 0.0
+        web._follower.roster.unsettled_until = 0.0
         self.cluster.kill(0)
-        until(lambda: web._roster.unsettled_until)
+        eventually(lambda: web._follower.roster.unsettled_until)
         self.cluster.restart(0)
         if item % 2:
             self.compact(process)
-        until(self.agrees)
+        eventually(self.agrees)
         assert not self.balancer.addresses, "a living server has left the list"
 
 
@@ -552,7 +552,7 @@ def test_random_calls_outages_and_compactions_agree_with_a_plain_model(
             number, address, item = choose.randrange(3), f"host:{choose.randrange(5)}", choose.randrange(4)
             print(step, number, address, item)  # noqa: T201 - pytest shows the steps of a seed that fails
             getattr(shop, step)(shop.processes[number], address, item)
-            until(shop.agrees)
+            eventually(shop.agrees)
         for each in shop.processes:
             each.web.close()
         shop.observer.price.delete()
@@ -560,7 +560,7 @@ def test_random_calls_outages_and_compactions_agree_with_a_plain_model(
     finally:
         for each in *shop.processes, shop.observer:
             each.client.close()
-    until(lambda: followers() <= before)
+    eventually(lambda: followers() <= before)
 
 
 def test_a_result_of_other_parameters_or_of_a_class_that_is_gone_is_computed_again(monkeypatch):

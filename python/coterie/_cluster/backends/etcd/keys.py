@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from math import ceil
 from typing import Any
 
-from coterie._cluster.backends.core import RawEntry, covered, key_bytes, key_range, now, value_bytes
+from coterie._cluster.backends.core import covered, key_range, now, value_bytes
 from coterie._cluster.backends.etcd.server import EtcdServer, text_of
 from coterie._cluster.backends.etcd.watch import EtcdWatch, decode_entry
 from coterie._cluster.backends.keys import Keys
-from coterie._cluster.backends.records import Compare, Step, condition
-from coterie._cluster.client.threads import PRESENT
+from coterie._cluster.backends.records import condition
+from coterie._cluster.client.cores import PRESENT, Compare, RangeReply, Step, TransactionReply
+from coterie._cluster.client.keys import encoded
+from coterie._cluster.client.values import Key, RawEntry, Value
 from coterie.exceptions import AuthError, CompactedError
 
 # The greatest number of entries in one answer.
@@ -32,9 +34,8 @@ def key_question(low: bytes, high: bytes | None) -> dict[str, str]:
 class EtcdKeys(EtcdServer, Keys):
     """The key-value store of an etcd cluster."""
 
-    def entry(self, key: str | bytes, revision: int | None, timeout: float) -> RawEntry | None:
-        """Return the entry of a key; None if the key does not exist."""
-        question = {"key": text_of(key_bytes(key)), "revision": str(revision or 0)}
+    def entry(self, key: Key, revision: int | None, timeout: float) -> RawEntry | None:
+        question = {"key": text_of(encoded(key)), "revision": str(revision or 0)}
         entries = self.request("kv/range", question, timeout).get("kvs", [])
         return decode_entry(entries[0]) if entries else None
 
@@ -42,17 +43,15 @@ class EtcdKeys(EtcdServer, Keys):
         """Return a new lease that ends after `ttl`, rounded up to whole seconds."""
         return int(self.request("lease/grant", {"TTL": str(ceil(ttl))}, timeout)["ID"])
 
-    def put(self, key: str | bytes, value: Any, lease: int, timeout: float) -> int:
-        """Set a key, which is deleted with its lease unless that is 0, and return the revision."""
+    def put(self, key: Key, value: Value, lease: int, timeout: float) -> int:
         if not lease:
             return super().put(key, value, lease, timeout)
-        question = {"key": text_of(key_bytes(key)), "value": text_of(value_bytes(value)), "lease": str(lease)}
+        question = {"key": text_of(encoded(key)), "value": text_of(value_bytes(value)), "lease": str(lease)}
         return int(self.request("kv/put", question, timeout, changes=True)["header"]["revision"])
 
-    def range(self, *question: Any) -> tuple[list[RawEntry], bool, int, int]:
-        """Return entries, whether there are more, the number of all entries, and the revision."""
+    def range(self, *question: Any) -> RangeReply:
         start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = question
-        asked: dict[str, Any] = key_question(*key_range(start, end, prefix=prefix))
+        asked: dict[str, object] = {**key_question(*key_range(start, end, prefix=prefix))}
         asked |= {"limit": str(min(limit or _PAGE, _PAGE)), "revision": str(revision or 0)}
         asked |= {"keys_only": keys_only, "count_only": count_only}
         if descending:
@@ -65,23 +64,19 @@ class EtcdKeys(EtcdServer, Keys):
             # A user who may read only some keys can still learn the revision, perhaps a slightly earlier one.
             response = self.request("kv/txn", {}, timeout)
         entries = [decode_entry(entry) for entry in response.get("kvs", [])]
-        return (
-            entries,
-            response.get("more", False),
-            int(response.get("count", 0)),
-            int(response["header"]["revision"]),
-        )
+        count, revision = int(response.get("count", 0)), int(response["header"]["revision"])
+        return entries, response.get("more", False), count, revision
 
     def _commit(
         self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
-    ) -> tuple[bool, list[Any], int]:
+    ) -> TransactionReply:
         question = {
             "compare": [_condition(*condition(*compare)) for compare in compares],
             "success": [_step(*step) for step in success],
             "failure": [_step(*step) for step in failure],
         }
         until = now() + timeout
-        self.knock(timeout)
+        self.check_connection(timeout)
         # Not repeated once it was sent: etcd cannot tell a copy from a new transaction.
         response = self.request("kv/txn", question, until - now(), changes=True, repeatable=False)
         succeeded = response.get("succeeded", False)
@@ -95,15 +90,13 @@ class EtcdKeys(EtcdServer, Keys):
         return succeeded, results, int(response["header"]["revision"])
 
     def compact(self, revision: int, timeout: float) -> None:
-        """Discard the history before a revision."""
         self.request("kv/compaction", {"revision": str(revision)}, timeout)
 
-    def watch(self, key: str | bytes, prefix: bool, start: int | None, previous: bool) -> EtcdWatch:
-        """Return a watch of keys, from a revision or from now on."""
+    def watch(self, key: Key, prefix: bool, start: int | None, previous: bool) -> EtcdWatch:
         question = key_question(*covered(key, prefix=prefix))
         return EtcdWatch(self, {**question, "prev_kv": previous}, start)
 
-    def _begins(self, question: dict[str, Any]) -> int:
+    def _history_start(self, question: Mapping[str, object]) -> int:
         watch = EtcdWatch(self, {"key": question.get("key", "AA==")}, 1)
         try:
             watch.next(self.timeout)
@@ -114,17 +107,17 @@ class EtcdKeys(EtcdServer, Keys):
         return 0
 
 
-def _condition(what: str, comparison: str, key: bytes, expected: Any) -> dict[str, str]:
+def _condition(what: str, comparison: str, key: bytes, expected: bytes | int) -> dict[str, str]:
     return {
         "key": text_of(key),
         "result": _COMPARISONS[comparison],
         "target": _TARGETS[what],
-        what: text_of(expected) if what == "value" else str(expected),
+        what: text_of(expected) if isinstance(expected, bytes) else str(expected),
     }
 
 
-def _step(kind: str, key: str | bytes, more: Any) -> dict[str, dict[str, str]]:
-    name = key_bytes(key)
+def _step(kind: str, key: Key, more: Value | bool) -> dict[str, dict[str, str]]:
+    name = encoded(key)
     if kind == "put":
         return {"request_put": {"key": text_of(name), "value": text_of(value_bytes(more))}}
     question = key_question(*key_range(name, None, prefix=True)) if more else {"key": text_of(name)}

@@ -10,11 +10,10 @@ from __future__ import annotations
 import functools
 import threading
 from math import ceil
-from typing import Any
 
 from coterie._cluster.backends.core import now
 from coterie._cluster.backends.etcd.keys import EtcdKeys, key_question
-from coterie._cluster.backends.etcd.server import text_of
+from coterie._cluster.backends.etcd.server import Json, text_of
 from coterie._cluster.backends.etcd.watch import decode_entry
 from coterie._cluster.backends.queues import Queues, Ticket
 from coterie._cluster.backends.renewals import CLOSE_TIMEOUT, DRIFT, RenewedHold
@@ -39,17 +38,29 @@ class _EtcdHold(RenewedHold):
 
     def __init__(self, core: EtcdCore, lease: _Lease, key: bytes, token: int, asked: float) -> None:
         super().__init__(core, key, token, lease.ttl, asked)
-        self._etcd, self.of = core, lease
+        self._etcd, self._lease = core, lease
         self.lease = lease.id
         # A lease that is used again has less time left than a new one, and needs its renewal earlier.
         self.holds_until(lease.until)
         self.renew_at = min(self.renew_at, lease.until - lease.ttl * 2 / 3)
 
+    def renew(self, timeout: float) -> None:
+        asked, etcd = now(), self._etcd
+        response = etcd.request("lease/keepalive", {"ID": str(self.lease)}, timeout)
+        # Check the key as well, because an operator may have deleted it without revoking the lease.
+        held = int(response["result"].get("TTL", 0)) > 0 and etcd.entry(self.key, None, timeout) is not None
+        self.renewed(asked, held=held)
+        self._lease.until = asked + self.ttl * (1 - DRIFT)
+
     def free(self, timeout: float) -> bool:
-        freed = self._etcd.free(self.key, self.token, timeout)
+        name = text_of(self.key)
+        # The revision keeps a late copy of this request from deleting a later waiter with the same lease and key.
+        same = {"key": name, "target": "CREATE", "result": "EQUAL", "create_revision": str(self.token)}
+        question = {"compare": [same], "success": [{"request_delete_range": {"key": name}}]}
+        freed = bool(self._etcd.request("kv/txn", question, timeout).get("succeeded", False))
         # Only if the key is known to be gone: the next lock with this lease could have the same key.
         if freed:
-            self._etcd.reuse(self.of)
+            self._etcd.reuse(self._lease)
         return freed
 
 
@@ -89,9 +100,9 @@ class _EtcdTicket(Ticket):
 
 
 class EtcdCore(EtcdKeys, Queues):
-    """The core of a client for etcd, with the methods of `coterie._coterie.ClientCore` that etcd supports."""
+    """The core of a client for etcd."""
 
-    def __init__(self, url: str, timeout: float, tls: Any) -> None:
+    def __init__(self, url: str, timeout: float, tls: object) -> None:
         super().__init__(url, timeout, tls)
         self._leasing, self._free_leases = threading.Lock(), list[_Lease]()
 
@@ -122,7 +133,6 @@ class EtcdCore(EtcdKeys, Queues):
             self._free_leases = [*(free for free in self._free_leases if free.until > now()), lease]
 
     def revoke(self, lease: int, timeout: float) -> None:
-        """End a lease, which deletes its keys."""
         try:
             self.request("lease/revoke", {"ID": str(lease)}, timeout)
         except RequestError as error:
@@ -157,10 +167,8 @@ class EtcdCore(EtcdKeys, Queues):
 
     def await_change(self, waiter: Entry, until: float) -> None:
         # From the revision after the one that was read, so that a deletion in between is seen.
-        watch, until = (
-            self.watch(waiter.key, False, waiter.mod_revision + 1, False),
-            min(until, now() + _POLL_INTERVAL),
-        )
+        watch = self.watch(waiter.key, False, waiter.mod_revision + 1, False)
+        until = min(until, now() + _POLL_INTERVAL)
         try:
             while events := watch.next(max(0.0, until - now())):
                 # Only a deletion ends the wait: the owner may also have set the key again.
@@ -171,25 +179,7 @@ class EtcdCore(EtcdKeys, Queues):
         finally:
             watch.close()
 
-    def _renew(self, hold: Any, timeout: float) -> None:
-        asked = now()
-        response = self.request("lease/keepalive", {"ID": str(hold.lease)}, timeout)
-        # Check the key as well, because an operator may have deleted it without revoking the lease.
-        held = int(response["result"].get("TTL", 0)) > 0 and self.entry(hold.key, None, timeout) is not None
-        hold.renewed(asked, held=held)
-        hold.of.until = asked + hold.ttl * (1 - DRIFT)
-
-    def free(self, key: bytes, token: int, timeout: float) -> bool:
-        """Delete the key of a waiter in a queue, and return whether it existed."""
-        name, revision = text_of(key), str(token)
-        # The revision keeps a late copy of this request from deleting a later waiter with the same lease and
-        # key.
-        same = {"key": name, "target": "CREATE", "result": "EQUAL", "create_revision": revision}
-        question = {"compare": [same], "success": [{"request_delete_range": {"key": name}}]}
-        return bool(self.request("kv/txn", question, timeout).get("succeeded", False))
-
     def close(self) -> None:
-        """Release all locks, and close the client."""
         self.renewals.release_all()
         for lease in self._free_leases:
             try:
@@ -205,7 +195,7 @@ def _queue_range(name: bytes) -> dict[str, str]:
     return key_question(name + b"/", name + b"0")
 
 
-def _waiters(name: bytes, response: dict[str, Any]) -> list[Entry]:
+def _waiters(name: bytes, response: Json) -> list[Entry]:
     """Return the holder of a lock and the waiting clients, in order.
 
     Keys of other locks, whose names begin with this name and a slash, are left out.

@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import threading
 from base64 import b64encode
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
 
 from coterie._base.address import Address, wrong_address
 from coterie._cluster.backends.core import now
@@ -31,6 +31,10 @@ _OUT_OF_RANGE = 11
 _UNAVAILABLE = 14
 _UNAUTHENTICATED = 16
 
+#: A JSON object of the gateway.
+Json = dict[str, Any]
+_T = TypeVar("_T")
+
 _FORM = "etcd://user:password@a:2379,b:2379"
 # Seconds after which an idle connection may have gone silent.
 _IDLE = 5.0
@@ -48,7 +52,7 @@ class OldLoginError(CoterieError):
     """A login is no longer valid. The request had no effect."""
 
 
-# What stands in etcd's messages about each kind of error. Codes alone do not tell them apart.
+# Parts of etcd's messages for each kind of error. Codes alone do not tell them apart.
 _ERRORS: dict[type[CoterieError], tuple[str, ...]] = {
     # The token of a login has expired, or users have changed since.
     OldLoginError: ("invalid auth token", "revision of auth store is old"),
@@ -63,7 +67,7 @@ class EtcdServer(Server):
 
     product = "etcd"
 
-    def __init__(self, url: str, timeout: float, tls: Any) -> None:
+    def __init__(self, url: str, timeout: float, tls: object) -> None:
         try:
             import urllib3  # noqa: PLC0415 - an extra
         except ImportError:
@@ -86,12 +90,12 @@ class EtcdServer(Server):
     def request(
         self,
         path: str,
-        question: dict[str, Any],
+        question: Mapping[str, object],
         timeout: float,
         *,
         changes: bool = False,
         repeatable: bool = True,
-    ) -> Any:
+    ) -> Json:
         """Send a request, and return its answer. The last two parameters are those of `ask`."""
         return self.ask(
             lambda limit: self.logged_in(
@@ -102,7 +106,7 @@ class EtcdServer(Server):
             repeatable=repeatable,
         )
 
-    def logged_in(self, limit: float, call: Callable[[str, dict[str, str]], Any]) -> Any:
+    def logged_in(self, limit: float, call: Callable[[str, dict[str, str]], _T]) -> _T:
         """Return the result of `call(member, headers)`, with a new login if the last one is no longer valid."""
         until, member, token = now() + limit, self._members[0], None
         try:
@@ -131,8 +135,8 @@ class EtcdServer(Server):
             return self._token
 
     def _post(
-        self, member: str, path: str, question: dict[str, Any], limit: float, headers: dict[str, str]
-    ) -> Any:
+        self, member: str, path: str, question: Mapping[str, object], limit: float, headers: dict[str, str]
+    ) -> Json:
         errors, body = self._errors, json.dumps(question)
         if len(body) * 3 // 4 > _BYTES_MAX:  # in Base64, three bytes take four
             raise TooLargeError(
@@ -156,10 +160,10 @@ class EtcdServer(Server):
         self._heard_at = now()
         return self.answer(response.status, response.data, question)
 
-    def knock(self, timeout: float) -> None:
+    def check_connection(self, timeout: float) -> None:
         """Replace connections that have gone silent while the client was idle.
 
-        This is for requests that must not be repeated, so that they do not find out by themselves.
+        A request that must not be repeated calls this first, because it could not recover from a silent connection.
         """
         if now() - self._heard_at > _IDLE:
             self.request("kv/txn", {}, timeout)  # it needs no permission for any key
@@ -180,10 +184,10 @@ class EtcdServer(Server):
             return self.refused(error)
         return NoAnswer(error, sent=sent)
 
-    def answer(self, status: int, data: bytes, question: dict[str, Any]) -> Any:
+    def answer(self, status: int, data: bytes, question: Mapping[str, object]) -> Json:
         """Return the answer in `data`, or raise the exception for the error in it."""
         try:
-            response = json.loads(data)
+            response: Json = json.loads(data)
         except ValueError:
             text = data[:300].decode(errors="replace").strip()
             if "CommonName" in text:
@@ -197,15 +201,15 @@ class EtcdServer(Server):
         if "error" in response and isinstance(response["error"], dict):
             response = response["error"]
         if "code" in response or "error" in response:
-            code = response.get("code", response.get("grpc_code", _UNAVAILABLE))
+            code = response["code"] if "code" in response else response.get("grpc_code", _UNAVAILABLE)
             raise self.refusal(code, str(response.get("message", response.get("error"))), question)
         return response
 
-    def refusal(self, code: int, message: str, question: dict[str, Any]) -> Exception:
+    def refusal(self, code: int, message: str, question: Mapping[str, object]) -> Exception:
         """Return the exception for an error in an answer."""
         if code == _OUT_OF_RANGE and "compacted" in message:
-            return CompactedError(message, revision=self._begins(question))
-        if code in (_UNAVAILABLE, _CANCELLED):  # a member that shuts down cancels what it has begun
+            return CompactedError(message, revision=self._history_start(question))
+        if code in (_UNAVAILABLE, _CANCELLED):  # a member that shuts down cancels its pending requests
             # A member without a leader refuses a request before it proposes it.
             return NoAnswer(message, sent="no leader" not in message)
         for kind, signs in _ERRORS.items():
@@ -215,11 +219,10 @@ class EtcdServer(Server):
             return AuthError(message)
         return OverloadedError(message) if code == _EXHAUSTED else RequestError(message)
 
-    def _begins(self, question: dict[str, Any]) -> int:
+    def _history_start(self, question: Mapping[str, object]) -> int:
         """Return the first revision in the history; 0 if it is unknown."""
         raise NotImplementedError
 
     def close(self) -> None:
-        """Close the client."""
         super().close()
         self._http.clear()

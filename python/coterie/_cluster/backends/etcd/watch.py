@@ -10,16 +10,16 @@ import time
 from base64 import b64decode
 from collections import deque
 from math import inf
-from typing import Any
 from urllib.parse import urlsplit
 
-from coterie._cluster.backends.core import Event, RawEntry, now
-from coterie._cluster.backends.etcd.server import EtcdServer, OldLoginError
+from coterie._cluster.backends.core import BackendWatch, now
+from coterie._cluster.backends.etcd.server import EtcdServer, Json, OldLoginError
 from coterie._cluster.backends.server import PAUSE, NoAnswer
 from coterie._cluster.backends.tls import tls_context
+from coterie._cluster.client.values import RawEntry, RawEvent
 from coterie.exceptions import CompactedError
 
-# Seconds without data after which a watch asks for a sign of life, and seconds that one may take.
+# Seconds without data after which a watch asks for a progress report, and seconds that the report may take.
 _QUIET, _SILENT = 0.5, 3.0
 # The least time for opening a connection, in seconds, even if the caller has less left.
 _CONNECT_TIMEOUT_MIN = 0.5
@@ -67,12 +67,12 @@ class Stream:
         self._received, self._status, self._line = b"", 0, b""
         self._heard_at, self._asked_at = now(), inf
 
-    def send(self, request: dict[str, Any]) -> None:
+    def send(self, request: Json) -> None:
         """Send a part of the request."""
         text = json.dumps(request).encode()
         self._socket.sendall(b"%x\r\n%s\r\n" % (len(text), text))
 
-    def receive(self, limit: float) -> list[Any]:
+    def receive(self, limit: float) -> list[Json]:
         """Return the answers that arrive within `limit` seconds.
 
         Raises `NoAnswer` when the connection has ended or gone silent.
@@ -85,7 +85,7 @@ class Stream:
             try:
                 data = self._socket.recv(1 << 16)
             except TimeoutError:
-                self._ask_for_life()
+                self._ask_for_progress()
                 if now() >= until:
                     return []
                 continue
@@ -96,7 +96,7 @@ class Stream:
             if answers := self._answers():
                 return answers
 
-    def _ask_for_life(self) -> None:
+    def _ask_for_progress(self) -> None:
         if now() - self._asked_at > _SILENT:
             raise NoAnswer("the connection has gone silent", sent=True)
         # A member does not answer as long as it has not caught up, so ask again and again.
@@ -105,7 +105,7 @@ class Stream:
             self._asked_at = min(self._asked_at, now())
             self.send({"progress_request": {}})
 
-    def _answers(self) -> list[Any]:
+    def _answers(self) -> list[Json]:
         """Take the complete answers from the data: each is a line of JSON in the chunks of the body."""
         if not self._status:
             head, end, rest = self._received.partition(b"\r\n\r\n")
@@ -142,28 +142,18 @@ class Stream:
             self._socket.close()
 
 
-class EtcdWatch:
-    """A watch of keys, like `coterie._coterie.ClientWatch`. It reads when it is asked for events."""
+class EtcdWatch(BackendWatch):
+    """A watch of keys. It reads when it is asked for events."""
 
-    def __init__(self, server: EtcdServer, question: dict[str, Any], start: int | None) -> None:
-        self._server, self._question, self._next = server, question, start
+    def __init__(self, server: EtcdServer, question: Json, start: int | None) -> None:
+        self._server, self._question, self.next_revision = server, question, start
         # The latest revision up to which the member says that it has sent all events.
         self._reached, self._earlier = 0, 1
         self._stream: Stream | None = None
-        self._responses: deque[Any] = deque()
-        self._closed = False
+        self._responses: deque[Json] = deque()
         self._reading = threading.Lock()
 
-    @property
-    def next_revision(self) -> int | None:
-        """The revision from which a new watch would miss no event; None while it is unknown."""
-        return self._next
-
-    def next(self, timeout: float | None) -> list[Event] | None:
-        """Wait for the next events, and return them.
-
-        Returns an empty list after `timeout` seconds, and None when the watch or the client was closed.
-        """
+    def next(self, timeout: float | None) -> list[RawEvent] | None:
         until = inf if timeout is None else now() + timeout
         with self._reading:
             while not self._closed and not self._server.is_closed():
@@ -187,15 +177,15 @@ class EtcdWatch:
 
     def _open(self, until: float) -> Stream:
         if self._stream is None:
-            # What the old connection has left unread is sent again, from `_next` on.
+            # The unread events of the old connection are sent again, from `next_revision` on.
             self._responses.clear()
             self._reached = 0
             limit = max(_CONNECT_TIMEOUT_MIN, min(self._server.timeout, until - now()))
             self._stream = self._server.logged_in(
                 limit, lambda member, headers: Stream(self._server, member, headers, limit)
             )
-            # Begin one revision earlier: members tell no progress to a watch that begins in the future.
-            start = 0 if self._next is None else max(1, self._next - self._earlier)
+            # Begin one revision earlier: members report no progress to a watch that begins in the future.
+            start = 0 if self.next_revision is None else max(1, self.next_revision - self._earlier)
             self._earlier = 1
             self._stream.send({"create_request": {**self._question, "start_revision": str(start)}})
         return self._stream
@@ -205,12 +195,12 @@ class EtcdWatch:
         if stream is not None:
             stream.close()
 
-    def _events(self, response: dict[str, Any]) -> list[Event]:
+    def _events(self, response: Json) -> list[RawEvent]:
         """Return the events of an answer, and note how far the watch has come."""
         if response.get("canceled"):
             if "compact_revision" in response:
                 begins = int(response["compact_revision"])
-                if self._next is not None and begins <= self._next:
+                if self.next_revision is not None and begins <= self.next_revision:
                     self._earlier = 0  # only the revision before the first one is missing
                     self._end_stream()
                     return []
@@ -220,28 +210,28 @@ class EtcdWatch:
                 )
             raise self._server.refusal(0, response.get("cancel_reason", "etcd ended the watch"), {})
         revision = int(response["header"]["revision"])
-        if self._next is None:
-            self._next = revision + 1
-        elif (
-            response.get("created") and revision + 1 < self._next
-        ):  # or only this member is behind the others
+        if self.next_revision is None:
+            self.next_revision = revision + 1
+        elif response.get("created") and revision + 1 < self.next_revision:
+            # Either the cluster has lost data, or only this member is behind the others.
             present = self._server.request("kv/range", {"key": "AA=="}, self._server.timeout)
-            self._server.check_age(int(present["header"]["revision"]), self._next - 1)
+            self._server.check_age(int(present["header"]["revision"]), self.next_revision - 1)
         # Sort the events of a revision by key, as Coterie's members do.
-        events = [event for event in map(_event, response.get("events", [])) if event[1][3] >= self._next]
+        events = [
+            event for event in map(_event, response.get("events", [])) if event[1][3] >= self.next_revision
+        ]
         events.sort(key=lambda event: (event[1][3], event[1][0]))
         if events:
-            self._next = max(self._next, events[-1][1][3] + 1)
+            self.next_revision = max(self.next_revision, events[-1][1][3] + 1)
         elif response.get("watch_id") == "-1" and self._stream is not None:
             # Nothing was missed up to this revision, even if it is compacted soon. Members before 3.4.25 and
             # 3.5.8 may send this before the last events, so it counts when a second answer has come.
             if revision > self._reached:
                 self._stream.send({"progress_request": {}})
-            self._next, self._reached = max(self._next, self._reached + 1), revision
+            self.next_revision, self._reached = max(self.next_revision, self._reached + 1), revision
         return events
 
     def close(self) -> None:
-        """End the watch."""
         self._closed = True
         stream = self._stream
         if stream is not None:
@@ -251,6 +241,6 @@ class EtcdWatch:
             self._reading.release()
 
 
-def _event(event: dict[str, Any]) -> Event:
+def _event(event: Json) -> RawEvent:
     previous = decode_entry(event["prev_kv"]) if "prev_kv" in event else None
     return event.get("type") != "DELETE", decode_entry(event["kv"]), previous

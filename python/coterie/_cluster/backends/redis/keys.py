@@ -11,18 +11,14 @@ import secrets
 from collections.abc import Sequence
 from typing import Any
 
-from coterie._cluster.backends.core import RawEntry, covered, key_bytes, key_range, now, value_bytes
+from coterie._cluster.backends.core import covered, key_range, now, value_bytes
 from coterie._cluster.backends.keys import Keys
-from coterie._cluster.backends.records import (
-    Compare,
-    RecordWatch,
-    Step,
-    check_steps,
-    condition,
-    decode_record,
-)
+from coterie._cluster.backends.records import RecordWatch, check_steps, condition, decode_record
 from coterie._cluster.backends.redis.server import BLOCK_MAX, RedisServer
 from coterie._cluster.backends.server import LARGE, NoAnswer
+from coterie._cluster.client.cores import Compare, RangeReply, Step, TransactionReply
+from coterie._cluster.client.keys import encoded
+from coterie._cluster.client.values import Key, RawEntry
 from coterie.exceptions import RequestError, UnknownOutcomeError
 
 #: The number of past revisions that a watch can still read, and the greatest size of their changes in bytes.
@@ -240,15 +236,13 @@ class RedisKeys(RedisServer, Keys):
     # The latest revision that this client has seen.
     _revision = 1
 
-    def entry(self, key: str | bytes, revision: int | None, timeout: float) -> RawEntry | None:
-        """Return the entry of a key; None if the key does not exist."""
+    def entry(self, key: Key, revision: int | None, timeout: float) -> RawEntry | None:
         self._refuse_history(revision)
-        name = key_bytes(key)
+        name = encoded(key)
         record = self.ask(lambda limit: self.run(_ENTRY, limit, [_RECORDS, name], []), timeout)
         return None if record is None else decode_record(name, record)
 
-    def range(self, *question: Any) -> tuple[list[RawEntry], bool, int, int]:
-        """Return entries, whether there are more, the number of all entries, and the revision."""
+    def range(self, *question: Any) -> RangeReply:
         start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = question
         self._refuse_history(revision)
         what = "count" if count_only else "keys" if keys_only else "all"
@@ -264,10 +258,10 @@ class RedisKeys(RedisServer, Keys):
 
     def _commit(
         self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
-    ) -> tuple[bool, list[Any], int]:
+    ) -> TransactionReply:
         """Run a transaction exactly once, even if it must be sent several times."""
         conditions = [condition(*compare) for compare in compares]
-        arguments: list[Any] = [len(conditions), *(part for each in conditions for part in each)]
+        arguments: list[object] = [len(conditions), *(part for each in conditions for part in each)]
         for steps in (success, failure):
             arguments += [len(steps), *_steps(steps)]
         # After a lost answer, the script looks for this id among the changes since revision `seen`.
@@ -297,15 +291,15 @@ class RedisKeys(RedisServer, Keys):
                 ) from None
             raise
         self._revision = max(self._revision, revision)
-        shown: list[Any] = []
+        decoded: list[Any] = []
         for (kind, _, _), result in zip(success if succeeded else failure, results, strict=True):
             if kind == "get":
-                shown.append([decode_record(*result)] if len(result) > 1 and result[1] is not None else [])
+                decoded.append([decode_record(*result)] if len(result) > 1 and result[1] is not None else [])
             else:
-                shown.append(None if kind == "put" else result)
-        return bool(succeeded), shown, revision
+                decoded.append(None if kind == "put" else result)
+        return bool(succeeded), decoded, revision
 
-    def delete(self, key: str | bytes, prefix: bool, timeout: float) -> int:
+    def delete(self, key: Key, prefix: bool, timeout: float) -> int:
         """Delete a key, or all keys with a prefix, and return their number. Many keys take several scripts."""
         if not prefix:
             return super().delete(key, prefix, timeout)
@@ -316,8 +310,7 @@ class RedisKeys(RedisServer, Keys):
             total += abs(count)
         return total
 
-    def watch(self, key: str | bytes, prefix: bool, start: int | None, previous: bool) -> RecordWatch:
-        """Return a watch of keys, from a revision or from now on."""
+    def watch(self, key: Key, prefix: bool, start: int | None, previous: bool) -> RecordWatch:
         start = self._revision + 1 if start is None else start
         return RecordWatch(self, *covered(key, prefix=prefix), start, previous=previous)
 
@@ -349,19 +342,19 @@ def _bounds(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:
     return b"[" + low, b"+" if high is None else b"(" + high
 
 
-def _steps(steps: Sequence[Step]) -> list[Any]:
+def _steps(steps: Sequence[Step]) -> list[object]:
     """Return the steps of a branch as arguments of the script."""
     check_steps(steps)
-    arguments: list[Any] = []
+    arguments: list[object] = []
     for kind, key, more in steps:
         if kind == "put":
-            # The script takes any change of such a key for its deletion.
-            if key_bytes(key).startswith((LOCK, ELECTION)):
+            # The script would treat any change of such a key as a deletion.
+            if encoded(key).startswith((LOCK, ELECTION)):
                 raise RequestError(f"{key!r} is the key of a lock or an election, and cannot be set")
-            arguments += [kind, key_bytes(key), value_bytes(more)]
+            arguments += [kind, encoded(key), value_bytes(more)]
         elif kind != "get" and more:
             bounds = _bounds(*key_range(key, None, prefix=True))
             arguments += ["delete all" if kind == "delete" else kind, *bounds]
         else:
-            arguments += [kind, key_bytes(key), b""]
+            arguments += [kind, encoded(key), b""]
     return arguments

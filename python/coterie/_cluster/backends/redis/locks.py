@@ -8,14 +8,17 @@ repeated request finds the client's own key.
 from __future__ import annotations
 
 import secrets
+from collections.abc import Sequence
 from typing import Any
 
 from coterie._cluster.backends.claims import Claim, Claims
-from coterie._cluster.backends.core import RawEntry, key_bytes, now
+from coterie._cluster.backends.core import now
 from coterie._cluster.backends.redis.keys import ELECTION, FREED, LOCK, RedisKeys
 from coterie._cluster.backends.redis.server import BLOCK_MAX
 from coterie._cluster.backends.renewals import RenewedHold
 from coterie._cluster.backends.server import PAUSE
+from coterie._cluster.client.keys import encoded
+from coterie._cluster.client.values import Key, RawEntry
 
 _ACQUIRE = """
 local held = redis.call('GET', KEYS[1])
@@ -51,10 +54,16 @@ class _RedisHold(RenewedHold):
 
     def __init__(self, core: RedisCore, key: bytes, owner: str, token: int, ttl: float, asked: float) -> None:
         super().__init__(core, key, token, ttl, asked)
-        self._redis, self.owner = core, owner
+        self._redis, self._owner = core, owner
+
+    def renew(self, timeout: float) -> None:
+        asked, held = self._redis.run_timed(
+            _RENEW, timeout, [self.key], [self._owner, _milliseconds(self.ttl)]
+        )
+        self.renewed(asked, held=bool(held))
 
     def free(self, timeout: float) -> bool:
-        return self._redis.free(self.key, self.owner, timeout)
+        return self._redis.free(self.key, self._owner, timeout)
 
 
 class _RedisClaim(Claim):
@@ -89,15 +98,15 @@ class _RedisClaim(Claim):
 
 
 class RedisCore(RedisKeys, Claims):
-    """The core of a client for Redis, with the methods of `coterie._coterie.ClientCore` that it supports."""
+    """The core of a client for Redis."""
 
     def _claim(self, name: bytes, value: bytes, ttl: float, *, elects: bool) -> Claim:
         return _RedisClaim(self, (ELECTION if elects else LOCK) + name, value, ttl)
 
     def run_timed(
-        self, script: str, timeout: float, keys: list[bytes], arguments: list[Any]
+        self, script: str, timeout: float, keys: list[bytes], arguments: Sequence[object]
     ) -> tuple[float, Any]:
-        """Run a script. Return when the attempt began that was answered, from which a time to live counts, and the result."""
+        """Run a script. Return the start of the successful attempt, from which a time to live counts, and the result."""
         return self.ask(lambda limit: (now(), self.run(script, limit, keys, arguments)), timeout)
 
     def await_release(self, key: bytes, seconds: float) -> None:
@@ -106,18 +115,12 @@ class RedisCore(RedisKeys, Claims):
         seconds = max(0.01, seconds)
         self._wait_for(seconds, "BLPOP", FREED + key, seconds)
 
-    def _renew(self, hold: Any, timeout: float) -> None:
-        asked, held = self.run_timed(_RENEW, timeout, [hold.key], [hold.owner, _milliseconds(hold.ttl)])
-        hold.renewed(asked, held=bool(held))
-
     def free(self, key: bytes, owner: str, timeout: float) -> bool:
         """Delete the key of a lock if `owner` holds it, and return whether it did."""
         return bool(self.ask(lambda limit: self.run(_RELEASE, limit, [key, FREED + key], [owner]), timeout))
 
-    def holder(self, name: str | bytes, timeout: float) -> RawEntry | None:
-        """Return the entry of the key that an election's leader holds; None if there is no leader."""
-        key = ELECTION + key_bytes(name)
-        return self.entry(key, None, timeout)
+    def holder(self, name: Key, timeout: float) -> RawEntry | None:
+        return self.entry(ELECTION + encoded(name), None, timeout)
 
 
 def _milliseconds(ttl: float) -> int:

@@ -22,13 +22,13 @@ BLOCK_MAX = 1.0
 # Seconds that the first answers on a new connection may take, even if its caller has less time left.
 _HANDSHAKE_TIMEOUT = 0.5
 
-# What a server answers while it cannot serve a request, but will soon, or another server will at this address.
+# The errors of a server that cannot serve a request for now, or that another server will replace at this address.
 # Redis-py has classes for some of these codes, and removes them from the message.
 _TRY_LATER = re.compile(r"\b(BUSY|LOADING|TRYAGAIN|NOREPLICAS|CLUSTERDOWN|max number of clients)\b")
 _NOT_PRIMARY = re.compile(r"\b(READONLY|UNBLOCKED|MASTERDOWN)\b")
 
 
-# Redis-py itself ignores what it does not understand in a path, and some options do not fit to this client.
+# Redis-py silently ignores an invalid path, and some of its options do not suit this client.
 _FORM = "redis://user:password@host:6379/0"
 _OPTIONS = re.compile("db|client_name|username|password|ssl_.*")
 
@@ -55,7 +55,7 @@ class RedisServer(Server):
     product = "Redis"
     survives_fork = True
 
-    def __init__(self, url: str, timeout: float, tls: Any) -> None:
+    def __init__(self, url: str, timeout: float, tls: object) -> None:
         try:
             import redis  # noqa: PLC0415 - an extra
             from redis.backoff import NoBackoff  # noqa: PLC0415
@@ -130,7 +130,7 @@ class RedisServer(Server):
         while self._idle:
             connection = self._idle.pop()
             try:
-                if not connection.can_read():  # neither ended by the server nor out of step
+                if not connection.can_read():  # it is still open, and has no unread answer
                     return connection
             except (self._errors.RedisError, OSError):
                 pass
@@ -145,7 +145,7 @@ class RedisServer(Server):
             raise
         return connection
 
-    def _execute(self, limit: float, *command: Any) -> Any:
+    def _execute(self, limit: float, *command: object) -> Any:
         """Send a command, and return its answer, which may take `limit` seconds to begin."""
         connection: Any = None
         try:
@@ -156,7 +156,7 @@ class RedisServer(Server):
             self._idle.append(connection)
             raise
         except self._errors.RedisError as error:
-            raise self._sorted(error, connection) from error
+            raise self._translated(error, connection) from error
         except BaseException as error:
             # The answer may still come, and the next command would take it for its own.
             self._drop(connection)
@@ -166,19 +166,19 @@ class RedisServer(Server):
         self._idle.append(connection)
         return answer
 
-    def _exchange(self, connection: Any, limit: float, command: tuple[Any, ...]) -> Any:
+    def _exchange(self, connection: Any, limit: float, command: tuple[object, ...]) -> Any:
         until = now() + limit
-        connection._sock.settimeout(limit)
+        connection._sock.settimeout(limit)  # noqa: SLF001 - redis-py has no timeout for one command
         connection.send_command(*command)
         if not connection.can_read(max(0.01, until - now())):
             raise self._errors.TimeoutError(SILENT)
         return connection.read_response()
 
-    def _sorted(self, error: Exception, connection: Any) -> Exception:
+    def _translated(self, error: Exception, connection: Any) -> Exception:
         """Return the exception for an error of redis-py, and keep or end the connection on which it came."""
         errors, message = self._errors, str(error)
         is_elsewhere = isinstance(error, errors.ReadOnlyError) or _NOT_PRIMARY.search(message)
-        # A refusal leaves the connection in step. But if its server is no longer the primary, a new
+        # A refusal leaves the connection usable. But if its server is no longer the primary, a new
         # connection may reach the right one.
         if isinstance(error, errors.ResponseError) and connection and not is_elsewhere:
             self._idle.append(connection)
@@ -206,7 +206,7 @@ class RedisServer(Server):
             if each is not None:
                 each.disconnect()
 
-    def _wait_for(self, seconds: float, *command: Any) -> Any:
+    def _wait_for(self, seconds: float, *command: object) -> Any:
         """Return the answer to a command that waits on the server for `seconds`; None if none comes."""
         try:
             return self._execute(seconds + _HANDSHAKE_TIMEOUT, *command)
@@ -215,7 +215,7 @@ class RedisServer(Server):
             time.sleep(min(seconds, PAUSE))
             return None
 
-    def run(self, script: str, limit: float, keys: Sequence[bytes], arguments: Sequence[Any]) -> Any:
+    def run(self, script: str, limit: float, keys: Sequence[bytes], arguments: Sequence[object]) -> Any:
         """Run a script on the server."""
         rest = (len(keys), *keys, *arguments)
         try:
@@ -225,7 +225,6 @@ class RedisServer(Server):
             return self._execute(limit, "EVAL", script, *rest)
 
     def close(self) -> None:
-        """Close the client."""
         super().close()
         self._drop(None)
 

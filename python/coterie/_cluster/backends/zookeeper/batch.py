@@ -1,7 +1,7 @@
 """Transactions that a client commits to ZooKeeper together, each with a revision of its own.
 
-Each commit takes a few round trips, and only one can succeed at a time. So whatever waits goes into the next
-request. Nothing here talks to a server: a batch is computed from the records that the client has read.
+Each commit takes a few round trips, and only one can succeed at a time. So all waiting transactions go into the
+next request. Nothing here talks to a server: a batch is computed from the records that the client has read.
 """
 
 from __future__ import annotations
@@ -11,10 +11,13 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future
 from typing import Any
 
-from coterie._cluster.backends.core import is_within, key_bytes, key_range, now, value_bytes
+from coterie._cluster.backends.core import is_within, key_range, now, value_bytes
 from coterie._cluster.backends.keys import TooLargeError
-from coterie._cluster.backends.records import Change, Condition, Step, decode_record, packed
+from coterie._cluster.backends.records import Change, Condition, decode_record, packed
 from coterie._cluster.backends.renewals import Background
+from coterie._cluster.client.cores import Step, TransactionReply
+from coterie._cluster.client.keys import encoded
+from coterie._cluster.client.values import Key, RawEntry, Value
 from coterie.exceptions import RequestError, UnknownOutcomeError
 
 #: What each key in a request needs besides its name and value, in bytes.
@@ -23,7 +26,7 @@ BYTES_PER_KEY = 100
 _BYTES_MAX = 1_000_000
 # Seconds for which a caller waits beyond its time for the reason why a commit has failed.
 _ERROR_GRACE = 0.2
-_COMPARISONS: dict[str, Any] = {"==": operator.eq, "!=": operator.ne, ">": operator.gt, "<": operator.lt}
+_COMPARISONS = {"==": operator.eq, "!=": operator.ne, ">": operator.gt, "<": operator.lt}
 
 
 def check_size(size: int) -> None:
@@ -41,8 +44,7 @@ class Transaction:
         self, conditions: list[Condition], success: Sequence[Step], failure: Sequence[Step], until: float
     ) -> None:
         self.conditions, self.success, self.failure, self.until = conditions, success, failure, until
-        #: Whether the conditions held, the results of the steps, and the revision.
-        self.answer: Future[tuple[bool, list[Any], int]] = Future()
+        self.answer: Future[TransactionReply] = Future()
         #: Whether it is part of a request that may have reached a server, and whether nobody waits for it any more.
         self.is_sent = self.is_given_up = False
         #: Whether another client has changed the store before an attempt.
@@ -52,7 +54,7 @@ class Transaction:
         """Return the keys that it may read or change, each with whether it is a prefix."""
         yield from ((key, False) for _, _, key, _ in self.conditions)
         for kind, key, more in (*self.success, *self.failure):
-            yield key_bytes(key), kind == "delete" and bool(more)
+            yield encoded(key), kind == "delete" and bool(more)
 
 
 class Commits(Background):
@@ -90,7 +92,7 @@ class Commits(Background):
             transaction.is_sent = not transaction.is_given_up
         return transaction.is_sent
 
-    def _work(self) -> float | None:
+    def work(self) -> float | None:
         with self._lock:
             waiting = [each for each in self._waiting if not (each.is_given_up or each.answer.done())]
             self._waiting = list(waiting)
@@ -101,7 +103,7 @@ class Commits(Background):
             self._commit(waiting)
         except BaseException as error:  # noqa: BLE001 - the callers raise it
             for each in waiting:
-                # What was not sent with the others is tried again.
+                # A transaction that was not sent with the others is tried again.
                 if not each.answer.done() and (each.is_sent or not isinstance(error, UnknownOutcomeError)):
                     each.answer.set_exception(error)
         return 0.0
@@ -115,7 +117,7 @@ class Batch:
         self.revision = revision
         self._old, self._new, self._locks = records, records, locks
         #: The transactions with their answers.
-        self.answers: list[tuple[Transaction, tuple[bool, list[Any], int]]] = []
+        self.answers: list[tuple[Transaction, TransactionReply]] = []
         #: The changes of each new revision, as bytes.
         self.history: list[bytes] = []
         #: The size of the request, in bytes.
@@ -127,9 +129,9 @@ class Batch:
         succeeded = all(draft.holds(*each) for each in transaction.conditions)
         results = [draft.do(*step) for step in (transaction.success if succeeded else transaction.failure)]
         changes = draft.changes()
-        encoded = packed(changes)
+        history = packed(changes)
         # Names are quoted in paths, where a byte may need three.
-        size = len(encoded) + sum(3 * len(key) + len(after) + BYTES_PER_KEY for key, after, _ in changes)
+        size = len(history) + sum(3 * len(key) + len(after) + BYTES_PER_KEY for key, after, _ in changes)
         # A transaction that is too large by itself fails. One that only does not fit waits for the next
         # batch.
         check_size(size)
@@ -138,7 +140,7 @@ class Batch:
         self.size += size
         if draft.after:
             self.revision += 1
-            self.history.append(encoded)
+            self.history.append(history)
             # A new dict, because `_old` is the same object at first and must stay as it is.
             self._new = self._new | draft.after
         self.answers.append((transaction, (succeeded, results, self.revision)))
@@ -167,19 +169,24 @@ class _Draft:
     def _record(self, key: bytes) -> bytes:
         return self.after.get(key, self._before.get(key, b""))
 
-    def holds(self, what: str, comparison: str, key: bytes, expected: Any) -> bool:
+    def holds(self, what: str, comparison: str, key: bytes, expected: bytes | int) -> bool:
         """Return whether a condition holds."""
         # As in Coterie's members, a missing key has version and revisions 0, and no value to compare.
         record = self._before.get(key, b"")
         if what == "value" and not record:
             return False
         _, value, created, modified, version, _ = decode_record(key, record or b"0 0 0 ")
-        present = {"value": value, "version": version, "create_revision": created, "mod_revision": modified}
+        present: dict[str, Any] = {
+            "value": value,
+            "version": version,
+            "create_revision": created,
+            "mod_revision": modified,
+        }
         return bool(_COMPARISONS[comparison](present[what], expected))
 
-    def do(self, kind: str, key: str | bytes, more: Any) -> Any:
+    def do(self, kind: str, key: Key, more: Value | bool) -> list[RawEntry] | int | None:
         """Apply a step, and return its result."""
-        name = key_bytes(key)
+        name = encoded(key)
         record = self._record(name)
         if kind == "get":
             return [decode_record(name, record)] if record else []

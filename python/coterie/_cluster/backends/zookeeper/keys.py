@@ -18,26 +18,25 @@ from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from coterie._cluster.backends.core import RawEntry, covered, is_within, key_bytes, key_range, now
+from coterie._cluster.backends.core import covered, is_within, key_range, now
 from coterie._cluster.backends.keys import Keys, TooLargeError
-from coterie._cluster.backends.records import (
-    Compare,
-    RecordWatch,
-    Step,
-    check_steps,
-    condition,
-    decode_record,
-)
+from coterie._cluster.backends.records import RecordWatch, check_steps, condition, decode_record
 from coterie._cluster.backends.server import NoAnswer
 from coterie._cluster.backends.zookeeper.batch import BYTES_PER_KEY, Batch, Commits, Transaction, check_size
-from coterie._cluster.backends.zookeeper.server import ZookeeperServer, name_of, node_of
+from coterie._cluster.backends.zookeeper.server import Pending, ZookeeperServer, name_of, node_of
+from coterie._cluster.client.cores import Compare, RangeReply, Step, TransactionReply
+from coterie._cluster.client.keys import encoded
+from coterie._cluster.client.values import Key, RawEntry
 from coterie.exceptions import RequestError, UnavailableError, UnknownOutcomeError
 
 if TYPE_CHECKING:
+    from kazoo.client import KazooClient
+    from kazoo.protocol.states import WatchedEvent, ZnodeStat
+
     from coterie._cluster.backends.renewals import RenewedHold
 
     #: The content of a node, and its properties.
-    _Node = tuple[bytes, Any]
+    _Node = tuple[bytes, ZnodeStat]
 
 
 #: The number of past revisions that a watch can still read.
@@ -74,7 +73,7 @@ class _Notifications:
         self.deleted = ""
         self._changed = threading.Condition()
 
-    def notify(self, event: Any) -> None:
+    def notify(self, event: WatchedEvent) -> None:
         """Wake up all threads that wait for a change."""
         with self._changed:
             self.count += 1
@@ -93,7 +92,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
 
     bytes_at_once = 300_000
 
-    def __init__(self, url: str, timeout: float, tls: Any) -> None:
+    def __init__(self, url: str, timeout: float, tls: object) -> None:
         super().__init__(url, timeout, tls)
         self._keys, self._revision, self._changes = (
             f"{self.root}/{name}" for name in ("keys", "revision", "changes")
@@ -111,15 +110,13 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         """Return the path of a key's node. The key of a lock is its path."""
         return key.decode(errors="replace") if self.is_lock(key) else f"{self._keys}/{node_of(key)}"
 
-    def entry(self, key: str | bytes, revision: int | None, timeout: float) -> RawEntry | None:
-        """Return the entry of a key; None if the key does not exist."""
+    def entry(self, key: Key, revision: int | None, timeout: float) -> RawEntry | None:
         self._refuse_history(revision)
-        name = key_bytes(key)
+        name = encoded(key)
         record = self._records([name], timeout)[name]
         return decode_record(name, record) if record else None
 
-    def range(self, *arguments: Any) -> tuple[list[RawEntry], bool, int, int]:
-        """Return entries, whether there are more, the number of all entries, and the revision."""
+    def range(self, *arguments: Any) -> RangeReply:
         start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = arguments
         self._refuse_history(revision)
         # Each request has the timeout, because many records may come slowly.
@@ -131,7 +128,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
             records = dict[bytes, bytes]()
             for at in range(0, 0 if count_only else len(chosen), _READ_BATCH):
                 records |= self._records(chosen[at : at + _READ_BATCH], timeout)
-            # ZooKeeper reads no consistent set of nodes. But each change sets the revision's node, so if that
+            # ZooKeeper cannot read several nodes atomically. But each change sets the revision's node, so if that
             # is as before, nothing has changed in between.
             if self._latest(timeout) == present:
                 entries = [decode_record(name, record) for name, record in records.items()]
@@ -144,7 +141,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
                 )
             time.sleep(random.uniform(0, _PAUSE))  # noqa: S311 - so that clients do not retry at the same time
 
-    def delete(self, key: str | bytes, prefix: bool, timeout: float) -> int:
+    def delete(self, key: Key, prefix: bool, timeout: float) -> int:
         """Delete a key, or all keys with a prefix, and return their number. Many keys take several transactions."""
         if prefix:
             names = self._names(*key_range(key, None, prefix=True), timeout)
@@ -154,7 +151,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
 
     def _commit(
         self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
-    ) -> tuple[bool, list[Any], int]:
+    ) -> TransactionReply:
         """Run a transaction, together with those of other threads, and after those of other clients."""
         check_steps(success)
         check_steps(failure)
@@ -249,7 +246,9 @@ class ZookeeperKeys(ZookeeperServer, Keys):
                 self.session().client.delete_async(f"{self._changes}/{number - HISTORY}")
         return True
 
-    def _send(self, client: Any, present: _Latest, id: bytes, batch: Batch, turn: RenewedHold | None) -> Any:
+    def _send(
+        self, client: KazooClient, present: _Latest, id: bytes, batch: Batch, turn: RenewedHold | None
+    ) -> Pending:
         """Send the request that makes the next revisions, and ends this client's turn."""
         transaction = client.transaction()
         transaction.set_data(self._revision, b"%d" % batch.revision, present.version)
@@ -271,7 +270,8 @@ class ZookeeperKeys(ZookeeperServer, Keys):
                 transaction.set_data(path, after)
             else:
                 transaction.create(path, after)
-        return transaction.commit_async()
+        pending: Pending = transaction.commit_async()
+        return pending
 
     def _has_committed(self, revision: int, id: bytes) -> bool:
         """Return whether this client's own request, which has this id, has made a revision."""
@@ -294,7 +294,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
             except self.errors.NoNodeError:
                 for path in (self._keys, self._changes):
                     self.make(path, until - now())
-                # Last, so that whoever finds this node finds the other two. An empty store is at revision 1.
+                # Last, so that a client that finds this node also finds the other two. An empty store is at revision 1.
                 self.make(self._revision, until - now(), b"1")
 
     def _names(self, low: bytes, high: bytes | None, timeout: float) -> list[bytes]:
@@ -348,8 +348,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
                 names.add(key)
         return names
 
-    def watch(self, key: str | bytes, prefix: bool, start: int | None, previous: bool) -> RecordWatch:
-        """Return a watch of keys, from a revision or from now on."""
+    def watch(self, key: Key, prefix: bool, start: int | None, previous: bool) -> RecordWatch:
         start = self._latest(self.timeout).revision + 1 if start is None else start
         return RecordWatch(self, *covered(key, prefix=prefix), start, previous=previous)
 
@@ -387,7 +386,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
 class _ParallelRead:
     """The contents and properties of many nodes, requested in parallel; None for a missing node."""
 
-    def __init__(self, keys: ZookeeperKeys, client: Any, paths: list[str]) -> None:
+    def __init__(self, keys: ZookeeperKeys, client: KazooClient, paths: list[str]) -> None:
         self._errors, self._requests = keys.errors, [client.get_async(path) for path in paths]
 
     def get(self, timeout: float) -> list[_Node | None]:

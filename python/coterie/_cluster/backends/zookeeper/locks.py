@@ -11,16 +11,20 @@ import secrets
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from coterie._cluster.backends.core import RawEntry, key_bytes, now
+from coterie._cluster.backends.core import now
 from coterie._cluster.backends.queues import Queues, Ticket
 from coterie._cluster.backends.renewals import CLOSE_TIMEOUT, RenewedHold
 from coterie._cluster.backends.server import NoAnswer
 from coterie._cluster.backends.zookeeper.keys import ZookeeperKeys
 from coterie._cluster.backends.zookeeper.server import SESSION_TTL, node_of
-from coterie._cluster.client.values import Entry
+from coterie._cluster.client.keys import encoded
+from coterie._cluster.client.values import Entry, Key, RawEntry
 from coterie.exceptions import CoterieError
 
 if TYPE_CHECKING:
+    from kazoo.client import KazooClient
+    from kazoo.protocol.states import ZnodeStat
+
     from coterie._cluster.backends.zookeeper.session import Session
 
 
@@ -39,6 +43,22 @@ class _Waiter(RenewedHold):
         super().__init__(core, path.encode(), token, session.ttl, asked)
         self._zookeeper, self.session, self.path = core, session, path
 
+    def renew(self, timeout: float) -> None:
+        asked = 0.0
+
+        # Use a transaction, because it needs a majority. A read could be answered by a server that is cut off
+        # from the others.
+        def check(client: KazooClient) -> Any:
+            nonlocal asked
+            asked = now()
+            transaction = client.transaction()
+            # Version -1 matches any version, so this only checks that the node exists.
+            transaction.check(self.path, -1)
+            return transaction.commit_async()
+
+        [result] = self._zookeeper.request(check, timeout, self.session)
+        self.renewed(asked, held=not isinstance(result, Exception))
+
     def free(self, timeout: float) -> bool:
         return self._zookeeper.free(self.path, self.session, timeout)
 
@@ -48,7 +68,7 @@ class _Ticket(Ticket):
 
     def __init__(self, core: ZookeeperCore, queue: bytes, value: bytes, ttl: float) -> None:
         super().__init__(core, queue, value, ttl)
-        self._zookeeper, self._above = core, queue.decode()
+        self._zookeeper, self._parent = core, queue.decode()
         self._begin()
 
     def _begin(self) -> None:
@@ -66,41 +86,41 @@ class _Ticket(Ticket):
         self._begin()
         return waiter, None
 
-    def _create(self, session: Session, limit: float) -> tuple[str, Any]:
+    def _create(self, session: Session, limit: float) -> tuple[str, ZnodeStat]:
         core, until = self._zookeeper, now() + limit
         # Creating a sequential node is not idempotent: a second one would block the queue until the session
         # ends.
         if self._is_unsure and (node := self._find(session, limit)) is not None:
             return node
-        path = f"{self._above}/{self._mine}"
+        path = f"{self._parent}/{self._mine}"
         named = {"ephemeral": True, "sequence": True, "include_data": True}
         while True:
             self._is_unsure, self._asked = True, now()
             left = max(0.0, until - now())
             try:
-                made: tuple[str, Any] = core.send(
+                made: tuple[str, ZnodeStat] = core.send(
                     lambda client: client.create_async(path, self.value, **named), left, session
                 )
             except core.errors.NoNodeError:
                 # The queue does not exist yet, or a client has deleted it when it closed.
                 self._is_unsure = False
-                core.make(self._above, left)
+                core.make(self._parent, left)
             except NoAnswer as error:
                 self._is_unsure = error.sent
                 raise
             else:
                 return made
 
-    def _find(self, session: Session, timeout: float) -> tuple[str, Any] | None:
+    def _find(self, session: Session, timeout: float) -> tuple[str, ZnodeStat] | None:
         """Return the node that a request without an answer has created; None if there is none."""
         core, until = self._zookeeper, now() + timeout
         try:
-            nodes = core.read(lambda client: client.get_children_async(self._above), timeout, session)
+            nodes = core.read(lambda client: client.get_children_async(self._parent), timeout, session)
         except core.errors.NoNodeError:
             return None  # the queue does not exist
         for node in nodes:
             if node.startswith(self._mine):
-                path = f"{self._above}/{node}"
+                path = f"{self._parent}/{node}"
                 stat = core.request(lambda client: client.exists_async(path), until - now(), session)  # noqa: B023 - called at once
                 if stat is not None and stat.ephemeralOwner == (session.client.client_id or [None])[0]:
                     return path, stat
@@ -117,9 +137,9 @@ class _Ticket(Ticket):
 
 
 class ZookeeperCore(ZookeeperKeys, Queues):
-    """The core of a client for ZooKeeper, with the supported methods of `coterie._coterie.ClientCore`."""
+    """The core of a client for ZooKeeper."""
 
-    def __init__(self, url: str, timeout: float, tls: Any) -> None:
+    def __init__(self, url: str, timeout: float, tls: object) -> None:
         super().__init__(url, timeout, tls)
         # The queues that this client has used. It deletes them when it closes, if they are empty.
         self._queues: set[str] = set()
@@ -133,14 +153,14 @@ class ZookeeperCore(ZookeeperKeys, Queues):
         return _Ticket(self, queue, value, ttl)
 
     def waiters(self, queue: bytes, timeout: float) -> list[Entry]:
-        above = queue.decode()
+        parent = queue.decode()
         try:
-            nodes = self.read(lambda client: client.get_children_async(above), timeout)
+            nodes = self.read(lambda client: client.get_children_async(parent), timeout)
         except self.errors.NoNodeError:
             return []
         # By sequence number, because the names begin with random ids.
         numbered = sorted((int(node.rpartition(_MARK)[2]), node) for node in nodes if _MARK in node)
-        return [Entry(f"{above}/{node}".encode(), b"", number, number, 1, 0) for number, node in numbered]
+        return [Entry(f"{parent}/{node}".encode(), b"", number, number, 1, 0) for number, node in numbered]
 
     def await_change(self, waiter: Entry, until: float) -> None:
         path = waiter.key.decode()
@@ -158,8 +178,8 @@ class ZookeeperCore(ZookeeperKeys, Queues):
 
     @contextlib.contextmanager
     def _turn(self, timeout: float) -> Iterator[RenewedHold | None]:
-        # This is only for fairness: a commit out of turn may fail, but does no harm. So nobody looks again at the queue
-        # when the client before it has left the queue, because all others would wait for that.
+        # This is only for fairness: a commit out of turn may fail, but does no harm. So a client does not read the queue
+        # again after its predecessor has left, because all others would wait for that read.
         ticket, until = self._claim(_TURNS, b"", SESSION_TTL, elects=False), now() + timeout
         try:
             with contextlib.suppress(CoterieError):
@@ -172,22 +192,6 @@ class ZookeeperCore(ZookeeperKeys, Queues):
             except CoterieError:
                 self.cleanups.add(ticket.withdraw)
 
-    def _renew(self, hold: Any, timeout: float) -> None:
-        asked = 0.0
-
-        # Use a transaction, because it needs a majority. A read could be answered by a server that is cut off
-        # from the others.
-        def check(client: Any) -> Any:
-            nonlocal asked
-            asked = now()
-            transaction = client.transaction()
-            # Version -1 matches any version, so this only checks that the node exists.
-            transaction.check(hold.path, -1)
-            return transaction.commit_async()
-
-        [result] = self.request(check, timeout, hold.session)
-        hold.renewed(asked, held=not isinstance(result, Exception))
-
     def free(self, path: str, session: Session, timeout: float) -> bool:
         """Delete the node of a waiter, and return whether it existed."""
         if session.is_over():
@@ -198,18 +202,17 @@ class ZookeeperCore(ZookeeperKeys, Queues):
             return False
         return True
 
-    def holder(self, name: str | bytes, timeout: float) -> RawEntry | None:
-        queue = self._queue_of(key_bytes(name), elects=True)
+    def holder(self, name: Key, timeout: float) -> RawEntry | None:
+        queue = self._queue_of(encoded(name), elects=True)
         for waiter in self.waiters(queue, timeout):
             if (entry := self.entry(waiter.key, None, timeout)) is not None:  # else it was given up meanwhile
                 return entry
         return None
 
     def close(self) -> None:
-        """Release all locks, and close the client."""
         self.renewals.release_all()
         # In an outage, each deletion would wait for its whole timeout.
-        for above in self._queues if self.trouble() is None else ():
+        for parent in self._queues if self.trouble() is None else ():
             with contextlib.suppress(self.errors.NoNodeError, CoterieError):  # others may have waiters there
-                self.request(lambda client: client.delete_async(above), CLOSE_TIMEOUT)  # noqa: B023 - called at once
+                self.request(lambda client: client.delete_async(parent), CLOSE_TIMEOUT)  # noqa: B023 - called at once
         super().close()

@@ -8,7 +8,7 @@ import threading
 import weakref
 from collections.abc import Callable
 from math import ceil, log
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from urllib.parse import quote, unquote_to_bytes
 
 from coterie._base.address import Address, wrong_address
@@ -18,6 +18,8 @@ from coterie._cluster.backends.tls import tls_files
 from coterie.exceptions import AuthError, ConfigError, RequestError
 
 if TYPE_CHECKING:
+    from kazoo.client import KazooClient
+
     from coterie._cluster.backends.zookeeper.session import Session
 
 
@@ -26,6 +28,13 @@ _FORM = "zookeeper://user:password@a:2181,b:2181/directory"
 SESSION_TTL = 10.0
 # Each session has a connection and some threads, so those of locks with almost the same time to live are shared.
 _STEP = 1.1
+
+
+class Pending(Protocol):
+    """A request that was sent, like kazoo's `AsyncResult`."""
+
+    def get(self, *, timeout: float) -> Any:
+        """Wait for the answer, and return it."""
 
 
 def node_of(name: bytes) -> str:
@@ -43,7 +52,7 @@ class ZookeeperServer(Server):
 
     product = "ZooKeeper"
 
-    def __init__(self, url: str, timeout: float, tls: Any) -> None:
+    def __init__(self, url: str, timeout: float, tls: object) -> None:
         try:
             from kazoo import exceptions, security  # noqa: PLC0415 - an extra
             from kazoo.handlers.threading import KazooTimeoutError  # noqa: PLC0415
@@ -60,7 +69,7 @@ class ZookeeperServer(Server):
         super().__init__(hosts, timeout, tls_files(tls))
         #: The parent of all nodes that Coterie creates, in the directory of the address.
         self.root = f"{address.path}/coterie"
-        settings: dict[str, Any] = {
+        settings: dict[str, object] = {
             "hosts": hosts,
             # Bound the back-off, so that the client reconnects soon even after a long outage.
             "connection_retry": {"max_tries": -1, "delay": 0.05, "max_delay": 1.0},
@@ -71,7 +80,7 @@ class ZookeeperServer(Server):
         if address.user:
             settings["auth_data"] = [("digest", ":".join(address.user))]
             settings["default_acl"] = [security.make_digest_acl(*address.user, all=True)]
-        self._new: Callable[[float], Session] = lambda ttl: Session(settings, ttl)
+        self._new: Callable[[float], Session] = lambda ttl: Session(settings, len(address.hosts), ttl)
         self.errors, self._everybody = exceptions, security.OPEN_ACL_UNSAFE
         self._late = KazooTimeoutError
         self._lost = (
@@ -96,7 +105,9 @@ class ZookeeperServer(Server):
                 session = self._sessions[ttl] = self._new(ttl)
             return session
 
-    def send(self, call: Callable[[Any], Any], limit: float, session: Session | None = None) -> Any:
+    def send(
+        self, call: Callable[[KazooClient], Pending], limit: float, session: Session | None = None
+    ) -> Any:
         """Return the answer to the requests that `call(client)` sends; raise `NoAnswer` if none comes."""
         session, until = session or self.session(), now() + limit
         if not session.is_connected(limit):
@@ -104,7 +115,7 @@ class ZookeeperServer(Server):
                 raise self.refused(session.refused)
             raise NoAnswer("there is no connection", sent=False)
         try:
-            session.asks()
+            session.note_request()
             answer = self._answer(call(session.client), until, limit, session)
         except self._lost as error:
             raise NoAnswer(repr(error), sent=True) from error
@@ -117,26 +128,30 @@ class ZookeeperServer(Server):
             raise RequestError(f"{self._shown}: {error!r}") from error
         return answer
 
-    def _answer(self, asked: Any, until: float, limit: float, session: Session) -> Any:
+    def _answer(self, pending: Pending, until: float, limit: float, session: Session) -> Any:
         """Wait for an answer until `until`, and then as long as data comes at least every `limit` seconds."""
         while True:
             try:
-                return asked.get(timeout=max(0.01, until - now()))
+                return pending.get(timeout=max(0.01, until - now()))
             except self._late as error:
                 # A large answer, or many before it, may come slowly. To ask again would only add to them.
                 until = session.heard_at + limit
                 if until <= now():
-                    session.doubt()
+                    session.reconnect_if_silent()
                     raise NoAnswer(SILENT, sent=True) from error
 
-    def request(self, call: Callable[[Any], Any], timeout: float, session: Session | None = None) -> Any:
+    def request(
+        self, call: Callable[[KazooClient], Pending], timeout: float, session: Session | None = None
+    ) -> Any:
         """Return the answer to an idempotent request, which is repeated if an answer is lost."""
         return self.ask(lambda limit: self.send(call, limit, session), timeout)
 
-    def read(self, call: Callable[[Any], Any], timeout: float, session: Session | None = None) -> Any:
+    def read(
+        self, call: Callable[[KazooClient], Pending], timeout: float, session: Session | None = None
+    ) -> Any:
         """Return the answer to a request that sees all changes which were acknowledged before.
 
-        Without `sync`, a server answers with what it knows, and may be behind the others.
+        Without `sync`, a server answers from its own state, which may be behind the others.
         """
         return self.request(lambda client: _Synced(client.sync_async("/"), call(client)), timeout, session)
 
@@ -144,9 +159,9 @@ class ZookeeperServer(Server):
         """Create a node and its parents, if they do not exist."""
         until = now() + timeout
         # Other users may have directories beside the one in the address.
-        above = self.root.rsplit("/", 2)[0]
-        if above:
-            self.request(lambda client: client.ensure_path_async(above, self._everybody), timeout)
+        parent = self.root.rsplit("/", 2)[0]
+        if parent:
+            self.request(lambda client: client.ensure_path_async(parent, self._everybody), timeout)
         with contextlib.suppress(self.errors.NodeExistsError):
             self.request(lambda client: client.create_async(path, value, makepath=True), until - now())
 
@@ -167,10 +182,10 @@ def _end(sessions: dict[float, Session], process: int) -> None:
 class _Synced(NamedTuple):
     """A read after a `sync`, which were sent together."""
 
-    sync: Any
-    answer: Any
+    sync: Pending
+    answer: Pending
 
-    def get(self, timeout: float) -> Any:
+    def get(self, timeout: float) -> object:
         """Wait for both answers, and return that of the read."""
         answer = self.answer.get(timeout=timeout)
         self.sync.get(timeout=timeout)  # it has come already, because answers come in order

@@ -33,15 +33,15 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc] # kazoo has no
     Kazoo itself looks for silence only while the client sends nothing.
     """
 
-    connection: Any = None
+    connection: socket.socket | None = None
     began_at = 0.0
-    _latest: Any = None
+    _latest: threading.Thread | None = None
 
-    def __init__(self, limit: float, prepare: Callable[[], None], hear: Callable[[], None]) -> None:
+    def __init__(self, limit: float, prepare: Callable[[], None], on_data: Callable[[], None]) -> None:
         super().__init__()
-        self._limit, self._prepare, self._hear = limit, prepare, hear
+        self._limit, self._prepare, self._on_data = limit, prepare, on_data
 
-    def create_connection(self, *arguments: Any, **named: Any) -> Any:
+    def create_connection(self, *arguments: object, **named: Any) -> object:
         # Leave time for the other servers before the session ends.
         self.began_at = now()
         self._prepare()
@@ -49,13 +49,13 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc] # kazoo has no
         self.connection = super().create_connection(*arguments, **named)
         return self.connection
 
-    def select(self, *arguments: Any, **named: Any) -> Any:
+    def select(self, *arguments: object, **named: object) -> object:
         ready = super().select(*arguments, **named)
         if self.connection in ready[0]:
-            self._hear()
+            self._on_data()
         return ready
 
-    def spawn(self, *arguments: Any, **named: Any) -> Any:
+    def spawn(self, *arguments: object, **named: object) -> object:
         self._latest = super().spawn(*arguments, **named)
         return self._latest
 
@@ -71,7 +71,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
     to its logger, so this class is that logger.
     """
 
-    def __init__(self, settings: dict[str, Any], ttl: float) -> None:
+    def __init__(self, settings: dict[str, object], servers: int, ttl: float) -> None:
         super().__init__(logging.getLogger("kazoo.client"), {})
         # Set when the session is connected, or cannot be.
         self._settled = threading.Event()
@@ -85,17 +85,15 @@ class Session(logging.LoggerAdapter[logging.Logger]):
         self._connecting_took = 0.0
         self._connected_at = now()
         # With this limit for each attempt, trying all servers takes half of the time to live.
-        self._handler = _Handler(
-            ttl / (2 * len(settings["hosts"].split(","))), self._forget_history, self._hears
-        )
-        self.client: Any = KazooClient(
+        self._handler = _Handler(ttl / (2 * servers), self._forget_history, self._note_data)
+        self.client = KazooClient(
             timeout=min(ttl / _RELIABLE_SHARE, _TTL_MAX), logger=self, handler=self._handler, **settings
         )
-        self.client.add_listener(self._hear)
+        self.client.add_listener(self._note_state)
         self.client.start_async()
 
     def log(self, level: int, msg: object, *args: object, **named: Any) -> None:
-        """Take what kazoo tells only here, and log the message."""
+        """Extract the facts that kazoo reports only to its logger, and log the message."""
         if str(msg).startswith("Session created") and isinstance(args[2], int):
             # The granted time is in milliseconds.
             self.ttl = _RELIABLE_SHARE * args[2] / 1000
@@ -106,7 +104,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
         super().log(logging.INFO if level == logging.WARNING else level, msg, *args, **named)
 
     def _forget_history(self) -> None:
-        """Let a server accept this client although its history is shorter than what the client has seen.
+        """Let a server accept this client although its history is shorter than the one that the client has seen.
 
         Servers refuse such a client, which must look for one that is not behind. But after the end of the
         session, all servers may have lost their data. A read begins with a `sync`, so it still sees everything.
@@ -114,7 +112,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
         if not self._settled.is_set() and now() - self._connected_at > self.ttl / _RELIABLE_SHARE:
             self.client.last_zxid = 0
 
-    def _hear(self, state: str) -> None:
+    def _note_state(self, state: str) -> None:
         if state == "CONNECTED":
             self.refused, self._unanswered_since = None, inf
             self._connecting_took = now() - self._handler.began_at
@@ -132,15 +130,15 @@ class Session(logging.LoggerAdapter[logging.Logger]):
         """Return whether kazoo has given up for good."""
         return not self._handler.is_connecting()
 
-    def asks(self) -> None:
+    def note_request(self) -> None:
         """Record that a request is sent."""
         self._unanswered_since = min(self._unanswered_since, now())
 
-    def _hears(self) -> None:
+    def _note_data(self) -> None:
         """Record that data has come, perhaps a part of the answers."""
         self._unanswered_since, self.heard_at = inf, now()
 
-    def doubt(self) -> None:
+    def reconnect_if_silent(self) -> None:
         """Replace the connection if no data has come for long, unless the server is only slow."""
         # The time that connecting took stands for the latency of the line.
         if now() - self._unanswered_since > max(_SILENT, 3 * self._connecting_took):

@@ -10,7 +10,8 @@ from coterie._cluster.client.arguments import checked_name, request_timeout, wai
 from coterie._cluster.client.asynchronous.locks import Lost
 from coterie._cluster.client.asynchronous.watches import Watch
 from coterie._cluster.client.holds import Holds, checked_ttl, lost_error, shown
-from coterie._cluster.client.tasks import ClientCore, ClientHold, first_revision, owner
+from coterie._cluster.client.loops import Core, Hold
+from coterie._cluster.client.tasks import first_revision, owner
 from coterie._cluster.client.values import Key, Leader, Value, leader_of
 from coterie.exceptions import UnavailableError
 
@@ -35,10 +36,10 @@ class Election:
     None
     """
 
-    def __init__(self, core: ClientCore, name: Key, ttl: float, request_seconds: float) -> None:
+    def __init__(self, core: Core, name: Key, ttl: float, request_seconds: float) -> None:
         self._core, self._name, self._ttl = core, checked_name(name), checked_ttl(ttl)
         self._request_seconds = request_seconds
-        self._holds: Holds[ClientHold] = Holds()
+        self._holds: Holds[Hold] = Holds()
 
     @property
     def name(self) -> Key:
@@ -61,7 +62,7 @@ class Election:
         """An event that is set when the leadership is lost."""
         return Lost(self._leading())
 
-    def _leading(self) -> ClientHold:
+    def _leading(self) -> Hold:
         hold = self._holds.of(owner())
         if hold is None:
             raise RuntimeError(f"this object does not lead {shown(self._name)}")
@@ -73,10 +74,10 @@ class Election:
         Parameters
         ----------
         value
-            What the leader publishes about itself, such as its address. Others read it as `Leader.value`.
+            The leader's description of itself, such as its address. Others read it as `Leader.value`.
         timeout
             Seconds to wait; None: no limit.
-            A task that is cancelled meanwhile gives up its place in the queue.
+            A canceled task gives up its place in the queue.
         """
         # A second campaign would wait forever behind this object's own leadership.
         if self._holds.is_held():
@@ -87,8 +88,7 @@ class Election:
         if hold is None:
             return None
         self._holds.add(owner(), hold)
-        term: int = hold.token
-        return term
+        return hold.token
 
     async def resign(self) -> None:
         """Give up the leadership, so that the next candidate in the queue is elected.
@@ -120,7 +120,7 @@ class Election:
             known = await self.leader()
             yield known
             while await watch.next_batch():
-                # Events also tell of candidates that come and go, so they only prompt another read.
+                # Events also report candidates that come and go, so they only prompt another read.
                 leader = await self._leader_after_outage()
                 if leader != known:
                     known = leader

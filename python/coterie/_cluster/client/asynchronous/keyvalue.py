@@ -14,7 +14,7 @@ from coterie._cluster.client.asynchronous.transactions import Transaction
 from coterie._cluster.client.connections import Origin, origin_of
 from coterie._cluster.client.holds import checked_key_ttl
 from coterie._cluster.client.keys import chosen_keys, keys_after, pairs_of, range_arguments
-from coterie._cluster.client.tasks import ClientCore
+from coterie._cluster.client.loops import Core
 from coterie._cluster.client.values import Entries, Entry, Key, Value
 from coterie.exceptions import CoterieError, RequestError
 
@@ -49,11 +49,11 @@ class KeyValue:
     b'red' None 1000
     """
 
-    def __init__(self, core: ClientCore, timeout: float) -> None:
+    def __init__(self, core: Core, timeout: float) -> None:
         self._core, self._timeout = core, timeout
 
     def _wait(self, timeout: float | None) -> float:
-        if timeout is None and not applying.name:  # the usual case without another call
+        if timeout is None and not applying.name:  # the usual case, which saves a function call
             return self._timeout
         return request_timeout(timeout, self._timeout)
 
@@ -87,15 +87,14 @@ class KeyValue:
         wait = self._wait(timeout)
         if ttl is not None:
             return await self._put_expiring(key, value, checked_key_ttl(ttl), wait)
-        revision: int = await self._core.put(key, value, 0, wait)
-        return revision
+        return await self._core.put(key, value, 0, wait)
 
     async def _put_expiring(self, key: Key, value: Value, ttl: float, wait: float) -> int:
         """Set a key with a lease of its own, which nobody renews and no connection ends."""
         began = time.monotonic()
         lease = await self._core.grant(ttl, wait)
         try:
-            revision: int = await self._core.put(key, value, lease, wait)
+            return await self._core.put(key, value, lease, wait)
         except (RequestError, TypeError, ValueError):  # the key was not set
             spent = time.monotonic() - began
             with contextlib.suppress(CoterieError):
@@ -103,7 +102,6 @@ class KeyValue:
             if spent < ttl:
                 raise
             return await self._put_expiring(key, value, 2 * spent, wait)  # the lease may have expired first
-        return revision
 
     async def put_many(
         self, items: Mapping[Any, Value] | Iterable[tuple[Key, Value]], *, timeout: float | None = None
@@ -112,16 +110,15 @@ class KeyValue:
 
         After an exception, some keys may be set and others not. To set all keys or none, use `transaction`.
         """
-        revisions: list[int] = await self._core.put_many(pairs_of(items), self._wait(timeout))
-        return max(revisions, default=0)
+        return max(await self._core.put_many(pairs_of(items), self._wait(timeout)), default=0)
 
     @overload
     async def get(self, key: Key, default: None = None, *, timeout: float | None = None) -> bytes | None: ...
     @overload
     async def get(self, key: Key, default: _T, *, timeout: float | None = None) -> bytes | _T: ...
-    async def get(self, key: Key, default: Any = None, *, timeout: float | None = None) -> Any:
+    async def get(self, key: Key, default: object = None, *, timeout: float | None = None) -> object:
         """Return the value of a key, or `default` if the key does not exist."""
-        value: bytes | None = await self._core.get(key, self._wait(timeout))
+        value = await self._core.get(key, self._wait(timeout))
         return default if value is None else value
 
     async def entry(
@@ -202,14 +199,13 @@ class KeyValue:
         _, _, count, _ = await self._core.range(
             prefix, None, True, 0, False, False, True, None, self._wait(timeout)
         )
-        return int(count)
+        return count
 
     async def delete(
         self, key: Key | None = None, *, prefix: Key | bool = False, timeout: float | None = None
     ) -> int:
         """Delete a key, or all keys that begin with `prefix`, and return how many keys were deleted."""
-        count: int = await self._core.delete(*chosen_keys(key, prefix), self._wait(timeout))
-        return count
+        return await self._core.delete(*chosen_keys(key, prefix), self._wait(timeout))
 
     async def compare_and_swap(
         self,
@@ -234,14 +230,13 @@ class KeyValue:
             Seconds.
         """
         known, revision = (None, expected.mod_revision) if isinstance(expected, Entry) else (expected, None)
-        swapped: bool = await self._core.compare_and_swap(key, known, revision, value, self._wait(timeout))
-        return swapped
+        return await self._core.compare_and_swap(key, known, revision, value, self._wait(timeout))
 
     def transaction(self) -> Transaction:
         """Return an empty transaction, to which conditions and steps are added before `commit`."""
         return Transaction(self._core, self._timeout)
 
-    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[object, ...]:
         if (origin := origin_of(self._core)) is not None:
             return Origin.kv, (origin,)
         return super().__reduce_ex__(protocol)  # the core refuses

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import os
 import uuid
-from typing import Self
+from typing import Self, TypeVar
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import request_timeout
 from coterie._cluster.client.asynchronous.locks import Lost
 from coterie._cluster.client.holds import checked_ttl, lost_error
-from coterie._cluster.client.tasks import ClientCore, ClientHold
+from coterie._cluster.client.loops import Core, Hold
 from coterie._cluster.client.values import Key, Value
 from coterie.exceptions import RequestError, StoppedError, UnavailableError
+
+_L = TypeVar("_L", bound="KeyLease")
 
 NO_LEASES = "keys that vanish with their owner exist only in Coterie's members and in etcd: connect to coterie:// or etcd://"
 
@@ -39,10 +41,10 @@ class KeyLease:
     None
     """
 
-    def __init__(self, core: ClientCore, name: str, hold: ClientHold, timeout: float) -> None:
+    def __init__(self, core: Core, name: str, hold: Hold, timeout: float) -> None:
         self._core, self._name, self._hold, self._timeout = core, name, hold, timeout
         # The revisions in which this lease has set its keys. A key that somebody else has set since is not ours.
-        # None: the answer has not come, but the key is ours whatever its revision is.
+        # None: the write is not confirmed, but nobody else sets the key.
         self._revisions: dict[Key, int | None] = {}
         self._process = os.getpid()
 
@@ -66,7 +68,7 @@ class KeyLease:
             raise lost_error(self._name, self._hold.token)
         wait = request_timeout(timeout, self._timeout)
         try:
-            revision: int = await self._core.put(key, value, self._hold.lease, wait)
+            revision = await self._core.put(key, value, self._hold.lease, wait)
         except RequestError as error:
             # The next renewal would have reported it.
             if "the lease does not exist" in str(error):
@@ -74,11 +76,6 @@ class KeyLease:
             raise
         self._revisions[key] = revision
         return revision
-
-    async def _put_unique(self, key: Key, value: Value) -> int:
-        """Set a key that nobody else sets. `release` deletes it even if this call fails or is interrupted."""
-        self._revisions[key] = None
-        return await self.put(key, value)
 
     async def release(self) -> None:
         """Delete the keys, except those that somebody else has set since."""
@@ -111,9 +108,23 @@ class KeyLease:
         return f"<{type(self).__name__}: {state}>"
 
 
+class RecipeLease(KeyLease):
+    """A lease with the further methods that recipes need."""
+
+    @property
+    def hold(self) -> Hold:
+        """The lock that keeps the lease alive."""
+        return self._hold
+
+    async def put_unique(self, key: Key, value: Value) -> int:
+        """Set a key that nobody else sets. `release` deletes it even if this call fails or is interrupted."""
+        self._revisions[key] = None
+        return await self.put(key, value)
+
+
 async def open_lease(
-    core: ClientCore, ttl: float, timeout: float, *, outlasts_outages: bool = False
-) -> KeyLease:
+    kind: type[_L], core: Core, ttl: float, timeout: float, *, outlasts_outages: bool = False
+) -> _L:
     """Return a new lease. Unless it outlasts outages, it is given up as soon as the members may have ended it."""
     # The lock keeps the lease alive, and tells when it is lost. Nobody else uses its name.
     name = f"coterie/lease/{uuid.uuid4().hex}"
@@ -126,4 +137,4 @@ async def open_lease(
     if not hold.lease:
         await hold.release(timeout)
         raise RequestError(NO_LEASES)
-    return KeyLease(core, name, hold, timeout)
+    return kind(core, name, hold, timeout)

@@ -11,9 +11,10 @@ from coterie._base.exports import public
 from coterie._cluster.client.arguments import checked_name, wait_timeout, whole_number
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.holds import Holds, checked_ttl, lock_timeout, lost_error, shown, timeout_error
-from coterie._cluster.client.tasks import ClientCore, ClientHold, Scopes, owner
+from coterie._cluster.client.loops import Core, Hold
+from coterie._cluster.client.tasks import Scopes, owner
 from coterie._cluster.client.values import Key
-from coterie.exceptions import CoterieError, RequestError
+from coterie.exceptions import CoterieError, LockTimeoutError, RequestError
 
 
 @public("coterie.aio")
@@ -36,7 +37,7 @@ class Lost:
     False False
     """
 
-    def __init__(self, hold: ClientHold) -> None:
+    def __init__(self, hold: Hold) -> None:
         self._hold = hold
 
     def is_set(self) -> bool:
@@ -45,8 +46,7 @@ class Lost:
 
     async def wait(self, timeout: float | None = None) -> bool:
         """Wait until the lock is lost, for at most `timeout` seconds, and return whether it is lost."""
-        lost: bool = await self._hold.wait_lost(wait_timeout(timeout))
-        return lost
+        return await self._hold.wait_lost(wait_timeout(timeout))
 
     def __bool__(self) -> bool:
         # Otherwise `if lock.lost:` would always be true.
@@ -65,7 +65,7 @@ class Lock:
     dies, the lock is free within milliseconds. Tasks may share the object; each sees the `token` and `lost`
     of its own acquisition.
 
-    ``async with`` is a scope: when the lock is lost, what runs in it is cancelled, and `LockLostError` raised.
+    If the lock is lost, the body of its ``async with`` is canceled, and `LockLostError` is raised.
 
     Examples
     --------
@@ -82,12 +82,12 @@ class Lock:
     True
     """
 
-    # What this object asks for, and the value of its key in the store unless that is a label.
+    # The kind of lock to request, and the value of its key if it has no label.
     _purpose, _value = "lock", b""
 
     def __init__(
         self,
-        core: ClientCore,
+        core: Core,
         name: Key,
         ttl: float,
         timeout: float | None,
@@ -98,7 +98,7 @@ class Lock:
         self._core, self._name, self._ttl = core, checked_name(name), checked_ttl(ttl)
         # Seconds that `async with` waits for the lock, and seconds that a request to the cluster may take.
         self._timeout, self._request_seconds = lock_timeout(timeout, blocking=True), request_seconds
-        self._holds: Holds[ClientHold] = Holds()
+        self._holds: Holds[Hold] = Holds()
         self._was_refused = False
         self._scopes = Scopes()
 
@@ -148,7 +148,7 @@ class Lock:
         """An event that is set when the lock is lost."""
         return Lost(self._acquired())
 
-    def _acquired(self) -> ClientHold:
+    def _acquired(self) -> Hold:
         hold = self._holds.latest(owner())
         if hold is None:
             raise RuntimeError(f"{shown(self._name)} was not acquired by this object")
@@ -163,7 +163,7 @@ class Lock:
             Whether to wait while the lock is held elsewhere.
         timeout
             Seconds to wait; None, or -1 as in the module `threading`: no limit.
-            A task that is cancelled meanwhile gives up its place in the queue.
+            A canceled task gives up its place in the queue.
 
         Raises
         ------
@@ -220,13 +220,12 @@ class Lock:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        # Read the token first: after the release, it may be that of another task that shares this object.
+        # Read the token first: after the release, it may be that of another caller that shares this object.
         token, was_cancelled = self.token, self._scopes.leave(kind)
         try:
             await self.release()
         except CoterieError as problem:
-            # An exception of the block says more than the failed release, unless the loss of the lock has
-            # caused it.
+            # The block's exception is more informative than the failed release, unless the lock's loss has caused it.
             if error is None or was_cancelled:
                 raise
             error.add_note(f"releasing the lock failed, too: {problem}")
@@ -262,7 +261,7 @@ class Semaphore(Lock):
 
     def __init__(
         self,
-        core: ClientCore,
+        core: Core,
         name: Key,
         permits: int,
         ttl: float,
@@ -310,7 +309,7 @@ class WriteLock(Lock):
 class RWLock:
     """A cluster-wide read-write lock: either any number of readers hold it together, or one writer.
 
-    Whoever comes first gets it first: readers that come after a waiting writer wait for that writer.
+    Requests are served in order, so a reader that arrives after a waiting writer waits for that writer.
 
     Examples
     --------
@@ -330,7 +329,7 @@ class RWLock:
 
     def __init__(
         self,
-        core: ClientCore,
+        core: Core,
         name: Key,
         ttl: float,
         timeout: float | None,
@@ -364,17 +363,42 @@ class RWLock:
         return f"{type(self).__name__}({shown(self.name)})"
 
 
-class Reentrance:
-    """The owners of a client's re-entrant lock, each with its count of acquisitions.
+class RecipeLock(Lock):
+    """A lock with the further method that recipes need."""
+
+    async def release_within(self, timeout: float) -> None:
+        """Release the lock, and limit this and later requests to `timeout` seconds."""
+        self._request_seconds = timeout
+        await self.release()
+
+
+class Reentrance(Lock):
+    """The lock behind a client's `RLock` objects of one name, with each owner's count of acquisitions.
 
     An owner that has lost the lock still counts as an owner until it releases the lock.
     """
 
-    def __init__(self, lock: Lock, held: set[Reentrance]) -> None:
-        self.lock = lock
+    def __init__(
+        self,
+        core: Core,
+        name: Key,
+        ttl: float,
+        request_seconds: float,
+        labels: Labels | None,
+        held: set[Reentrance],
+    ) -> None:
+        super().__init__(core, name, ttl, None, request_seconds, labels)
         self.counts: dict[object, int] = {}
-        # Those that the client must remember although nobody refers to their `RLock` objects.
+        # The held locks, which the client must keep alive even if nothing refers to their `RLock` objects.
         self._held = held
+
+    def timeout_error(self, timeout: float) -> LockTimeoutError:
+        """Return the exception for a wait that has timed out."""
+        return timeout_error(self._name, timeout, self._core.trouble())
+
+    def enter_scope(self) -> None:
+        """Do what `async with` does after it has acquired the lock."""
+        self._scopes.enter(self._acquired())
 
     def count(self, owner: object, change: int) -> int:
         """Change how often `owner` has acquired the lock, and return the new number."""
@@ -382,7 +406,7 @@ class Reentrance:
         if count:
             self.counts[owner] = count
         self._held.discard(self)
-        if self.counts:  # looked at after `discard`, because another thread may have acquired the lock since
+        if self.counts:  # checked after `discard`, because another thread may have acquired the lock since
             self._held.add(self)
         return count
 
@@ -411,22 +435,22 @@ class RLock:
     @property
     def name(self) -> Key:
         """The name of the lock."""
-        return self._state.lock.name
+        return self._state.name
 
     @property
     def token(self) -> int:
         """The fencing token of the latest acquisition; see `Lock.token`."""
-        return self._state.lock.token
+        return self._state.token
 
     @property
     def key(self) -> bytes:
         """The key in the store that represents this acquisition; see `Lock.key`."""
-        return self._state.lock.key
+        return self._state.key
 
     @property
     def lost(self) -> Lost:
         """An event that is set when the lock is lost."""
-        return self._state.lock.lost
+        return self._state.lost
 
     async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
         """Acquire the lock, or acquire it once more if this task owns it; return whether that succeeded.
@@ -441,9 +465,9 @@ class RLock:
         state, me = self._state, owner()
         if me in state.counts:
             # Counting up would report success for a lock that another client may hold.
-            if state.lock.lost.is_set():
-                raise lost_error(state.lock.name, state.lock.token)
-        elif not await state.lock.acquire(blocking, timeout):
+            if state.lost.is_set():
+                raise lost_error(state.name, state.token)
+        elif not await state.acquire(blocking, timeout):
             return False
         state.count(me, 1)
         return True
@@ -454,17 +478,16 @@ class RLock:
         if me not in state.counts:
             raise RuntimeError("cannot release un-acquired lock")
         if not state.count(me, -1):
-            await state.lock.release()
+            await state.release()
 
     async def __aenter__(self) -> Self:
-        lock = self._state.lock
         if self._timeout is None:
             await self.acquire()
         elif not await self.acquire(timeout=self._timeout):
-            raise timeout_error(self.name, self._timeout, lock._core.trouble())
+            raise self._state.timeout_error(self._timeout)
         # Only the outermost block is a scope, because only its end releases the lock.
         if self._state.counts[owner()] == 1:
-            lock._scopes.enter(lock._acquired())
+            self._state.enter_scope()
         return self
 
     async def __aexit__(
@@ -473,7 +496,7 @@ class RLock:
         state, me = self._state, owner()
         if state.counts.get(me) == 1:
             state.count(me, -1)
-            await state.lock.__aexit__(kind, error, trace)
+            await state.__aexit__(kind, error, trace)
         else:
             await self.release()
 

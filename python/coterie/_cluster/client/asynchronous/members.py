@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from typing import Any
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import address as checked_address, request_timeout, text
+from coterie._cluster.client.loops import Core
 from coterie._cluster.client.membership import (
     RETRY_INTERVAL,
+    Change,
     MemberName,
     Retries,
     id_among,
     leads_other_voters,
     name_leader,
 )
-from coterie._cluster.client.tasks import ClientCore, sleep
+from coterie._cluster.client.tasks import sleep
 from coterie._cluster.client.values import MemberInfo, members_of
 from coterie.exceptions import ConfigError, NotLeaderError, RequestError
 
@@ -39,7 +40,7 @@ class Members:
     ['memory'] memory
     """
 
-    def __init__(self, core: ClientCore, timeout: float) -> None:
+    def __init__(self, core: Core, timeout: float) -> None:
         self._core, self._timeout = core, timeout
 
     async def list(self, *, timeout: float | None = None) -> list[MemberInfo]:
@@ -106,7 +107,7 @@ class Members:
         return request_timeout(timeout, self._timeout)
 
     async def _change(
-        self, change: str, name: MemberName, *more: str, timeout: float | None, settles: bool = True
+        self, change: Change, name: MemberName, *more: str, timeout: float | None, settles: bool = True
     ) -> None:
         """Make a change, and retry it while there is no leader or another change is in progress."""
         wait = self._wait(timeout)
@@ -132,7 +133,7 @@ class Members:
             else:
                 return
 
-    async def _ask_leader(self, change: str, *arguments: Any) -> None:
+    async def _ask_leader(self, change: str, *arguments: object) -> None:
         """Send a change to the leader, which alone accepts changes. The compiled client finds the leader."""
         await getattr(self._core, change)(*arguments)
 

@@ -1,4 +1,4 @@
-"""Who may do what."""
+"""Roles: the permissions of users."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from collections.abc import Callable
 
 from coterie._base.exports import public
 from coterie._cluster.client.asynchronous.keyvalue import KeyValue
+from coterie._cluster.client.cores import Capabilities
+from coterie._cluster.client.loops import Core
 from coterie._cluster.client.rules import NO_RECORDS, NO_REPORT, ROLES_KEY, Prefixes, Rights, Rules, rules_for
-from coterie._cluster.client.tasks import ClientCore, sleep
+from coterie._cluster.client.tasks import sleep
 from coterie.exceptions import ConfigError, RequestError
 
 # The first version of the semantics with roles.
@@ -17,10 +19,10 @@ _ROLES_FROM = 4
 
 @public("coterie.aio")
 class Roles:
-    """Who may read, write and lock under which prefixes, and who may administer: `coterie.aio.Client.roles`.
+    """The users' permissions to read, write and lock under prefixes, and to administer: `coterie.aio.Client.roles`.
 
     A user is the name in a client's certificate or in its named secret. The rules take effect with `enable`; from
-    then on, whatever they do not allow raises `AuthError`, and only administrators may use this object. Members,
+    then on, any request that they do not allow raises `AuthError`, and only administrators may use this object. Members,
     and clients with a member's certificate or with the cluster's own secret, are always administrators.
 
     Examples
@@ -36,8 +38,8 @@ class Roles:
     ['ann'] True
     """
 
-    def __init__(self, core: ClientCore, kv: KeyValue, url: str) -> None:
-        self._core, self._kv, self._scheme = core, kv, url.partition(":")[0]
+    def __init__(self, core: Core, kv: KeyValue, capabilities: Capabilities, timeout: float) -> None:
+        self._core, self._kv, self._capabilities, self._timeout = core, kv, capabilities, timeout
 
     async def rights(self) -> dict[str, Rights]:
         """Return the rights of each user."""
@@ -83,7 +85,7 @@ class Roles:
         lock: Prefixes | None = None,
         administer: bool | None = None,
     ) -> None:
-        """Take back what `grant` has given with the same arguments; without any, all rights of the user.
+        """Undo a `grant` with the same arguments. Without further arguments, revoke all rights of the user.
 
         It applies to connected clients and their watches, too. They keep the locks that they hold or wait for.
 
@@ -110,9 +112,9 @@ class Roles:
         await self._change(lambda present: setattr(present, "is_on", False))
 
     def _check_backend(self) -> None:
-        if self._scheme not in ("coterie", "member", "memory"):
+        if not self._capabilities.has_members:
             raise RequestError(
-                f"roles exist only in Coterie's members: with {self._scheme}://, use the access control of that service"
+                f"roles exist only in Coterie's members: with {self._capabilities.scheme}://, use the access control of that service"
             )
 
     async def _read(self) -> Rules:
@@ -136,14 +138,14 @@ class Roles:
 
     async def _semantics(self) -> int:
         """Return the version of the semantics, which a new cluster raises a moment after its first election."""
-        version = _ROLES_FROM if self._scheme == "memory" else 0
+        version = _ROLES_FROM if self._capabilities.is_in_memory else 0
         # About a second in all. If the version is still lower then, some member runs an earlier format.
         for _ in range(20):
             if version >= _ROLES_FROM:
                 break
             await sleep(0.05 if version else 0)
             try:
-                version = json.loads(await self._core.report(NO_RECORDS, self._kv._wait(None)))["semantics"]
+                version = json.loads(await self._core.report(NO_RECORDS, self._timeout))["semantics"]
             except RequestError as error:
                 if NO_REPORT not in str(error):
                     raise

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import request_timeout
+from coterie._cluster.client.loops import Core
 from coterie._cluster.client.steps import Conditional
-from coterie._cluster.client.tasks import ClientCore
 from coterie._cluster.client.values import TransactionResult
 
 
@@ -30,7 +30,7 @@ class Transaction(Conditional):
     True False b'0'
     """
 
-    def __init__(self, core: ClientCore, timeout: float) -> None:
+    def __init__(self, core: Core, timeout: float) -> None:
         super().__init__()
         self._core, self._timeout = core, timeout
 
@@ -43,4 +43,6 @@ class Transaction(Conditional):
             If two steps of one branch change the same key, or a branch has more than 128 steps.
         """
         wait = request_timeout(timeout, self._timeout)
-        return self._result(await self._core.transaction(*self._arguments(), wait))
+        return self._result(
+            await self._core.transaction(self._compares, self._steps, self._otherwise_steps, wait)
+        )

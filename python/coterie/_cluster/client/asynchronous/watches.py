@@ -7,7 +7,7 @@ from typing import Self
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import wait_timeout
-from coterie._cluster.client.tasks import ClientWatch
+from coterie._cluster.client.loops import WatchCore
 from coterie._cluster.client.values import Event, events_of
 
 
@@ -37,10 +37,9 @@ class Watch:
     delete b'color/1'
     """
 
-    def __init__(self, core: ClientWatch) -> None:
+    def __init__(self, core: WatchCore) -> None:
         self._core = core
         self._ready: deque[Event] = deque()
-        self._is_closed = False
 
     @property
     def next_revision(self) -> int | None:
@@ -79,17 +78,9 @@ class Watch:
         return events_of(await self._core.next(wait_timeout(timeout)) or [])
 
     def close(self) -> None:
-        """End the watch. A task that waits for its events stops waiting."""
-        self._is_closed = True
+        """End the watch. A caller that waits for its events stops waiting."""
         self._core.close()
         self._ready.clear()
-
-    def _resume(self, core: ClientWatch) -> None:
-        """Go on with another core, after the present one was closed."""
-        self._core = core
-        # After the assignment, because another thread may close this watch at any moment.
-        if self._is_closed:
-            core.close()
 
     async def __aenter__(self) -> Self:
         if self._core.next_revision is None:

@@ -14,27 +14,29 @@ from typing import Any, Literal, Self, SupportsIndex, cast
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import File, refused, request_timeout, text, whole_number
+from coterie._cluster.client.asynchronous.contexts import BaseClient
 from coterie._cluster.client.asynchronous.elections import Election
-from coterie._cluster.client.asynchronous.keyvalue import KeyValue
 from coterie._cluster.client.asynchronous.leases import KeyLease, open_lease
 from coterie._cluster.client.asynchronous.locks import Lock, Reentrance, RLock, RWLock, Semaphore
 from coterie._cluster.client.asynchronous.members import Members
 from coterie._cluster.client.asynchronous.roles import Roles
 from coterie._cluster.client.asynchronous.watches import Watch
-from coterie._cluster.client.connections import Connection, Origin, origin_of
-from coterie._cluster.client.holders import PLACES, Labels, lock_infos
+from coterie._cluster.client.connections import Connection, Origin, connection_of, origin_of
+from coterie._cluster.client.holders import PLACES, lock_infos
 from coterie._cluster.client.keys import encoded, home_of, watched_keys
-from coterie._cluster.client.tasks import ClientCore, adapt_core, at_loop_end, first_revision
-from coterie._cluster.client.values import Key, LockInfo, Status, status_of
+from coterie._cluster.client.loops import Core
+from coterie._cluster.client.tasks import adapt_core, at_loop_end, first_revision, has_loop_ended
+from coterie._cluster.client.values import Key, LockInfo, Status
 from coterie._cluster.connect.environment import DEFAULTS, cluster_url, completed, secret_in
-from coterie._cluster.connect.urls import anchored, is_backend, leaves_machine, open_core
+from coterie._cluster.connect.urls import anchored, capabilities_of, leaves_machine, open_core
 from coterie._cluster.recipes.asynchronous.barriers import ClusterBarrier
 from coterie._cluster.recipes.asynchronous.caches import cached, origins
 from coterie._cluster.recipes.asynchronous.calls import ObjectFollower
-from coterie._cluster.recipes.asynchronous.mirrors import Mirror, Source, at_fork, flush, renew_copies
-from coterie._cluster.recipes.asynchronous.objects import open_object, portable, shared_object
-from coterie._cluster.recipes.asynchronous.queues import WorkQueue
-from coterie._cluster.recipes.asynchronous.services import Service
+from coterie._cluster.recipes.asynchronous.mirrors import Follower, Mirror, Source, flush_all
+from coterie._cluster.recipes.asynchronous.objects import open_object, shared_object
+from coterie._cluster.recipes.asynchronous.queues import QueueFollower, Siblings, WorkQueue, queue_of
+from coterie._cluster.recipes.asynchronous.services import Service, ServiceFollower
+from coterie._cluster.recipes.copies import MirrorView, at_fork, leave_loop
 from coterie._cluster.recipes.counters import Tally
 from coterie._cluster.recipes.replicas import Replica
 from coterie.exceptions import RequestError
@@ -108,63 +110,7 @@ def connect(
 
     Notes
     -----
-    These notes apply to backends other than Coterie's members.
-
-    **Requests.** If the response to a write is lost, the client resends the write, which takes effect only
-    once. On etcd, the client raises `UnknownOutcomeError` instead. ``kv.put_many`` and
-    ``kv.delete(prefix=...)`` split work that is too large for one request. Each part takes effect separately,
-    and may take `timeout` seconds. On every backend that stores keys, a transaction can require ``lock.key``,
-    and ``kv.delete(lock.key)`` frees the lock. In an asyncio client, each call blocks a background thread
-    until it returns.
-
-    **TLS.** The client verifies the server's certificate against the certificate authorities that OpenSSL
-    trusts. If you pass `tls`, the client uses that authority instead, and presents your certificate.
-
-    **Outages.** Calls wait up to their `timeout` while a server restarts, is busy or is replaced. The client
-    replaces a connection that is silent for a third of that time, and logs a message if no server answers for
-    several seconds. Locks that were released, abandoned or lost during an outage are freed in the background
-    when the server returns. After an outage longer than `ttl`, a held lock stays lost, and a waiting client
-    joins the lock's queue again at the end. If a server returns without its data, clients continue with the
-    data that it has. A ZooKeeper client takes a few seconds to do so.
-
-    **etcd.**
-
-    - The key of a lock or an election is its name, a slash and the ID of its lease.
-    - A `ttl` is in whole seconds, and etcd's minimum is 2 seconds. The leased keys of a dead process are
-      deleted only when their `ttl` expires.
-    - A request can be up to 1.5 MiB. etcd's ``--max-request-bytes`` can raise that limit to at most 10 MiB.
-    - Users log in with a name and a password. A client certificate must not have a common name (CN), because
-      etcd's HTTP interface refuses such certificates.
-
-    **ZooKeeper.**
-
-    - All data is stored under the node ``/coterie``, inside the path of the address. The client creates that
-      path.
-    - The lock ``job`` shares its queue with kazoo's ``Lock`` at ``/coterie/locks/=job``. ``lock.key`` is the
-      path of the holder's node.
-    - The servers set a minimum and a maximum for `ttl`.
-    - Clients that write at the same time take turns. A client that gets no turn within its `timeout` raises
-      `UnavailableError`. Each client sends its own concurrent writes together.
-    - A leader that was just cut off from the other servers may return stale data for a few seconds.
-
-    **Redis.**
-
-    - A held lock is the key ``coterie:lock:`` followed by the lock's name. Elections use
-      ``coterie:election:``. An operator may delete such a key to free the lock.
-    - ``coterie:tokens`` is the counter for fencing tokens. ``coterie:keys`` is a hash of all keys. Each value
-      in it starts with the key's create revision, modification revision and version.
-    - The client refuses a server that has a memory limit and a ``maxmemory-policy`` other than
-      ``noeviction``. If the user lacks permission for ``INFO``, the client cannot check the policy, and logs
-      a warning.
-    - The client refuses a server in cluster mode, because Coterie's keys would be spread over several
-      servers.
-
-    **Directories and shared memory.**
-
-    - After a reboot, fencing tokens keep increasing in a directory, and start again in shared memory.
-    - Asking for an election's leader locks its file for a moment, and even ``campaign(timeout=0)`` waits for
-      that lock. If the asking process is suspended at that moment, the campaign raises `UnavailableError`
-      after the client's `timeout`.
+    "Other backends" in :doc:`/coordination` covers the guarantees, key layout, authentication and limits of each backend.
 
     Examples
     --------
@@ -178,13 +124,8 @@ def connect(
     >>> asyncio.run(main())
     b'red' 3
     """
-    options: dict[str, Any] = {
-        "timeout": timeout,
-        "grace": grace,
-        "cluster": cluster,
-        "secret": secret,
-        "tls": tls,
-    }
+    options: dict[str, object] = {"timeout": timeout, "grace": grace, "cluster": cluster}
+    options |= {"secret": secret, "tls": tls}
     if url is None:
         options = completed(url := cluster_url(), **options)
     elif secret is None and tls is None and leaves_machine(url):
@@ -193,22 +134,22 @@ def connect(
 
     def new_client() -> Client:
         # Another process would find an empty store in its own memory, with locks that exclude nobody.
-        if str(url).startswith("memory:"):
+        if capabilities_of(origin.url).is_in_memory:
             return Client(origin.url, _open(origin), origin.options["timeout"])
-        client = Client._of(origin)
-        cast("Connection", client._core).opened()  # so that wrong settings are reported here
+        client = origin.new_client(Client)
+        connection_of(client).opened()  # so that wrong settings are reported here
         return client
 
     origins[client := new_client()] = os.getpid(), new_client
     return client
 
 
-def _open(origin: Origin) -> ClientCore:
+def _open(origin: Origin) -> Core:
     return adapt_core(open_core(origin.url, **origin.options), origin.options["timeout"])
 
 
 @public("coterie.aio")
-class Client:
+class Client(BaseClient):
     """A client of a cluster, for one event loop. Created by `coterie.aio.connect`.
 
     Attributes
@@ -222,24 +163,8 @@ class Client:
 
     Notes
     -----
-    A client and its `kv` can be forked and pickled, on every backend except ``memory:``.
-
-    - The pickle contains the secret, any password in the address, and a private key that was passed as bytes.
-      Files are pickled as absolute paths, which must exist where the pickle is used. Shared objects and
-      cached functions refuse to store such a pickle in the cluster.
-    - Within a process, all pickles of one client unpickle to the same client, which has one connection. A
-      process keeps the 16 clients that it unpickled most recently.
-    - An unpickled client is never the original, and `copy.deepcopy` also creates a separate client. Closing
-      either leaves the original open.
-    - A pickle, a copy and a forked child start with the addresses that were passed to `connect`, not with the
-      members discovered since. One of those addresses must be reachable.
-    - A queue is a new consumer in the other process. A shared object or a counter is reopened at its first
-      use, and then contains all completed changes. To pickle a shared object, its `factory` and `migrate`
-      must be picklable.
-    - In a forked child, the parent's locks count as lost and cannot be released.
-    - An asyncio client serves one event loop in each process. An unpickled asyncio client serves one
-      ``asyncio.run`` after another. At the end of each run, it releases its locks and leases, and
-      disconnects.
+    A client and its `kv` can be forked and pickled, on every backend except ``memory:``. The pickle contains the secret.
+    See "Forks and pickles" in :doc:`/coordination`.
 
     Examples
     --------
@@ -253,62 +178,54 @@ class Client:
     Client('memory:') 2 1
     """
 
-    def __init__(self, url: str, core: ClientCore, timeout: float) -> None:
-        self._url, self._core, self._timeout = url, core, timeout
-        # In other backends the value of a lock has other readers, such as etcd's elections.
-        self._labels = None if is_backend(url) else Labels()
+    def __init__(self, url: str, core: Core, timeout: float) -> None:
+        super().__init__(core, timeout, capabilities_of(url))
+        self._url = url
         # Weak, so that a program that uses many names keeps no state for each. `_reentered` keeps those alive
         # that are held.
         self._reentrances: weakref.WeakValueDictionary[bytes, Reentrance] = weakref.WeakValueDictionary()
         self._reentrances_lock = threading.Lock()
         self._reentered: set[Reentrance] = set()
-        self._registered: set[object] = set()
+        self._registered: set[ServiceFollower] = set()
         # By name, and then by settings. Each queue keeps the inner dictionary of its name alive.
-        self._queues: weakref.WeakValueDictionary[str, weakref.WeakValueDictionary[Any, WorkQueue]]
-        self._queues = weakref.WeakValueDictionary()
+        self._queues: weakref.WeakValueDictionary[str, Siblings] = weakref.WeakValueDictionary()
         self._counters: weakref.WeakValueDictionary[str, ObjectFollower] = weakref.WeakValueDictionary()
-        self.kv = KeyValue(self._core, timeout)
-        self.members = Members(self._core, timeout)
-        self.roles = Roles(self._core, self.kv, str(url))
-        # The copies of unpickled shared objects, for the next task.
-        self._reopened: dict[bytes, ObjectFollower] = {}
+        self.members = Members(core, timeout)
+        self.roles = Roles(core, self.kv, self._capabilities, timeout)
         self._loop_hook: builtins.object = None
 
     @classmethod
-    def _of(cls, origin: Origin) -> Self:
+    def _of(cls, origin: Origin, *, is_unpickled: bool = False) -> Self:
         """Return a client that opens its core at the first use in each process."""
-        core: Any = Connection(origin, functools.partial(_open, origin))
-        client = cls(origin.url, core, origin.options["timeout"])
-        at_fork(client, Client._leave_parent)
+        connection = Connection(origin, functools.partial(_open, origin), has_loop_ended)
+        client = cls(origin.url, cast("Core", connection), origin.options["timeout"])
+        at_fork(client, Client._leave_parent, connection)
+        if is_unpickled:
+            # The items of a pool's chunk share one unpickled client, and each may run an event loop of its own.
+            hook = weakref.WeakMethod(client._hook_loop_end)
+            connection.on_open = lambda: (method := hook()) and method()
         return client
 
-    def _serve_successive_loops(self) -> None:
-        """Reset after each event loop: the items of a chunk share one unpickled client, and each may run a loop."""
-        reference = weakref.ref(self)
-
-        def on_open() -> None:
-            if (client := reference()) is not None and client._loop_hook is None:
-                client._loop_hook = at_loop_end(weakref.WeakMethod(client._leave_loop))
-
-        cast("Connection", self._core).on_open = on_open
+    def _hook_loop_end(self) -> None:
+        if self._loop_hook is None:
+            self._loop_hook = at_loop_end(weakref.WeakMethod(self._leave_loop))
 
     async def _leave_loop(self) -> None:
-        connection = cast("Connection", self._core)
+        connection = connection_of(self)
         if not connection.is_closed():
             await connection.opened().close()
             connection.reset()
-            renew_copies(self)
+            leave_loop(connection)
 
     def _leave_parent(self) -> None:
-        """Forget the parent's locks and objects in a forked child, or after an event loop has finished."""
+        """Forget the parent's locks in a forked child, or after an event loop has finished."""
         self._loop_hook = None
         self._reentrances_lock = threading.Lock()
         for reentrance in self._reentered:
             reentrance.counts.clear()
         self._reentered.clear()
-        self._reopened.clear()
 
-    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[builtins.object, ...]:
         if (origin := origin_of(self._core)) is not None:
             return Origin.client, (origin,)
         return super().__reduce_ex__(protocol)  # the core refuses
@@ -331,33 +248,20 @@ class Client:
 
         Notes
         -----
-        A lock stays held until you release it or close its client, even if the lock object is garbage
-        collected. If the client and all its locks and elections are garbage collected, they are released with
-        a `ResourceWarning`.
-
-        ``lock.lost`` is set when a member reports that the lease has expired, or when the client has been
-        without any connection for most of `grace`. It is normally set before another client can get the lock. There
-        are two exceptions: an operator frees the lock, or only the members notice that the connection is
-        broken. ``lock.lost.is_set()`` checks the clock and the connection, so it is correct even right after
-        the process was paused.
-
-        Each client that holds or waits for a lock has a key in the store. Reads and deletions by prefix skip
-        these keys, unless the prefix names them. A release grants the lock to the next client in the same step,
-        so waiting clients do not poll.
+        A lock stays held until you release it or close its client, even if the lock object is garbage collected.
+        "Locks" in :doc:`/coordination` explains how a lock can be lost.
         """
         return Lock(self._core, name, ttl, timeout, self._timeout, self._labels)
 
     def rlock(self, name: Key, *, ttl: float = 10.0, timeout: float | None = None) -> RLock:
-        """Return a reentrant cluster-wide lock, which the task that holds it can acquire again.
+        """Return a reentrant cluster-wide lock, which its owning task can acquire again.
 
         The parameters are those of `lock`. All objects that this client returns for the same name share one
         lock, which has the `ttl` of the first call.
         """
-        fresh = Reentrance(Lock(self._core, name, ttl, None, self._timeout, self._labels), self._reentered)
-        # A name as text and the same name as bytes are one lock.
-        key = name.encode() if isinstance(name, str) else name
+        fresh = Reentrance(self._core, name, ttl, self._timeout, self._labels, self._reentered)
         with self._reentrances_lock:  # a weak dictionary's `setdefault` is not atomic
-            return RLock(self._reentrances.setdefault(key, fresh), timeout)
+            return RLock(self._reentrances.setdefault(encoded(name), fresh), timeout)
 
     def rwlock(self, name: Key, *, ttl: float = 10.0, timeout: float | None = None) -> RWLock:
         """Return a cluster-wide read-write lock. Acquire it with `reading()` or `writing()`.
@@ -385,7 +289,7 @@ class Client:
         return Semaphore(self._core, name, permits, ttl, timeout, self._timeout)
 
     async def locks(self, prefix: Key = "", *, timeout: float | None = None) -> list[LockInfo]:
-        """Return who holds or waits for the locks, semaphores and elections whose names start with `prefix`.
+        """Return the holders and waiters of the locks, semaphores and elections whose names start with `prefix`.
 
         The list is sorted by name, and then in the order of the requests. It is read at one revision. With roles,
         it has only the names that this client may read or lock.
@@ -405,7 +309,7 @@ class Client:
         >>> asyncio.run(main())
         [(b'printer', True)]
         """
-        if self._labels is None:
+        if not self._capabilities.has_members:
             raise RequestError(
                 "only Coterie's members list their locks: connect to coterie://, or use this backend's own tools"
             )
@@ -455,17 +359,18 @@ class Client:
 
     async def mirror(self, prefix: Key) -> Mirror:
         """Return a read-only local copy of all keys that start with `prefix`. The copy stays up to date."""
-        return await Mirror(self._core, self.kv, prefix, self._timeout)._follow()
+        view = MirrorView(prefix)
+        return Mirror(await Follower(self._context(), view.prefix, view).follow(), view)
 
     async def object(
         self,
         name: str,
-        factory: Callable[[], Any],
+        factory: Callable[[], builtins.object],
         *,
         linearizable: bool = False,
         codec: Literal["pickle", "json"] = "pickle",
         version: int = 0,
-        migrate: Callable[[Any, int], Any] | None = None,
+        migrate: Callable[[Any, int], builtins.object] | None = None,
         replay: bool = False,
     ) -> Any:
         """Open an object that several processes share, such as a dict or an instance of your own class.
@@ -507,99 +412,20 @@ class Client:
 
         Notes
         -----
-        These notes cover changes to your code between deployments.
-
-        **Matching by name.** Coterie matches these by name: the attributes that `factory` sets, enum members,
-        and the fields of dataclasses, named tuples and pydantic models. Their order, ``slots=True`` and the
-        numbers from ``auto()`` do not matter.
-
-        - A new attribute gets its value from `factory` after `migrate` has run. An attribute that a method
-          has deleted is not new, and stays deleted.
-        - The default of a new field must be the same in all processes.
-        - A removed attribute or field keeps its stored value until a migration deletes it.
-        - If a value in a shared dict needs a migration, only some calls raise `StoppedError`: reading or
-          popping entries that contain your classes, and changing keys that have fields. If a key needs a
-          migration, the whole dict stops.
-        - Other classes, and classes with their own ``__setstate__`` or ``__reduce__``, follow the usual rules
-          of pickle.
-
-        **Migrations.** `migrate` gets the object with all stored attributes, and its values with their stored
-        fields. If a class cannot hold a stored value, the function gets a stand-in with the stored fields as
-        attributes, or with the ``name`` of an enum member, and must replace or drop it. A class that is removed
-        altogether must stay importable until the migration has run.
-
-        The function sees the effect of all calls of the earlier version, and runs again if that version makes
-        more calls. Its result is stored, unless the store is full or the process may only read. A later release
-        starts from that result. If the earlier version has made calls since, the later release gets that version
-        in its own `migrate`, or raises `StoppedError` if it has none.
-
-        **Built-in classes.** A dict, a list or another built-in class has the same methods in all releases. A
-        new `version` therefore runs the old version's calls, and then migrates. The exceptions are ``sort``
-        and ``remove`` with more than plain data, and keys whose fields have changed. These count as your own
-        code.
-
-        **Equality.** Fields decide which values are equal. A call that compares such values runs only in
-        processes that have the caller's fields, and causes a snapshot as your own methods do. This applies to
-        dict keys, set elements, ``remove``, ``sort`` and the arguments of your methods. If two stored keys or
-        set elements are equal under the new code, the object raises `StoppedError`.
-
-        **Two releases at once.** Each call runs its caller's code. While two releases change an object, and
-        for a minute afterward, every call writes a snapshot before it returns.
-
-        **The fingerprint** is a hash of the class's code, which each stored call carries. Only processes with the
-        same fingerprint run the call. It differs between versions of Python, and covers:
-
-        - the class, its bases, and the classes of its initial attributes;
-        - your program's functions, classes and constants that these refer to, including those in annotations
-          and field defaults;
-        - the whole of each module that a method imports, and the modules which that module imports.
-
-        A list, set or dict counts as a constant if its name is uppercase or it is a public class attribute,
-        unless the covered functions modify it, as they would a cache. If those functions refer to any other
-        mutable value, the fingerprint ignores its contents, and instead covers the whole modules of all those
-        functions.
-
-        Increase `version` if a method behaves differently because of something that the fingerprint does not
-        cover:
-
-        - installed libraries, files and environment variables;
-        - data that other modules put into a mutable value that is not a constant;
-        - the classes of arguments and of nested values, unless an annotation names them (a function's
-          annotations are all ignored if any of them needs ``TYPE_CHECKING``);
-        - an instance of a library's class, unless its name is uppercase;
-        - anything that is looked up by a computed name or through ``importlib``;
-        - a module that would be covered as a whole, if it has no ``.py`` file or if that file is replaced
-          while the process runs.
-
-        **Releases of Coterie without the version argument** store no fingerprints, so any process that opens
-        the object runs their calls with its own code. They do not record deleted attributes, so a missing
-        attribute gets its value from `factory`. They also do not record the names of fields and enum members.
-        Leave those unchanged until the current release of Coterie has written a snapshot: upgrade Coterie in
-        one deployment, and change your class in the next.
+        You can change your class between deployments. "Deploying changed code" in :doc:`/objects` says how, and
+        "Details of deployments" lists which code is compared and when `version` must increase.
         """
         replica = functools.partial(Replica, text("name", name), factory, codec, version, migrate)
         modes = {"linearizable": linearizable, "replay": replay}
-        shared = await open_object(self._core, self.kv, replica, self._timeout, **modes)
         opener = methodcaller("object", name, factory, codec=codec, version=version, migrate=migrate, **modes)
-        return portable(shared, Source(self, opener, os.urandom(16)))
+        return await open_object(Source(self, opener, os.urandom(16)), replica, **modes)
 
     async def counter(self, name: str) -> Any:
         """Open an integer that several processes share.
 
         `add` increases the counter and returns the total, and `value` reads it. A counter is a shared object,
-        so hundreds of clients can add at once without retries.
-
-        Notes
-        -----
-        `value`, `int`, `bool`, `str`, formatting and comparisons read the local copy, which can be a few
-        milliseconds behind. ``add(0)`` asks the cluster. Reading a counter never runs stored code.
-
-        All counters with the same name in a client share one copy. The client keeps that copy while any of
-        them is referenced, and for a few seconds longer. Opening the counter again in that time costs one
-        small read.
-
-        `copy.copy` and `copy.deepcopy` return the value at that moment, as a counter whose `add` raises
-        `TypeError`.
+        so hundreds of clients can add at once without retries. `value` reads the local copy, which can be a few
+        milliseconds behind, and ``add(0)`` asks the cluster. See "Counters" in :doc:`/objects`.
 
         Examples
         --------
@@ -615,9 +441,9 @@ class Client:
         """
         follower = self._counters.get(text("name", name))
         if follower is None or not await follower.is_current():
-            follower = ObjectFollower(self._core, self.kv, "counter", Replica(name, Tally), self._timeout)
+            follower = ObjectFollower(self._context(), "counter", Replica(name, Tally))
             self._counters[name] = await follower.open()
-        return portable(shared_object(follower), Source(self, methodcaller("counter", name)))
+        return shared_object(follower, Source(self, methodcaller("counter", name)))
 
     async def lease(self, ttl: float = 10.0, *, outlasts_outages: bool = False) -> KeyLease:
         """Return a lease, which sets keys that are deleted when this process exits.
@@ -630,7 +456,7 @@ class Client:
             Keep the keys through an outage of the members, however long it lasts. `KeyLease.lost` is then set
             only when a member reports that the lease has expired, and not while this process is disconnected.
         """
-        return await open_lease(self._core, ttl, self._timeout, outlasts_outages=outlasts_outages)
+        return await open_lease(KeyLease, self._core, ttl, self._timeout, outlasts_outages=outlasts_outages)
 
     async def service(self, name: str, *, ttl: float = 10.0) -> Service:
         """Return the addresses of the processes that offer a service. This process can register its own address.
@@ -638,8 +464,7 @@ class Client:
         `ttl` is the number of seconds for which an address stays listed after its machine loses power or its
         network connection. Use the same value in all processes.
         """
-        service = Service(self._core, self.kv, name, ttl, self._timeout, self._registered)
-        return await service._follow()
+        return Service(await ServiceFollower(self._context(), name, ttl, self._registered).follow())
 
     def queue(
         self,
@@ -671,30 +496,21 @@ class Client:
         # One object for each name, because each is a consumer with a lease and a watch.
         settings = tries, ttl, tuple(retry_delays)
         with self._reentrances_lock:
-            same = self._queues.get(name)
-            if same is None:
-                same = self._queues[name] = weakref.WeakValueDictionary()
-            queue = same.get(settings)
-            if queue is None or queue._failure is not None:
-                initialize = methodcaller(
-                    "__init__",
-                    self._core,
-                    self.kv,
-                    name,
-                    settings,
-                    self._timeout,
-                    siblings=same,
-                    url=str(self._url),
-                )
-                initialize(queue := WorkQueue.__new__(WorkQueue))
+            siblings = self._queues.get(name)
+            if siblings is None:
+                siblings = self._queues[name] = weakref.WeakValueDictionary()
+            follower = siblings.get(settings)
+            if follower is None or follower.failure is not None:
                 opener = methodcaller("queue", name, tries=tries, ttl=ttl, retry_delays=settings[2])
-                queue._make_portable(Source(self, opener), initialize)
-                same[settings] = queue
-        return queue
+                source = Source(self, opener).if_portable()
+                follower = siblings[settings] = QueueFollower(
+                    self._context(), name, settings, siblings, source
+                )
+            return queue_of(follower)
 
     def barrier(self, name: str, parties: int, *, ttl: float = 10.0) -> ClusterBarrier:
         """Return a barrier, at which processes wait until `parties` of them have arrived. `ttl` is as for `lock`."""
-        return ClusterBarrier(self._core, self.kv, name, parties, ttl, self._timeout)
+        return ClusterBarrier(self._context(), name, parties, ttl)
 
     def cached(
         self,
@@ -736,28 +552,8 @@ class Client:
 
         Notes
         -----
-        **Arguments** are the same if their pickles are the same, apart from the order of sets. So
-        ``Decimal("1.5")`` differs from ``Decimal("1.50")``, and two pydantic models differ if a field was set
-        explicitly in only one of them. It does not matter whether you pass an argument by position or by
-        name, or whether you pass a default explicitly.
-
-        **Deployments.** A result is computed again if it cannot be unpickled, or if the function's parameters
-        or defaults have changed. It is also computed again if the fields or members have changed in a
-        dataclass, named tuple, pydantic model or enum in the arguments or the result. These checks do not
-        apply to results from releases of Coterie that had no ``invalidate``.
-
-        **Eviction.** Whenever a process has stored a quarter of the budget, that call reads the cache and evicts
-        results until a quarter is free. Processes that store results at the same time can exceed the budget
-        until one of them evicts. A result that is larger than the budget is returned, but not stored.
-
-        **Class methods.** On Python 3.13 and later, pass the class to the `invalidate` of a class method.
-
-        **Outages.** While the cluster is unreachable, each process computes its own results, and keeps the
-        last 1,024 for `ttl` seconds. It does not see invalidations by other processes during that time. It
-        discards its own results as soon as it reaches the cluster again.
-
-        **Forks.** You can apply the decorator in a module that is imported before a fork, as with
-        ``gunicorn --preload`` or Celery. The child reconnects with the client's settings.
+        Two calls share a result if their arguments have the same pickle. During an outage, each process computes its own
+        results. "Cached functions" in :doc:`/services` has the details.
 
         Examples
         --------
@@ -806,7 +602,7 @@ class Client:
     async def status(self, *, timeout: float | None = None) -> Status:
         """Return the status of the cluster, as seen from the member to which the client is connected."""
         wait = request_timeout(timeout, self._timeout)
-        return status_of(await self._core.member_status(wait), await self._core.store_status(wait))
+        return await self._context().status(wait)
 
     async def compact(self, revision: int, *, timeout: float | None = None) -> None:
         """Discard the history before `revision`.
@@ -860,7 +656,7 @@ class Client:
         """
         if not self._core.is_closed():
             try:
-                await flush(self._core)
+                await flush_all(self._core)
             finally:
                 await self._core.close()
 

@@ -12,21 +12,23 @@ import uuid
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import refused, wait_timeout, whole_number
-from coterie._cluster.client.asynchronous.keyvalue import KeyValue
-from coterie._cluster.client.asynchronous.leases import open_lease
+from coterie._cluster.client.asynchronous.contexts import Context
+from coterie._cluster.client.asynchronous.leases import RecipeLease, open_lease
+from coterie._cluster.client.cores import STEPS_MAX
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import home_of
-from coterie._cluster.client.tasks import ClientCore, Mutex
-from coterie._cluster.client.values import Entries, Entry, Event
+from coterie._cluster.client.tasks import Mutex
+from coterie._cluster.recipes.arrivals import Arrivals
 from coterie._cluster.recipes.asynchronous.mirrors import Follower
+from coterie._cluster.recipes.copies import Uncopied
 from coterie.exceptions import ConfigError, LockTimeoutError, UnknownOutcomeError
 
-# A transaction deletes the keys of all participants and sets another one; it may have 128 steps.
-_PARTIES_MAX = 127
+# A transaction deletes the keys of all participants and sets another one.
+_PARTIES_MAX = STEPS_MAX - 1
 
 
 @public("coterie.aio")
-class ClusterBarrier(Follower):
+class ClusterBarrier(Uncopied):
     """A barrier at which processes wait for each other. Created by `coterie.aio.Client.barrier`.
 
     Like a `threading.Barrier`, it is reusable. A process that dies while it waits does not count.
@@ -43,18 +45,13 @@ class ClusterBarrier(Follower):
     0
     """
 
-    def __init__(
-        self, core: ClientCore, kv: KeyValue, name: str, parties: int, ttl: float, timeout: float
-    ) -> None:
-        super().__init__(core, kv, home_of("barrier", name).encode(), timeout)
+    def __init__(self, context: Context, name: str, parties: int, ttl: float) -> None:
+        self._arrivals = Arrivals(prefix := home_of("barrier", name).encode())
+        self._follower, self._kv = Follower(context, prefix, self._arrivals), context.kv
         self._name, self._parties, self._ttl = name, whole_number("parties", parties, 1), checked_ttl(ttl)
         if parties > _PARTIES_MAX:
             raise refused("parties", parties, f"{_PARTIES_MAX} at most")
         self._beginning = Mutex()
-        # All waiting participants, each with the revision of its arrival and its number of parties.
-        self._arrived: dict[str, tuple[int, int]] = {}
-        # The participants in this process, each with its position in the group once the group is complete.
-        self._positions: dict[str, int | None] = {}
 
     async def wait(self, *, timeout: float | None = None) -> int:
         """Wait until all parties have arrived, and return the caller's position among them, starting at 0.
@@ -67,19 +64,22 @@ class ClusterBarrier(Follower):
         """
         wait = wait_timeout(timeout)
         end = None if wait is None else time.monotonic() + wait
+        follower, arrivals = self._follower, self._arrivals
         async with self._beginning:
-            # The barrier is followed from its first use on, because its constructor cannot wait for the
-            # cluster.
-            if not self._revision:
-                await self._follow()
+            # The barrier is followed from its first use on, because its constructor cannot wait for the cluster.
+            if not follower.revision:
+                await follower.follow()
         while True:
-            me, lease = uuid.uuid4().hex, await open_lease(self._core, self._ttl, self._timeout)
-            self._positions[me] = None
+            me, lease = (
+                uuid.uuid4().hex,
+                await open_lease(RecipeLease, follower.core, self._ttl, follower.timeout),
+            )
+            arrivals.positions[me] = None
             try:
                 # Until the copy has this arrival, the key would seem to have vanished.
-                await self._wait(await lease._put_unique(self._key(me), str(self._parties)), None)
+                await follower.wait(await lease.put_unique(arrivals.key(me), str(self._parties)))
                 if await self._is_complete(me, end):
-                    return self._positions[me] or 0
+                    return arrivals.positions[me] or 0
                 # The key of this participant is gone. If its lease was lost, it arrives again. If not, the group
                 # may have opened in history that this copy has missed.
                 if not await lease.lost.wait(self._ttl):
@@ -87,41 +87,40 @@ class ClusterBarrier(Follower):
                         f"the barrier {self._name!r} may or may not have opened: its history was discarded"
                     )
             finally:
-                del self._positions[me]
+                del arrivals.positions[me]
                 await lease.release()
-
-    def _key(self, participant: str) -> str:
-        return f"{self._prefix.decode()}arrived/{participant}"
 
     async def _is_complete(self, me: str, end: float | None) -> bool:
         """Wait until the group of a participant is complete; return False if the participant's key has vanished."""
-        # The group of the last attempt, which is not tried again while the copy has not heard of the result.
-        tried = list[str]()
+        # The group of the last attempt, which is not tried again until the copy shows its result.
+        tried, follower, arrivals = list[str](), self._follower, self._arrivals
 
         def is_over() -> bool:
-            return self._positions[me] is not None or me not in self._arrived or self._failure is not None
+            return (
+                arrivals.positions[me] is not None
+                or me not in arrivals.waiting
+                or follower.failure is not None
+            )
 
         def can_go_on() -> bool:
             return (
                 is_over()
-                or self._group(me) not in ([], tried)
-                or min(self._arrived.values())[1] != self._parties
+                or arrivals.group(me, self._parties) not in ([], tried)
+                or arrivals.parties() != self._parties
             )
 
         while True:
-            with self._changed:
+            with follower.changed:
                 left = None if end is None else end - time.monotonic()
-                await self._changed.wait_for(can_go_on, left)
+                await follower.changed.wait_for(can_go_on, left)
                 if is_over():
-                    self._check()
-                    return self._positions[me] is not None
-                # The earliest arrival decides how many parties there are.
-                wanted = min(self._arrived.values())[1]
-                if wanted != self._parties:
+                    follower.check()
+                    return arrivals.positions[me] is not None
+                if (wanted := arrivals.parties()) != self._parties:
                     raise ConfigError(
                         f"the first process at the barrier {self._name!r} waits for {wanted} parties, not {self._parties}; use the same number everywhere"
                     )
-                group, count = self._group(me), len(self._arrived)
+                group, count = arrivals.group(me, self._parties), len(arrivals.waiting)
             if group and group != tried:
                 tried = group if await self._open(group) else []
             # Leaving and opening both require this participant's key, so only one of them succeeds.
@@ -132,17 +131,11 @@ class ClusterBarrier(Follower):
             else:
                 end = None  # the barrier has opened at the last moment
 
-    def _group(self, me: str) -> list[str]:
-        """Return the group that a participant completes; an empty list if it does not."""
-        group = sorted(self._arrived, key=self._arrived.__getitem__)[: self._parties]
-        # Only the last of a group opens it, so that the others need not send transactions that would fail.
-        return group if len(group) == self._parties and group[-1] == me else []
-
     async def _open(self, group: list[str]) -> bool:
         """Release a group, if all its participants are still there. Return False if the outcome is unknown."""
-        change = self._kv.transaction().put(self._prefix + b"opened", json.dumps(group))
-        for participant in group:
-            change.require(self._key(participant), exists=True).delete(self._key(participant))
+        change = self._kv.transaction().put(self._follower.prefix + b"opened", json.dumps(group))
+        for key in map(self._arrivals.key, group):
+            change.require(key, exists=True).delete(key)
         try:
             await change.commit()
         except UnknownOutcomeError:
@@ -150,26 +143,5 @@ class ClusterBarrier(Follower):
         return True
 
     async def _leave(self, me: str) -> bool:
-        change = self._kv.transaction().require(self._key(me), exists=True).delete(self._key(me))
-        return (await change.commit()).succeeded
-
-    def _install(self, entries: Entries) -> None:
-        self._arrived = {}
-        for entry in entries:
-            self._take_entry(entry)
-
-    def _apply(self, events: list[Event]) -> None:
-        for event in events:
-            if event.kind == "put":
-                self._take_entry(event.entry)
-            else:
-                self._arrived.pop(event.key.rpartition(b"/")[2].decode(), None)
-
-    def _take_entry(self, entry: Entry) -> None:
-        name = entry.key[len(self._prefix) :].decode()
-        if name != "opened":
-            self._arrived[name.rpartition("/")[2]] = entry.create_revision, int(entry.value)
-            return
-        for position, participant in enumerate(json.loads(entry.value)):
-            if participant in self._positions:
-                self._positions[participant] = position
+        key = self._arrivals.key(me)
+        return (await self._kv.transaction().require(key, exists=True).delete(key).commit()).succeeded

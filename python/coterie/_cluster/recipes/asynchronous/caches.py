@@ -10,32 +10,29 @@ import os
 import time
 import weakref
 from collections.abc import Awaitable, Callable, Iterable
-from typing import TYPE_CHECKING, Any
 
 from coterie._cluster.client.arguments import refused, seconds
+from coterie._cluster.client.asynchronous.contexts import BaseClient, Context, context_of
+from coterie._cluster.client.asynchronous.locks import RecipeLock
+from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.rules import NO_RECORDS
-from coterie._cluster.client.tasks import OPERATORS_WAIT, run_beside, sleep
+from coterie._cluster.client.tasks import OPERATORS_WAIT, sleep, try_spawn
 from coterie._cluster.recipes import results
+from coterie._cluster.recipes.asynchronous.mirrors import delete_each
+from coterie._cluster.recipes.methods import Arguments, Keywords
 from coterie._cluster.recipes.results import Budget, Call, Keys, Stored, log
 from coterie.exceptions import (
     CoterieError,
     LockLostError,
-    OverloadedError,
     QuotaError,
     RequestError,
     StoppedError,
-    UnavailableError,
-    UnknownOutcomeError,
 )
 
-if TYPE_CHECKING:
-    from coterie._cluster.client.asynchronous.locks import Lock
-    from coterie._cluster.connect.asynchronous import Client
-
-# How many other results are looked at when one is stored, to delete those that are too old.
+# How many other results are checked when one is stored, to delete those that are too old.
 _NEIGHBOURS = 2
-# How many keys an eviction reads or deletes at once. A transaction may have no more steps.
+# How many keys an eviction reads at once.
 _PAGE = 128
 # Seconds for which a measurement of the store's free space is used.
 _MEASURE_INTERVAL = 1.0
@@ -46,26 +43,28 @@ _RETRY_INTERVAL = 0.1
 # Ends the marker of a computation that has no result to share.
 _FAILED = b"failed"
 # The errors after which a cached function computes its result locally.
-_TROUBLE = (UnavailableError, UnknownOutcomeError, LockLostError, OverloadedError, QuotaError)
+_TROUBLE = (*OUTAGES, LockLostError, QuotaError)
 
 #: For each client that `connect` has made: its process, and the function that makes another one like it.
-origins: weakref.WeakKeyDictionary[Client, tuple[int, Callable[[], Client]]] = weakref.WeakKeyDictionary()
+origins: weakref.WeakKeyDictionary[BaseClient, tuple[int, Callable[[], BaseClient]]] = (
+    weakref.WeakKeyDictionary()
+)
 # The clients that replace those of the parent in a forked child.
-_heirs: weakref.WeakKeyDictionary[Client, dict[int, Client]] = weakref.WeakKeyDictionary()
+_heirs: weakref.WeakKeyDictionary[BaseClient, dict[int, BaseClient]] = weakref.WeakKeyDictionary()
 
-_Compute = Callable[[], Any]
+_Function = Callable[..., Awaitable[object]]
+_Compute = Callable[[], Awaitable[None]]
 
 
 def cached(
-    client: Client, name: str, ttl: float, stale: float, budget: int | str, ignore: Iterable[str]
-) -> Callable[[Any], Any]:
+    client: BaseClient, name: str, ttl: float, stale: float, budget: int | str, ignore: Iterable[str]
+) -> Callable[[_Function], _Function]:
     """Return the decorator for `Client.cached`."""
     home, ignore, shared_budget = home_of("cached", name), results.checked_names(ignore), Budget(budget)
     ttl, stale = seconds("ttl", ttl), seconds("stale", stale, or_zero=True)
 
-    def decorate(function: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
-        # Operators wait only in the client whose methods are plain functions, so this tells the two clients
-        # apart.
+    def decorate(function: _Function) -> _Function:
+        # Operators wait only in the client whose methods are plain functions, so this tells the clients apart.
         if inspect.iscoroutinefunction(function) is OPERATORS_WAIT:
             plain = "a plain function; for a coroutine function, use an asyncio client"
             raise refused("function", function, plain if OPERATORS_WAIT else "a coroutine function")
@@ -73,7 +72,7 @@ def cached(
 
         # A real function, so that frameworks see what kind of function it is.
         @functools.wraps(function)
-        async def call(*args: Any, **named: Any) -> Any:
+        async def call(*args: object, **named: object) -> object:
             return await cache.call(function, args, named)
 
         vars(call).update(invalidate=cache.invalidate, delete=cache.delete, close=cache.close)
@@ -83,22 +82,22 @@ def cached(
     return decorate
 
 
-def _usable(client: Client) -> Client:
-    """Return the client, or in a forked child one that replaces it: a decorator is applied before the fork."""
-    if not client._core.is_closed() or client not in origins:
-        return client
+def _usable(client: BaseClient) -> Context:
+    """Return a client's context, or in a forked child that of its replacement: decorators run before the fork."""
+    if not (context := context_of(client)).core.is_closed() or client not in origins:
+        return context
     (process, connect_again), here = origins[client], os.getpid()
     if process == here:
-        return client
+        return context
     heirs = _heirs.setdefault(client, {})
-    return heirs.get(here) or heirs.setdefault(here, connect_again())
+    return context_of(heirs.get(here) or heirs.setdefault(here, connect_again()))
 
 
 class _Cache:
     """The results of one function."""
 
     def __init__(
-        self, client: Client, home: str, ttl: float, stale: float, budget: Budget, keys: Keys
+        self, client: BaseClient, home: str, ttl: float, stale: float, budget: Budget, keys: Keys
     ) -> None:
         self._origin, self._home, self._ttl, self._age_max = client, home, ttl, ttl + stale
         self._budget, self._keys, self._is_closed = budget, keys, False
@@ -107,12 +106,12 @@ class _Cache:
         # The results that were computed meanwhile. It is replaced, not cleared, so that calls in progress cannot refill it.
         self._local: dict[str, bytes] = {}
 
-    async def invalidate(self, /, *args: Any, **named: Any) -> None:
+    async def invalidate(self, /, *args: object, **named: object) -> None:
         """Delete the result for these arguments, in all processes. One that is being computed is not stored."""
         key, self._local = self._keys.of(args, named)[0], {}
-        await self._client().kv.transaction().delete(key).delete(key + results.COMPUTING).commit()
+        await self._context().kv.transaction().delete(key).delete(key + results.COMPUTING).commit()
 
-    async def invalidate_method(self, instance: Any, /, *args: Any, **named: Any) -> None:
+    async def invalidate_method(self, instance: object, /, *args: object, **named: object) -> None:
         """Call `invalidate` for a method of an instance."""
         # Programs for release 0.4.0 pass the instance again. Deleting one result too many does no harm.
         if "self" in named or (args and isinstance(args[0], type(instance))):
@@ -126,14 +125,14 @@ class _Cache:
     async def delete(self) -> None:
         """Delete all results of this name, in all processes. Those that are being computed are not stored."""
         self._local = {}
-        await self._client().kv.delete(prefix=self._home)
+        await self._context().kv.delete(prefix=self._home)
 
     async def close(self) -> None:
         """Stop using this function in this process. The results stay available to other processes."""
         self._is_closed, self._local = True, {}
 
-    async def call(self, function: Callable[..., Any], args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        client, call = self._client(), Call(*self._keys.of(args, named), self._age_max)
+    async def call(self, function: _Function, args: Arguments, named: Keywords) -> object:
+        context, call = self._context(), Call(*self._keys.of(args, named), self._age_max)
 
         async def compute() -> None:
             call.is_started = True
@@ -142,12 +141,12 @@ class _Cache:
 
         if self._waiting != os.getpid():
             try:
-                await self._share(client, call, compute)
+                await self._share(context, call, compute)
             except _TROUBLE as error:
                 if call.is_started and not call.is_computed:  # the function's own error
                     raise
                 if not isinstance(error, QuotaError):
-                    self._wait_for_cluster(client, error)
+                    self._wait_for_cluster(context, error)
                 elif not call.is_computed:
                     # No result is kept here, because the `invalidate` of other processes succeeds in a full store.
                     log.warning("the results in %s are not stored for now: %s", self._home, error)
@@ -158,7 +157,7 @@ class _Cache:
                 return call.result
         return await self._unshared(call, compute)
 
-    async def _unshared(self, call: Call, compute: _Compute) -> Any:
+    async def _unshared(self, call: Call, compute: _Compute) -> object:
         local = self._local
         if call.read(local.get(call.key)) >= self._ttl:
             await compute()
@@ -167,48 +166,47 @@ class _Cache:
                 local.pop(oldest, None)
         return call.result
 
-    def _client(self) -> Client:
-        client = _usable(self._origin)
-        if self._is_closed or client._core.is_closed():
+    def _context(self) -> Context:
+        context = _usable(self._origin)
+        if self._is_closed or context.core.is_closed():
             raise StoppedError(
                 "this cached function or its client is closed, or belongs to another process; a client also closes when its cluster is restored"
             )
-        return client
+        return context
 
-    async def _share(self, client: Client, call: Call, compute: _Compute) -> None:
+    async def _share(self, context: Context, call: Call, compute: _Compute) -> None:
         """Read the stored result, or compute and store it if this call gets the lock."""
-        while (age := call.read(await client.kv.get(call.key))) >= self._ttl:
-            lock, has_old = _lock(client, call), age < self._age_max
-            before = await client.kv.get(call.marker)
+        while (age := call.read(await context.kv.get(call.key))) >= self._ttl:
+            lock, has_old = _lock(context, call), age < self._age_max
+            before = await context.kv.get(call.marker)
             # While one process computes, the others use the old result, or wait. A wait for a lock outlasts any
             # outage, so it has a limit, after which the read tells whether the cluster is there.
-            if await lock.acquire(timeout=0 if has_old else client._timeout):
+            if await lock.acquire(timeout=0 if has_old else context.timeout):
                 try:
-                    values = {entry.key.decode(): entry.value for entry in await client.kv.range(call.key)}
+                    values = {entry.key.decode(): entry.value for entry in await context.kv.range(call.key)}
                     # The previous holder of the lock may have stored a result meanwhile.
                     if call.read(values.get(call.key)) < self._ttl:
                         return
                     if (marker := values.get(call.marker, b"")) == before or not marker.endswith(_FAILED):
-                        await self._renew(client, call, compute)
+                        await self._renew(context, call, compute)
                         return
                 finally:
-                    lock._request_seconds = _briefly(client)
                     # If the lock was lost, another process may have computed the same. That does no harm.
                     with contextlib.suppress(CoterieError):
-                        await lock.release()
-                # It has failed while this call waited. Under the lock, the waiting calls would fail one by one.
+                        await lock.release_within(_briefly(context))
+                # The computation has failed while this call waited. Under the lock, the waiting calls would fail one by one.
                 await compute()
             if has_old or call.is_computed:
                 return
 
-    async def _renew(self, client: Client, call: Call, compute: _Compute) -> None:
-        revision = await client.kv.put(call.marker, marker := results.stamp())
-        write = client.kv.transaction().require(call.marker, mod_revision=revision)
+    async def _renew(self, context: Context, call: Call, compute: _Compute) -> None:
+        revision = await context.kv.put(call.marker, marker := results.stamp())
+        write = context.kv.transaction().require(call.marker, mod_revision=revision)
         is_stored = has_failed = False
         try:
             await compute()
             record = call.record()
-            has_failed = not await self._make_room(client, results.size_of(call.key, record))
+            has_failed = not await self._make_room(context, results.size_of(call.key, record))
             if not has_failed:
                 await write.delete(call.marker).put(call.key, record).commit()
                 is_stored = True
@@ -219,82 +217,75 @@ class _Cache:
             raise
         finally:
             if has_failed:
-                write = client.kv.transaction().require(call.marker, mod_revision=revision)
+                write = context.kv.transaction().require(call.marker, mod_revision=revision)
                 with contextlib.suppress(CoterieError):
-                    await write.put(call.marker, marker := marker + _FAILED).commit(timeout=_briefly(client))
+                    await write.put(call.marker, marker := marker + _FAILED).commit(timeout=_briefly(context))
             if not is_stored:
-                with contextlib.suppress(RuntimeError):  # the program is exiting
-                    run_beside(_unmark, client, call, marker)
+                try_spawn(_unmark, context, call, marker)
         # Results that nobody asks for again must not stay until the budget is used up.
-        for entry in await client.kv.range(self._home, start=f"{call.key}\0", limit=_NEIGHBOURS):
+        for entry in await context.kv.range(self._home, start=f"{call.key}\0", limit=_NEIGHBOURS):
             if Stored.of(entry).is_expired(self._age_max):
                 # Not a plain deletion: another process may have stored a new result since the read.
-                await client.kv.compare_and_swap(entry.key, entry, None)
+                await context.kv.compare_and_swap(entry.key, entry, None)
 
-    async def _make_room(self, client: Client, size: int) -> bool:
+    async def _make_room(self, context: Context, size: int) -> bool:
         """Evict results if that is due, and return whether one of this size may be stored."""
         budget = self._budget
         if time.monotonic() > budget.measured + _MEASURE_INTERVAL:
-            await _measure(client, budget)
+            await _measure(context, budget)
         if budget.spend(size):
             stored, start = list[Stored](), b""
-            while page := await client.kv.range(self._home, start=start, limit=_PAGE):
+            while page := await context.kv.range(self._home, start=start, limit=_PAGE):
                 stored += map(Stored.of, page)
                 start = page[-1].key + b"\0"
-            await _measure(client, budget)
-            keys = budget.evicted(stored, size, self._age_max)
-            for at in range(0, len(keys), _PAGE):
-                eviction = client.kv.transaction()
-                for key in keys[at : at + _PAGE]:
-                    eviction.delete(key)
-                await eviction.commit()
+            await _measure(context, budget)
+            await delete_each(context.kv, budget.evicted(stored, size, self._age_max))
         if size > budget.limit:
             log.warning(
                 "a result of %d bytes is not stored: %s may use only %d", size, self._home, budget.limit
             )
         return size <= budget.limit
 
-    def _wait_for_cluster(self, client: Client, error: Exception) -> None:
+    def _wait_for_cluster(self, context: Context, error: Exception) -> None:
         """Let calls bypass the cluster until it answers again, so that they do not each wait for their timeout."""
         if self._waiting != os.getpid():
             log.warning("the results in %s are not shared for now: %s", self._home, error)
             self._local, self._waiting = {}, os.getpid()
-            with contextlib.suppress(RuntimeError):  # the program is exiting
-                run_beside(self._probe, client, end=lambda: setattr(self, "_waiting", None))
+            try_spawn(self._probe, context, end=lambda: setattr(self, "_waiting", None))
 
-    async def _probe(self, client: Client) -> None:
+    async def _probe(self, context: Context) -> None:
         try:
             while self._waiting is not None and not self._is_closed:
                 await sleep(_RETRY_INTERVAL)
                 with contextlib.suppress(*_TROUBLE):
-                    await client.kv.get(self._home)
+                    await context.kv.get(self._home)
                     return
         finally:
             self._waiting, self._local = None, {}
 
 
-def _lock(client: Client, call: Call) -> Lock:
+def _lock(context: Context, call: Call) -> RecipeLock:
     # On etcd, a lock has keys that begin with its name. They must not be among the results.
-    return client.lock(f"coterie/lock/{call.key}")
+    return context.lock(f"coterie/lock/{call.key}")
 
 
-def _briefly(client: Client) -> float:
+def _briefly(context: Context) -> float:
     """Return the timeout of a request whose answer the caller does not need."""
-    return min(client._timeout, 1.0)
+    return min(context.timeout, 1.0)
 
 
-async def _unmark(client: Client, call: Call, marker: bytes) -> None:
+async def _unmark(context: Context, call: Call, marker: bytes) -> None:
     """Delete the marker of a computation once the calls that were waiting for the lock have seen it."""
-    if await (lock := _lock(client, call)).acquire(timeout=client._timeout):
+    if await (lock := _lock(context, call)).acquire(timeout=context.timeout):
         try:
-            await client.kv.compare_and_swap(call.marker, marker, None)
+            await context.kv.compare_and_swap(call.marker, marker, None)
         finally:
             await lock.release()
 
 
-async def _measure(client: Client, budget: Budget) -> None:
+async def _measure(context: Context, budget: Budget) -> None:
     """Tell a budget the free space of the store. Other backends and early members do not report it."""
     budget.measured = time.monotonic()
     with contextlib.suppress(RequestError):
-        quota = json.loads(await client._core.report(NO_RECORDS, client._timeout))["quota"]
-        budget.free = quota - (await client.status()).bytes
+        quota = json.loads(await context.core.report(NO_RECORDS, context.timeout))["quota"]
+        budget.free = quota - (await context.status(context.timeout)).bytes

@@ -1,4 +1,4 @@
-"""Sends the calls of a shared object, and stores its snapshots. The module `logs` explains them, and decides."""
+"""Sends the calls of a shared object, and stores its snapshots. The module `logs` explains them, and makes the decisions."""
 
 from __future__ import annotations
 
@@ -10,15 +10,16 @@ from typing import Any, Self
 
 from coterie._base.interrupts import Uninterrupted
 from coterie._cluster.client.arguments import check_not_applying
-from coterie._cluster.client.asynchronous.keyvalue import KeyValue
+from coterie._cluster.client.asynchronous.contexts import Context
 from coterie._cluster.client.asynchronous.transactions import Transaction
-from coterie._cluster.client.tasks import ClientCore, Mutex, Reply, owner, run_beside, run_later
-from coterie._cluster.client.values import Entries, Entry, Event
-from coterie._cluster.recipes.asynchronous.mirrors import Follower, persist
-from coterie._cluster.recipes.logs import CallLog, Progress, Writer
+from coterie._cluster.client.tasks import Mutex, Reply, owner, run_later, spawn, try_spawn
+from coterie._cluster.client.values import Entries, Entry, Event, RawEvent
+from coterie._cluster.recipes.asynchronous.mirrors import Follower, delete_each, persist
+from coterie._cluster.recipes.logs import Answer, CallLog, Progress, Writer
+from coterie._cluster.recipes.methods import Arguments, Keywords
 from coterie._cluster.recipes.pickles import copy_of
 from coterie._cluster.recipes.records import HEADER, Saved, Snapshot, latest_migration, migrations_to
-from coterie._cluster.recipes.replicas import WHOLE, Replica, log
+from coterie._cluster.recipes.replicas import WHOLE, Replica, log as logger
 from coterie.exceptions import (
     AuthError,
     CoterieError,
@@ -28,8 +29,6 @@ from coterie.exceptions import (
     UnknownOutcomeError,
 )
 
-# The greatest number of steps in a transaction.
-_STEPS = 128
 # Seconds that a snapshot waits for that of a process whose call has raised an exception here.
 _DOUBT = 0.5
 
@@ -37,13 +36,13 @@ _DOUBT = 0.5
 class ObjectFollower(Follower):
     """Keeps the copy of a shared object current, and sends its changes."""
 
-    def __init__(self, core: ClientCore, kv: KeyValue, home: str, replica: Replica, timeout: float) -> None:
-        self._log = CallLog(home, replica, timeout, time.monotonic)
-        super().__init__(core, kv, self._log.prefix, timeout)
-        self._replica, self._home, self._lingers = replica, self._log.home, home == "counter"
+    def __init__(self, context: Context, kind: str, replica: Replica) -> None:
+        self.log = CallLog(kind, replica, context.timeout, time.monotonic)
+        super().__init__(context, self.log.prefix)
+        self.replica, self._home, self.lingers = replica, self.log.home, kind == "counter"
         # A weak reference, so that an unused copy is collected at once.
         follower = weakref.proxy(self)
-        self._log.items.read = lambda key: follower.read_item(key)  # noqa: PLW0108 - a bound method would keep it alive
+        self.log.items.read = lambda key: follower.read_item(key)  # noqa: PLW0108 - a bound method would keep it alive
         # One is held while a state is written, the other also while it is pickled.
         self._saving, self._flushing = Mutex(), Mutex()
         self._save_now: Callable[[], None] | None = None
@@ -54,70 +53,70 @@ class ObjectFollower(Follower):
     async def open(self, *, replay: bool = False) -> Self:
         """Begin to follow the object. The first process that opens it records what kind of object it is."""
         try:
-            self._replica.is_forced = replay
-            version = self._replica.last_foreign_migration()
+            self.replica.is_forced = replay
+            version = self.replica.last_foreign_migration()
             if version and (saved := latest_migration(await self._migrations(version))):
-                self._replica.use_migration(*saved)
-            await self._follow()
+                self.replica.use_migration(*saved)
+            await self.follow()
             await self._read_writer()
-            # A user who may only read follows an object that does not exist yet, and waits for snapshots unasked.
-            if not self._log.created:
+            # A user who may only read can follow an object that does not exist yet, but cannot ask for snapshots.
+            if not self.log.created:
                 with contextlib.suppress(AuthError):
-                    kind = self._replica.kind_name()
-                    await self._core.compare_and_swap(self._log.kind_key, None, None, kind, self._timeout)
+                    kind = self.replica.kind_name()
+                    await self.core.compare_and_swap(self.log.kind_key, None, None, kind, self.timeout)
                 # Another process may have been first, with another kind. Reading the key checks that.
                 await self._read()
             if replay:
-                self._log.check_behind(has_waited=True)  # by something that no replay helps with
+                self.log.check_behind(has_waited=True)  # a replay has not helped
                 await self._reach(await self._ask_for_snapshot(stops_callers=True))
-                self._replica.is_forced = False
-            elif self._log.behind:
-                await self._catch_up(self._revision)
-            with self._changed:
-                self._log.open()
+                self.replica.is_forced = False
+            elif self.log.behind:
+                await self._catch_up(self.revision)
+            with self.changed:
+                self.log.open()
             if replay:
                 await self._store()
             await self._save_migration()
-            self._check()
+            self.check()
         except BaseException:
-            self._close(repr(self._replica.name))
+            self.stop(repr(self.replica.name))
             raise
         self._plan_snapshot()
-        self._keep()
+        self.keep()
         return self
 
     async def is_current(self) -> bool:
         """Return whether an open counter can serve as a newly opened one, and let it catch up if so."""
-        if self._failure is not None or (entry := await self._kv.entry(self._log.changed_key)) is None:
+        if self.failure is not None or (entry := await self.kv.entry(self.log.changed_key)) is None:
             return False
         try:
             await self._reach(entry.mod_revision)
         except StoppedError:  # it was deleted, and created again
             return False
-        self._keep()
+        self.keep()
         return True
 
     # Reading
 
-    def read(self, name: str, args: Any, named: dict[str, Any]) -> Any:
+    def read(self, name: str, args: Arguments, named: Keywords) -> object:
         """Return the result of a read-only method, or an attribute, from the copy in this process."""
-        with self._changed:
-            self._check()
-            return self._log.read(name, args, named)
+        with self.changed:
+            self.check()
+            return self.log.read(name, args, named)
 
-    def read_item(self, key: Any) -> Any:
+    def read_item(self, key: object) -> object:
         """Return the value for a key of a dict."""
-        with self._changed:
-            self._check()
-            return self._log.read_item(key)
+        with self.changed:
+            self.check()
+            return self.log.read_item(key)
 
     def whole(self) -> Any:
         """Return a copy of the whole object."""
-        with self._changed:
-            self._check()
-            return copy_of(self._replica.state)
+        with self.changed:
+            self.check()
+            return copy_of(self.replica.state)
 
-    async def read_latest(self, shared: object, name: str, args: Any, named: dict[str, Any]) -> Any:
+    async def read_latest(self, shared: object, name: str, args: Arguments, named: Keywords) -> object:
         """Call `read` once the copy contains all previously completed changes. This writes nothing."""
         await self.update()
         value = self.read(name, args, named)
@@ -126,55 +125,56 @@ class ObjectFollower(Follower):
     async def update(self) -> None:
         """Wait until the copy contains all changes that were completed before."""
         check_not_applying()
-        super()._check()
-        await self._catch_up(self._log.latest_change(await self._kv.range(self._prefix, keys_only=True)))
+        super().check()
+        await self._catch_up(self.log.latest_change(await self.kv.range(self.prefix, keys_only=True)))
 
     async def _catch_up(self, revision: int) -> None:
-        if self._log.behind:
+        if self.log.behind:
             with contextlib.suppress(AuthError, QuotaError):
                 await self._ask_for_snapshot()
         await self._reach(revision)
 
     async def _reach(self, revision: int) -> None:
         """Wait until the copy contains all calls up to a revision in which the log has changed."""
-        with self._changed:
-            await self._until(lambda: self._log.has_reached(revision), self._log.patience())
-            super()._check()
-            if self._log.has_reached(revision):
+        with self.changed:
+            await self.wait_until(lambda: self.log.has_reached(revision), self.log.patience())
+            super().check()
+            if self.log.has_reached(revision):
                 return
-            self._log.check_behind(has_waited=True)
-        raise UnavailableError(f"the latest changes of {self._replica.name!r} did not arrive in time")
+            self.log.check_behind(has_waited=True)
+        raise UnavailableError(f"the latest changes of {self.replica.name!r} did not arrive in time")
 
-    def _check(self) -> None:
-        if self._log.is_troubled:
-            super()._check()
-            self._log.check_behind()
+    def check(self) -> None:
+        if self.log.is_troubled:
+            super().check()
+            self.log.check_behind()
 
     # Sending calls
 
-    async def change(self, shared: object, method: str, args: Any, named: dict[str, Any]) -> Any:
+    async def change(self, shared: object, method: str, args: Arguments, named: Keywords) -> object:
         """Have all processes call a method, and return its result in this process."""
         check_not_applying()
-        super()._check()
-        self._keep()
-        command, reply = self._replica.command(method, args, named), Reply()
-        with self._changed:
-            is_first = self._log.submit(method, command, reply)
-        # The first caller sends its call itself, which saves a switch. Calls that queue up meanwhile are sent in
+        super().check()
+        self.keep()
+        command = self.replica.command(method, args, named)
+        reply: Reply[Answer] = Reply()
+        with self.changed:
+            is_first = self.log.submit(method, command, reply.give)
+        # The first caller sends its call itself, which saves a context switch. Calls that queue up meanwhile are sent in
         # the background, so that this caller does not work for the others forever.
         if is_first:
             try:
                 await self._send()
             finally:
                 if self._goes_on_sending():
-                    run_beside(self._send_rest)
+                    spawn(self._send_rest)
         try:
             # The calls before this one, and this one, may each take the time of a request.
-            outcome, saved = await reply.take(2 * self._timeout)
+            _, outcome, saved = await reply.take(2 * self.timeout)
         except TimeoutError:
-            super()._check()
+            super().check()
             raise UnknownOutcomeError(
-                f"{method} may have changed {self._replica.name!r}: its result did not arrive here within {2 * self._timeout:g} seconds"
+                f"{method} may have changed {self.replica.name!r}: its result did not arrive here within {2 * self.timeout:g} seconds"
             ) from None
         if saved is not None:
             # The caller stores the snapshot, because waiting for the cluster would hold up the reader of the events.
@@ -185,65 +185,65 @@ class ObjectFollower(Follower):
         return shared if outcome.value is WHOLE else outcome.value
 
     def _goes_on_sending(self) -> bool:
-        with self._changed:
-            return self._log.goes_on_sending()
+        with self.changed:
+            return self.log.goes_on_sending()
 
     async def _send_rest(self) -> None:
         while self._goes_on_sending():
             await self._send()
 
     async def _send(self) -> None:
-        with self._changed:
-            key, value = self._log.next_batch()
+        with self.changed:
+            key, value = self.log.next_batch()
         try:
-            super()._check()  # a copy that has stopped just now would give these callers no reply
+            super().check()  # a copy that has stopped just now would give these callers no reply
             revision = await self._append(key, value)
         except CoterieError as error:
-            with self._changed:
-                self._log.fail_batch(key, error)
+            with self.changed:
+                self.log.fail_batch(key, error)
                 self._act()
             return
-        with self._changed:
+        with self.changed:
             # Nothing else has changed since the last event, so there is no need to wait for the next one.
-            if self._revision == revision - 1:
+            if self.revision == revision - 1:
                 self._take_events([Event("put", Entry(key, value, revision, revision, 1, 0), None)])
 
     async def _append(self, key: bytes, value: bytes) -> int:
         """Add calls to the log, and return their revision."""
-        end = time.monotonic() + self._timeout
-        if not self._log.announced:
+        end = time.monotonic() + self.timeout
+        if not self.log.announced:
             # With the initial state in the cluster, a later change of the factory changes nothing.
             await self._store()
-        if versions := self._replica.skipped_migrations():
+        if versions := self.replica.skipped_migrations():
             await self._refuse_if_migrated(versions)
         while not (
-            revision := await (self._put_calls if self._log.may_write() else self._take_over)(key, value)
+            revision := await (self._put_calls if self.log.may_write() else self._take_over)(key, value)
         ):
             if time.monotonic() > end:
                 raise UnavailableError(
-                    f"{self._replica.name!r} was not changed: processes with other code kept changing it for {self._timeout:g} seconds"
+                    f"{self.replica.name!r} was not changed: processes with other code kept changing it for {self.timeout:g} seconds"
                 )
         return revision
 
     async def _put_calls(self, key: bytes, value: bytes) -> int:
         """Add calls if the key `writer` is as it was seen last, and return their revision; else 0."""
-        writer = self._log.writer
-        if self._revision < writer.revision or self._log.behind:
+        writer = self.log.writer
+        if self.revision < writer.revision or self.log.behind:
             await self._reach(writer.revision)
-        if behind := self._log.behind:  # the snapshot that was asked for may be unreadable here
+        if behind := self.log.behind:  # the snapshot that was asked for may be unreadable here
             await self._reach(behind.revision)
-        conditions, steps = self._log.appending(writer, key, value)
-        succeeded, _, revision = await self._core.transaction(conditions, steps, [], self._timeout)
+        conditions, steps = self.log.appending(writer, key, value)
+        succeeded, _, revision = await self.core.transaction(conditions, steps, [], self.timeout)
         if succeeded:
-            self._log.note_appended(writer, revision)
-            return int(revision)
-        super()._check()  # the object may have been deleted
+            self.log.note_appended(writer, revision)
+            return revision
+        super().check()  # the object may have been deleted
         await self._read_writer()
         return 0
 
     async def _read_writer(self) -> None:
-        entry = await self._kv.entry(self._log.writer_key)
-        self._log.writer = Writer(None, 0) if entry is None else Writer(entry.value, entry.mod_revision)
+        entry = await self.kv.entry(self.log.writer_key)
+        self.log.writer = Writer(None, 0) if entry is None else Writer(entry.value, entry.mod_revision)
 
     async def _take_over(self, key: bytes, value: bytes) -> int:
         """Stop the callers with other code, and add calls as `_put_calls` does."""
@@ -251,135 +251,133 @@ class ObjectFollower(Follower):
         # The lock only lets the processes take turns. Without it they may have to try more often.
         with contextlib.suppress(AuthError):
             name = f"coterie/lease/{self._home}"
-            hold = await self._core.acquire(name, b"", 10.0, self._timeout / 2, self._timeout)
+            hold = await self.core.acquire(name, b"", 10.0, self.timeout / 2, self.timeout)
         try:
             await self._read_writer()
-            if not self._log.may_write():
-                self._log.writer = Writer(b"", await self._ask_for_snapshot(stops_callers=True))
+            if not self.log.may_write():
+                self.log.writer = Writer(b"", await self._ask_for_snapshot(stops_callers=True))
             return await self._put_calls(key, value)
         finally:
             if hold is not None:
                 with contextlib.suppress(CoterieError):
-                    await hold.release(self._timeout)
+                    await hold.release(self.timeout)
 
     async def _ask_for_snapshot(self, *, stops_callers: bool = False) -> int:
-        change = self._transaction().put(self._log.new_key(), b"")
-        if not (
-            result := await (change.put(self._log.writer_key, b"") if stops_callers else change).commit()
-        ):
-            raise self._log.deletion()
+        change = self._transaction().put(self.log.new_key(), b"")
+        if not (result := await (change.put(self.log.writer_key, b"") if stops_callers else change).commit()):
+            raise self.log.deletion()
         return result.revision
 
     def _transaction(self) -> Transaction:
         """Return a transaction that fails if the object was deleted."""
-        return self._kv.transaction().require(self._log.kind_key, create_revision=self._log.created)
+        return self.kv.transaction().require(self.log.kind_key, create_revision=self.log.created)
 
     # Following the log
 
-    async def _goes_on(self, batch: list[Any] | None, failure: CoterieError | None) -> bool:
-        goes_on = await super()._goes_on(batch, failure)
-        if goes_on and self._log.needs_read:
+    async def handle(self, batch: list[RawEvent] | None, failure: CoterieError | None) -> bool:
+        goes_on = await super().handle(batch, failure)
+        if goes_on and self.log.needs_read:
             try:
                 await persist(self._read)
             except CoterieError as error:
-                self._fail(error)
-        return goes_on and self._failure is None
+                self.fail(error)
+        return goes_on and self.failure is None
 
     async def _read(self) -> None:
         is_done = False
         while not is_done:  # a later snapshot may replace the one that is read
-            entries = await self._kv.range(self._prefix)
-            snapshot = self._log.needed_snapshot(entries)
-            parts = await self._kv.range(self._home + snapshot.folder) if snapshot else ()
-            with self._changed, Uninterrupted(), self._progress.computing(owner()):
+            entries = await self.kv.range(self.prefix)
+            snapshot = self.log.needed_snapshot(entries)
+            parts = await self.kv.range(self._home + snapshot.folder) if snapshot else ()
+            with self.changed, Uninterrupted(), self._progress.computing(owner()):
                 try:
-                    is_done = self._log.take_entries(entries, parts)
+                    is_done = self.log.take_entries(entries, parts)
                 finally:
-                    self._revision = self._log.revision
+                    self.revision = self.log.revision
                     self._act()
-                    self._notify()
+                    self.changed.notify_all()
 
     def _take_events(self, events: list[Event]) -> None:
-        # A call of this process comes twice, as an answer and as an event. Then a caller may be waiting for the interpreter.
-        if events[-1].revision > self._revision:
+        # A call of this process comes twice, as an answer and as an event. Skip it quickly, because its caller may need the GIL.
+        if events[-1].revision > self.revision:
             super()._take_events(events)
 
     def _apply(self, events: list[Event]) -> None:
         with self._progress.computing(owner()):
-            self._log.take_events(events)
+            self.log.take_events(events)
         self._act()
 
-    def _fail(self, failure: CoterieError) -> None:
-        with self._changed:
-            super()._fail(failure)
-            self._log.stop(failure)
+    def fail(self, failure: CoterieError) -> None:
+        with self.changed:
+            super().fail(failure)
+            self.log.stop(failure)
             self._act()
-        if self._save_now is not None and not self._is_forked:
+        if self._save_now is not None and not self.is_forked:
             self._save_now()
 
     def _act(self) -> None:
         """Carry out the effects of the log. The answers come last, because the program may exit right after them."""
-        effects = self._log.take_effects()
-        if self._failure is None and (effects.snapshots or (effects.saves and self._save_now is None)):
+        effects = self.log.take_effects()
+        if self.failure is None and (effects.snapshots or (effects.saves and self._save_now is None)):
             with contextlib.suppress(RuntimeError):  # the program is exiting
                 for saved in effects.snapshots:
-                    run_beside(self._save, saved)
+                    spawn(self._save, saved)
                 if effects.saves and self._save_now is None:
-                    self._save_now = run_later(self._log.delay(), self._save_later, self._is_progressing)
+                    self._save_now = run_later(self.log.delay(), self._save_later, self.is_progressing)
         if effects.is_asked and self._save_now is not None:
             self._save_now()
         for answer in effects.answers:
-            answer.caller.give((answer.outcome, answer.saved))
+            answer.caller(answer)
 
     # Storing snapshots
 
     def _plan_snapshot(self) -> None:
-        with self._changed:
-            self._log.plan_snapshot()
+        with self.changed:
+            self.log.plan_snapshot()
             self._act()
 
     async def _save_later(self) -> None:
-        with self._changed:
+        with self.changed:
             self._save_now = None
         try:
             await self._save_changes()
         except (UnavailableError, UnknownOutcomeError):
             self._plan_snapshot()
 
-    def _is_dirty(self) -> bool:
-        return self._log.is_dirty()
+    def is_dirty(self) -> bool:
+        return self.log.is_dirty()
 
-    async def _flush(self) -> None:
-        if self._log.callers:
+    async def flush(self) -> None:
+        if self.log.callers:
             # A canceled call may still be on its way. A transaction queues behind it, unlike a read.
-            await self._kv.transaction().commit()
+            await self.kv.transaction().commit()
             await self._read()
         await self._save_changes()
 
-    def _is_progressing(self) -> bool:
+    def is_progressing(self) -> bool:
         return self._progress.is_worth_waiting(owner())
 
-    def _report_unflushed(self) -> None:
-        if self._log.has_unsaved_calls() and self._log.is_dirty():
-            log.warning(
+    def report_unflushed(self) -> None:
+        if self.log.has_unsaved_calls() and self.log.is_dirty():
+            logger.warning(
                 "%r was closed without a snapshot. Its calls are stored, but open and close it once with this code before you deploy other code",
-                self._replica.name,
+                self.replica.name,
             )
 
     async def _save_changes(self) -> None:
         with self._progress.saving(owner()):
             async with self._flushing:
-                with self._changed:
-                    await self._until(lambda: not self._log.is_in_doubt(), _DOUBT)
-                    await self._until(lambda: not self._log.needs_read, self._timeout)
-                if self._log.has_unsaved_calls():
+                with self.changed:
+                    await self.wait_until(lambda: not self.log.is_in_doubt(), _DOUBT)
+                    await self.wait_until(lambda: not self.log.needs_read, self.timeout)
+                if self.log.has_unsaved_calls():
                     await self._store()
                 await self._save_migration()
 
     async def _store(self) -> None:
         """Save the present state."""
-        with self._changed, self._progress.computing(owner()):
-            saved = self._log.snapshot()
+        with self.changed, self._progress.computing(owner()):
+            saved = self.log.snapshot()
         if saved is not None:
             await self._save(saved)
 
@@ -388,45 +386,44 @@ class ObjectFollower(Follower):
         snapshot = saved.snapshot
         with self._progress.saving(owner()):
             async with self._saving:
-                if self._log.stored >= snapshot.commands or not await self._put_parts(saved):
+                if self.log.stored >= snapshot.commands or not await self._put_parts(saved):
                     return
                 if not await self._announce(saved):
-                    await self._kv.delete(prefix=self._home + snapshot.folder)
+                    await self.kv.delete(prefix=self._home + snapshot.folder)
                     return
         # The first time the caller waits: if all processes end after a few calls, nothing would ever be deleted.
         if self._has_deleted:
-            with contextlib.suppress(
-                RuntimeError
-            ):  # the program is exiting; the next snapshot deletes the rest
-                run_beside(self._delete_before, snapshot)
+            try_spawn(
+                self._delete_before, snapshot
+            )  # if the program is exiting, the next snapshot deletes the rest
         elif snapshot.commands:
             await self._delete_before(snapshot)
 
     async def _put_parts(self, saved: Saved) -> bool:
         """Write a state, unless it is unreadable. Its header comes later, so that it never names missing parts."""
         with self._progress.computing(owner()):
-            if not self._log.is_readable(saved):
+            if not self.log.is_readable(saved):
                 return False
         for key, part in saved.parts():
-            await self._kv.put(self._home + key, part)
+            await self.kv.put(self._home + key, part)
             self._progress.note()
         return True
 
     async def _announce(self, saved: Saved) -> bool:
         """Set the header, unless another process has stored the same calls or more; return whether it was set."""
-        key = self._log.header_key
+        key = self.log.header_key
         while True:
-            with self._changed:
-                announced = self._log.announced
-                if self._log.stored >= saved.snapshot.commands or self._failure is not None:
+            with self.changed:
+                announced = self.log.announced
+                if self.log.stored >= saved.snapshot.commands or self.failure is not None:
                     return False
             change = self._transaction().require(key, mod_revision=announced)
             result = await change.put(key, saved.header()).commit()
-            # An event loop that ends has cancelled the reader of the events.
-            timeout = 0 if self._watch is not None and self._watch._is_closed else self._timeout
-            with self._changed:
-                has_heard = await self._until(lambda: self._log.announced != announced, timeout)  # noqa: B023 - used at once
-            if result or not has_heard:
+            # An event loop that ends has canceled the reader of the events.
+            timeout = 0 if self.watch is not None and self.watch.is_closed else self.timeout
+            with self.changed:
+                has_changed = await self.wait_until(lambda: self.log.announced != announced, timeout)  # noqa: B023 - used at once
+            if result or not has_changed:
                 return result.succeeded
 
     async def _delete_before(self, snapshot: Snapshot) -> None:
@@ -435,64 +432,57 @@ class ObjectFollower(Follower):
             return
         self._is_deleting = self._has_deleted = True
         try:
-            calls = await self._kv.range(self._prefix, keys_only=True)
-            old = [
-                *await self._kv.range(f"{self._home}state/", end=self._home + snapshot.folder, keys_only=True)
-            ]
-            if self._replica.version:
-                old += await self._migrations(self._replica.version, keys_only=True)
-            await self._delete(self._log.calls_until(snapshot.revision, calls) + [entry.key for entry in old])
+            calls = await self.kv.range(self.prefix, keys_only=True)
+            old = await self.kv.range(f"{self._home}state/", end=self._home + snapshot.folder, keys_only=True)
+            if self.replica.version:
+                old += await self._migrations(self.replica.version, keys_only=True)
+            await delete_each(
+                self.kv, self.log.calls_until(snapshot.revision, calls) + [entry.key for entry in old]
+            )
         finally:
             self._is_deleting = False
-
-    async def _delete(self, keys: list[bytes]) -> None:
-        for at in range(0, len(keys), _STEPS):
-            transaction = self._kv.transaction()
-            for key in keys[at : at + _STEPS]:
-                transaction.delete(key)
-            await transaction.commit()
 
     # Storing migrations
 
     async def _migrations(self, version: int, *, keys_only: bool = False) -> Entries:
         """Return the keys of the stored migrations up to a version."""
         end = self._home + migrations_to(version + 1)
-        return await self._kv.range(f"{self._home}migration/", end=end, keys_only=keys_only)
+        return await self.kv.range(f"{self._home}migration/", end=end, keys_only=keys_only)
 
     async def _refuse_if_migrated(self, versions: range) -> None:
         start, end = (self._home + migrations_to(version) for version in (versions.start, versions.stop))
-        if await self._kv.range(f"{self._home}migration/", start=start, end=end, keys_only=True):
+        if await self.kv.range(f"{self._home}migration/", start=start, end=end, keys_only=True):
             raise StoppedError(
-                f"{self._replica.name!r} was migrated after this process had opened it, and is unchanged: open it again"
+                f"{self.replica.name!r} was migrated after this process had opened it, and is unchanged: open it again"
             )
 
     async def _save_migration(self) -> None:
         """Store the result of `migrate`, if there is a new one."""
-        with self._changed, self._progress.computing(owner()):
-            saved = self._log.migration()
+        with self.changed, self._progress.computing(owner()):
+            saved = self.log.migration()
         if saved is None:
             return
         try:
             with contextlib.suppress(AuthError):  # a user who may only read
                 await self._put_migration(saved)
         except QuotaError as error:
-            log.warning(
+            logger.warning(
                 "the migration of %r is not stored, so keep its migrate function: %s",
-                self._replica.name,
+                self.replica.name,
                 error,
             )
         else:
-            self._log.stored_migration = saved.snapshot.commands
+            self.log.stored_migration = saved.snapshot.commands
 
     async def _put_migration(self, saved: Saved) -> None:
-        folder, prefix = self._home + saved.snapshot.folder, self._home + migrations_to(self._replica.version)
-        keys = [entry.key for entry in await self._kv.range(prefix, keys_only=True)]
+        parts, prefix = self._home + saved.snapshot.folder, self._home + migrations_to(self.replica.version)
+        keys = [entry.key for entry in await self.kv.range(prefix, keys_only=True)]
         headers = [key for key in keys if key.endswith(HEADER.encode())]
         # Another process may have stored it.
-        latest = await self._kv.get(headers[-1]) if headers else None
+        latest = await self.kv.get(headers[-1]) if headers else None
         if (latest and Snapshot.of(latest).covers(saved.snapshot)) or not await self._put_parts(saved):
             return
-        if await self._transaction().put(folder + HEADER, saved.header()).commit():
-            await self._delete([key for key in keys if key < folder.encode()])
+        if await self._transaction().put(parts + HEADER, saved.header()).commit():
+            await delete_each(self.kv, [key for key in keys if key < parts.encode()])
         else:
-            await self._kv.delete(prefix=folder)
+            await self.kv.delete(prefix=parts)

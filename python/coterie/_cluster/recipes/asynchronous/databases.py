@@ -20,23 +20,23 @@ import time
 import uuid
 import weakref
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import Self
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import refused, seconds
+from coterie._cluster.client.asynchronous.contexts import BaseClient, Context, context_of
 from coterie._cluster.client.asynchronous.keyvalue import KeyValue
-from coterie._cluster.client.tasks import Mutex, run_beside, sleep
+from coterie._cluster.client.asynchronous.locks import RecipeLock
+from coterie._cluster.client.asynchronous.transactions import Transaction
+from coterie._cluster.client.tasks import Mutex, sleep, try_spawn
 from coterie._cluster.recipes.asynchronous.drivers import Part, part_of
-from coterie._cluster.recipes.databases import LAST_STEP, Grace, RecoveredPart, Tasks
+from coterie._cluster.recipes.databases import LAST_STEP, Grace, PartOutcome, RecoveredPart, Tasks, Xid
 from coterie.exceptions import LockLostError, QuotaError, RequestError, UnavailableError, UnknownOutcomeError
 
-if TYPE_CHECKING:
-    from coterie._cluster.connect.asynchronous import Client, Lock, Transaction
-
-# The decisions. The last one also says that its process has given up, although it lives.
+# The decisions. The last one also says that its process is still running, but has left the commit to `recover`.
 _COMMIT, _ROLL_BACK, _LEFT = b"commit", b"roll back", b"commit, left to others"
 
 _HOME = "coterie/transaction/"
@@ -51,9 +51,9 @@ _RETRY_INTERVAL = 0.2
 class _Coordinator:
     """The identity under which a client decides about transactions, as long as it holds a lock."""
 
-    def __init__(self, client: Client, cluster: str) -> None:
+    def __init__(self, context: Context, cluster: str) -> None:
         self.id, self._numbers, self._cluster = uuid.uuid4().hex[:12], itertools.count(), cluster
-        self.lock, self.helpers = _lock_of(client, self.id), Tasks()
+        self.lock, self.helpers = _lock_of(context, self.id), Tasks()
         # The transactions whose decisions nobody needs anymore.
         self._ended = deque[str]()
         self._deleting = threading.Lock()
@@ -65,13 +65,12 @@ class _Coordinator:
     def forget(self, kv: KeyValue, name: str) -> None:
         """Delete the decision about a transaction that has ended everywhere.
 
-        Nobody waits for this: the next decision does it, or else a task. If it fails, the decision stays, which does no harm.
+        Nobody waits for this: the next decision does it, or else a background write. If it fails, the decision stays, which does no harm.
         """
         self._ended.append(name)
         # The lock only says that `_delete` runs, which releases it.
         if self._deleting.acquire(blocking=False):
-            with contextlib.suppress(RuntimeError):  # the program is exiting
-                run_beside(self._delete, kv)
+            try_spawn(self._delete, kv)
 
     def with_deletions(self, write: Transaction) -> Transaction:
         """Let a write also delete old decisions."""
@@ -88,45 +87,45 @@ class _Coordinator:
                 await sleep(_DELETION_INTERVAL)
             finally:
                 self._deleting.release()
-            # In this order, so that either this task or a new one sees a name that is added now.
+            # In this order, so that either this run or a new one sees a name that is added now.
             if not (self._ended and self._deleting.acquire(blocking=False)):
                 return
 
 
-_coordinators: weakref.WeakKeyDictionary[Client, _Coordinator] = weakref.WeakKeyDictionary()
-_choosing: weakref.WeakKeyDictionary[Client, Mutex] = weakref.WeakKeyDictionary()
+_coordinators: weakref.WeakKeyDictionary[BaseClient, _Coordinator] = weakref.WeakKeyDictionary()
+_choosing: weakref.WeakKeyDictionary[BaseClient, Mutex] = weakref.WeakKeyDictionary()
 
 
-async def _coordinator_of(client: Client) -> _Coordinator:
+async def _coordinator_of(client: BaseClient) -> _Coordinator:
     async with _choosing.get(client) or _choosing.setdefault(client, Mutex()):
         coordinator = _coordinators.get(client)
         if coordinator is None or not coordinator.lock.locked():
-            # A lost lock is not acquired again under the same id: `recover` may have rolled back that id's
-            # parts.
-            coordinator = _Coordinator(client, await _cluster_of(client))
+            context = context_of(client)
+            # A lost lock is not acquired again under the same id: `recover` may have rolled back that id's parts.
+            coordinator = _Coordinator(context, await _cluster_of(context))
             # Nobody else knows this lock, so only an outage can delay it.
-            if not await coordinator.lock.acquire(timeout=client._timeout):
+            if not await coordinator.lock.acquire(timeout=context.timeout):
                 raise UnavailableError(
-                    f"no lock could be acquired: {client._core.trouble() or 'the cluster is slow'}"
+                    f"no lock could be acquired: {context.core.trouble() or 'the cluster is slow'}"
                 )
             _coordinators[client] = coordinator
         return coordinator
 
 
-def _lock_of(client: Client, coordinator: str) -> Lock:
-    return client.lock(f"coterie/coordinator/{coordinator}")
+def _lock_of(context: Context, coordinator: str) -> RecipeLock:
+    return context.lock(f"coterie/coordinator/{coordinator}")
 
 
-async def _cluster_of(client: Client) -> str:
+async def _cluster_of(context: Context) -> str:
     """Return a name for the data of the cluster. Another cluster does not know this cluster's decisions."""
     key = f"{_HOME}cluster"
-    while (name := await client.kv.get(key)) is None:
+    while (name := await context.kv.get(key)) is None:
         # If several clients race to create the name, one wins and all read that name.
-        await client.kv.compare_and_swap(key, None, uuid.uuid4().hex[:12])
+        await context.kv.compare_and_swap(key, None, uuid.uuid4().hex[:12])
     return name.decode()
 
 
-def transaction(client: Client, *connections: Any, timeout: float = 30.0) -> DatabaseTransaction:
+def transaction(client: BaseClient, *connections: object, timeout: float = 30.0) -> DatabaseTransaction:
     """Change several databases atomically: either all of them commit or none does.
 
     Use the connections in the ``with`` block as usual, but do not call `commit` or `rollback`, and do not run
@@ -159,31 +158,8 @@ def transaction(client: Client, *connections: Any, timeout: float = 30.0) -> Dat
 
     Notes
     -----
-    **Failures.** If this process dies, the databases keep the prepared changes and their locks until some
-    process calls `recover`, so call it regularly. After an asyncio cancellation, the transaction takes up to
-    five seconds to commit or roll back. An exception can also follow a successful commit, for example from a
-    session's ``after_commit`` hook. A note on the exception then says that everything was committed.
-
-    **Closed connections.** A connection is closed if its part of the transaction could not be finished. A
-    psycopg connection is also closed if its database refuses to prepare, as after a violated deferred
-    constraint. SQLAlchemy's connections and sessions are invalidated instead, and reconnect at their next
-    use.
-
-    **SQLAlchemy.** You can pass a ``Connection``, a ``Session``, a ``scoped_session`` or
-    ``engine.raw_connection()``. With psycopg, the asyncio versions of connections and sessions also work. As
-    ``session.commit()`` does, the end of the block runs the hooks, flushes the session and expires its
-    objects. A session that tries to use a second connection raises `RequestError`. A failed flush rolls
-    everything back, unless it is inside ``session.begin_nested()``.
-
-    **Other drivers.** psycopg, psycopg2, mariadb, SQLAlchemy and PgBouncer (including database aliases) are
-    tested against real servers. With other drivers, success is reported only after ``tpc_recover`` no longer
-    lists the transaction. If ``tpc_prepare`` returns False, as in oracledb, that part is read-only and gets
-    no commit.
-
-    **Cost.** A transaction costs one write in the cluster. Each database needs one more round trip and one
-    more disk sync than for a plain commit. The databases prepare concurrently, and commit concurrently.
-    Decisions are deleted in the background, so a client that closes right after a transaction may leave a key
-    of a few dozen bytes under ``coterie/transaction/``.
+    If this process dies, the databases keep the prepared changes and their locks until some process calls `recover`,
+    so call it regularly. :doc:`/transactions` covers each driver, the errors and the cost.
 
     Examples
     --------
@@ -198,7 +174,7 @@ def transaction(client: Client, *connections: Any, timeout: float = 30.0) -> Dat
     return DatabaseTransaction(client, connections, timeout)
 
 
-async def recover(client: Client, *connections: Any, timeout: float = 60.0) -> list[RecoveredPart]:
+async def recover(client: BaseClient, *connections: object, timeout: float = 60.0) -> list[RecoveredPart]:
     """Commit or roll back the transactions that dead processes have left prepared, as the cluster decided.
 
     Any process can call this function at any time, even while the cluster's store is full. Concurrent calls
@@ -225,32 +201,32 @@ async def recover(client: Client, *connections: Any, timeout: float = 60.0) -> l
     ...     for part in await coterie.aio.recover(client, stock, sales):
     ...         print(part.transaction, part.outcome)
     """
-    parts, outcomes = _parts_of(client, connections), []
+    parts, context, outcomes = _parts_of(client, connections), context_of(client), []
 
     async def end_all() -> None:
         for number, part in enumerate(parts):
             try:
                 await part.open()
                 for name, xid in await part.prepared():
-                    outcomes.append(RecoveredPart(name, number, await _end(client, part, name, xid)))
+                    outcomes.append(RecoveredPart(name, number, await _end(context, part, name, xid)))
             finally:
                 await part.finish()
 
     is_locked = False
     try:
         # One process at a time: then a part that has vanished was ended by somebody else.
-        async with client.lock("coterie/recovery", timeout=timeout):
+        async with context.lock("coterie/recovery", timeout):
             is_locked = True
             await end_all()
     except QuotaError:
         if is_locked:
             raise
-        # A full store grants no lock, but the databases must not keep theirs until it has room.
+        # A full store grants no lock, but the databases must not keep their own locks until it has room.
         await end_all()
     return outcomes
 
 
-def _parts_of(client: Client, connections: tuple[Any, ...]) -> list[Part]:
+def _parts_of(client: BaseClient, connections: tuple[object, ...]) -> list[Part]:
     if not isinstance(getattr(client, "kv", None), KeyValue):
         raise refused("client", client, "a client that coterie.aio.connect has returned")
     if not connections or len({*map(id, connections)}) < len(connections):
@@ -258,19 +234,19 @@ def _parts_of(client: Client, connections: tuple[Any, ...]) -> list[Part]:
     return [part_of(connection) for connection in connections]
 
 
-async def _end(client: Client, part: Part, name: str, xid: Any) -> Any:
+async def _end(context: Context, part: Part, name: str, xid: Xid) -> PartOutcome:
     """End a prepared part as it was decided, and return the outcome."""
     cluster, coordinator, _ = name.split(".")
-    if cluster != await _cluster_of(client):
+    if cluster != await _cluster_of(context):
         return "of another cluster"
     key = _HOME + name
-    decision = await client.kv.get(key)
+    decision = await context.kv.get(key)
     # With these two decisions, the coordinator has given the part up. Otherwise it may still be at work.
     if decision not in (_LEFT, _ROLL_BACK):
-        if not await _is_free(client, coordinator):
+        if not await _is_free(context, coordinator):
             return "in progress"
         # Read again: the coordinator may have decided after the first read, just before it died.
-        decision = await client.kv.get(key)
+        decision = await context.kv.get(key)
     is_committed = decision in (_COMMIT, _LEFT)
 
     async def is_listed() -> bool:
@@ -291,17 +267,17 @@ async def _end(client: Client, part: Part, name: str, xid: Any) -> Any:
     return "committed" if is_committed else "rolled back"
 
 
-async def _is_free(client: Client, coordinator: str) -> bool:
+async def _is_free(context: Context, coordinator: str) -> bool:
     """Return whether nobody holds a coordinator's lock. Then its former holder cannot decide anymore."""
-    lock = _lock_of(client, coordinator)
+    lock = _lock_of(context, coordinator)
     try:
         if not await lock.acquire(blocking=False):
             return False
     except QuotaError:
-        if not client._url.startswith(("coterie", "memory")):
+        if not context.capabilities.has_members:
             raise
         # Members keep the holder and the waiters of a lock in these keys.
-        return not await client.kv.count(f"\0queue/lock/coterie/coordinator/{coordinator}\0")
+        return not await context.kv.count(f"\0queue/lock/coterie/coordinator/{coordinator}\0")
     await lock.release()
     return True
 
@@ -328,11 +304,11 @@ class DatabaseTransaction:
     coterie.exceptions.ConfigError: 'no connection' has no two-phase methods (PEP 249: tpc_begin and others)
     """
 
-    def __init__(self, client: Client, connections: tuple[Any, ...], timeout: float) -> None:
+    def __init__(self, client: BaseClient, connections: tuple[object, ...], timeout: float) -> None:
         self._parts = _parts_of(client, connections)
         self._client, self._timeout = client, seconds("timeout", timeout)
         self.name = ""
-        self._request_timeout = min(self._timeout, client._timeout)
+        self._request_timeout = min(self._timeout, context_of(client).timeout)
         self._grace = Grace()
         self._may_be_prepared = [False] * len(connections)
 
@@ -397,7 +373,7 @@ class DatabaseTransaction:
         except (RequestError, UnavailableError) as failure:  # nothing was stored
             await self._roll_back(failure)
             raise
-        except BaseException as unknown:  # noqa: BLE001 - raised when all have done what was decided
+        except BaseException as unknown:  # noqa: BLE001 - raised after all databases have carried out the decision
             self._grace.notice(unknown)
             # The decision may be stored or not. A rollback now could contradict what `recover` does later.
             is_decided = await self._settle(end)
@@ -455,7 +431,7 @@ class DatabaseTransaction:
         return result.succeeded
 
     async def _settle(self, end: float) -> bool:
-        """Find out whether a decision was stored that may still be on its way. It fails if another one is there."""
+        """Find out whether a decision was stored that may still be on its way. If it was not, store the opposite one."""
         kv, key, grace, cause = self._client.kv, _HOME + self.name, self._grace, None
 
         def left() -> float:
@@ -540,12 +516,12 @@ class DatabaseTransaction:
         if raised is not cause:
             raise raised
 
-    async def _together(self, calls: Sequence[Callable[[], Any]]) -> list[BaseException | None]:
+    async def _together(self, calls: Sequence[Callable[[], Awaitable[object]]]) -> list[BaseException | None]:
         """Make calls concurrently, and return the exception of each call, or None."""
         return await self._coordinator.helpers.together(calls, self._grace)
 
     async def _hand_over(self, decision: bytes) -> None:
-        """Let `recover` end the parts that are left, although this process lives."""
+        """Let `recover` end the parts that are left, although this process is still running."""
         timeout = min(self._grace.left() or self._request_timeout, self._request_timeout)
         try:
             await self._client.kv.put(_HOME + self.name, decision, timeout=timeout)
@@ -556,9 +532,9 @@ class DatabaseTransaction:
 
     async def _release(self) -> None:
         """Give up the coordinator's lock, so that `recover` treats its parts as those of a dead process."""
-        lock = self._coordinator.lock
-        lock._request_seconds = LAST_STEP  # after that, the client keeps trying in the background
         try:
-            await lock.release()
+            await self._coordinator.lock.release_within(
+                LAST_STEP
+            )  # the client keeps trying in the background
         except BaseException as error:  # noqa: BLE001 - the caller raises an interruption
             self._grace.notice(error)

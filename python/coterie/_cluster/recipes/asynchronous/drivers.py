@@ -9,7 +9,16 @@ from importlib import import_module
 from typing import Any, Literal
 
 from coterie._cluster.client.tasks import OPERATORS_WAIT
-from coterie._cluster.recipes.databases import FAILED, IDLE, other_kind, status_of, watch_part
+from coterie._cluster.recipes.databases import (
+    FAILED,
+    IDLE,
+    Xid,
+    name_in,
+    other_kind,
+    packages_of,
+    status_of,
+    watch_part,
+)
 from coterie.exceptions import ConfigError, RequestError
 
 # Marks our transactions among those of other programs.
@@ -23,16 +32,11 @@ _UNKNOWN_ID, _ROLLED_BACK = 1397, 1402
 
 def part_of(connection: Any) -> Part:
     """Return the part for a connection of a driver, or for a connection or session of SQLAlchemy."""
-    if "sqlalchemy" not in _packages_of(connection):
+    if "sqlalchemy" not in packages_of(connection):
         return Part(connection)
     if hasattr(connection, "driver_connection"):  # from `Engine.raw_connection`
         return Part(connection.driver_connection)
     return _SqlalchemyPart(connection() if hasattr(connection, "session_factory") else connection)
-
-
-def _packages_of(connection: Any) -> set[str]:
-    # Not `type`: the proxies of tracing libraries forward `__class__`.
-    return {kind.__module__.partition(".")[0] for kind in connection.__class__.__mro__}
 
 
 class Part:
@@ -42,13 +46,13 @@ class Part:
     #: Tells whether a statement has ended the part.
     has_ended: Callable[[], bool] = bool
 
-    def __init__(self, driver: Any) -> None:
+    def __init__(self, driver: object) -> None:
         self._use(driver)
 
     def _use(self, driver: Any) -> None:
         if not all(callable(getattr(driver, method, None)) for method in _METHODS):
             raise ConfigError(f"{driver!r} has no two-phase methods (PEP 249: tpc_begin and others)")
-        if "pg8000" in (packages := _packages_of(driver)):
+        if "pg8000" in (packages := packages_of(driver)):
             raise ConfigError(
                 "pg8000 cannot be used: it reports success without committing a prepared transaction; use psycopg or psycopg2"
             )
@@ -95,13 +99,13 @@ class Part:
             await self.driver.tpc_rollback()
             self.state = "rolled back"
             if self._is_mariadb:
-                # Its release 1.1 believes that the part is still there, and refuses every later `commit`.
+                # Release 1.1 of this driver would still consider the part open, and refuse every later `commit`.
                 self.driver.tpc_state = 0
 
     async def confirm(self, name: str) -> None:
         """Raise an exception if an untested driver has left a part of a transaction prepared."""
         # By the name alone: a driver that ignores the format, as pg8000 does, lists another one.
-        if not self.is_tested and any(name == _name_in(xid) for xid in await self.driver.tpc_recover()):
+        if not self.is_tested and any(name == name_in(xid) for xid in await self.driver.tpc_recover()):
             raise RequestError("the driver has reported success, but tpc_recover still lists the transaction")
 
     async def close(self) -> None:
@@ -109,12 +113,12 @@ class Part:
         with contextlib.suppress(Exception):
             await self.driver.close()
 
-    async def prepared(self) -> list[tuple[str, Any]]:
+    async def prepared(self) -> list[tuple[str, Xid]]:
         """Return the transaction's name and the id of each prepared part of ours that this connection can end."""
         xids = [xid for xid in await self.driver.tpc_recover() if xid[0] == _FORMAT]
-        return [(_name_in(xid), xid) for xid in xids if await self._is_here(xid)]
+        return [(name_in(xid), xid) for xid in xids if await self._is_here(xid)]
 
-    async def _is_here(self, xid: Any) -> bool:
+    async def _is_here(self, xid: Xid) -> bool:
         """PostgreSQL lists the parts of all databases of a server, but ends only those of the connection's."""
         if (status := status_of(self.driver)) is None or not hasattr(xid, "database"):
             return True
@@ -127,7 +131,7 @@ class Part:
             await self.driver.rollback()
         return count > 0
 
-    async def end(self, xid: Any, *, commit: bool) -> bool:
+    async def end(self, xid: Xid, *, commit: bool) -> bool:
         """End a part that `prepared` has returned; return False if another connection still owns it."""
         if not self._is_mariadb:
             await (self.driver.tpc_commit if commit else self.driver.tpc_rollback)(xid)
@@ -153,12 +157,6 @@ class Part:
         return True
 
 
-def _name_in(xid: Any) -> str:
-    """Return the name of the transaction in an id, or in a row of XA RECOVER: format, two lengths, both names."""
-    name = xid[3][: xid[1]] if len(xid) == 4 else xid[1]
-    return name if isinstance(name, str) else name.decode(errors="replace")
-
-
 class _SqlalchemyPart(Part):
     """A connection or session of SQLAlchemy. It sees an ordinary transaction, while its driver has a two-phase one."""
 
@@ -168,11 +166,11 @@ class _SqlalchemyPart(Part):
         if hasattr(wrapper, "run_sync") is OPERATORS_WAIT:
             raise ConfigError(other_kind(wrapper))
         self._wrapper, self._is_session = wrapper, hasattr(wrapper, "flush")
-        self._listeners: list[tuple[Any, str, Callable[..., None]]] = []
+        self._listeners: list[tuple[object, str, Callable[..., None]]] = []
         # Whether the program has begun the wrapper's transaction. Then it stays, unless the part is begun in it.
         self._was_begun = wrapper.in_transaction()
 
-    async def _run(self, function: Callable[[Any], Any]) -> None:
+    async def _run(self, function: Callable[[Any], object]) -> None:
         """Call a function with the wrapper, or with the plain object behind one for event loops."""
         if hasattr(self._wrapper, "run_sync"):
             await self._wrapper.run_sync(function)
@@ -205,11 +203,11 @@ class _SqlalchemyPart(Part):
         # From now on the driver's connection is left alone: a session gives it back to its pool.
         self.state, self.has_ended = "rolled back", bool
 
-    def _refuse_commit(self, connection: Any) -> None:
+    def _refuse_commit(self, connection: object) -> None:
         self._give_up(connection)
         raise RequestError("commit() was called in the block, so everything is rolled back; remove the call")
 
-    def _refuse_other(self, _session: Any, _transaction: Any, connection: Any) -> None:
+    def _refuse_other(self, _session: object, _transaction: object, connection: object) -> None:
         if connection is not self._connection:
             raise RequestError(
                 "a session can use only one connection in the block: pass a session for each database, and do not continue after a rollback"
@@ -218,7 +216,7 @@ class _SqlalchemyPart(Part):
     async def flush(self) -> None:
         if self._is_session and self._plain.in_transaction() and not (self.has_failed() or self.has_ended()):
             # What `commit` does first: its hooks and the flush. The public `prepare` would choose its own ids.
-            await self._run(lambda session: session.get_transaction()._prepare_impl())
+            await self._run(lambda session: session.get_transaction()._prepare_impl())  # noqa: SLF001 - see above
 
     async def finish(self) -> None:
         while self._listeners:

@@ -1,354 +1,211 @@
-"""Local copies of keys that stay current."""
+"""Keeps local copies of keys current. The module `copies` has the parts that do not wait."""
 
 from __future__ import annotations
 
 import contextlib
-import os
 import time
 import weakref
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple, NoReturn, Self
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple, Self, TypeVarTuple
 
 from coterie._base.exports import public
-from coterie._base.interrupts import Uninterrupted
 from coterie._cluster.client.arguments import request_timeout, whole_number
+from coterie._cluster.client.asynchronous.contexts import BaseClient, Context, context_of
 from coterie._cluster.client.asynchronous.keyvalue import KeyValue
-from coterie._cluster.client.asynchronous.watches import Watch
 from coterie._cluster.client.connections import Connection
+from coterie._cluster.client.cores import OUTAGES, STEPS_MAX
 from coterie._cluster.client.holds import shown
-from coterie._cluster.client.tasks import ClientCore, Condition, run_beside, sleep
-from coterie._cluster.client.values import Entries, Event, Key, events_of
+from coterie._cluster.client.loops import Core, WatchCore
+from coterie._cluster.client.tasks import Condition, sleep, spawn
+from coterie._cluster.client.values import RawEvent
+from coterie._cluster.recipes import copies
+from coterie._cluster.recipes.copies import LocalCopy, MirrorMapping, ReplaceableWatch, View, all_copies
 from coterie.exceptions import (
     AuthError,
     CompactedError,
     CoterieError,
-    InternalError,
-    OverloadedError,
     StoppedError,
     UnavailableError,
-    UnknownOutcomeError,
 )
 
 # Seconds after which a wait for a revision checks whether that revision changed only other keys.
 _SOON = 0.02
 # Seconds between two attempts to reread the keys in an outage.
 _RETRY_INTERVAL = 0.1
-# Seconds for which a queue or a counter stays open after its last use, although nothing refers to it.
-_LINGER = 2.0
 # Seconds that a closing client waits for its copies to store their pending state, unless they make progress.
 _FLUSH_TIMEOUT = 2.0
 
-_followers: weakref.WeakValueDictionary[int, Follower] = weakref.WeakValueDictionary()
-# By id: the objects to reset in a forked child, each with its reset function.
-_renewals: dict[int, tuple[weakref.ref[Any], Callable[[Any], None]]] = {}
+_Ts = TypeVarTuple("_Ts")
 
 
 class Source(NamedTuple):
     """How another process opens a queue, a shared object or a counter."""
 
-    client: Any
+    client: BaseClient
     #: Takes the client, and calls its method.
-    opener: Callable[[Any], Any]
+    opener: Callable[[BaseClient], Any]
     #: The same in all pickles of one shared object.
     token: bytes = b""
 
-    def is_portable(self) -> bool:
-        """Return whether the client can be used in another process."""
-        return isinstance(self.client._core, Connection)
+    def if_portable(self) -> Source | None:
+        """Return this source; None if its client cannot be used in another process."""
+        return self if isinstance(context_of(self.client).core, Connection) else None
 
 
-def at_fork(target: object, renew: Callable[[Any], None]) -> None:
-    """Call a function with an object in each forked child, as long as the object lives."""
-    key, forget = id(target), _renewals.pop
-    _renewals[key] = weakref.ref(target, lambda _: forget(key, None)), renew
-
-
-async def persist(request: Callable[..., Any], *arguments: Any) -> None:
+async def persist(request: Callable[[*_Ts], Awaitable[None]], *arguments: *_Ts) -> None:
     """Retry a request until the cluster answers it, or the client is closed."""
     while True:
         try:
             await request(*arguments)
-        except (OverloadedError, UnavailableError, UnknownOutcomeError):
+        except OUTAGES:
             await sleep(_RETRY_INTERVAL)
         else:
             return
 
 
-class Uncopied:
-    """The base class of objects that cannot be copied or pickled, because they belong to their client."""
+async def delete_each(kv: KeyValue, keys: list[bytes]) -> None:
+    """Delete keys in as few transactions as possible."""
+    for at in range(0, len(keys), STEPS_MAX):
+        transaction = kv.transaction()
+        for key in keys[at : at + STEPS_MAX]:
+            transaction.delete(key)
+        await transaction.commit()
 
-    def __reduce_ex__(self, _protocol: object) -> Any:
-        raise TypeError(
-            f"a {type(self).__name__} belongs to its client, so it cannot be copied or pickled; in another process, connect again"
-        )
 
+class Follower(LocalCopy):
+    """Follows the changes of all keys with a prefix, in the background."""
 
-class Follower(Uncopied):
-    """Follows the changes of all keys with a prefix, in the background. The base class of local copies."""
+    core: Core
+    changed: Condition
+    watch: ReplaceableWatch[WatchCore] | None
 
-    # Whether programs ask the client for this copy at each use, instead of keeping it.
-    _lingers = False
-    _is_forked = False
-    # Whether it was open when this process was forked.
-    _was_open = True
-    _source: Source | None = None
-
-    def __init__(self, core: ClientCore, kv: KeyValue, prefix: bytes, timeout: float) -> None:
-        self._core, self._kv, self._prefix, self._timeout = core, kv, prefix, timeout
-        self._changed = Condition()
-        self._revision = 0
-        self._failure: CoterieError | None = None
-        self._watch: Watch | None = None
-        # The reader of the events holds this list, and so keeps the follower alive while it is in there.
-        self._kept: list[Follower] = []
-        self._kept_until = 0.0
-
-    def _make_portable(self, source: Source, initialize: Callable[[Any], None]) -> None:
-        """Let this object be pickled, and let `initialize` reset it in a forked child."""
-
-        def renew(follower: Follower) -> None:
-            if follower._was_open if follower._is_forked else follower._failure is None:
-                vars(follower).clear()
-                initialize(follower)
-                follower._source = source
-
-        if source.is_portable():
-            self._source = source
-            at_fork(self, renew)
-
-    def __reduce_ex__(self, protocol: object) -> Any:
-        if self._source is None:
-            return super().__reduce_ex__(protocol)
-        return self._source.opener, (self._source.client,)
-
-    def _install(self, entries: Entries) -> None:
-        """Replace the copy with these entries, which are complete as of their revision."""
-
-    def _apply(self, events: list[Event]) -> None:
-        """Apply events, which are in order."""
+    def __init__(self, context: Context, prefix: bytes, view: View | None = None) -> None:
+        super().__init__(context.core, prefix, Condition(), view or View())
+        self.kv, self.timeout = context.kv, context.timeout
 
     async def _read(self) -> None:
-        """Read all keys, and install them unless the copy is already that recent."""
-        entries = await self._kv.range(self._prefix)
-        with self._changed:
-            if entries.revision > self._revision:
-                self._install(entries)
-                self._revision = entries.revision
-                self._notify()
+        """Read all keys, and install them."""
+        self._take_entries(await self.kv.range(self.prefix))
 
-    def _notify(self) -> None:
-        """Wake the tasks that wait for a change of the copy."""
-        self._changed.notify_all()
-
-    def _keep(self) -> None:
-        """Stay open for a moment, even if nothing refers to this copy."""
-        if self._failure is None and self._watch is not None:
-            self._kept[:], self._kept_until = [self], time.monotonic() + _LINGER
-
-    def _close(self, name: str) -> None:
-        """Stop following permanently."""
-        self._fail(StoppedError(f"{name} is closed; open it again"))
-        if self._watch is not None:
-            self._watch.close()
-
-    def _is_dirty(self) -> bool:
-        """Return whether `_flush` has something to do."""
-        return False
-
-    async def _flush(self) -> None:
+    async def flush(self) -> None:
         """Store state that exists only in this process, because its client is about to close."""
 
-    def _is_progressing(self) -> bool:
-        """Return whether `_flush` is worth waiting for, although it takes long."""
-        return False
+    async def wait_until(self, holds: Callable[[], bool], timeout: float) -> bool:
+        """Wait until `holds()` or the copy stops; return False after `timeout`. The caller must hold `changed`."""
+        return await self.changed.wait_for(lambda: holds() or self.failure is not None, timeout)
 
-    def _report_unflushed(self) -> None:
-        """Warn if the client closes although `_flush` has not stored everything."""
-
-    async def _until(self, holds: Callable[[], bool], timeout: float) -> bool:
-        """Wait until something holds or this copy stops, and return False after `timeout`. It needs `_changed`."""
-        return await self._changed.wait_for(lambda: holds() or self._failure is not None, timeout)
-
-    async def _follow(self) -> Self:
+    async def follow(self) -> Self:
         """Read all keys, and start following their changes."""
         await self._read()
         # From the revision after the read, so that no change is missed or applied twice.
-        watch = self._watch = Watch(self._core.watch(self._prefix, True, self._revision + 1, False))
+        watch = self.watch = ReplaceableWatch(self.core.watch(self.prefix, True, self.revision + 1, False))
         # With a weak reference, so that a copy that nobody uses is collected, which closes its watch.
-        run_beside(_apply_events, weakref.ref(self), watch, self._kept, self._lingers, end=watch.close)
+        spawn(_apply_events, weakref.ref(self), watch, self.kept, self.lingers, end=watch.close)
         weakref.finalize(self, watch.close).atexit = False
-        _followers[id(self)] = self
+        self._register()
         return self
 
-    async def _follow_again(self) -> None:
+    async def follow_again(self) -> None:
         """Start over, because the history that the watch needs was discarded. Retry during an outage."""
-        while self._failure is None:
+        while self.failure is None:
             try:
-                await self._follow()
+                await self.follow()
             except UnavailableError:
                 await sleep(_RETRY_INTERVAL)
                 continue
             except CoterieError as error:
-                self._fail(error)
+                self.fail(error)
             return
 
-    async def _goes_on(self, batch: list[Any] | None, failure: CoterieError | None) -> bool:
-        """Take the next batch of the watch's core, or its error, and return whether to wait for more events."""
+    async def handle(self, batch: list[RawEvent] | None, failure: CoterieError | None) -> bool:
+        """Handle the watch's next batch or its error, and return whether to wait for more events."""
         if batch:
             self._take_batch(batch)
         elif isinstance(failure, UnavailableError):
             await sleep(_RETRY_INTERVAL)
         elif isinstance(failure, CompactedError):
             # This starts another reader with a new watch, so the present one ends.
-            await self._follow_again()
+            await self.follow_again()
             return False
-        elif failure is None and not self._core.is_closed():
+        elif failure is None and not self.core.is_closed():
             # The watch was closed, because the program is exiting, so waiting callers need no error.
             return False
         else:
-            self._fail(failure or StoppedError("the client is closed"))
-        return self._failure is None
+            self.fail(failure or StoppedError("the client is closed"))
+        return self.failure is None
 
-    def _take_batch(self, batch: list[Any]) -> None:
-        self._take_events(events_of(batch))
-
-    def _take_events(self, events: list[Event]) -> None:
-        """Apply events. If that fails, this copy is permanently out of date."""
-        # Ctrl-C in the middle would leave events applied that `_revision` does not count.
-        with self._changed, Uninterrupted():
-            # A read may have brought the copy beyond some of these events.
-            events = [event for event in events if event.revision > self._revision]
-            if not events:
-                return
-            try:
-                self._apply(events)
-            except CoterieError as error:
-                self._fail(error)
-            except BaseException as error:  # noqa: BLE001 - the next use of the copy raises it
-                self._fail(InternalError(f"a local copy cannot follow the cluster: {error!r}"))
-            else:
-                self._revision = events[-1].revision
-                self._notify()
-
-    def _fail(self, failure: CoterieError) -> None:
-        with self._changed:
-            self._failure = failure
-            self._kept.clear()
-            self._changed.notify_all()
-
-    def _check(self) -> None:
-        if self._failure is not None:
-            # The same exception is raised at each use, and its traceback would grow each time.
-            raise self._failure.with_traceback(None)
-
-    async def _wait(self, revision: int, timeout: float | None) -> None:
+    async def wait(self, revision: int, timeout: float | None = None) -> None:
         """Wait until the copy contains all changes up to a revision."""
-        wait = request_timeout(timeout, self._timeout)
-
-        with self._changed:
-            is_there = await self._until(lambda: self._revision >= revision, min(wait, _SOON))
-        if not is_there:
+        wait = request_timeout(timeout, self.timeout)
+        with self.changed:
+            has_reached = await self.wait_until(lambda: self.revision >= revision, min(wait, _SOON))
+        if not has_reached:
             # A revision that changed only other keys produces no event.
             await self._read()
-            with self._changed:
-                is_there = await self._until(lambda: self._revision >= revision, wait)
-        self._check()
-        if not is_there:
+            with self.changed:
+                has_reached = await self.wait_until(lambda: self.revision >= revision, wait)
+        self.check()
+        if not has_reached:
             raise UnavailableError(
-                f"the copy is still at revision {self._revision} after {wait:g} seconds, and has not reached revision {revision}"
+                f"the copy is still at revision {self.revision} after {wait:g} seconds, and has not reached revision {revision}"
             )
 
 
 async def _apply_events(
-    follower_of: Callable[[], Follower | None], watch: Watch, kept: list[Follower], lingers: bool
+    follower_of: Callable[[], Follower | None],
+    watch: ReplaceableWatch[WatchCore],
+    kept: list[LocalCopy],
+    lingers: bool,
 ) -> None:
     """Apply the events of a watch until it ends. Only `kept` keeps the follower alive while it waits."""
     goes_on = True
     while goes_on:
         failure: CoterieError | None = None
-        if any(each._kept_until < time.monotonic() for each in kept):
+        if any(each.kept_until < time.monotonic() for each in kept):
             kept.clear()
         try:
-            # Unlike `next_batch`, this tells a timeout from the end of the watch.
-            if (batch := await watch._core.next(_LINGER if lingers else None)) == []:
+            if (batch := await watch.core.next(copies.LINGER if lingers else None)) == []:
                 continue
         except CoterieError as error:
             batch, failure = None, error
         follower = follower_of()
-        goes_on = follower is not None and await follower._goes_on(batch, failure)
+        goes_on = follower is not None and await follower.handle(batch, failure)
         # Otherwise this variable would keep the follower alive during the next wait.
         del follower
     watch.close()
 
 
-async def flush(core: ClientCore) -> None:
+async def flush_all(core: Core) -> None:
     """Let a client's copies store their pending state. An unresponsive cluster causes only a short delay."""
 
     async def flush_one(follower: Follower) -> None:
         try:
             with contextlib.suppress(AuthError):  # a user who may only read has nothing of its own to store
-                await follower._flush()
+                await follower.flush()
             flushed.add(id(follower))
         finally:
             with ended:
                 pending.pop(id(follower))
                 ended.notify_all()
 
-    dirty = [
-        each for each in _all_followers() if each._core is core and not each._is_forked and each._is_dirty()
-    ]
+    own = [each for each in all_copies() if isinstance(each, Follower) and each.core is core]
+    dirty = [each for each in own if not each.is_forked and each.is_dirty()]
     pending, flushed = {id(each): each for each in dirty}, set[int]()
     ended, timeout = Condition(), _FLUSH_TIMEOUT
     with contextlib.suppress(RuntimeError), ended:  # the program ends
         for follower in dirty:
-            run_beside(flush_one, follower)
+            spawn(flush_one, follower)
         while not await ended.wait_for(lambda: not pending, timeout):
-            if not any(each._is_progressing() for each in pending.values()):
+            if not any(each.is_progressing() for each in pending.values()):
                 break
             timeout = _RETRY_INTERVAL
     for follower in dirty:
         if id(follower) not in flushed:
-            follower._report_unflushed()
-
-
-def _all_followers() -> list[Follower]:
-    # From a copy of the references, because other threads may add some.
-    return [follower for reference in _followers.valuerefs() if (follower := reference()) is not None]
-
-
-def renew_copies(client: Any) -> None:
-    """Reset a client and its open objects, as in a forked child, because their event loop is finishing."""
-    for follower in _all_followers():
-        if follower._core is client._core:
-            # Also if a task has closed it: the next task would get an open one from a pickle of its own.
-            follower._was_open = follower._is_forked = True
-            follower._fail(StoppedError("this object belongs to an event loop that has ended; open it again"))
-    for reference, renew in [*_renewals.values()]:
-        source = getattr(target := reference(), "_source", None)
-        if target is client or (source is not None and source.client is client):
-            renew(target)
-
-
-def _leave_parent() -> None:
-    """Stop all copies in a forked child, where nothing keeps them current. Then reset the objects that can continue."""
-    for follower in _all_followers():
-        follower._was_open = follower._failure is None
-        # The old condition may have been locked at the moment of the fork, and nothing would ever unlock it.
-        follower._changed, follower._is_forked = Condition(), True
-        follower._fail(
-            StoppedError("this object belongs to the process that this one was forked from; connect again")
-        )
-    for reference, renew in [*_renewals.values()]:
-        if (target := reference()) is not None:
-            renew(target)
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_leave_parent)
+            follower.report_unflushed()
 
 
 @public("coterie.aio")
-class Mirror(Follower, Mapping[Any, bytes]):
+class Mirror(MirrorMapping):
     """A read-only local copy of all keys that have a given prefix. Created by `coterie.aio.Client.mirror`.
 
     Reads do not contact the cluster, and are about as fast as those of a dict. The copy follows the cluster
@@ -373,17 +230,7 @@ class Mirror(Follower, Mapping[Any, bytes]):
     b'3' ['milk', 'tea']
     """
 
-    __hash__ = object.__hash__  # for weak references; a mapping has none
-
-    def __init__(self, core: ClientCore, kv: KeyValue, prefix: Key, timeout: float) -> None:
-        super().__init__(core, kv, prefix.encode() if isinstance(prefix, str) else prefix, timeout)
-        self._is_text = isinstance(prefix, str)
-        self._entries: dict[Any, bytes] = {}
-
-    @property
-    def revision(self) -> int:
-        """The revision of the store up to which this copy contains all changes."""
-        return self._revision
+    _follower: Follower
 
     async def wait(self, revision: int, *, timeout: float | None = None) -> None:
         """Wait until this copy contains all changes up to `revision`, such as the result of `kv.put`.
@@ -393,85 +240,14 @@ class Mirror(Follower, Mapping[Any, bytes]):
         UnavailableError
             If the changes did not arrive within `timeout` seconds. The default is the client's timeout.
         """
-        await self._wait(whole_number("revision", revision), timeout)
+        await self._follower.wait(whole_number("revision", revision), timeout)
 
     async def close(self) -> None:
         """Stop following the store. Reads then raise `StoppedError`."""
-        self._close(f"the mirror of {shown(self._prefix)}")
+        self._follower.stop(f"the mirror of {shown(self._view.prefix)}")
 
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
-
-    def copy(self) -> dict[Any, bytes]:
-        """Return all keys and values as a dict, as of one revision."""
-        with self._changed:
-            return dict(self._present())
-
-    __copy__ = copy
-
-    def __deepcopy__(self, _memo: object) -> dict[Any, bytes]:
-        return self.copy()
-
-    def _name(self, key: bytes) -> Any:
-        name = key[len(self._prefix) :]
-        return name.decode(errors="surrogateescape") if self._is_text else name
-
-    def _install(self, entries: Entries) -> None:
-        self._entries = {self._name(entry.key): entry.value for entry in entries}
-
-    def _apply(self, events: list[Event]) -> None:
-        for event in events:
-            if event.value is None:
-                self._entries.pop(self._name(event.key), None)
-            else:
-                self._entries[self._name(event.key)] = event.value
-
-    def _fail(self, failure: CoterieError) -> None:
-        super()._fail(failure)
-        self._entries = _Unreadable(self._check)
-
-    def _present(self) -> dict[Any, bytes]:
-        self._check()
-        return self._entries
-
-    def __getitem__(self, key: Key) -> bytes:
-        return self._entries[key]  # without a check, because `_Unreadable` makes it
-
-    def __contains__(self, key: object) -> bool:
-        return key in self._present()
-
-    def __len__(self) -> int:
-        return len(self._present())
-
-    def __iter__(self) -> Iterator[Any]:
-        # Over a copy, because the keys change in the background.
-        return iter(self.copy())
-
-    def items(self) -> Any:
-        """Return all keys with their values, as of one revision."""
-        return self.copy().items()
-
-    def values(self) -> Any:
-        """Return all values, as of one revision."""
-        return self.copy().values()
-
-    def __repr__(self) -> str:
-        state = (
-            f"{len(self._entries)} keys at revision {self._revision}" if self._failure is None else "stopped"
-        )
-        return f"<{type(self).__name__} of {shown(self._prefix)}: {state}>"
-
-
-class _Unreadable(dict[Any, bytes]):
-    """Replaces the entries when they are no longer current: looking up a key raises the reason."""
-
-    def __init__(self, check: Callable[[], None]) -> None:
-        super().__init__()
-        self._check = check
-
-    def __missing__(self, _key: Any) -> NoReturn:
-        self._check()
-        raise KeyError(_key)

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import contextlib
+import weakref
 from collections.abc import Callable
-from typing import Any, Self, cast
+from typing import Self, cast
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import refused
-from coterie._cluster.client.asynchronous.keyvalue import KeyValue
-from coterie._cluster.client.connections import keep
-from coterie._cluster.client.tasks import OPERATORS_WAIT, ClientCore
+from coterie._cluster.client.asynchronous.contexts import BaseClient, context_of
+from coterie._cluster.client.connections import keep, opening
+from coterie._cluster.client.tasks import OPERATORS_WAIT
 from coterie._cluster.recipes.asynchronous.calls import ObjectFollower
-from coterie._cluster.recipes.asynchronous.mirrors import Source, at_fork
-from coterie._cluster.recipes.proxies import Proxy, attach, call_method, class_for, detach, leave_parent
+from coterie._cluster.recipes.asynchronous.mirrors import Source
+from coterie._cluster.recipes.copies import at_fork
+from coterie._cluster.recipes.methods import Arguments, Keywords
+from coterie._cluster.recipes.proxies import Proxy, class_for
 from coterie._cluster.recipes.replicas import Replica
 from coterie.exceptions import AuthError, StoppedError
+
+# By unpickled client and token: the copies of unpickled shared objects, for the next job of a pool.
+_reopened: weakref.WeakKeyDictionary[BaseClient, dict[bytes, ObjectFollower]] = weakref.WeakKeyDictionary()
 
 
 @public("coterie.aio")
@@ -30,37 +36,8 @@ class SharedObject(Proxy):
     ``async with`` closes the object at the end of the block. So does `close()`, unless the object's class has
     its own attribute with that name.
 
-    Notes
-    -----
-    **Copies.** `copy.copy` and `copy.deepcopy` return a plain local dict, list or instance of your class,
-    even if the shared object is nested in another value. Changes to such a copy do not reach the cluster. To
-    share the object with another process, pickle it.
-
-    **Shared objects as arguments.** A shared object that you pass to a call stands for a copy of its current
-    contents. After ``menus["today"] = prices``, changes to ``prices`` do not affect ``menus``. The built-in
-    containers refuse to store a counter, and raise `ConfigError`. Store its name or its ``value`` instead.
-    Your own methods receive an object with the counter's current ``value``.
-
-    **Sets.** The order of a set differs between processes. The methods of built-in classes and their
-    subclasses handle that. ``pop()`` on a shared set scans all elements and removes the smallest. If the
-    elements have mixed types, or are not numbers, strings, bytes or tuples, it removes an element on which
-    all processes agree. ``extend``, ``update`` and similar methods take a set, a generator or a dict view in
-    the caller's order. Your own methods, and the ``key`` of ``sort``, must not depend on ``hash``, ``id`` or
-    the order of any set. Coterie cannot detect such a mistake until it next compares the copies.
-
-    **Unpickling errors.** A call is refused if its arguments cannot be unpickled. If a process lacks the
-    class of a value in a shared dict, only reading that entry fails in that process. With other objects, the
-    process raises `StoppedError` as long as the object contains the value. Other processes are not affected.
-
-    **Exceptions in other processes.** The caller's outcome is authoritative. If a call raises an exception
-    only in another process, that process loads the caller's next snapshot. After an `ImportError`,
-    `MemoryError`, `NameError`, `OSError` or `RecursionError`, it waits for that snapshot immediately. After
-    other exceptions, its copy can be wrong until the snapshot arrives.
-
-    **Snapshots.** Coterie stores the whole object and compares the copies after 256 calls, or less often for
-    a large object. It also does so when the stored calls exceed both 1 MB and twice the object's size. An
-    instance of your own class is additionally stored 0.1 seconds after a change, plus one second for each 250
-    kB of its size. The whole object may be larger than the 1.5 MB limit for one call.
+    `copy.copy` and `copy.deepcopy` return a plain local object. To share the object with another process, pickle it.
+    "Details of shared objects" in :doc:`/objects` covers sets, errors and snapshots.
 
     Examples
     --------
@@ -78,7 +55,15 @@ class SharedObject(Proxy):
     __slots__ = ("_source",)
     _follower: ObjectFollower
     _source: Source | None
-    _operators_wait = OPERATORS_WAIT
+
+    def __init__(self, follower: ObjectFollower | None, source: Source | None) -> None:
+        object.__setattr__(self, "_source", source)
+        if follower is None:
+            self._detach()
+        else:
+            self._attach(follower)
+        if source is not None:
+            at_fork(self, SharedObject._leave_parent, context_of(source.client).core)
 
     async def __aenter__(self) -> Self:
         if not self._is_attached:
@@ -87,87 +72,76 @@ class SharedObject(Proxy):
 
     async def __aexit__(self, *_: object) -> None:
         follower = self._follower
-        if follower._lingers:  # other callers of `counter` may use the same copy
-            follower._kept.clear()
+        if follower.lingers:  # other callers of `counter` may use the same copy
+            follower.kept.clear()
             return
         try:
-            if follower._is_dirty():
+            if follower.is_dirty():
                 with contextlib.suppress(AuthError):
-                    await follower._flush()
+                    await follower.flush()
         finally:
-            follower._close(repr(follower._replica.name))
+            follower.stop(repr(follower.replica.name))
 
     _close = __aexit__
 
-    def __reduce_ex__(self, protocol: Any) -> Any:
+    def __reduce_ex__(self, protocol: object) -> str | tuple[object, ...]:
         if self._source is None:
             return self._follower.__reduce_ex__(protocol)
         return _unpickled, (self._source, self._kind, self._reads_locally)
 
     async def _reopen(self) -> ObjectFollower:
-        """Give this object a copy that has all changes so far. Tasks with the same pickle share that copy."""
+        """Give this object a copy that has all changes so far. All objects from the same pickle share that copy."""
         client, opener, token = cast("Source", self._source)
-        follower: ObjectFollower | None = client._reopened.get(token)
+        follower = _reopened.setdefault(client, {}).get(token)
         if follower is not None:
             try:
                 await follower.update()
-            except StoppedError:  # an earlier task has closed it, or it was deleted
+            except (
+                StoppedError
+            ):  # it was closed or deleted, or belongs to the parent process or to an earlier event loop
                 follower = None
         if follower is None:
             opened: SharedObject = await opener(client)
             follower = opened._follower
             if token:  # the client keeps counters by itself
-                keep(client._reopened, token, follower)
-        # Another task may have been faster, and its next read must see what it has changed in its copy.
-        with client._reentrances_lock:
+                keep(_reopened[client], token, follower)
+        # Another caller may have attached a copy meanwhile, and must keep seeing its own changes in that copy.
+        with opening[0]:
             if not self._is_attached:
-                attach(self, follower)
+                self._attach(follower)
         return self._follower
 
-    async def _reopen_and_call(self, name: str, args: Any, named: dict[str, Any]) -> Any:
+    async def _reopen_and_call(self, name: str, args: Arguments, named: Keywords) -> object:
         await self._reopen()
-        return await call_method(self, name, *args, **named)
+        return await self._call(name, *args, **named)
 
 
-def portable(shared: SharedObject, source: Source) -> SharedObject:
-    """Let a shared object be pickled and used in a forked child, if its client can. Return it."""
-    if source.is_portable():
-        object.__setattr__(shared, "_source", source)
-        at_fork(shared, leave_parent)
-    return shared
+def _class_for(kind: type, *, reads_locally: bool) -> type[SharedObject]:
+    return class_for(SharedObject, kind, reads_locally=reads_locally, operators_wait=OPERATORS_WAIT)
 
 
 def _unpickled(source: Source, kind: type, reads_locally: bool) -> SharedObject:
     # No request yet: an error while a worker of `multiprocessing` unpickles its job would lose the job.
-    detach(shared := class_for(SharedObject, kind, reads_locally=reads_locally)())
-    return portable(shared, source)
+    return _class_for(kind, reads_locally=reads_locally)(None, source.if_portable())
 
 
-def shared_object(follower: ObjectFollower, *, reads_locally: bool = True) -> SharedObject:
+def shared_object(follower: ObjectFollower, source: Source, *, reads_locally: bool = True) -> SharedObject:
     """Return the public object for an open copy."""
-    shared: SharedObject = class_for(SharedObject, follower._replica.kind, reads_locally=reads_locally)()
-    object.__setattr__(shared, "_source", None)
-    attach(shared, follower)
-    return shared
+    return _class_for(follower.replica.kind, reads_locally=reads_locally)(follower, source.if_portable())
 
 
 async def open_object(
-    core: ClientCore,
-    kv: KeyValue,
-    replica: Callable[[], Replica],
-    timeout: float,
-    *,
-    linearizable: bool,
-    replay: bool,
+    source: Source, replica: Callable[[], Replica], *, linearizable: bool, replay: bool
 ) -> SharedObject:
     """Open a shared object; the first process that changes it creates it."""
+    context = context_of(source.client)
     for name, value in {"linearizable": linearizable, "replay": replay}.items():
         if not isinstance(value, bool):
             raise refused(name, value, "True or False")
     try:
-        follower = await ObjectFollower(core, kv, "object", replica(), timeout).open()
+        follower = await ObjectFollower(context, "object", replica()).open()
     except StoppedError:
         if not replay:
             raise
-        follower = await ObjectFollower(core, kv, "object", replica(), timeout).open(replay=True)
-    return shared_object(follower, reads_locally=not linearizable)
+        follower = await ObjectFollower(context, "object", replica()).open(replay=True)
+    return shared_object(follower, source, reads_locally=not linearizable)

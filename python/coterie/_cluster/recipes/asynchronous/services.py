@@ -10,28 +10,26 @@ import uuid
 import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import NamedTuple, Self
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import refused, text
-from coterie._cluster.client.asynchronous.keyvalue import KeyValue
-from coterie._cluster.client.asynchronous.leases import KeyLease, open_lease
+from coterie._cluster.client.asynchronous.contexts import Context
+from coterie._cluster.client.asynchronous.leases import RecipeLease, open_lease
 from coterie._cluster.client.connections import origin_of
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import home_of
-from coterie._cluster.client.tasks import OPERATORS_WAIT, ClientCore, Mutex, run_beside, sleep
-from coterie._cluster.client.values import Entries, Event
+from coterie._cluster.client.tasks import OPERATORS_WAIT, Mutex, sleep, spawn
+from coterie._cluster.client.values import Entries, Event, RawEvent
 from coterie._cluster.recipes.asynchronous.mirrors import Follower
-from coterie._cluster.recipes.rosters import Roster, log
+from coterie._cluster.recipes.copies import Uncopied
+from coterie._cluster.recipes.rosters import Balancer, Roster, log
 from coterie.exceptions import (
     AuthError,
     CoterieError,
     RequestError,
     StoppedError,
 )
-
-if TYPE_CHECKING:
-    from coterie.balance import Balancer
 
 # The maximum seconds between checks of this object's registrations. A check asks the cluster only after a problem.
 _CHECK_INTERVAL = 0.1
@@ -44,34 +42,18 @@ _RESUME_TIMEOUT = 1.0
 
 class _Registration(NamedTuple):
     key: bytes
-    lease: KeyLease
+    lease: RecipeLease
 
 
 @public("coterie.aio")
-class Service(Follower):
+class Service(Uncopied):
     """A collection of the addresses that offer a service, which stays up to date.
 
     Created by `coterie.aio.Client.service`. You can pass it as the `backends` of any balancer in
     `coterie.balance`, including ``Hashed(Maglev(service))``. The balancer then follows its changes. As a
     context manager, the service is closed at the end of the block.
 
-    Notes
-    -----
-    An outage can expire the leases of servers that are still running. They register again automatically, and
-    keep trying after any error. The logger ``coterie.client`` warns about failed attempts.
-
-    To keep those servers listed meanwhile, each `Service` watches for outages. It checks its connection ten
-    times a second. It also reads one key every second, or four times per `ttl` if that is more often. For
-    `ttl` seconds after an outage, an address whose key is deleted stays listed for two more seconds (at most
-    `ttl`), even if its server has died or unregistered. If an interruption falls between two checks, or
-    affects only the server, the address can still be missing until the server registers again.
-
-    If the list becomes empty, balancers keep the last addresses for two seconds (at most `ttl`), or until
-    another address appears. Only `unregister`, `delete` and `close` on this object empty its balancers
-    immediately.
-
-    If a `Service` with registered addresses loses its read permission, it raises `AuthError` until the
-    permission is restored, and then continues.
+    After an outage, running servers register again automatically. See "Services during an outage" in :doc:`/services`.
 
     Examples
     --------
@@ -88,23 +70,8 @@ class Service(Follower):
     ['10.0.0.5:80'] 10.0.0.5:80
     """
 
-    def __init__(
-        self, core: ClientCore, kv: KeyValue, name: str, ttl: float, timeout: float, registered: set[object]
-    ) -> None:
-        super().__init__(core, kv, home_of("service", name).encode(), timeout)
-        self._name, self._ttl = name, checked_ttl(ttl)
-        self._roster, self._is_observing = Roster(name, self._ttl), False
-        # The addresses that this object has registered, and its former keys that may still be in the store.
-        self._own: dict[str, _Registration] = {}
-        self._obsolete: list[_Registration] = []
-        # Held during each change of these two, with its requests.
-        self._turn = Mutex()
-        self._is_ending = False
-        # Why the addresses cannot be followed while this object waits for read permission.
-        self._refusal: CoterieError | None = None
-        # The client remembers the services in which it is registered, because they register again after an outage.
-        self._registered = registered
-        self._pid = os.getpid()
+    def __init__(self, follower: ServiceFollower) -> None:
+        self._follower, self._core = follower, follower.core
 
     async def register(self, address: str) -> None:
         """Add this process's address. The address is removed when the process exits or the client is closed.
@@ -112,14 +79,7 @@ class Service(Follower):
         If the registration expires during an outage, it is renewed automatically. If its key is deleted on
         purpose, as by `delete` or ``kv.clear()``, it is not renewed.
         """
-        if not text("address", address):
-            raise refused("address", address, "the address of this process")
-        self._check()  # also before the wait: a forked child may have inherited the mutex locked
-        async with self._turn:
-            self._check()
-            own = self._own.get(address)
-            if own is None or own.lease.lost.is_set() or await self._kv.get(own.key) is None:
-                await self._add(address)
+        await self._follower.register(address)
 
     async def unregister(self, address: str) -> None:
         """Remove an address that this object has registered.
@@ -127,22 +87,11 @@ class Service(Follower):
         If the cluster is unreachable, the call raises an error, and the address is removed when the cluster
         returns.
         """
-        if self._core.is_closed() or self._is_forked:
-            self._check()
-        async with self._turn:
-            if address not in self._own:
-                raise RequestError(f"{address!r} was not registered by this object")
-            await self._withdraw([address])
+        await self._follower.unregister(address)
 
     async def delete(self) -> None:
         """Remove the addresses of all processes. An address returns only when its process calls `register` again."""
-        self._check()
-        async with self._turn:
-            await self._kv.delete(prefix=self._prefix)
-            await self._withdraw([*self._own])
-            await self._read()
-            with self._changed:
-                self._roster.withdraw(self._roster.reprieved, time.monotonic())
+        await self._follower.delete()
 
     async def close(self) -> None:
         """Remove the addresses that this object has registered, and stop following the service.
@@ -150,14 +99,7 @@ class Service(Follower):
         Balancers keep their other backends. If the cluster is unreachable, the addresses are removed when it
         returns. It is safe to call this method twice.
         """
-        if self._core.is_closed() or self._is_forked:  # the addresses are those of the parent process
-            return
-        async with self._turn:
-            try:
-                with contextlib.suppress(CoterieError):  # `_maintain` keeps trying
-                    await self._withdraw([*self._own])
-            finally:
-                self._close(f"the service {self._name!r}")
+        await self._follower.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -165,17 +107,101 @@ class Service(Follower):
     async def __aexit__(self, *_: object) -> None:
         await self.close()
 
+    def feed(self, balancer: Balancer, taken: Iterable[object] | None = None) -> None:
+        """Keep a balancer's backends equal to the addresses. A balancer created from a service calls this method.
+
+        `taken` lists the balancer's backends that came from this service, by default all of them. Its other
+        backends are left alone.
+        """
+        with self._follower.changed:
+            self._follower.check()
+            self._follower.roster.feed(balancer, balancer.backends if taken is None else taken)
+
+    def _resume(self, *, waits: bool) -> None:
+        """Let the balancers follow the service again in a forked child. They call this at their first use."""
+        self._follower.resume(waits=waits)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._follower.addresses())
+
+    def __len__(self) -> int:
+        return len(self._follower.addresses())
+
+    def __contains__(self, address: object) -> bool:
+        return address in self._follower.addresses()
+
+    def __repr__(self) -> str:
+        addresses = ", ".join(self._follower.roster.listed) or "no addresses"
+        return f"<{type(self).__name__} {self._follower.name!r}: {addresses}>"
+
+
+class ServiceFollower(Follower):
+    """Follows the addresses of a `Service`, and keeps its own ones registered."""
+
+    def __init__(self, context: Context, name: str, ttl: float, registered: set[ServiceFollower]) -> None:
+        super().__init__(context, home_of("service", name).encode())
+        self._context, self.name, self.ttl = context, name, checked_ttl(ttl)
+        self.roster, self._is_observing = Roster(name, self.ttl), False
+        # The addresses that this object has registered, and its former keys that may still be in the store.
+        self._own: dict[str, _Registration] = {}
+        self._obsolete: list[_Registration] = []
+        # Held during each change of these two, with its requests.
+        self._turn = Mutex()
+        self.is_ending = False
+        # Why the addresses cannot be followed while this object waits for read permission.
+        self._refusal: CoterieError | None = None
+        # The client remembers the services in which it is registered, because they register again after an outage.
+        self._registered = registered
+        self._pid = os.getpid()
+
+    async def register(self, address: str) -> None:
+        if not text("address", address):
+            raise refused("address", address, "the address of this process")
+        self.check()  # also before the wait: a forked child may have inherited the mutex locked
+        async with self._turn:
+            self.check()
+            own = self._own.get(address)
+            if own is None or own.lease.lost.is_set() or await self.kv.get(own.key) is None:
+                await self._add(address)
+
+    async def unregister(self, address: str) -> None:
+        if self.core.is_closed() or self.is_forked:
+            self.check()
+        async with self._turn:
+            if address not in self._own:
+                raise RequestError(f"{address!r} was not registered by this object")
+            await self._withdraw([address])
+
+    async def delete(self) -> None:
+        self.check()
+        async with self._turn:
+            await self.kv.delete(prefix=self.prefix)
+            await self._withdraw([*self._own])
+            await self._read()
+            with self.changed:
+                self.roster.withdraw(self.roster.reprieved, time.monotonic())
+
+    async def close(self) -> None:
+        if self.core.is_closed() or self.is_forked:  # the addresses are those of the parent process
+            return
+        async with self._turn:
+            try:
+                with contextlib.suppress(CoterieError):  # `_maintain` keeps trying
+                    await self._withdraw([*self._own])
+            finally:
+                self.stop(f"the service {self.name!r}")
+
     async def _add(self, address: str) -> None:
         """Register an address with a new key and lease. Its former key stays until the new one is there."""
-        lease = await open_lease(self._core, self._ttl, self._timeout)
-        new = _Registration(self._prefix + uuid.uuid4().hex.encode(), lease)
+        lease = await open_lease(RecipeLease, self.core, self.ttl, self.timeout)
+        new = _Registration(self.prefix + uuid.uuid4().hex.encode(), lease)
         # Obsolete until the write is confirmed: a failed or interrupted call may still set the key.
         self._obsolete.append(new)
         if self not in self._registered:
             # An event loop cancels `_maintain` when it ends, and would call `end` also when `_maintain` has returned.
-            run_beside(self._maintain, end=self._end if OPERATORS_WAIT else None)
+            spawn(self._maintain, end=self._end if OPERATORS_WAIT else None)
             self._registered.add(self)
-        await self._wait(await lease.put(new.key, address), None)
+        await self.wait(await lease.put(new.key, address))
         self._obsolete.remove(new)
         if address in self._own:
             self._obsolete.append(self._own[address])
@@ -187,57 +213,55 @@ class Service(Follower):
         await self._delete_obsolete()
         if addresses:
             await self._read()
-            with self._changed:
-                self._roster.withdraw(addresses, time.monotonic())
+            with self.changed:
+                self.roster.withdraw(addresses, time.monotonic())
 
     async def _delete_obsolete(self) -> None:
         while self._obsolete:
             key, lease = self._obsolete[-1]
-            await self._kv.delete(key)
+            await self.kv.delete(key)
             self._obsolete.pop()
-            await lease._hold.release(self._timeout)
+            await lease.hold.release(self.timeout)
 
     async def _maintain(self) -> None:
         """Keep this object's addresses registered and delete obsolete keys, until neither are left."""
         is_reported = False
         while True:
-            with self._changed:
-                await self._changed.wait_for(lambda: self._is_ending, min(self._ttl / 10, _CHECK_INTERVAL))
+            with self.changed:
+                await self.changed.wait_for(lambda: self.is_ending, min(self.ttl / 10, _CHECK_INTERVAL))
             async with self._turn:
-                if self._is_ending or self._core.is_closed() or not (self._own or self._obsolete):
+                if self.is_ending or self.core.is_closed() or not (self._own or self._obsolete):
                     self._registered.discard(self)
                     return
                 try:
                     await self._repair()
                     is_reported = False
-                except (
-                    CoterieError
-                ) as error:  # any error: even a full store or a missing permission may be temporary
-                    if not is_reported and not self._core.is_closed():
-                        log.warning("the service %r is not up to date; trying again: %s", self._name, error)
+                except CoterieError as error:  # even a full store or a missing permission may be temporary
+                    if not is_reported and not self.core.is_closed():
+                        log.warning("the service %r is not up to date; trying again: %s", self.name, error)
                     is_reported = True
 
     async def _repair(self) -> None:
         # First, so that failed attempts do not pile up.
         await self._delete_obsolete()
-        for address, (key, lease) in [*self._own.items()] if self._failure is None else []:
+        for address, (key, lease) in [*self._own.items()] if self.failure is None else []:
             # This process knows of a lost lease before the cluster deletes its key, so the key is often replaced in time.
             if lease.lost.is_set():
                 await self._add(address)
-            elif key not in self._roster.addresses:
-                if await self._kv.get(lease._hold.key) is None:
+            elif key not in self.roster.addresses:
+                if await self.kv.get(lease.hold.key) is None:
                     await self._add(address)
                 else:  # the lease lives, so somebody has deleted the key on purpose
                     self._obsolete.append(self._own.pop(address))
 
     def _end(self) -> None:
         """End `_maintain` and `_observe`, because the program ends."""
-        with self._changed:
-            self._is_ending = True
-            self._changed.notify_all()
+        with self.changed:
+            self.is_ending = True
+            self.changed.notify_all()
 
-    async def _follow(self) -> Self:
-        await super()._follow()
+    async def follow(self) -> Self:
+        await super().follow()
         if not self._is_observing:  # not again after a compaction
             self._is_observing, reference = True, weakref.WeakMethod(self._end)
 
@@ -245,125 +269,97 @@ class Service(Follower):
                 if (method := reference()) is not None:
                     method()
 
-            run_beside(_observe, weakref.ref(self), end=end if OPERATORS_WAIT else None)
+            spawn(_observe, weakref.ref(self), end=end if OPERATORS_WAIT else None)
         return self
 
-    async def _goes_on(self, batch: list[Any] | None, failure: CoterieError | None) -> bool:
+    async def handle(self, batch: list[RawEvent] | None, failure: CoterieError | None) -> bool:
         if batch or not isinstance(failure, AuthError):
-            return await super()._goes_on(batch, failure)
+            return await super().handle(batch, failure)
         # A failure is final, and this object's addresses would never be registered again.
         self._refusal = failure
-        while self._own and not (self._failure or self._is_ending or self._core.is_closed()):
-            await sleep(min(self._ttl / 4, _ASK_INTERVAL))
+        while self._own and not (self.failure or self.is_ending or self.core.is_closed()):
+            await sleep(min(self.ttl / 4, _ASK_INTERVAL))
             with contextlib.suppress(CoterieError):
-                await self._follow()  # with another reader, so this one ends
+                await self.follow()  # with another reader, so this one ends
                 self._refusal = None
-                self._close_watch_if_failed()
+                if self.failure is not None and self.watch is not None:  # `close` came before the new watch
+                    self.watch.close()
                 return False
-        self._fail(self._failure or failure)
+        self.fail(self.failure or failure)
         return False
 
-    def _close_watch_if_failed(self) -> None:
-        """Close a watch that has begun after `close`."""
-        if self._failure is not None and self._watch is not None:
-            self._watch.close()
-
-    async def _look_at_cluster(self, *, asks: bool) -> None:
+    async def probe(self, *, asks: bool) -> None:
         """Detect an outage, and remove addresses whose grace period has expired."""
-        is_away = self._core.trouble() is not None
-        if asks and not is_away:  # a cluster that is paused leaves its connections open
-            self._roster.answer_due = time.monotonic() + min(self._ttl / 4, _ASK_INTERVAL / 2)
+        is_down = self.core.trouble() is not None
+        if asks and not is_down:  # a cluster that is paused leaves its connections open
+            self.roster.answer_due = time.monotonic() + min(self.ttl / 4, _ASK_INTERVAL / 2)
             with contextlib.suppress(CoterieError):
-                await self._kv.get(self._prefix)
+                await self.kv.get(self.prefix)
         now = time.monotonic()  # before the lock, because a wait for it is no outage
-        with self._changed:
-            self._roster.note_probe(now, is_away=is_away)
+        with self.changed:
+            self.roster.note_probe(now, is_down=is_down)
 
     def _install(self, entries: Entries) -> None:
-        self._roster.install(entries, time.monotonic())
+        self.roster.install(entries, time.monotonic())
 
     def _apply(self, events: list[Event]) -> None:
-        self._roster.apply(events, time.monotonic())
+        self.roster.apply(events, time.monotonic())
 
-    def feed(self, balancer: Balancer[Any], taken: Iterable[Any] | None = None) -> None:
-        """Keep a balancer's backends equal to the addresses. A balancer created from a service calls this method.
-
-        `taken` lists the balancer's backends that came from this service, by default all of them. Its other
-        backends are left alone.
-        """
-        with self._changed:
-            self._check()
-            self._roster.feed(balancer, balancer.backends if taken is None else taken)
-
-    def _resume(self, *, waits: bool) -> None:
+    def resume(self, *, waits: bool) -> None:
         """In a forked child, hand the balancers over to a new object, which follows the service there."""
         if self._pid == os.getpid():
             return
-        balancers, self._roster.balancers = self._roster.balancers, []
+        balancers, self.roster.balancers = self.roster.balancers, []
         if not balancers:
             return
-        if not OPERATORS_WAIT or origin_of(self._core) is None:
+        if not OPERATORS_WAIT or origin_of(self.core) is None:
             warnings.warn(
-                f"after a fork, this balancer no longer follows the service {self._name!r}; "
+                f"after a fork, this balancer no longer follows the service {self.name!r}; "
                 "create it in the child, or from a client of coterie.connect",
                 RuntimeWarning,
-                stacklevel=4,
+                stacklevel=5,
             )
             return
-        successor = Service(self._core, self._kv, self._name, self._ttl, self._timeout, self._registered)
-        successor._roster.balancers, successor._roster.backends = balancers, self._roster.backends
-        for each in balancers:
-            if (balancer := each()) is not None:
-                balancer._source = successor
+        successor = ServiceFollower(self._context, self.name, self.ttl, self._registered)
+        successor.roster.balancers, successor.roster.backends = balancers, self.roster.backends
+        successor.roster.hand_over(Service(successor))
         is_current = threading.Event()
 
         async def follow() -> None:
-            await successor._follow_again()
+            await successor.follow_again()
             is_current.set()
 
-        run_beside(follow, end=lambda: successor._fail(StoppedError("the program is exiting")))
+        spawn(follow, end=lambda: successor.fail(StoppedError("the program is exiting")))
         if waits:
             is_current.wait(_RESUME_TIMEOUT)
 
-    def _fail(self, failure: CoterieError) -> None:
+    def fail(self, failure: CoterieError) -> None:
         # Balancers and registrations have no caller who would get this error.
         # The program knows of the other reasons for a `StoppedError`: it has closed the client, or forked.
-        is_news = self._failure is None and (
+        is_unexpected = self.failure is None and (
             not isinstance(failure, StoppedError) or "put back" in str(failure)
         )
-        if is_news and (self._own or any(each() is not None for each in self._roster.balancers)):
-            log.error("the service %r is no longer followed or registered: %s", self._name, failure)
-        if not (self._is_forked or is_news):  # else a forked child may resume them
-            self._roster.balancers = []
-        super()._fail(failure)
+        if is_unexpected and (self._own or any(each() is not None for each in self.roster.balancers)):
+            log.error("the service %r is no longer followed or registered: %s", self.name, failure)
+        if not (self.is_forked or is_unexpected):  # else a forked child may resume them
+            self.roster.balancers = []
+        super().fail(failure)
 
-    def _present(self) -> list[str]:
-        self._check()
+    def addresses(self) -> list[str]:
+        """Return the listed addresses, or raise the reason why they are not current."""
+        self.check()
         if (refusal := self._refusal) is not None:
             raise refusal.with_traceback(None)
-        return self._roster.listed
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._present())
-
-    def __len__(self) -> int:
-        return len(self._present())
-
-    def __contains__(self, address: object) -> bool:
-        return address in self._present()
-
-    def __repr__(self) -> str:
-        addresses = ", ".join(self._roster.listed) or "no addresses"
-        return f"<{type(self).__name__} {self._name!r}: {addresses}>"
+        return self.roster.listed
 
 
-async def _observe(service_of: Callable[[], Service | None]) -> None:
+async def _observe(service_of: Callable[[], ServiceFollower | None]) -> None:
     """Look for outages as long as a service is in use. Nothing here keeps it alive during the pauses."""
     asked = time.monotonic()
-    while (service := service_of()) is not None and service._failure is None and not service._is_ending:
-        now, pause = time.monotonic(), min(service._ttl / 10, _CHECK_INTERVAL)
-        if asks := now - asked >= min(service._ttl / 4, _ASK_INTERVAL):
+    while (service := service_of()) is not None and service.failure is None and not service.is_ending:
+        now, pause = time.monotonic(), min(service.ttl / 10, _CHECK_INTERVAL)
+        if asks := now - asked >= min(service.ttl / 4, _ASK_INTERVAL):
             asked = now
-        await service._look_at_cluster(asks=asks)
+        await service.probe(asks=asks)
         del service
         await sleep(pause)

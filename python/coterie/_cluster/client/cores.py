@@ -1,0 +1,253 @@
+"""The interface of a client's core, which the compiled client and all backends implement.
+
+These methods block. The module `loops` derives their asyncio versions. The last positional argument of each request is
+its timeout in seconds.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Sequence
+from typing import Any, Literal, NamedTuple, Protocol
+
+from coterie._cluster.client.values import (
+    Key,
+    MemberList,
+    MemberStatus,
+    RawEntry,
+    RawEvent,
+    StoreStatus,
+    Value,
+)
+from coterie.exceptions import OverloadedError, UnavailableError, UnknownOutcomeError
+
+#: A condition of a transaction: the property, the operator, the key, whether the key is a prefix, and the expected value.
+Compare = tuple[str, str, Key, bool, Value | int]
+#: A step of a transaction: ``put``, ``get`` or ``delete``, the key, and the value or whether the key is a prefix.
+Step = tuple[str, Key, Value | bool]
+#: Whether the conditions held, the result of each step, and the revision. The type of a result depends on its step: None
+#: for ``put``, a list of entries for ``get``, and the number of keys for ``delete``.
+TransactionReply = tuple[bool, list[Any], int]
+#: The entries, whether there are more, the number of all keys in the range, and the revision.
+RangeReply = tuple[list[RawEntry], bool, int, int]
+#: The outcome of a request for a queue's item, like `WorkOffer` in `store/messages.rs`.
+OfferKind = Literal["taken", "exhausted", "empty", "expired"]
+
+#: The arguments of the smallest range request. Its reply contains the current revision.
+PRESENT = ("", None, True, 1, False, True, False, None)
+#: The greatest number of conditions, and of steps in each branch, of a transaction.
+STEPS_MAX = 128
+#: The errors of requests that may succeed if they are retried later.
+OUTAGES = (OverloadedError, UnavailableError, UnknownOutcomeError)
+
+
+class Capabilities(NamedTuple):
+    """The optional features of a kind of core. They are known before the core is opened."""
+
+    #: The scheme of its addresses, for messages.
+    scheme: str
+    #: Whether keys can have leases, as queues, barriers and services need.
+    has_leases: bool = False
+    #: Whether Coterie's members serve it. Only they have roles, and keep each lock request in a key with a label.
+    has_members: bool = False
+    #: Whether its store is in this process's memory. Such a store has the latest format, and other processes cannot reach it.
+    is_in_memory: bool = False
+
+
+class Hold(Protocol):
+    """One acquisition of a lock."""
+
+    @property
+    def key(self) -> bytes:
+        """The key that represents the acquisition."""
+
+    @property
+    def token(self) -> int:
+        """The fencing token."""
+
+    @property
+    def lease(self) -> int:
+        """The lease of the key; 0 if the backend has no leases."""
+
+    def is_lost(self) -> bool:
+        """Return whether the lock is lost."""
+
+    def wait_lost(self, timeout: float | None, /) -> bool:
+        """Wait until the lock is lost, for at most `timeout` seconds, and return whether it is lost."""
+
+    def release(self, timeout: float, /) -> bool | None:
+        """Release the lock, and return whether it was held until then; None if it was released already."""
+
+
+class WatchCore(Protocol):
+    """The source of a watch's events."""
+
+    @property
+    def next_revision(self) -> int | None:
+        """The revision from which a new watch would miss no event; None while it is unknown."""
+
+    def begun(self) -> None:
+        """Wait until the first revision of the watch is known."""
+
+    def next(self, timeout: float | None, /) -> list[RawEvent] | None:
+        """Return the next batch of events; an empty list after `timeout`; None if the watch or its client is closed."""
+
+    def close(self) -> None:
+        """End the watch."""
+
+
+class Core(Protocol):
+    """Sends a client's requests. A request that the backend does not support raises `RequestError`."""
+
+    def trouble(self) -> str | None:
+        """Return why no server answers; None if one does."""
+
+    def is_closed(self) -> bool:
+        """Return whether the client is closed."""
+
+    def close(self) -> None:
+        """Release all locks, and close the client."""
+
+    # Keys
+
+    def get(self, key: Key, timeout: float, /) -> bytes | None:
+        """Return the value of a key; None if the key does not exist."""
+
+    def entry(self, key: Key, revision: int | None, timeout: float, /) -> RawEntry | None:
+        """Return the entry of a key; None if the key does not exist."""
+
+    def range(
+        self,
+        start: Key,
+        end: Key | None,
+        prefix: bool,
+        limit: int,
+        descending: bool,
+        keys_only: bool,
+        count_only: bool,
+        revision: int | None,
+        timeout: float,
+        /,
+    ) -> RangeReply:
+        """Read the keys from `start` on and before `end`, or those with the prefix `start`. The limit 0 means no limit."""
+
+    def put(self, key: Key, value: Value, lease: int, timeout: float, /) -> int:
+        """Set a key, which is deleted with its lease unless that is 0, and return the revision."""
+
+    def put_many(self, items: Sequence[tuple[Key, Value]], timeout: float, /) -> list[int]:
+        """Set many keys, not atomically, and return the revisions."""
+
+    def delete(self, key: Key, prefix: bool, timeout: float, /) -> int:
+        """Delete a key, or all keys with a prefix, and return their number."""
+
+    def compare_and_swap(
+        self, key: Key, expected: Value | None, revision: int | None, value: Value | None, timeout: float, /
+    ) -> bool:
+        """Set or delete a key if its value or revision is as expected, and return whether it was."""
+
+    def transaction(
+        self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float, /
+    ) -> TransactionReply:
+        """Run the steps in `success` if all conditions hold, and otherwise those in `failure`."""
+
+    def watch(self, key: Key, prefix: bool, start: int | None, previous: bool, /) -> WatchCore:
+        """Return a watch of keys, from a revision or from now on."""
+
+    def compact(self, revision: int, timeout: float, /) -> object:
+        """Discard the history before a revision."""
+
+    # Leases, locks and elections
+
+    def grant(self, ttl: float, timeout: float, /) -> int:
+        """Return a new lease that ends after `ttl` seconds, even if this client is closed earlier."""
+
+    def revoke(self, lease: int, timeout: float, /) -> object:
+        """End a lease, which deletes its keys."""
+
+    def acquire(
+        self,
+        name: Key,
+        value: Value,
+        ttl: float,
+        wait: float | None,
+        timeout: float,
+        /,
+        *,
+        purpose: str = "lock",
+    ) -> Hold | None:
+        """Acquire a lock; return None if it was held elsewhere for `wait` seconds."""
+
+    def holder(self, name: Key, timeout: float, /) -> RawEntry | None:
+        """Return the entry of the key that an election's leader holds; None if there is no leader."""
+
+    def watch_queue(self, name: Key, start: int | None, /) -> WatchCore:
+        """Return a watch that has an event at least at each change of an election's leader."""
+
+    # Work queues
+
+    def take_item(
+        self, queue: Key, request: tuple[str, int, int, int, bool], timeout: float, /
+    ) -> tuple[OfferKind, RawEntry | None, int | None, int]:
+        """Ask for an item with ``(consumer, now, until, tries, isolates)``. Return the fields of an `Offer`."""
+
+    def return_item(
+        self, queue: Key, name: Key, revision: int, header: bytes, has_failed: bool, timeout: float, /
+    ) -> TransactionReply:
+        """Replace the header of an item that is unchanged since `revision`, or move the item to the failures."""
+
+    def held_items(self, queue: Key, consumer: str, timeout: float, /) -> RangeReply:
+        """List the items of a consumer, without their values."""
+
+    # Administration
+
+    def member_status(self, timeout: float, /) -> MemberStatus:
+        """Return the status of the member to which the client is connected."""
+
+    def store_status(self, timeout: float, /) -> StoreStatus:
+        """Return the status of the store."""
+
+    def report(self, first: int, timeout: float, /) -> str:
+        """Return that member's health report as JSON, with its log from the record with this number on."""
+
+    def backup(self, path: str | os.PathLike[str], timeout: float, /) -> tuple[int, int, int]:
+        """Write all keys to a file. Return their revision, and the numbers of keys and bytes."""
+
+    def disarm(self, timeout: float, /) -> object:
+        """Clear the out-of-space alarm."""
+
+    def members(self, timeout: float, /) -> MemberList:
+        """Return all members."""
+
+    def add(self, name: str, address: str, timeout: float, /) -> object:
+        """Add a member as an observer."""
+
+    def promote(self, id: int, timeout: float, /) -> object:
+        """Turn an observer into a voter."""
+
+    def demote(self, id: int, timeout: float, /) -> object:
+        """Turn a voter into an observer."""
+
+    def remove(self, id: int, timeout: float, /) -> object:
+        """Remove a member."""
+
+    def transfer(self, id: int, timeout: float, /) -> object:
+        """Transfer the leadership to a voter."""
+
+
+class StoppableCore(Core, Protocol):
+    """A core that is written in Python. An event loop runs its calls in threads, and must be able to stop them."""
+
+    def acquire(
+        self,
+        name: Key,
+        value: Value,
+        ttl: float,
+        wait: float | None,
+        timeout: float,
+        /,
+        *,
+        purpose: str = "lock",
+        stop: threading.Event | None = None,
+    ) -> Hold | None:
+        """Acquire a lock; return None if it was held elsewhere for `wait` seconds, or if `stop` was set."""

@@ -1,0 +1,309 @@
+"""The parts of local copies of keys that do not wait, and so serve both threads and event loops."""
+
+from __future__ import annotations
+
+import os
+import time
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from types import TracebackType
+from typing import Any, Generic, NoReturn, Protocol, TypeVar
+
+from coterie._base.interrupts import Uninterrupted
+from coterie._cluster.client.holds import shown
+from coterie._cluster.client.values import Entries, Event, Key, RawEvent, events_of
+from coterie.exceptions import CoterieError, InternalError, StoppedError
+
+#: Seconds for which a queue or a counter stays open after its last use, although nothing refers to it.
+LINGER = 2.0
+
+
+class _Closable(Protocol):
+    def close(self) -> None: ...
+
+
+class _Condition(Protocol):
+    def __enter__(self) -> object: ...
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None, /
+    ) -> None: ...
+    def notify_all(self) -> None: ...
+
+
+_T = TypeVar("_T")
+_W = TypeVar("_W", bound=_Closable)
+
+_copies: weakref.WeakValueDictionary[int, LocalCopy] = weakref.WeakValueDictionary()
+# By id: the objects to reset in a forked child, each with its reset function and the id of its client's core.
+_resets: dict[int, tuple[Callable[[], object], Callable[[Any], None], int]] = {}
+
+
+class Uncopied:
+    """The base class of objects that cannot be copied or pickled, because they belong to their client."""
+
+    def __reduce_ex__(self, _protocol: object) -> str | tuple[object, ...]:
+        raise TypeError(
+            f"a {type(self).__name__} belongs to its client, so it cannot be copied or pickled; in another process, connect again"
+        )
+
+
+class View:
+    """The contents of a local copy. Its methods are called with the copy's lock held."""
+
+    def install(self, entries: Entries) -> None:
+        """Replace the contents with these entries, which are complete as of their revision."""
+
+    def apply(self, events: list[Event]) -> None:
+        """Apply events, which are in order."""
+
+    def stop(self, failure: CoterieError) -> None:
+        """Note that the contents are no longer kept current."""
+
+
+class ReplaceableWatch(Generic[_W]):
+    """A watch whose core can be replaced while its reader waits."""
+
+    def __init__(self, core: _W) -> None:
+        self.core, self.is_closed = core, False
+
+    def replace(self, core: _W) -> None:
+        """Continue with another core, and close the present one."""
+        previous, self.core = self.core, core
+        # After the assignment, because another thread may close this watch at any moment.
+        if self.is_closed:
+            core.close()
+        previous.close()
+
+    def close(self) -> None:
+        """End the watch."""
+        self.is_closed = True
+        self.core.close()
+
+
+class LocalCopy(Uncopied):
+    """The state of a local copy of all keys with a prefix. Its subclass `Follower` reads the keys and their events."""
+
+    #: Whether programs ask the client for this copy at each use, instead of keeping it.
+    lingers = False
+    #: Whether it comes from the parent process or from an event loop that has ended, and whether it was open until then.
+    is_forked, was_open = False, True
+
+    def __init__(self, core: object, prefix: bytes, changed: _Condition, view: View) -> None:
+        self.core, self.prefix, self._view = core, prefix, view
+        #: Guards the copy, and is notified of each change.
+        self.changed = changed
+        self.revision = 0
+        self.failure: CoterieError | None = None
+        self.watch: _Closable | None = None
+        #: The reader of the events holds this list, and so keeps the copy alive while it is in there.
+        self.kept: list[LocalCopy] = []
+        self.kept_until = 0.0
+
+    def check(self) -> None:
+        """Raise the reason why the copy has stopped, if it has."""
+        if self.failure is not None:
+            # The same exception is raised at each use, and its traceback would grow each time.
+            raise self.failure.with_traceback(None)
+
+    def keep(self) -> None:
+        """Stay open for a moment, even if nothing refers to this copy."""
+        if self.failure is None and self.watch is not None:
+            self.kept[:], self.kept_until = [self], time.monotonic() + LINGER
+
+    def stop(self, name: str) -> None:
+        """Stop following permanently, because the program has closed the object with this name."""
+        self.fail(StoppedError(f"{name} is closed; open it again"))
+        if self.watch is not None:
+            self.watch.close()
+
+    def fail(self, failure: CoterieError) -> None:
+        """Record why the copy has stopped, and wake all waiting callers."""
+        with self.changed:
+            self.failure = failure
+            self.kept.clear()
+            self._view.stop(failure)
+            self.changed.notify_all()
+
+    def is_dirty(self) -> bool:
+        """Return whether `Follower.flush` has something to do."""
+        return False
+
+    def is_progressing(self) -> bool:
+        """Return whether a flush is worth waiting for, although it takes long."""
+        return False
+
+    def report_unflushed(self) -> None:
+        """Warn if the client closes although the flush has not stored everything."""
+
+    def _register(self) -> None:
+        """Let forks and the closing client find this copy."""
+        _copies[id(self)] = self
+
+    def _install(self, entries: Entries) -> None:
+        self._view.install(entries)
+
+    def _apply(self, events: list[Event]) -> None:
+        self._view.apply(events)
+
+    def _take_entries(self, entries: Entries) -> None:
+        """Install all keys, unless the copy is already that recent."""
+        with self.changed:
+            if entries.revision > self.revision:
+                self._install(entries)
+                self.revision = entries.revision
+                self.changed.notify_all()
+
+    def _take_batch(self, batch: list[RawEvent]) -> None:
+        self._take_events(events_of(batch))
+
+    def _take_events(self, events: list[Event]) -> None:
+        """Apply events. If that fails, this copy is permanently out of date."""
+        # Ctrl-C in the middle would leave events applied that `revision` does not count.
+        with self.changed, Uninterrupted():
+            # A read may have brought the copy beyond some of these events.
+            events = [event for event in events if event.revision > self.revision]
+            if not events:
+                return
+            try:
+                self._apply(events)
+            except CoterieError as error:
+                self.fail(error)
+            except BaseException as error:  # noqa: BLE001 - the next use of the copy raises it
+                self.fail(InternalError(f"a local copy cannot follow the cluster: {error!r}"))
+            else:
+                self.revision = events[-1].revision
+                self.changed.notify_all()
+
+
+class MirrorView(View):
+    """The values of a mirror, by their keys without the prefix."""
+
+    def __init__(self, prefix: Key) -> None:
+        self.prefix, self._is_text = (
+            prefix.encode() if isinstance(prefix, str) else prefix,
+            isinstance(prefix, str),
+        )
+        self.entries: dict[Key, bytes] = {}
+
+    def install(self, entries: Entries) -> None:
+        self.entries = {self._name(entry.key): entry.value for entry in entries}
+
+    def apply(self, events: list[Event]) -> None:
+        for event in events:
+            if event.value is None:
+                self.entries.pop(self._name(event.key), None)
+            else:
+                self.entries[self._name(event.key)] = event.value
+
+    def stop(self, failure: CoterieError) -> None:
+        self.entries = _Unreadable(failure)
+
+    def _name(self, key: bytes) -> Key:
+        name = key[len(self.prefix) :]
+        return name.decode(errors="surrogateescape") if self._is_text else name
+
+
+class _Unreadable(dict[Key, bytes]):
+    """Replaces the entries when they are no longer current: looking up a key raises the reason."""
+
+    def __init__(self, failure: CoterieError) -> None:
+        self._failure = failure
+
+    def __missing__(self, _key: Key) -> NoReturn:
+        raise self._failure.with_traceback(None)
+
+
+class MirrorMapping(Uncopied, Mapping[Any, bytes]):
+    """The base class of `Mirror` in both clients."""
+
+    __hash__ = object.__hash__  # for weak references; a mapping has none
+
+    def __init__(self, follower: LocalCopy, view: MirrorView) -> None:
+        self._follower, self._view = follower, view
+
+    @property
+    def revision(self) -> int:
+        """The revision of the store up to which this copy contains all changes."""
+        return self._follower.revision
+
+    def copy(self) -> dict[Any, bytes]:
+        """Return all keys and values as a dict, as of one revision."""
+        with self._follower.changed:
+            return dict(self._present())
+
+    __copy__ = copy
+
+    def __deepcopy__(self, _memo: object) -> dict[Key, bytes]:
+        return self.copy()
+
+    def _present(self) -> dict[Key, bytes]:
+        self._follower.check()
+        return self._view.entries
+
+    def __getitem__(self, key: Key) -> bytes:
+        return self._view.entries[key]  # without a check, because `_Unreadable` makes it
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._present()
+
+    def __len__(self) -> int:
+        return len(self._present())
+
+    def __iter__(self) -> Iterator[Any]:
+        # Over a copy, because the keys change in the background.
+        return iter(self.copy())
+
+    def items(self) -> Any:
+        """Return all keys with their values, as of one revision."""
+        return self.copy().items()
+
+    def values(self) -> Any:
+        """Return all values, as of one revision."""
+        return self.copy().values()
+
+    def __repr__(self) -> str:
+        state = f"{len(self._view.entries)} keys at revision {self.revision}"
+        state = state if self._follower.failure is None else "stopped"
+        return f"<{type(self).__name__} of {shown(self._view.prefix)}: {state}>"
+
+
+def all_copies() -> list[LocalCopy]:
+    """Return the copies in this process that have begun to follow their keys."""
+    # From a list of the references, because other threads may add some.
+    return [copy for reference in _copies.valuerefs() if (copy := reference()) is not None]
+
+
+def at_fork(target: _T, reset: Callable[[_T], None], core: object) -> None:
+    """Call `reset(target)` in each forked child and in `leave_loop(core)`, as long as the target lives."""
+    key, forget = id(target), _resets.pop
+    _resets[key] = weakref.ref(target, lambda _: forget(key, None)), reset, id(core)
+
+
+def leave_loop(core: object) -> None:
+    """Reset a client and its open objects, as in a forked child, because their event loop is finishing."""
+    for copy in all_copies():
+        if copy.core is core:
+            # Also if a task has closed it: the next task would get an open one from a pickle of its own.
+            copy.was_open = copy.is_forked = True
+            copy.fail(StoppedError("this object belongs to an event loop that has ended; open it again"))
+    for reference, reset, core_id in [*_resets.values()]:
+        if core_id == id(core) and (target := reference()) is not None:
+            reset(target)
+
+
+def _leave_parent() -> None:
+    """Stop all copies in a forked child, where nothing keeps them current. Then reset the objects that can continue."""
+    for copy in all_copies():
+        copy.was_open = copy.failure is None
+        # The old condition may have been locked at the moment of the fork, and nothing would ever unlock it.
+        copy.changed, copy.is_forked = type(copy.changed)(), True
+        copy.fail(
+            StoppedError("this object belongs to the process that this one was forked from; connect again")
+        )
+    for reference, reset, _ in [*_resets.values()]:
+        if (target := reference()) is not None:
+            reset(target)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_leave_parent)
