@@ -37,7 +37,7 @@ RULES = [
     (r"\.asynchronous\b", ".synchronous"),
     (r"client\.tasks", "client.threads"),
     (r"client\.loops", "client.cores"),
-    (r"\bTasks(?=\(\)|\n|,\n)", "Threads"),
+    (r"\bTasks(?=[(,\n])", "Threads"),
     (r"\bAwaitable\[(\w+)\]", r"\1"),
     (r'@public\("coterie\.aio"\)\n(?=class KeyValue\b)', ""),
     (r'@public\("coterie\.aio"\)(?!\nclass DatabaseTransaction\b)', '@public("coterie.client")'),

@@ -39,7 +39,8 @@ class Keys(Backend):
         return None if entry is None else entry[1]
 
     def put(self, key: Key, value: Value, _lease: int, timeout: float) -> int:
-        return self._commit([], [("put", key, value)], [], timeout)[2]
+        _, _, revision = self._commit([], [("put", key, value)], [], timeout)
+        return revision
 
     def put_many(self, items: Sequence[tuple[Key, Value]], timeout: float) -> list[int]:
         """Set many keys in transactions of limited size, which each may take `timeout`; return the revisions."""

@@ -49,7 +49,10 @@ def first_revision(core: Core, start: int | None, timeout: float) -> int:
 
     The present revision is read at once, so that the watch sees every change after this call, by any client.
     """
-    return core.range(*PRESENT, timeout)[3] + 1 if start is None else start
+    if start is not None:
+        return start
+    _, _, _, present = core.range(*PRESENT, timeout)
+    return present + 1
 
 
 def is_shutdown(error: BaseException) -> bool:

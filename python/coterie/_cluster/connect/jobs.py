@@ -11,6 +11,7 @@ from coterie._cluster.client.cores import Compare, Step, TransactionReply
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.synchronous.contexts import context_of
+from coterie._cluster.client.values import Entry
 from coterie._cluster.connect.synchronous import Client, WorkQueue, connect
 from coterie._cluster.recipes.backlog import Layout, StoredItem
 
@@ -93,7 +94,7 @@ class JobStore:
         ]
         _, (result, live, failed, canceled), revision = self.commit([], steps)
         if result:
-            return JobState("done", revision, result=result[0][1])
+            return JobState("done", revision, result=Entry(*result[0]).value)
         if live:
             item = StoredItem.of(live[0])
             is_running = item.consumer and self.keys.consumer(item.consumer) in self.client.kv

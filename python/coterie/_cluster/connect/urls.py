@@ -39,7 +39,7 @@ _BACKENDS |= {"etcds": _ETCD, "rediss": _REDIS, "zookeepers": _ZOOKEEPER}
 _ENCRYPTED = ("coterie", "etcds", "rediss", "zookeepers")
 
 
-# All objects of a client or a member refer to one of these.
+# All objects of a client or a member refer to one of these, so pickling any of them raises the same error.
 for _kind in (_coterie.ClientCore, _coterie.ClientHold, _coterie.ClientWatch, _coterie.MemberCore):
     copyreg.pickle(_kind, refuse_pickling)
 

@@ -1,1 +1,1 @@
-"""What is built from keys and locks: objects, queues, services, mirrors, caches, barriers, database transactions."""
+"""The recipes, built from keys and locks: objects, queues, services, mirrors, caches, barriers, database transactions."""

@@ -38,7 +38,7 @@ class Snapshot(NamedTuple):
     #: The number of commands until the next snapshot.
     interval: int
     digest: str
-    #: The prefix of the keys of the parts. The names of the fields are stored.
+    #: The prefix of the keys of the parts. The field keeps this name, because headers store it.
     folder: str = ""
     parts: int = 0
 
@@ -94,8 +94,8 @@ class Saved(NamedTuple):
     def as_migration(self) -> Saved:
         """Return the same state with keys that neither an earlier version nor an earlier release reads or deletes."""
         name = self.snapshot.folder.removeprefix("state/")
-        folder = migrations_to(version_of(tag_of(name))) + name
-        return self._replace(snapshot=self.snapshot._replace(folder=folder))
+        prefix = migrations_to(version_of(tag_of(name))) + name
+        return self._replace(snapshot=self.snapshot._replace(folder=prefix))
 
 
 def migrations_to(version: int) -> str:
@@ -107,8 +107,8 @@ def latest_migration(entries: Sequence[Entry]) -> Saved | None:
     """Return the last complete one among stored migrations."""
     for entry in reversed(entries):
         if entry.key.endswith(HEADER.encode()):
-            snapshot, folder = Snapshot.of(entry.value), entry.key.removesuffix(HEADER.encode())
-            parts = [each.value for each in entries if each.key.startswith(folder) and each is not entry]
+            snapshot, prefix = Snapshot.of(entry.value), entry.key.removesuffix(HEADER.encode())
+            parts = [each.value for each in entries if each.key.startswith(prefix) and each is not entry]
             if len(parts) == snapshot.parts:
                 return Saved(snapshot, b"".join(parts))
     return None

@@ -179,7 +179,7 @@ class Replica:
         self.doubted = 0
         #: The latest command whose effect may depend on the fields of a class, so that not all code can repeat it.
         self.compared = 0
-        # By the number of commands.
+        # The digests of the state, by the number of commands applied.
         self._digests: dict[int, str] = {}
         # The methods that were called since the last snapshot, each with the latest revision.
         self._called: dict[str, int] = {}
@@ -264,12 +264,12 @@ class Replica:
 
     def _check_fields(self, command: bytes, call: _Call, remedy: str = _REPLAY_IT) -> bool:
         """Return whether a call may compare fields. Raise `CannotFollowError` if its caller has other ones."""
-        shapes = self._compared_shapes(command, call)
+        (method, _, _), shapes = call, self._compared_shapes(command, call)
         stored = json.loads(pickles.shapes_in(command)) if shapes and not self.is_forced else {}
         for name in shapes.keys() & stored.keys():
             if shapes[name][1:] != stored[name][1:]:
                 raise CannotFollowError(
-                    f"{call[0]} was called with other fields in {name or self.kind.__name__}, so other values may be equal here",
+                    f"{method} was called with other fields in {name or self.kind.__name__}, so other values may be equal here",
                     remedy,
                 )
         return bool(shapes)
@@ -299,8 +299,8 @@ class Replica:
             self.migrate()
             self.is_of_earlier_version, self._unmigrated = False, None
         before, outcomes = self.commands // self.interval, []
-        for call in self._calls_in(batch):
-            outcome = self._apply(revision, *call)
+        for method, args, named in self._calls_in(batch):
+            outcome = self._apply(revision, method, args, named)
             if outcome.error is not None and tag and self.has_code:
                 self._failed.append(self.commands)
                 self.doubted = self.doubted if is_ours else self.commands
@@ -308,7 +308,7 @@ class Replica:
                 outcomes.append(self._outside(outcome))
             elif tag and isinstance(outcome.error, LOCAL_ERRORS) and not self.is_forced:
                 raise CannotFollowError(
-                    f"{call[0]} has raised {outcome.error!r}, perhaps only in this process"
+                    f"{method} has raised {outcome.error!r}, perhaps only in this process"
                 )
         self._log_bytes += len(batch)
         # Every process computes the digest, and not only the one that saves the state: `adopt` compares them.
@@ -362,7 +362,10 @@ class Replica:
 
     def _runs_comparisons(self, calls: list[_Call]) -> bool:
         """Return whether calls of a list or a deque compare more than plain data, and so run the program's code."""
-        methods, values = {call[0] for call in calls}, [value for call in calls for value in call[1]]
+        methods, values = (
+            {method for method, _, _ in calls},
+            [value for _, args, _ in calls for value in args],
+        )
         if not (issubclass(self.kind, Sequence) and methods & {"remove", "sort"}):
             return False
         if "sort" in methods:
@@ -460,8 +463,8 @@ class Replica:
         if self.has_code:
             unique += f"-n{json.dumps(sorted(self._declared)).encode().hex()}"
         # With leading zeros, the prefixes sort by revision, which their deletion relies on.
-        folder = f"state/{revision:020}-{unique}-e{self._errors + len(self._failed)}.{self.tag}/"
-        return Snapshot(revision, self.commands, interval, self._digests[self.commands], folder), data
+        prefix = f"state/{revision:020}-{unique}-e{self._errors + len(self._failed)}.{self.tag}/"
+        return Snapshot(revision, self.commands, interval, self._digests[self.commands], prefix), data
 
     def _shapes_in(self, data: bytes) -> str:
         shapes = self._codec == "pickle" and pickles.shapes_in(data)

@@ -64,7 +64,7 @@ class Keys:
             raise ConfigError(
                 "an argument cannot be pickled or contains itself, so the call cannot be cached: name it in `ignore`"
             )
-        # A key has a member of an enum by its value, so with other members it may mean another call.
+        # A key depends on the values of enum members, so after a change of the enum it may mean another call.
         return self._home + digest, self._ending + _shapes_digest([*args, *named.values()])
 
     def _bind(self, signature: inspect.Signature, args: Arguments, named: Keywords) -> inspect.BoundArguments:

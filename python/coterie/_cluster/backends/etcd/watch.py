@@ -218,11 +218,13 @@ class EtcdWatch(BackendWatch):
             self._server.check_age(int(present["header"]["revision"]), self.next_revision - 1)
         # Sort the events of a revision by key, as Coterie's members do.
         events = [
-            event for event in map(_event, response.get("events", [])) if event[1][3] >= self.next_revision
+            event
+            for event in map(_event, response.get("events", []))
+            if _revision(event) >= self.next_revision
         ]
-        events.sort(key=lambda event: (event[1][3], event[1][0]))
+        events.sort(key=lambda event: (_revision(event), event[1]))
         if events:
-            self.next_revision = max(self.next_revision, events[-1][1][3] + 1)
+            self.next_revision = max(self.next_revision, _revision(events[-1]) + 1)
         elif response.get("watch_id") == "-1" and self._stream is not None:
             # Nothing was missed up to this revision, even if it is compacted soon. Members before 3.4.25 and
             # 3.5.8 may send this before the last events, so it counts when a second answer has come.
@@ -239,6 +241,11 @@ class EtcdWatch(BackendWatch):
         if self._reading.acquire(blocking=False):  # else the waiting thread does it
             self._end_stream()
             self._reading.release()
+
+
+def _revision(event: RawEvent) -> int:
+    _, (_, _, _, revision, _, _), _ = event
+    return revision
 
 
 def _event(event: Json) -> RawEvent:

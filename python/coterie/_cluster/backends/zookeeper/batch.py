@@ -20,7 +20,7 @@ from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, RawEntry, Value
 from coterie.exceptions import RequestError, UnknownOutcomeError
 
-#: What each key in a request needs besides its name and value, in bytes.
+#: The bytes that each key adds to a request, in addition to its name and value.
 BYTES_PER_KEY = 100
 # The greatest size of a request, in bytes. Servers accept messages of about this size.
 _BYTES_MAX = 1_000_000

@@ -68,7 +68,7 @@ class KeyLease:
         try:
             revision = self._core.put(key, value, self._hold.lease, wait)
         except RequestError as error:
-            # The next renewal would have reported it.
+            # The lease has expired, although no renewal has reported that yet.
             if "the lease does not exist" in str(error):
                 raise lost_error(self._name, self._hold.token) from None
             raise
@@ -78,8 +78,7 @@ class KeyLease:
     def release(self) -> None:
         """Delete the keys, except those that somebody else has set since."""
         self._check_process()
-        # Releasing the lock does not delete the keys: the cluster's lease lives on, and may serve other
-        # locks.
+        # Releasing the lock would not delete the keys, because its lease may serve other locks.
         for key, revision in [*self._revisions.items()]:
             if revision is None:
                 self._core.delete(key, False, self._timeout)

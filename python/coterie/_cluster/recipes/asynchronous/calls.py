@@ -43,7 +43,7 @@ class ObjectFollower(Follower):
         # A weak reference, so that an unused copy is collected at once.
         follower = weakref.proxy(self)
         self.log.items.read = lambda key: follower.read_item(key)  # noqa: PLW0108 - a bound method would keep it alive
-        # One is held while a state is written, the other also while it is pickled.
+        # `_saving` is held while a state is written, and `_flushing` also while it is pickled.
         self._saving, self._flushing = Mutex(), Mutex()
         self._save_now: Callable[[], None] | None = None
         self._progress = Progress(time.monotonic)
@@ -160,8 +160,8 @@ class ObjectFollower(Follower):
         reply: Reply[Answer] = Reply()
         with self.changed:
             is_first = self.log.submit(method, command, reply.give)
-        # The first caller sends its call itself, which saves a context switch. Calls that queue up meanwhile are sent in
-        # the background, so that this caller does not work for the others forever.
+        # The first caller sends its call itself, which saves a context switch. Calls that queue up meanwhile are
+        # sent in the background, so that this caller does not work for the others forever.
         if is_first:
             try:
                 await self._send()
@@ -391,7 +391,7 @@ class ObjectFollower(Follower):
                 if not await self._announce(saved):
                     await self.kv.delete(prefix=self._home + snapshot.folder)
                     return
-        # The first time the caller waits: if all processes end after a few calls, nothing would ever be deleted.
+        # The caller waits for the first deletion. Otherwise processes that exit after a few calls would delete nothing.
         if self._has_deleted:
             try_spawn(
                 self._delete_before, snapshot

@@ -40,7 +40,7 @@ from coterie.exceptions import LockLostError, QuotaError, RequestError, Unavaila
 _COMMIT, _ROLL_BACK, _LEFT = b"commit", b"roll back", b"commit, left to others"
 
 _HOME = "coterie/transaction/"
-# How many old decisions a write deletes. A transaction of the cluster may have 128 steps.
+# How many old decisions a write deletes. It must be less than `STEPS_MAX`.
 _DELETIONS = 100
 # Seconds after which old decisions get a write of their own, if no new decision has deleted them.
 _DELETION_INTERVAL = 0.05
@@ -68,7 +68,7 @@ class _Coordinator:
         Nobody waits for this: the next decision does it, or else a background write. If it fails, the decision stays, which does no harm.
         """
         self._ended.append(name)
-        # The lock only says that `_delete` runs, which releases it.
+        # The lock only marks that `_delete` is running. That method releases it.
         if self._deleting.acquire(blocking=False):
             try_spawn(self._delete, kv)
 

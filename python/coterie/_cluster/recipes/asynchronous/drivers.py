@@ -171,7 +171,7 @@ class _SqlalchemyPart(Part):
         self._was_begun = wrapper.in_transaction()
 
     async def _run(self, function: Callable[[Any], object]) -> None:
-        """Call a function with the wrapper, or with the plain object behind one for event loops."""
+        """Call a function with the wrapper, or with the blocking object behind an asyncio wrapper."""
         if hasattr(self._wrapper, "run_sync"):
             await self._wrapper.run_sync(function)
         else:
@@ -215,8 +215,8 @@ class _SqlalchemyPart(Part):
 
     async def flush(self) -> None:
         if self._is_session and self._plain.in_transaction() and not (self.has_failed() or self.has_ended()):
-            # What `commit` does first: its hooks and the flush. The public `prepare` would choose its own ids.
-            await self._run(lambda session: session.get_transaction()._prepare_impl())  # noqa: SLF001 - see above
+            # The first steps of `commit`: its hooks and the flush. The public `prepare` would choose its own ids.
+            await self._run(lambda session: session.get_transaction()._prepare_impl())  # noqa: SLF001 - of SQLAlchemy
 
     async def finish(self) -> None:
         while self._listeners:

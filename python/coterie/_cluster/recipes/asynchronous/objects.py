@@ -96,9 +96,7 @@ class SharedObject(Proxy):
         if follower is not None:
             try:
                 await follower.update()
-            except (
-                StoppedError
-            ):  # it was closed or deleted, or belongs to the parent process or to an earlier event loop
+            except StoppedError:  # it was closed or deleted, or comes from the parent or an earlier loop
                 follower = None
         if follower is None:
             opened: SharedObject = await opener(client)

@@ -145,7 +145,7 @@ class ServiceFollower(Follower):
         # The addresses that this object has registered, and its former keys that may still be in the store.
         self._own: dict[str, _Registration] = {}
         self._obsolete: list[_Registration] = []
-        # Held during each change of these two, with its requests.
+        # Held during each change of `_own` and `_obsolete`, including its requests.
         self._turn = Mutex()
         self.is_ending = False
         # Why the addresses cannot be followed while this object waits for read permission.

@@ -33,7 +33,7 @@ from coterie._cluster.client.synchronous.contexts import BaseClient, Context, co
 from coterie._cluster.client.synchronous.locks import RecipeLock
 from coterie._cluster.client.synchronous.transactions import Transaction
 from coterie._cluster.client.threads import Mutex, sleep, try_spawn
-from coterie._cluster.recipes.databases import LAST_STEP, Grace, PartOutcome, RecoveredPart, Xid
+from coterie._cluster.recipes.databases import LAST_STEP, Grace, PartOutcome, RecoveredPart, Threads, Xid
 from coterie._cluster.recipes.synchronous.drivers import Part, part_of
 from coterie.exceptions import LockLostError, QuotaError, RequestError, UnavailableError, UnknownOutcomeError
 
@@ -41,7 +41,7 @@ from coterie.exceptions import LockLostError, QuotaError, RequestError, Unavaila
 _COMMIT, _ROLL_BACK, _LEFT = b"commit", b"roll back", b"commit, left to others"
 
 _HOME = "coterie/transaction/"
-# How many old decisions a write deletes. A transaction of the cluster may have 128 steps.
+# How many old decisions a write deletes. It must be less than `STEPS_MAX`.
 _DELETIONS = 100
 # Seconds after which old decisions get a write of their own, if no new decision has deleted them.
 _DELETION_INTERVAL = 0.05
@@ -69,7 +69,7 @@ class _Coordinator:
         Nobody waits for this: the next decision does it, or else a background write. If it fails, the decision stays, which does no harm.
         """
         self._ended.append(name)
-        # The lock only says that `_delete` runs, which releases it.
+        # The lock only marks that `_delete` is running. That method releases it.
         if self._deleting.acquire(blocking=False):
             try_spawn(self._delete, kv)
 

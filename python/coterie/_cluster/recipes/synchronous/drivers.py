@@ -172,7 +172,7 @@ class _SqlalchemyPart(Part):
         self._was_begun = wrapper.in_transaction()
 
     def _run(self, function: Callable[[Any], object]) -> None:
-        """Call a function with the wrapper, or with the plain object behind one for event loops."""
+        """Call a function with the wrapper, or with the blocking object behind an asyncio wrapper."""
         if hasattr(self._wrapper, "run_sync"):
             self._wrapper.run_sync(function)
         else:
@@ -216,8 +216,8 @@ class _SqlalchemyPart(Part):
 
     def flush(self) -> None:
         if self._is_session and self._plain.in_transaction() and not (self.has_failed() or self.has_ended()):
-            # What `commit` does first: its hooks and the flush. The public `prepare` would choose its own ids.
-            self._run(lambda session: session.get_transaction()._prepare_impl())  # noqa: SLF001 - see above
+            # The first steps of `commit`: its hooks and the flush. The public `prepare` would choose its own ids.
+            self._run(lambda session: session.get_transaction()._prepare_impl())  # noqa: SLF001 - of SQLAlchemy
 
     def finish(self) -> None:
         while self._listeners:

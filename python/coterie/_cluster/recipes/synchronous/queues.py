@@ -29,7 +29,7 @@ from coterie._cluster.client.arguments import (
     text,
     wait_timeout,
 )
-from coterie._cluster.client.cores import OUTAGES, Compare, Step
+from coterie._cluster.client.cores import OUTAGES, Compare
 from coterie._cluster.client.holds import checked_ttl
 from coterie._cluster.client.synchronous.contexts import Context
 from coterie._cluster.client.synchronous.leases import NO_LEASES, RecipeLease, open_lease
@@ -334,10 +334,7 @@ class WorkQueue(Uncopied):
         for entry in self._kv.range(self._keys.failed):
             # The condition lets only one of several callers move it.
             failure = StoredItem.of(entry)
-            steps: list[Step] = [
-                ("delete", entry.key, False),
-                *self._keys.addition(self._keys.revived(failure)),
-            ]
+            steps = [("delete", entry.key, False), *self._keys.addition(self._keys.revived(failure))]
             succeeded, _, revision = follower.core.transaction(
                 [unchanged(failure)], steps, [], follower.timeout
             )
@@ -458,8 +455,9 @@ class QueueFollower(Follower):
         steps = self.keys.addition(item)
         conditions: list[Compare] = []
         if note is not None:
-            steps.append(("put", note[0], note[2]))
-            conditions = [("mod_revision", "==", note[0], False, note[1].mod_revision if note[1] else 0)]
+            note_key, previous, note_value = note
+            steps.append(("put", note_key, note_value))
+            conditions = [("mod_revision", "==", note_key, False, previous.mod_revision if previous else 0)]
         while True:
             if group:
                 others = self.kv.range(group)
