@@ -54,7 +54,12 @@ class SharedObject(Proxy):
     _follower: ObjectFollower
     _source: Source | None
 
-    def __init__(self, follower: ObjectFollower | None, source: Source | None) -> None:
+    def __new__(
+        cls, kind: type, follower: ObjectFollower | None, source: Source | None, *, reads_locally: bool
+    ) -> Self:
+        """Return an instance of the subclass for `kind`. Without a follower, it opens its copy at its first use."""
+        subclass = class_for(cls, kind, reads_locally=reads_locally, operators_wait=OPERATORS_WAIT)
+        self: Self = object.__new__(subclass)
         object.__setattr__(self, "_source", source)
         if follower is None:
             self._detach()
@@ -62,6 +67,7 @@ class SharedObject(Proxy):
             self._attach(follower)
         if source is not None:
             at_fork(self, SharedObject._leave_parent, context_of(source.client).core)
+        return self
 
     def __enter__(self) -> Self:
         if not self._is_attached:
@@ -112,18 +118,14 @@ class SharedObject(Proxy):
         return self._call(name, *args, **named)
 
 
-def _class_for(kind: type, *, reads_locally: bool) -> type[SharedObject]:
-    return class_for(SharedObject, kind, reads_locally=reads_locally, operators_wait=OPERATORS_WAIT)
-
-
 def _unpickled(source: Source, kind: type, reads_locally: bool) -> SharedObject:
     # No request yet: an error while a worker of `multiprocessing` unpickles its job would lose the job.
-    return _class_for(kind, reads_locally=reads_locally)(None, source.if_portable())
+    return SharedObject(kind, None, source.if_portable(), reads_locally=reads_locally)
 
 
 def shared_object(follower: ObjectFollower, source: Source, *, reads_locally: bool = True) -> SharedObject:
     """Return the public object for an open copy."""
-    return _class_for(follower.replica.kind, reads_locally=reads_locally)(follower, source.if_portable())
+    return SharedObject(follower.replica.kind, follower, source.if_portable(), reads_locally=reads_locally)
 
 
 def open_object(
