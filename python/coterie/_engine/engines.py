@@ -41,7 +41,8 @@ def open_engine(engine: Any, processes: int | None = None) -> Engine:
                     RuntimeWarning,
                     stacklevel=3,
                 )
-            return runtime.cluster.engine
+            own: Engine = runtime.cluster.engine
+            return own
         return _of_pools.setdefault(id(engine), PoolEngine(engine))
     kind = "dask"
     if not is_client(engine) and not is_instance(engine, "distributed.deploy.cluster.Cluster"):

@@ -11,7 +11,6 @@ from typing import Any, ClassVar, SupportsIndex, TypeVar
 
 import numpy as np
 
-from coterie._coterie import ArrayNode
 from coterie._engine import layers
 from coterie.array import standard
 from coterie.array._core import base, chunking, earlier, running
@@ -35,6 +34,7 @@ from coterie.array._routines import (
     reductions,
     shapes,
 )
+from coterie.array._routines.arguments import axes_of
 
 __all__ = ["Array"]
 
@@ -218,22 +218,6 @@ class Array(base.BaseArray):
     def _meta(self, given: NDArray) -> None:
         if given.dtype != self.dtype:
             raise TypeError(f"the elements are {self.dtype}, not {given.dtype}; convert them by x.astype()")
-
-    # Former names of the internal state.
-    _known = base.known_shape
-    _change = base.assign
-
-    @property
-    def _node(self) -> ArrayNode | None:
-        return self._state.node
-
-    @property
-    def _windows(self) -> tuple[Array, list[tuple[int, int]]] | None:
-        return self._state.windows
-
-    @_windows.setter
-    def _windows(self, windows: tuple[Array, list[tuple[int, int]]] | None) -> None:
-        self._state.windows = windows
 
     # ── Computing ────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -644,7 +628,7 @@ class Array(base.BaseArray):
         if block_size_limit is not None:
             chunks = chunking.limited(chunks, block_size_limit)
         if isinstance(chunks, dict):
-            given = {reductions.axes_of(axis, self.ndim)[0]: wish for axis, wish in chunks.items()}
+            given = {axes_of(axis, self.ndim)[0]: wish for axis, wish in chunks.items()}
             chunks = tuple(map(given.get, range(self.ndim)))
         # None is replaced here, because normalize() would take it for a single chunk.
         if isinstance(chunks, (tuple, list)) and len(chunks) == self.ndim:

@@ -18,7 +18,7 @@ import numpy as np
 from coterie._base.sizes import parse_bytes
 from coterie.array._array import Array  # noqa: F401 - dask.array.core exports it, too
 from coterie.array._core import chunking
-from coterie.array._core.types import DTypeLike, NDArray
+from coterie.array._core.types import Chunks, DTypeLike, NDArray
 from coterie.array._interop.dask import PerformanceWarning, from_delayed
 from coterie.array._io.storing import store
 from coterie.array._routines.blocks import aligned, blockwise, lengths_of, map_blocks
@@ -41,7 +41,7 @@ def normalize_chunks(
     limit: float | str | None = None,
     dtype: DTypeLike | None = None,
     previous_chunks: Sequence[Any] | None = None,
-) -> chunking.Chunks:
+) -> Chunks:
     """Return the lengths of all chunks that `chunks` describes, in any notation of dask.array.
 
     Parameters
@@ -82,7 +82,7 @@ def concatenate3(arrays: Any) -> NDArray:
     return np.asanyarray(np.block(arrays))
 
 
-def slices_from_chunks(chunks: chunking.Chunks) -> list[tuple[slice, ...]]:
+def slices_from_chunks(chunks: Chunks) -> list[tuple[slice, ...]]:
     """Return the slices that select each chunk, in C order.
 
     >>> da.core.slices_from_chunks(((2, 2), (3,)))

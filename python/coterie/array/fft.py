@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from coterie.array._core import calls
-from coterie.array._core.base import Array
+from coterie.array._core.base import Array, known_shape
 from coterie.array._core.dispatch import like
 from coterie.array._core.types import ArrayLike, Axes, ChunksLike, DTypeLike, NDArray
 from coterie.array._routines import creation, elementwise
@@ -58,7 +58,7 @@ def _lines(
 ) -> Array:
     """Transform lines along one axis, cut off or filled with zeros to `length`."""
     if length is None:
-        length = a._known()[axis]
+        length = known_shape(a)[axis]
         # Half a spectrum does not show whether the line had an odd length. Like NumPy, assume an even one.
         length = 2 * (length - 1) if kind in _FROM_HALF else length
     if length < 1:
@@ -99,7 +99,7 @@ def _boxes(
     dtype: DTypeLike | None,
 ) -> Array:
     """Transform along several axes by one call of a function for each block."""
-    lengths = [a._known()[axis] if n is None else n for n, axis in zip(s, axes, strict=True)]
+    lengths = [known_shape(a)[axis] if n is None else n for n, axis in zip(s, axes, strict=True)]
     if kind in _FROM_HALF and s[-1] is None:
         lengths[-1] = 2 * (lengths[-1] - 1)
     settings = {} if norm is None else {"norm": norm}
@@ -164,7 +164,9 @@ def fft_wrap(
             raise ValueError("Shape and axes have different lengths.")
         if not all_axes:
             return a.copy()
-        lengths = [a._known()[along] if n == -1 else n for n, along in zip(lengths, all_axes, strict=True)]
+        lengths = [
+            known_shape(a)[along] if n == -1 else n for n, along in zip(lengths, all_axes, strict=True)
+        ]
         if module is not np.fft:  # another module may have no functions for single axes
             return _boxes(fft_func, one, a, lengths, all_axes, norm, dtype)
         # As in NumPy, a real transform is along the last axis: the first step, or the last one on the way back.
@@ -238,7 +240,7 @@ def _shifted(x: ArrayLike, axes: Axes, sign: int) -> Array:
     x = elementwise.asarray(x)
     shifted_axes = axes_of(axes, x.ndim)
     # For an odd length, the shift back is not the same as a second shift forward.
-    return roll(x, [sign * (x._known()[one] // 2) for one in shifted_axes], shifted_axes)
+    return roll(x, [sign * (known_shape(x)[one] // 2) for one in shifted_axes], shifted_axes)
 
 
 @like(np.fft.fftshift)

@@ -26,7 +26,7 @@ import numpy as np
 
 from coterie.array import random
 from coterie.array._core import calls, chunking
-from coterie.array._core.base import Array, is_unresolved
+from coterie.array._core.base import Array, is_unresolved, known_shape
 from coterie.array._core.dispatch import dispatch
 from coterie.array._core.types import ArrayLike, Axes, DTypeLike, NDArray
 from coterie.array._routines import elementwise, factors, reductions
@@ -77,7 +77,7 @@ class _SlogdetResult(NamedTuple):
 def _matrix(a: ArrayLike, is_square: bool = False, several: bool = False) -> Array:
     """Convert a matrix to floats. With `several`, also accept a stack of matrices."""
     a = elementwise.asarray(a)
-    if a.ndim < 2 or (a.ndim > 2 and not several) or (is_square and a._known()[-2] != a.shape[-1]):
+    if a.ndim < 2 or (a.ndim > 2 and not several) or (is_square and known_shape(a)[-2] != a.shape[-1]):
         raise np.linalg.LinAlgError(
             f"a {'square ' * is_square}matrix is needed, not an array of shape {a.shape}"
         )
@@ -184,7 +184,7 @@ def qr(a: ArrayLike, *, mode: str = "reduced") -> _QRResult:
     if mode == "complete":
         shapes = [(a.shape[-2],) * 2, a.shape[-2:]]
         return _QRResult(*_results(functools.partial(np.linalg.qr, mode="complete"), "qr", [a], shapes))
-    if a.ndim == 2 and a._known()[1] > len(a) and a.size > calls.PIECE:
+    if a.ndim == 2 and known_shape(a)[1] > len(a) and a.size > calls.PIECE:
         q = qr(a[:, : len(a)]).Q  # the first columns determine it
         return _QRResult(q, triu(matmul(q.conj().T, a)))
     times, r = _factors(a)
@@ -193,7 +193,7 @@ def qr(a: ArrayLike, *, mode: str = "reduced") -> _QRResult:
 
 def _factors(a: Array) -> tuple[Callable[[Array | None], Array], Array]:
     """Factorize a matrix. Return a function that returns Q, or its product with a matrix, and R."""
-    rows, columns = a._known()[-2:]
+    rows, columns = known_shape(a)[-2:]
     least = min(rows, columns)
     # With at least four times as many rows as columns, a piece's triangle has at most a quarter of its rows,
     # so the recursion below ends after a few levels.
@@ -261,7 +261,7 @@ def svd(a: ArrayLike, coerce_signs: bool = True, full_matrices: bool = False) ->
     if is_unresolved(elementwise.asarray(a)):
         return _SVDResult(*dispatch(svd, a, coerce_signs, full_matrices))
     a = _matrix(a, several=True)
-    rows, columns = a._known()[-2:]
+    rows, columns = known_shape(a)[-2:]
     least = min(rows, columns)
     decompose = functools.partial(np.linalg.svd, full_matrices=full_matrices)
     if full_matrices:
@@ -328,7 +328,7 @@ def svd_compressed(
     if iterator not in ("power", "QR"):
         raise ValueError(f"iterator must be 'power' or 'QR', not {iterator!r}")
     a = _matrix(a)
-    rows, columns = a._known()
+    rows, columns = known_shape(a)
     # The least size of 20 is dask's.
     size = min(max(20, k + n_oversamples), rows, columns)
 
@@ -413,7 +413,7 @@ def solve(a: ArrayLike, b: ArrayLike, sym_pos: object = None, assume_a: str = "g
 def _system(a: ArrayLike, b: ArrayLike) -> tuple[Array, Array]:
     """Return the matrices and the right-hand sides of systems of equations; the latter may be a single vector."""
     a, b = _matrix(a, is_square=True, several=True), elementwise.asarray(b)
-    if not b.ndim or b._known()[max(b.ndim - 2, 0)] != a.shape[-1]:
+    if not b.ndim or known_shape(b)[max(b.ndim - 2, 0)] != a.shape[-1]:
         raise ValueError(f"a right-hand side of shape {b.shape} does not fit a matrix of shape {a.shape}")
     return a, elementwise.as_inexact(b)
 
@@ -475,7 +475,7 @@ def pinv(a: ArrayLike, *, rtol: ArrayLike | None = 1e-15) -> Array:
 
 def _is_significant(a: Array, values: Array, rtol: ArrayLike | None) -> Array:
     """Whether each singular value of matrices is more than a rounding error."""
-    rtol = max(a._known()[-2:]) * np.finfo(a.dtype).eps if rtol is None else rtol
+    rtol = max(known_shape(a)[-2:]) * np.finfo(a.dtype).eps if rtol is None else rtol
     return values > values[..., :1] * elementwise.asarray(rtol)[..., None]
 
 
@@ -532,8 +532,8 @@ def lstsq(a: ArrayLike, b: ArrayLike) -> tuple[Array, Array, Array, Array]:
     a, b = _matrix(a), elementwise.asarray(b)
     if math.isnan(a.size * b.size):
         return dispatch(lstsq, a, b)
-    rows, columns = a._known()
-    if b.ndim not in (1, 2) or b._known()[0] != rows:
+    rows, columns = known_shape(a)
+    if b.ndim not in (1, 2) or known_shape(b)[0] != rows:
         raise ValueError(f"a right-hand side of shape {b.shape} does not fit a matrix of shape {a.shape}")
     # With A = QR, the problem becomes Rx = Qᴴb, which is small however many rows A has.
     # Like NumPy, this solves in double precision, which also decides the rank, and rounds only the results.

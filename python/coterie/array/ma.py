@@ -24,7 +24,7 @@ from typing import Any
 
 import numpy as np
 
-from coterie.array._core.base import Array
+from coterie.array._core.base import Array, assign
 from coterie.array._core.masks import is_masked
 from coterie.array._core.types import ArrayLike, Axes, ChunksLike, DType, DTypeLike, NDArray
 from coterie.array._routines import creation, elementwise, indexing, mask_rules, masking, reductions, shapes
@@ -267,7 +267,7 @@ def set_fill_value(a: Array, fill_value: object) -> None:
     """
     value = _fill_value(fill_value, a.dtype)
     if is_masked(a):
-        a._change(masking.make(masking.data_of(a), masking.mask_of(a), value))
+        assign(a, masking.make(masking.data_of(a), masking.mask_of(a), value))
 
 
 def count(a: ArrayLike, axis: Axes = None, keepdims: bool = False, split_every: SplitEvery = None) -> Array:

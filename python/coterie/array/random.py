@@ -24,8 +24,8 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, earlier
-from coterie.array._core.base import Array, from_node
-from coterie.array._core.calls import Region
+from coterie.array._core.base import Array, from_node, known_shape
+from coterie.array._core.expressions import Region
 from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
 from coterie.array._routines.arguments import as_shape, key_along
 from coterie.array._routines.elementwise import asarray, astype, broadcast
@@ -223,7 +223,7 @@ class Generator:
         array = None if isinstance(a, Integral) else asarray(a)
         if array is not None and not array.ndim:
             raise ValueError("a must be a sequence or an integer, not a single value")
-        length = int(a) if array is None else array._known()[axis]
+        length = int(a) if array is None else known_shape(array)[axis]
         if length <= 0 < min(shape, default=1):
             raise ValueError("a must be a positive integer unless no samples are taken")
         if replace and p is None:
@@ -263,7 +263,7 @@ class Generator:
     def permutation(self, x: Any, axis: int = 0) -> Array:
         """Return the elements of `x`, or of ``range(x)``, in random order along an axis."""
         array = None if isinstance(x, Integral) else asarray(x)
-        order = self._numpy(()).permutation(int(x) if array is None else array._known()[axis])
+        order = self._numpy(()).permutation(int(x) if array is None else known_shape(array)[axis])
         return asarray(order) if array is None else array[key_along(axis % array.ndim, order)]
 
     def _numpy(self, block: tuple[int, ...], draw: int | None = None) -> np.random.Generator:

@@ -19,7 +19,7 @@ from sklearn.utils.validation import _check_sample_weight, check_is_fitted, vali
 from coterie._pool.pool import Pool
 from coterie.array import Array, asarray, broadcast_to
 from coterie.array._core.base import is_unresolved
-from coterie.array._core.calls import marked
+from coterie.array._core.calls import function_of
 from coterie.array._core.homes import Home
 from coterie.array._core.types import NDArray
 from coterie.ml._rows import Rows, stored_order, unlabelled, with_known_rows
@@ -251,6 +251,8 @@ def _blockwise(method: _Method) -> _Method:
         result = whole.map_blocks(block, dtype=example.dtype, **shape)
         # A pool may be closed by the time the result is computed.
         is_cluster = self.engine is not None and not isinstance(self.engine, Pool)
-        return marked(result, home=Home(self.engine)) if is_cluster and not is_unresolved(result) else result
+        if is_cluster and not is_unresolved(result):
+            function_of(result).home = Home(self.engine)
+        return result
 
     return call

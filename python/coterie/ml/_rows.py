@@ -16,12 +16,13 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 import numpy as np
 
 from coterie._base.sizes import parse_bytes
-from coterie._coterie import array_steps
 from coterie.array import Array, compute, from_array, persist
 from coterie.array._core import calls, chunking, running
 from coterie.array._core.base import is_same, is_unresolved
 from coterie.array._core.calls import node
+from coterie.array._core.expressions import Call, Map, View, operations_of
 from coterie.array._core.selection import selection_of
+from coterie.array._core.threads import inside
 from coterie.array._core.types import DType, NDArray
 from coterie.array._routines.products import one_thread
 from coterie.exceptions import ConfigError
@@ -75,15 +76,11 @@ def stored_order(array: object) -> NDArray | None:
     """
     if not isinstance(array, Array) or is_unresolved(array) or array.nbytes <= _BLOCK:
         return None
-    steps, _ = array_steps([node(array)])
-    name, arguments = steps[-1]
-    while name == "map":  # such as a conversion to floats
-        _, inputs, *_ = arguments
-        name, arguments = steps[inputs[0]]
-    if name != "view":
-        return None
-    _, _, axes = arguments
-    for axis in axes:
+    operations = operations_of(node(array))
+    last = operations[-1]
+    while isinstance(last, Map):  # such as a conversion to floats
+        last = operations[last.inputs[0]]
+    for axis in last.axes if isinstance(last, View) else ():
         # A pair is an axis of the result and the index of each of its elements.
         if isinstance(axis, tuple) and len(axis) == 2 and axis[0] == 0:
             table = np.asarray(axis[1])
@@ -178,7 +175,7 @@ class Rows:
 
     def each(self, function: Callable[[Array], Array]) -> Array:
         """Compute a value for each row of the first array now. Large results are stored in a temporary file."""
-        with running.inside(spills=True):
+        with inside(spills=True):
             values = from_array(
                 function(self.arrays[0]).compute(engine=self._engine, memory_limit=self._limit)
             )
@@ -260,7 +257,7 @@ def _chunked(array: Array | NDArray) -> Array:
 
 def _has_calls(array: Array) -> bool:
     """Whether any elements of an array come from a file or a function."""
-    return any(name == "call" for name, _ in array_steps([node(array)])[0])
+    return any(isinstance(one, Call) for one in operations_of(node(array)))
 
 
 def _free_memory() -> float:

@@ -15,7 +15,6 @@ from coterie.array._core.expressions import (
     Block,
     BlockFunction,
     Call,
-    Ranks,
     Region,
     RemoteRead,
     View,
@@ -26,8 +25,6 @@ from coterie.array._core.sources import Reader
 from coterie.array._core.threads import inside, this_thread
 from coterie.array._core.types import Chunks, DType, DTypeLike, NDArray, Span
 from coterie.exceptions import InternalError
-
-__all__ = ["Ranks", "Region"]  # imported names that the routines take from here
 
 #: Computes a block of a result from its number, its region, and the blocks of its inputs.
 OnBlocks = Callable[[Block, Region, list[NDArray]], object]
@@ -279,12 +276,6 @@ def function_of(array: Array) -> BlockFunction:
     if not isinstance(operation, Call):
         raise InternalError("the array is not the result of a function")
     return operation.function
-
-
-def marked(array: Array, **fields: object) -> Array:
-    """Former way to set fields of :func:`function_of`."""
-    vars(function_of(array)).update(fields)
-    return array
 
 
 def _is_transposed(array: Array) -> bool:

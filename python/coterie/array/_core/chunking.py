@@ -14,8 +14,6 @@ from coterie._base.sizes import parse_bytes
 from coterie.array._core import dask_settings
 from coterie.array._core.types import Chunks, DType, Shape
 
-__all__ = ["Chunks"]  # an imported name that the routines take from here
-
 # The size of an "auto" chunk in bytes, which is dask's default.
 TARGET = 128 << 20
 # How much longer than the mean chunk of their source the chunks of selected elements may get, as in dask.

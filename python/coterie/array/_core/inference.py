@@ -15,8 +15,9 @@ import numpy as np
 from coterie._coterie import ArrayNode
 from coterie.array._core import running
 from coterie.array._core.base import Array, arrays_in, from_node, is_unresolved, map_arrays
+from coterie.array._core.resolver import Unresolved
 from coterie.array._core.types import DType
-from coterie.array._core.unresolved import Part, Unresolved, promise
+from coterie.array._core.unresolved import Part, promise
 
 # Lengths that stand for an unknown one. With 0, x[:10] shows that its length depends on that of x, and with 1,
 # x[-9:9] does; functions that need elements accept the long ones; and an array of length 1 can be combined with one

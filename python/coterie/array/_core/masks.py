@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 
 from coterie.array._core.base import Array, state_of
-from coterie.array._core.resolver import Resolver
+from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.types import DType, DTypeLike, NDArray
-from coterie.array._core.unresolved import Unresolved, promise
+from coterie.array._core.unresolved import promise
 
 # The fields of a record that stands for an element of a masked array, as functions on chunks return them.
 MASKED = ("_data", "_mask")

@@ -8,9 +8,9 @@ from coterie._coterie import ArrayNode
 from coterie.array._core import chunking
 from coterie.array._core.base import Array, from_node, new_array
 from coterie.array._core.masks import Masked
-from coterie.array._core.resolver import Resolver
+from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.types import Chunks, ChunksLike, NDArray
-from coterie.array._core.unresolved import Unresolved, promise
+from coterie.array._core.unresolved import promise
 
 
 class Objects(Unresolved):

@@ -20,18 +20,18 @@ from coterie._coterie import ArrayBlock, array_compute, array_explain
 from coterie._engine import choice
 from coterie._pool import cpus, progress as bars
 from coterie._pool.progress import Watcher
-from coterie.array._core import calls, dask_settings, homes, threads as _context
+from coterie.array._core import calls, dask_settings, homes
 from coterie.array._core.base import Array, assign, from_node, is_unresolved, map_arrays, with_chunks
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import functions_in, operations_of
 from coterie.array._core.masks import Masked, is_masked, parts_of
 from coterie.array._core.memory import from_numpy
-from coterie.array._core.resolver import Resolver, unresolved_of
+from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
 from coterie.array._core.selection import Filtered
 from coterie.array._core.stored import REMOTE_THREADS
-from coterie.array._core.threads import refuse_in_trace, this_thread
+from coterie.array._core.threads import inside, refuse_in_trace, this_thread
 from coterie.array._core.types import NDArray
-from coterie.array._core.unresolved import Unresolved, promise, resolved_inputs
+from coterie.array._core.unresolved import promise, resolved_inputs
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -80,10 +80,6 @@ def thread_count(scheduler: object = None, threads: int | None = None, num_worke
     name = scheduler.lower() if isinstance(scheduler, str) else getattr(scheduler, "__name__", "")
     alone = name in (*choice.ALONE, "get_sync") or this_thread.deep
     return 0 if alone else threads or num_workers or _cpu_count(cpus.sharers)
-
-
-_threads = thread_count  # its former name
-inside = _context.inside  # its former place
 
 
 def compute(

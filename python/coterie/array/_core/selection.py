@@ -21,9 +21,8 @@ from coterie.array._core.base import (
     state_of,
 )
 from coterie.array._core.calls import node
-from coterie.array._core.resolver import Resolver
+from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.types import Chunks, NDArray, Shape
-from coterie.array._core.unresolved import Unresolved
 
 
 class Filtered(Unresolved):

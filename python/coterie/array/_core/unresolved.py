@@ -14,8 +14,6 @@ from coterie.array._core.base import Array, arrays_in, new_array
 from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
 from coterie.array._core.types import ChunksLike, DTypeLike, NDArray, Shape
 
-__all__ = ["Unresolved"]  # an imported name that the routines take from here
-
 
 class AwaitsLengths(Unresolved):
     """A call of a function on chunked arrays, made when their lengths are known.

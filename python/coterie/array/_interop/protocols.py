@@ -17,7 +17,7 @@ from coterie.array._core.types import ArrayLike, Casting, DTypeLike, NDArray
 from coterie.array._interop import dask, numpy_linalg
 from coterie.array._interop.signatures import signature
 from coterie.array._routines import creation, elementwise, gufuncs, indexing, products, reductions
-from coterie.array._routines.arguments import write
+from coterie.array._routines.arguments import axes_of, write
 
 # ── Ufuncs ───────────────────────────────────────────────────────────────────────────────────────────────────────────
 
@@ -131,10 +131,10 @@ def _reduce(
 def _reduce_by_numpy(
     call: Callable[..., NDArray], x: Array, args: tuple[Any, ...], where: ArrayLike = True, **settings: Any
 ) -> Array:
-    axes = reductions.axes_of(settings["axis"], x.ndim)
+    axes = axes_of(settings["axis"], x.ndim)
     method = call.__name__
     if method == "reduce":
-        chunks = reductions._kept(x, axes, settings.get("keepdims", False))
+        chunks = reductions.reduced_chunks(x, axes, settings.get("keepdims", False))
     elif method == "accumulate":
         chunks = x.chunks
     else:

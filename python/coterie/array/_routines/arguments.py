@@ -8,7 +8,7 @@ from typing import Any, SupportsIndex, TypeAlias, TypedDict, TypeVar
 
 import numpy as np
 
-from coterie.array._core.base import Array
+from coterie.array._core.base import Array, assign, known_shape
 from coterie.array._core.types import ArrayLike, Axes, Casting, NDArray, Shape
 from coterie.array._routines import elementwise
 
@@ -82,7 +82,7 @@ def write(out: object, result: Array, casting: Casting = "same_kind", stretches:
     """
     if not isinstance(out, (Array, np.ndarray)):
         raise TypeError(f"out= must be an array, not {type(out).__name__}")
-    shape = result._known()
+    shape = known_shape(result)
     if out.shape != shape:
         # The result may be broadcast to the target, but never the target to the result.
         if not stretches or np.broadcast_shapes(shape, out.shape) != out.shape:
@@ -91,5 +91,5 @@ def write(out: object, result: Array, casting: Casting = "same_kind", stretches:
     if isinstance(out, np.ndarray):
         np.copyto(out, result.compute(), casting)
     else:
-        out._change(elementwise.astype(result, out.dtype, casting))
+        assign(out, elementwise.astype(result, out.dtype, casting))
     return out

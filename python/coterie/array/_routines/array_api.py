@@ -11,7 +11,7 @@ import numpy as np
 from numpy import can_cast, finfo, iinfo, isdtype
 
 from coterie.array._core import calls
-from coterie.array._core.base import Array
+from coterie.array._core.base import Array, known_shape
 from coterie.array._core.dispatch import dispatch, like
 from coterie.array._core.types import ArrayLike, DTypeLike, NDArray
 from coterie.array._routines import creation, elementwise, products, ranking, reductions, sets, shapes, ufuncs
@@ -130,7 +130,7 @@ def _ordered(
 
     if x.dtype.hasobject:
         return dispatch(order, x)
-    return calls.along(order, function.__name__, x, [one], [x._known()[one]], dtype or x.dtype)
+    return calls.along(order, function.__name__, x, [one], [known_shape(x)[one]], dtype or x.dtype)
 
 
 def _is_stable(stable: bool, kind: Any) -> bool:
@@ -177,7 +177,7 @@ def take_along_axis(x: ArrayLike, indices: ArrayLike, /, axis: int | None = -1) 
         raise ValueError("`indices` and `arr` must have the same number of dimensions")
     if indices.dtype.kind not in "iu":
         raise IndexError("`indices` must be an integer array")
-    others = [(*each._known()[:one], 1, *each.shape[one + 1 :]) for each in (x, indices)]
+    others = [(*known_shape(each)[:one], 1, *each.shape[one + 1 :]) for each in (x, indices)]
     lengths = list(np.broadcast_shapes(*others))
     lengths[one] = indices.shape[one]
     # An index may point anywhere along its axis, so pieces are cut only across the others.

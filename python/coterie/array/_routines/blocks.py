@@ -26,6 +26,7 @@ from coterie.array._core.threads import inside
 from coterie.array._core.types import ArrayLike, Chunks, DType, DTypeLike, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsBlocks, promise
 from coterie.array._routines import elementwise, shapes
+from coterie.array._routines.arguments import axis_of
 from coterie.array._routines.masking import data_of, make, mask_of
 
 __all__ = ["apply_along_axis", "apply_over_axes", "blockwise", "map_blocks"]
@@ -610,7 +611,7 @@ class Plan:
         # As in dask, further entries of chunks= stand for new axes in front.
         if new_axis is None and chunks is not None and len(self.letters) < len(chunks):
             made = list(range(len(chunks) - len(self.letters)))
-        made = [shapes._axis(axis, len(self.letters) + len(made)) for axis in made]
+        made = [axis_of(axis, len(self.letters) + len(made)) for axis in made]
         added = self._added(args, kwargs, made, len(self.letters)) if made and chunks is None else {}
         # In ascending order, no insertion moves a new axis that is in its place already.
         for axis in sorted(made):
@@ -724,7 +725,7 @@ def apply_along_axis(
     """
     arr = elementwise.asarray(arr)
     known_shape(arr)
-    axis = shapes._axis(axis, arr.ndim)
+    axis = axis_of(axis, arr.ndim)
     if dtype is None or shape is None:
         # The line has its full length, as the shape of the result may depend on it.
         probe = np.asarray(func1d(np.ones(arr.shape[axis], arr.dtype), *args, **kwargs))
@@ -751,7 +752,7 @@ def apply_over_axes(func: Callable[..., Any], a: ArrayLike, axes: ArrayLike) -> 
     """
     reduced = elementwise.asarray(a)
     for axis in np.atleast_1d(axes):
-        one = shapes._axis(axis, reduced.ndim)
+        one = axis_of(axis, reduced.ndim)
         result = func(reduced, one)
         if result.ndim == reduced.ndim - 1:
             result = shapes.expand_dims(result, one)

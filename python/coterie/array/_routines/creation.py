@@ -10,12 +10,12 @@ from typing import Any, TypedDict, Unpack
 import numpy as np
 
 from coterie._coterie import ArrayNode
-from coterie.array._core import calls, chunking, earlier, running, stored
-from coterie.array._core.base import Array, from_node, with_chunks
+from coterie.array._core import calls, chunking, earlier
+from coterie.array._core.base import Array, from_node, known_shape, with_chunks
 from coterie.array._core.dispatch import like
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.sources import Reader, dtype_of
-from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
+from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, ShapeLike
 from coterie.array._core.unresolved import AwaitsElements, promise
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.arguments import as_shape
@@ -138,7 +138,7 @@ def _like(
     a: ArrayLike, value: object, dtype: DTypeLike | None, chunks: ChunksLike | None, shape: ShapeLike | None
 ) -> Array:
     a = elementwise.asarray(a)
-    lengths = a._known() if shape is None else _shape(shape)
+    lengths = known_shape(a) if shape is None else _shape(shape)
     same = chunks is None and lengths == a.shape
     return full(lengths, value, dtype or a.dtype, a.chunks if same else chunks or "auto")
 
@@ -520,7 +520,7 @@ def from_array(
     if dtype.hasobject:
         everything = tuple((0, length) for length in shape)
         return promise(AwaitsElements(lambda: read(everything), (), {}), chunks, dtype)
-    return from_node(_reading(read, shape, chunks), chunks, dtype)
+    return from_node(calls.reading(read, chunks), chunks, dtype)
 
 
 def _with_elements(x: Any) -> Any:
@@ -543,19 +543,6 @@ def _with_elements(x: Any) -> Any:
             f"{type(x).__name__} has a shape, but no dtype; pass its elements, such as x[:] or x.data"
         )
     return elements
-
-
-def _reading(read: Reader, shape: Sequence[int], chunks: chunking.Chunks) -> ArrayNode:
-    def part(_block: object, region: calls.Region, _blocks: object) -> NDArray:
-        with running.inside(deep=True):  # the source may itself compute chunked arrays
-            return read(region)
-
-    call = calls.wrap(part, name := stored.name_of(read.source), [], read.dtype)
-    vars(call)["reader"] = read  # store() looks for its targets among the sources
-    if stored.is_remote(read.source):
-        vars(call)["is_remote"] = True
-    cuts = stored.read_cuts(read.source, chunks, read.dtype.itemsize)
-    return ArrayNode.call(call, name, [], list(shape), read.dtype.str, cuts, elastic=True, borrows=True)
 
 
 def asarray(

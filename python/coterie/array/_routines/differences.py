@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 
 from coterie.array._core import calls
-from coterie.array._core.base import Array
-from coterie.array._core.calls import Block, Region
+from coterie.array._core.base import Array, known_shape
 from coterie.array._core.dispatch import like
+from coterie.array._core.expressions import Block, Region
 from coterie.array._core.types import ArrayLike, Axes, DTypeLike, NDArray
 from coterie.array._routines.arguments import axes_of, key_along
 from coterie.array._routines.elementwise import asarray, astype, isclose
@@ -94,7 +94,7 @@ def gradient(f: ArrayLike, *varargs: ArrayLike, axis: Axes = None, edge_order: i
 
 def _slopes(f: Array, step: Any, axis: int, edge_order: Any, dtype: DTypeLike) -> Array:
     """Return the gradient along one axis; each block reads a few elements of its neighbours."""
-    length = f._known()[axis]
+    length = known_shape(f)[axis]
     if np.ndim(step):
         step = np.array(step)
         if step.shape != (length,):

@@ -18,7 +18,7 @@ from coterie.array._core.calls import node
 from coterie.array._core.dispatch import IMPLEMENTATIONS, MASK_RULES, dispatch, like, push_down
 from coterie.array._core.masks import has_mask, is_masked
 from coterie.array._core.memory import from_numpy
-from coterie.array._core.types import ArrayLike, Casting, DType, DTypeLike, NDArray
+from coterie.array._core.types import ArrayLike, Casting, Chunks, DType, DTypeLike, NDArray
 from coterie.array._core.unresolved import AwaitsElements, Part, promise
 
 __all__ = [
@@ -68,7 +68,7 @@ def shape_of(arrays: Sequence[Array]) -> tuple[int, ...]:
         raise ValueError(f"operands could not be broadcast together with shapes {text}") from None
 
 
-def chunks_of(arrays: Sequence[Array], shape: Sequence[int]) -> chunking.Chunks:
+def chunks_of(arrays: Sequence[Array], shape: Sequence[int]) -> Chunks:
     """Return the chunks of the result when arrays are broadcast together to `shape`."""
     first = arrays[0].chunks
     if len(first) == len(shape) and all(array.chunks == first for array in arrays):

@@ -9,8 +9,8 @@ from typing import Any
 import numpy as np
 
 from coterie.array._core import calls
-from coterie.array._core.base import Array
-from coterie.array._core.calls import Region
+from coterie.array._core.base import Array, known_shape
+from coterie.array._core.expressions import Region
 from coterie.array._core.masks import unmasked
 from coterie.array._core.types import ArrayLike, NDArray, Span
 from coterie.array._routines import creation, elementwise, indexing, reductions, shapes
@@ -79,7 +79,7 @@ def groupby_reduce(
     kind = x.dtype.kind
     if kind not in "biuf" and func.removeprefix("nan") not in ("count", *_POSSIBLE.get(kind, ())):
         raise TypeError(f"func={func!r} is not possible for elements of {x.dtype}; convert them by astype()")
-    if not labels.ndim or labels.shape != x._known()[-labels.ndim :]:
+    if not labels.ndim or labels.shape != known_shape(x)[-labels.ndim :]:
         raise ValueError(
             f"by= needs a label for each element: its shape is {labels.shape}, that of the array {x.shape}"
         )

@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 
 from coterie.array._core import calls, chunking
-from coterie.array._core.base import Array
-from coterie.array._core.calls import Block
+from coterie.array._core.base import Array, known_shape
+from coterie.array._core.expressions import Block
 from coterie.array._core.types import ArrayLike, DType, NDArray, Shape
 from coterie.array._routines import elementwise, shapes
 from coterie.array._routines.arguments import as_shape
@@ -46,7 +46,7 @@ def _core_sizes(arrays: list[Array], inner: list[_Names]) -> dict[str, int]:
     for array, names in zip(arrays, inner, strict=True):
         if array.ndim < len(names):
             raise ValueError(f"an array of shape {array.shape} does not have the axes {names}")
-        for name, length in zip(names, array._known()[array.ndim - len(names) :], strict=True):
+        for name, length in zip(names, known_shape(array)[array.ndim - len(names) :], strict=True):
             if sizes.setdefault(name, length) != length:
                 raise ValueError(f"axis {name!r} has different lengths: {sizes[name]} and {length}")
     return sizes

@@ -14,14 +14,14 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, running
-from coterie.array._core.base import Array, from_node, is_same, is_unresolved, with_chunks
+from coterie.array._core.base import Array, from_node, is_same, is_unresolved, known_shape, with_chunks
 from coterie.array._core.calls import node
 from coterie.array._core.dispatch import dispatch, like, push_down
 from coterie.array._core.inference import describe
-from coterie.array._core.resolver import Resolver
+from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.selection import apply_mask, selection_of
 from coterie.array._core.types import ArrayLike, ChunksLike, NDArray, ViewAxis
-from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths, Part, Unresolved, promise
+from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths, Part, promise
 from coterie.array._routines import creation, elementwise
 from coterie.array._routines.arguments import axes_of, key_along
 from coterie.array._routines.shapes import atleast_1d, moveaxis, stack, with_axis
@@ -640,7 +640,7 @@ def shuffle(x: ArrayLike, indexer: Sequence[Sequence[int]], axis: int, chunks: s
     if chunks != "auto":
         raise ValueError(f"chunks must be 'auto', not {chunks!r}; use rechunk() for others")
     (axis,) = axes_of(axis, x.ndim)
-    mean = x._known()[axis] / len(x.chunks[axis])
+    mean = known_shape(x)[axis] / len(x.chunks[axis])
     sizes = [0]
     # As in dask, a chunk takes further groups while it is shorter than those of `x`.
     for group in indexer:

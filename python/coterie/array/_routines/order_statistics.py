@@ -12,8 +12,9 @@ import numpy as np
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls
 from coterie.array._core.base import Array, from_node
-from coterie.array._core.calls import Block, node
+from coterie.array._core.calls import node
 from coterie.array._core.dispatch import like
+from coterie.array._core.expressions import Block
 from coterie.array._core.types import ArrayLike, Axes, DType, DTypeLike, NDArray, Shape
 from coterie.array._routines import ranking, reductions
 from coterie.array._routines.arguments import SplitEvery, axes_of, check_split

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from coterie.array._core import chunking
-from coterie.array._core.base import Array
+from coterie.array._core.base import Array, known_shape
 from coterie.array._core.types import NDArray
 from coterie.array._routines import elementwise, padding
 from coterie.array._routines.arguments import axis_of
@@ -193,7 +193,7 @@ def _aligned(
         arrays = [aligned(array, each, common) for array, each in zip(arrays, letters, strict=True)]
     result = []
     for array, each in zip(arrays, letters, strict=True):
-        array._known()
+        known_shape(array)
         chunks = tuple(
             parts
             # An axis of length one is broadcast, and may be shorter than the overlap.

@@ -13,12 +13,12 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from coterie._coterie import array_steps
 from coterie._pool import limits
 from coterie.array._core import calls
 from coterie.array._core.base import Array, with_chunks
 from coterie.array._core.calls import node
 from coterie.array._core.dispatch import like
+from coterie.array._core.expressions import Memory, last_operation
 from coterie.array._core.types import ArrayLike, Casting, DTypeLike, NDArray, Shape
 from coterie.array._routines.arguments import SplitEvery, as_tuple, axis_of, check_split
 from coterie.array._routines.blocks import lengths_of
@@ -100,10 +100,10 @@ def alone(function: Callable[..., _T], *blocks: NDArray) -> _T:
 
 def _is_stored(array: Array) -> bool:
     """Whether an array is in memory with all its elements. NumPy would copy one that is broadcast, such as `ones`."""
-    if not node(array).is_memory:
+    memory = last_operation(node(array)) if node(array).is_memory else None
+    if not isinstance(memory, Memory):
         return False
-    _, (block,) = array_steps([node(array)])[0][0]
-    strides = np.asarray(block).strides
+    strides = np.asarray(memory.elements).strides
     return array.size <= calls.PIECE or all(
         stride or length == 1 for stride, length in zip(strides, array.shape, strict=True)
     )

@@ -19,9 +19,10 @@ import numpy as np
 from coterie._coterie import array_sort
 from coterie.array._core import calls
 from coterie.array._core.base import Array, is_unresolved
-from coterie.array._core.calls import Ranks, node
+from coterie.array._core.calls import node
+from coterie.array._core.expressions import Ranks
 from coterie.array._core.ranks import in_two_passes
-from coterie.array._core.running import _threads
+from coterie.array._core.running import thread_count
 from coterie.array._core.types import Chunks, DType, NDArray
 
 _T = TypeVar("_T")
@@ -58,7 +59,7 @@ def _pieces(array: NDArray, start: int = 0) -> Iterator[tuple[int, NDArray]]:
 
 def _fold(function: Callable[[NDArray, int], _T], merge: Callable[[_T, _T], _T], array: NDArray) -> _T:
     """Call a function for the elements of each piece, and join the results in their order."""
-    count, pieces = max(_threads(None, None, None), 1), _pieces(array)
+    count, pieces = max(thread_count(), 1), _pieces(array)
     # Like the digits of a binary counter: only results of equally many pieces are joined, so none is copied often.
     joined: list[tuple[int, _T]] = []
     with ThreadPoolExecutor(count) as threads:
@@ -123,7 +124,9 @@ def of_all(array: Array, name: str, q: Any, method: str, chunks: Chunks, dtype: 
         wanted = ranks.wanted(span.size) if span.size >= least else []
         return ranks.result(span.size, _at(elements, span, wanted))
 
-    return calls.marked(calls.whole(find, name, [array], chunks, dtype), ranks=ranks)
+    result = calls.whole(find, name, [array], chunks, dtype)
+    calls.function_of(result).ranks = ranks
+    return result
 
 
 def _neighbours(q: Any, method: str, count: int) -> tuple[NDArray, NDArray]:
@@ -293,7 +296,7 @@ def _look(array: NDArray, spans: Sequence[tuple[Any, Any]], shares: Sequence[flo
 
 def sort(array: NDArray) -> NDArray:
     """Sort all elements in place, with all CPUs."""
-    count = max(_threads(None, None, None), 1)
+    count = max(thread_count(), 1)
     cuts = [len(array) * part // count for part in range(count + 1)]
     if count > 1:
         # Afterwards each part has its own range of values, so the sorted parts need no merge.

@@ -15,16 +15,17 @@ from typing import Any, Unpack
 import numpy as np
 
 from coterie.array._core import calls, chunking
-from coterie.array._core.base import Array, from_node, is_same, is_unresolved
-from coterie.array._core.calls import Region, node
+from coterie.array._core.base import Array, from_node, is_same, is_unresolved, known_shape, state_of
+from coterie.array._core.calls import node
 from coterie.array._core.dispatch import dispatch
+from coterie.array._core.expressions import Region
 from coterie.array._core.masks import is_masked, unmasked
 from coterie.array._core.selection import apply_mask, selection_of
 from coterie.array._core.sources import takes
-from coterie.array._core.types import ArrayLike, Axes, DType, DTypeLike, NDArray, Span
+from coterie.array._core.types import ArrayLike, Axes, Chunks, DType, DTypeLike, NDArray, Span
 from coterie.array._core.unresolved import AwaitsElements, promise
-from coterie.array._routines import arguments, blocks, creation, elementwise, masking, scans, shapes
-from coterie.array._routines.arguments import Options, Out, SplitEvery, check_split, key_along, write
+from coterie.array._routines import blocks, creation, elementwise, masking, scans, shapes
+from coterie.array._routines.arguments import Options, Out, SplitEvery, axes_of, check_split, key_along, write
 from coterie.array._routines.elementwise import asarray, astype
 
 __all__ = [
@@ -38,14 +39,11 @@ __all__ = [
 _Axes = tuple[int, ...]
 
 
-def reduced_chunks(x: Array, axes: _Axes, keepdims: bool) -> chunking.Chunks:
+def reduced_chunks(x: Array, axes: _Axes, keepdims: bool) -> Chunks:
     """Return the chunks of a reduction's result."""
     if keepdims:
         return tuple((1,) if axis in axes else parts for axis, parts in enumerate(x.chunks))
     return tuple(parts for axis, parts in enumerate(x.chunks) if axis not in axes)
-
-
-_kept, axes_of = reduced_chunks, arguments.axes_of  # the names in _array.py and _interop/protocols.py
 
 
 # ── Code that all reductions share ───────────────────────────────────────────────────────────────────────────────────
@@ -123,14 +121,15 @@ def _over_windows(
     function: Callable[..., NDArray], x: Array, axes: _Axes, dtype: DTypeLike | None = None, **_: object
 ) -> Array | None:
     """Reduce windows that slide over an array without building them; return None if `x` has none in these axes."""
-    if function is np.mean and x._windows is not None and x.size and dtype is None:
+    source = state_of(x).windows
+    if function is np.mean and source is not None and x.size and dtype is None:
         # The mean of two windows does not follow from one ufunc, but their sum does.
         total = _over_windows(np.sum, x, axes, float)
         kind = x.dtype if x.dtype.kind == "f" else float
         return None if total is None else astype(total / count_along(x, axes), kind)
-    if x._windows is None or function not in _JOINING or x.dtype.kind not in "biuf":
+    if source is None or function not in _JOINING or x.dtype.kind not in "biuf":
         return None
-    reduced, windows = x._windows
+    reduced, windows = source
     # The shortcut holds only if exactly the axes of the windows, the last ones, are reduced.
     if axes != tuple(range(reduced.ndim, x.ndim)):
         return None
@@ -213,9 +212,7 @@ def _before_selection(
     return core(selection.values, axes, keepdims, **settings)
 
 
-def _by_numpy(
-    function: Callable[..., NDArray], x: Array, chunks: chunking.Chunks, **settings: object
-) -> Array:
+def _by_numpy(function: Callable[..., NDArray], x: Array, chunks: Chunks, **settings: object) -> Array:
     """Return an array for the call of a NumPy function on an array of objects."""
     # One element shows the dtype of the result. With `keepdims` it stays an array, whose dtype may be object.
     probe = np.ones((1,) * x.ndim, x.dtype)
@@ -269,7 +266,7 @@ def _started(ufunc: np.ufunc, reduced: Array, initial: object) -> Array:
 
 def count_along(x: Array, axes: _Axes) -> int:
     """Return the number of elements that are reduced to one."""
-    return math.prod(x._known()[one] for one in axes)
+    return math.prod(known_shape(x)[one] for one in axes)
 
 
 # ── Sums and means ───────────────────────────────────────────────────────────────────────────────────────────────────
@@ -1014,7 +1011,7 @@ def push(array: ArrayLike, n: int | None, axis: int) -> Array:
     if x.dtype.kind not in "fcmM":
         return x.copy()
     (one,) = axes_of(axis, x.ndim)
-    length = x._known()[one]
+    length = known_shape(x)[one]
     n = None if n is None or n >= length else builtins.max(int(n), 0)
     fill = functools.partial(_pushed, n, one)
     if not scans.is_for(x):

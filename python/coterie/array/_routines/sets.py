@@ -12,9 +12,9 @@ import numpy as np
 from coterie.array._core import calls, running
 from coterie.array._core.base import Array
 from coterie.array._core.dispatch import like
-from coterie.array._core.resolver import Resolver
+from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.types import ArrayLike, NDArray
-from coterie.array._core.unresolved import AwaitsElements, Part, Unresolved, promise
+from coterie.array._core.unresolved import AwaitsElements, Part, promise
 from coterie.array._routines import creation, ranking
 from coterie.array._routines.arguments import axes_of
 from coterie.array._routines.differences import diff

@@ -13,14 +13,16 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking
-from coterie.array._core.base import Array, from_node, is_unresolved
-from coterie.array._core.calls import Region, node
+from coterie.array._core.base import Array, from_node, is_unresolved, known_shape
+from coterie.array._core.calls import node
 from coterie.array._core.dispatch import dispatch, like
+from coterie.array._core.expressions import Region
 from coterie.array._core.types import (
     ArrayLike,
     Axes,
     AxisLike,
     Casting,
+    Chunks,
     ChunksLike,
     DTypeLike,
     NDArray,
@@ -40,9 +42,6 @@ __all__ = [
     "roll", "rollaxis", "rot90", "shape", "split", "squeeze", "stack", "swapaxes", "tile", "trace",
     "transpose", "vstack",
 ]  # fmt: skip
-
-
-_axis = axis_of  # the name in blocks.py
 
 
 def with_axis(a: ArrayLike, axis: int | None) -> tuple[Array, int]:
@@ -214,7 +213,7 @@ def reshape_blockwise(x: ArrayLike, shape: ShapeLike, chunks: Any = None) -> Arr
     lengths = [int(length) for length in as_shape(shape)]
     # With one length of -1, the negated product is the product of the known lengths.
     lengths = [x.size // -math.prod(lengths) if length == -1 else length for length in lengths]
-    if math.prod(x._known()) != math.prod(lengths):
+    if math.prod(known_shape(x)) != math.prod(lengths):
         raise ValueError(f"cannot reshape array of size {x.size} into shape {tuple(lengths)}")
     if tuple(lengths) == x.shape:
         return x.copy()
@@ -222,7 +221,7 @@ def reshape_blockwise(x: ArrayLike, shape: ShapeLike, chunks: Any = None) -> Arr
         if chunks is not None:
             raise ValueError("Setting chunks is not allowed when reducing the number of dimensions.")
         chunks, spans = _merged(x, lengths)
-        if x._node is not None and x.size > calls.PIECE and x._node.grid() is not None:
+        if not is_unresolved(x) and x.size > calls.PIECE and node(x).grid() is not None:
             # With the general method below, the engine would keep each reshaped chunk in memory.
             cuts = [chunking.cuts(parts) for parts in chunks]
             return calls.on_blocks(_reshaped, "reshape", [(x, spans)], cuts, x.dtype, chunks)
@@ -244,7 +243,7 @@ def _reshaped(_block: object, region: Region, blocks: list[NDArray]) -> NDArray:
     return blocks[0].reshape([end - start for start, end in region])
 
 
-def _merged(x: Array, lengths: Sequence[int]) -> tuple[chunking.Chunks, list[Span]]:
+def _merged(x: Array, lengths: Sequence[int]) -> tuple[Chunks, list[Span]]:
     """Return the chunks for neighbouring axes that are merged to the given lengths, and the spans that they read."""
     axes = list(x.chunks)
     spans: list[Span] = []
@@ -333,7 +332,7 @@ def coarsen(
     x = asarray(x)
     given = {axis_of(axis, x.ndim): factor for axis, factor in axes.items()}
     factors = [given.get(axis, 1) for axis in range(x.ndim)]
-    counts = [length // factor for length, factor in zip(x._known(), factors, strict=True)]
+    counts = [length // factor for length, factor in zip(known_shape(x), factors, strict=True)]
     if not trim_excess and any(length % factor for length, factor in zip(x.shape, factors, strict=True)):
         raise ValueError(f"Coarsening factors {axes} do not align with array shape {x.shape}.")
     whole = x[tuple(slice(count * factor) for count, factor in zip(counts, factors, strict=True))]
@@ -635,7 +634,7 @@ def split(ary: ArrayLike, indices_or_sections: Any, axis: int = 0) -> list[Array
     """
     ary = asarray(ary)
     axis = axis_of(axis, ary.ndim)
-    length = ary._known()[axis]
+    length = known_shape(ary)[axis]
     if isinstance(indices_or_sections, Integral):
         parts = int(indices_or_sections)
         if parts < 1 or length % parts:

@@ -16,7 +16,7 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import chunking
-from coterie.array._core.base import Array, from_node
+from coterie.array._core.base import Array, from_node, known_shape, state_of
 from coterie.array._core.calls import node
 from coterie.array._core.dispatch import like
 from coterie.array._core.types import ArrayLike, Axes, ShapeLike
@@ -57,7 +57,7 @@ def sliding_window_view(
         )
     if min(lengths, default=0) < 0:
         raise ValueError("`window_shape` cannot contain negative values")
-    shape, chunks = list(x._known()), list(x.chunks)
+    shape, chunks = list(known_shape(x)), list(x.chunks)
     windows: list[tuple[int, int]] = []  # the axis of each window, and its length
     for length, one in zip(lengths, axes, strict=True):
         shape[one] -= length - 1
@@ -84,5 +84,5 @@ def sliding_window_view(
     expression = expression.view([*shape, *lengths], [(axis, 0, 1) for axis in order])
     result = from_node(expression, chunks, x.dtype)
     # A reduction over the windows finds the array here, and need not build them.
-    result._windows = x.copy(), windows
+    state_of(result).windows = x.copy(), windows
     return result
