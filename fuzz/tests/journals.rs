@@ -123,7 +123,7 @@ impl Damage {
                 }
             }
             Self::Foreign { number, bytes, has_valid_checksums } => {
-                put(files, &named(*number), bytes.clone(), *has_valid_checksums)
+                put(files, &named(*number), bytes.clone(), *has_valid_checksums);
             }
         }
     }

@@ -36,7 +36,7 @@
 #   balance
 #   ring
 #   _base  raft                                                   `_base`: sizes, types, addresses, durable writes
-#   _coterie  exceptions  protocol                                `_coterie`: the compiled module, see `src/lib.rs`
+#   _coterie  exceptions  protocol                                `_coterie`: the compiled module, see `src/bindings`
 #
 # Inside `_cluster`:
 #

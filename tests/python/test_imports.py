@@ -21,22 +21,21 @@ NAMES = {*MODULES, "coterie._coterie"}
 
 
 def imported(node: ast.AST) -> Iterator[str]:
-    """The modules of the package that code imports when it runs; type checkers may read further ones."""
+    """The modules of the package that code imports, also inside functions and for type checking."""
     match node:
         case ast.Import(names):
             yield from (alias.name for alias in names if alias.name in NAMES)
         case ast.ImportFrom(module=str(home), names=names) if home in NAMES:
             for alias in names:
                 yield f"{home}.{alias.name}" if f"{home}.{alias.name}" in NAMES else home
-        case ast.If(test=ast.Name("TYPE_CHECKING"), orelse=others):
-            for other in others:
-                yield from imported(other)
         case _:
             for child in ast.iter_child_nodes(node):
                 yield from imported(child)
 
 
 IMPORTS = {name: set(imported(ast.parse(path.read_text()))) for name, path in MODULES.items()}
+# The routines return an `Array`, whose methods call the routines. Only type checkers follow this import.
+IMPORTS["coterie.array._core.base"].remove("coterie.array._array")
 TABLES = re.findall(r"(?:^#   \w.*\n)+", MODULES["coterie"].read_text(), flags=re.MULTILINE)
 
 

@@ -12,6 +12,7 @@ import time
 
 from coterie._cli._keys import add_client, client_of
 from coterie._cli._shared import add_notes, positive, with_variables
+from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.synchronous import Lock
 from coterie.exceptions import ConfigError, CoterieError, LockLostError
 
@@ -72,7 +73,7 @@ def run(args: argparse.Namespace) -> int:
     with client_of(args) as client:
         lock = client.lock(os.fsencode(args.name), ttl=args.ttl)
         if not lock.acquire(not args.no_wait, args.wait):
-            if (trouble := client._core.trouble()) is not None:
+            if (trouble := context_of(client).core.trouble()) is not None:
                 return _complain(f"{args.name!r} could not be acquired: {with_variables(trouble, args)}", 1)
             return _complain(f"{args.name!r} is held by another client, so the command was not run", _BUSY)
         status = _supervise(words, lock, args.kill_after)

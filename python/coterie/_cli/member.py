@@ -23,6 +23,7 @@ from coterie._cli._shared import (
     settings_of,
     trust,
 )
+from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.environment import secret_in
 from coterie._cluster.member import measurements, reports
 from coterie._cluster.member.member import Member, runtime_of
@@ -157,7 +158,7 @@ def _supervise(member: Member, signals: list[int]) -> None:
 def _reload(member: Member) -> None:
     try:
         # To report on its secrets and certificates, a member reads their files.
-        report = reports.report(runtime_of(member).client, member._timeout) or {}
+        report = reports.report(runtime_of(member).client, context_of(member).timeout) or {}
         trouble = report.get("secret_trouble") or report.get("certificate_trouble")
     except CoterieError as error:
         trouble = str(error)

@@ -27,6 +27,7 @@ from coterie._cli._shared import (
     trust,
     with_options,
 )
+from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.synchronous import connect
 from coterie.balance._balancer import follow, service_of
 from coterie.balance._proxy import stop_accepting
@@ -272,7 +273,7 @@ class _Source:
     def renew(self) -> None:
         """Follow the service in a restored cluster. The old backends stay until a server has registered there."""
         with contextlib.suppress(CoterieError):  # the next call tries again
-            if self._client._core.is_closed():
+            if context_of(self._client).core.is_closed():
                 self._client, self._next, self._is_following = self._connect(), None, False
             elif self._is_following:
                 return

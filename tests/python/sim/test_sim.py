@@ -656,7 +656,7 @@ def test_a_process_can_be_driven_by_hand() -> None:
 
 
 def test_randomness_is_the_core_s() -> None:
-    # Rosetta Code, "Pseudo-random numbers/Splitmix64", as in src/base/random.rs.
+    # Rosetta Code, "Pseudo-random numbers/Splitmix64", as in src/core/base/random.rs.
     random = sim.Random(1234567)
     assert [random.word() for _ in range(2)] == [6457827717110365317, 3203168211198807973]
     assert 0 <= random.below(10) < 10

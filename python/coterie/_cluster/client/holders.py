@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from coterie._cluster.client.values import Entry, LockInfo, LockKind
 
-#: The prefix of the keys of all locks. `src/cluster/store/places.rs` has their layout and the rule that chooses the holder.
+#: The prefix of the keys of all locks. `src/core/store/places.rs` has their layout and the rule that chooses the holder.
 PLACES = b"\0queue/"
 #: Each `client.lease()` holds a lock whose name has this prefix.
 LEASES = b"coterie/lease/"

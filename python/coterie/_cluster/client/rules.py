@@ -1,4 +1,4 @@
-"""The rules of roles, and the text in which the store keeps them (see `src/cluster/store/roles.rs`)."""
+"""The rules of roles, and the text in which the store keeps them (see `src/core/store/roles.rs`)."""
 
 from __future__ import annotations
 

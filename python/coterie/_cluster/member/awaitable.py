@@ -12,6 +12,8 @@ from typing import Any, Self
 from coterie._base.awaitables import POLL_INTERVAL, in_thread
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import seconds
+from coterie._cluster.client.synchronous.contexts import context_of
+from coterie._cluster.client.synchronous.members import Members as BlockingMembers
 from coterie._cluster.client.tasks import ClientCore
 from coterie._cluster.connect.asynchronous import Client, Members
 from coterie._cluster.member import member as blocking
@@ -51,9 +53,10 @@ class Member(Client):
 
         def start() -> None:
             member = self._running = blocking.Member(self._name, **self._options)
-            core = ClientCore(blocking.runtime_of(member).core.client(self._grace), member._timeout)
-            Client.__init__(self, member._url, core, member._timeout)
-            self.members = _Members(core, member)
+            timeout = context_of(member).timeout
+            core = ClientCore(blocking.runtime_of(member).core.client(self._grace), timeout)
+            Client.__init__(self, f"member:{member.name}", core, timeout)
+            self.members = _Members(core, timeout, member.members)
 
         async with self._changing:
             if self._running is None:
@@ -139,9 +142,9 @@ class Member(Client):
 class _Members(Members):
     """The attribute `members` of a `Member`. The blocking member forwards changes to the leader."""
 
-    def __init__(self, core: ClientCore, member: blocking.Member) -> None:
-        super().__init__(core, member._timeout)
-        self._blocking = member.members
+    def __init__(self, core: ClientCore, timeout: float, blocking_members: BlockingMembers) -> None:
+        super().__init__(core, timeout)
+        self._blocking = blocking_members
 
     async def _ask_leader(self, change: str, *arguments: object) -> None:
-        await in_thread(functools.partial(self._blocking._ask_leader, change, *arguments))
+        await in_thread(functools.partial(blocking.ask_leader, self._blocking, change, *arguments))

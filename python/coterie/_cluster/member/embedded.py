@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie._cluster.client.arguments import address, directory_path, peer_addresses, refused
-from coterie._cluster.client.connections import Origin
+from coterie._cluster.client.connections import Origin, connection_of
 from coterie._cluster.connect.environment import DEFAULTS, completed, variable
 from coterie._cluster.connect.synchronous import Client
 from coterie._cluster.connect.urls import anchored, member_addresses
@@ -78,16 +78,16 @@ def open_embedded(
     shared = anchored(completed("coterie:", **shared))
     host = Host(name, Path(directory_path("data_dir", data_dir)).absolute(), options | shared)
     # The origin names the plain class: a pickle of the client does not include the member.
-    client = kind._of(Origin(plain, _url(name, options), shared))
-    client._host = host
+    client = Origin(plain, _url(name, options), shared).new_client(kind)
+    client._host = host  # noqa: SLF001 - the subclasses have no constructor of their own
     host.start()
     try:
-        client._core.opened()
+        connection_of(client).opened()
     except BaseException:
         host.stop()
         raise
     # A forked child stands by from its first request, so that other children of the program get no thread.
-    client._core.on_open = host.stand_by
+    connection_of(client).on_open = host.stand_by
     return client
 
 

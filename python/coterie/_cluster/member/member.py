@@ -240,7 +240,7 @@ class Member(Client):
         }
         dialer = Dialer(timeout, cluster, secret, tls)
         refuse_copy(directory, listen, dialer)
-        # The names are those of the fields of `Config` in src/cluster/node/config.rs.
+        # The names are those of the fields of `Config` in src/net/node/config.rs.
         self._member = MemberCore(
             {
                 "name": name,
@@ -428,6 +428,11 @@ def _listen(
     return listen
 
 
+def ask_leader(members: Members, change: str, *arguments: object) -> None:
+    """Send a change of the membership, with its arguments as the core takes them."""
+    members._ask_leader(change, *arguments)  # noqa: SLF001 - the one way into this public class
+
+
 class _Members(Members):
     """The attribute `members` of a `Member`: forwards changes to the leader, which the core does not do."""
 
@@ -446,7 +451,7 @@ class _Members(Members):
             for dialer in self._dialers:
                 try:
                     with Client(url, dialer.open(url, waits=True), self._timeout) as client:
-                        client.members._ask_leader(change, *arguments)
+                        ask_leader(client.members, change, *arguments)
                 except AuthError:
                     if dialer is self._dialers[-1]:
                         raise

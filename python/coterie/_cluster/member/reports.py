@@ -43,7 +43,7 @@ class PeerReport(TypedDict):
 
 
 class Report(TypedDict, total=False):
-    """The fields that `src/cluster/node/driver/report.rs` writes. Earlier releases lack some of them."""
+    """The fields that `src/net/node/driver/report.rs` writes. Earlier releases lack some of them."""
 
     id: int
     name: str

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from coterie._cluster.client.rules import ROLES_KEY
+from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.client.values import Event
 from coterie._cluster.connect.synchronous import Client, Lock, Watch, connect
 from coterie._cluster.member.dialer import Dialer
@@ -127,7 +128,7 @@ class _Readings:
     def take(self, timeout: float) -> int:
         """Take a reading now, and return the revision."""
         asked = milliseconds()
-        revision = store_status(self._client._core, timeout).revision
+        revision = store_status(context_of(self._client).core, timeout).revision
         with self._mutex:
             # For each revision, only the first and the last reading are needed.
             if [reading.revision for reading in self._unwritten[-2:]] == [revision, revision]:
@@ -554,7 +555,7 @@ class Archiver:
         self._check_location()
         with tempfile.TemporaryDirectory() as directory:
             file = Path(directory, "copy")
-            revision: int = self._client._core.backup(str(file), TIMEOUT)[0]
+            revision = context_of(self._client).core.backup(str(file), TIMEOUT)[0]
             content = file.read_bytes()
         self._check_history(self._identity.revision)
         if follows_gap:

@@ -16,7 +16,7 @@ from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.operations.archive_files import IDENTITY_KEY, Location, decode_state, encode_state
 from coterie.exceptions import AuthError, ConfigError, StorageError, UnavailableError
 
-# The amount that a restore adds to the revision: `RESTORED_BY` in `src/cluster/store/backup.rs`.
+# The amount that a restore adds to the revision: `RESTORED_BY` in `src/core/store/backup.rs`.
 _RESTORED_BY = 10**12
 
 

@@ -29,7 +29,7 @@ _NEARLY = 0.8
 _SLOW_SYNC, _HANGING_SYNC = 0.2, 2.0
 # Seconds by which a clock may differ from the others.
 _SKEW = 1.0
-# The first format in which the quota can change: `LOGGED_QUOTA_FROM` in `src/cluster/store`.
+# The first format in which the quota can change: `LOGGED_QUOTA_FROM` in `src/core/store`.
 _LOGGED_QUOTA_FROM = 5
 _RENEW = "coterie certs DIRECTORY NAME=HOST  # or your own authority; then replace the files, which needs no restart"
 
@@ -275,7 +275,7 @@ def _unformed(facts: Facts) -> Iterator[Finding]:
     by_backup: dict[int | None, list[str]] = {}
     for answer in facts.answers.values():
         if not answer.members:
-            # As `backup_of` in `src/cluster/node/backup.rs`.
+            # As `backup_of` in `src/net/node/backup.rs`.
             by_backup.setdefault(None if answer.id & 1 else answer.id >> 32, []).append(answer.name)
     if len(by_backup) > 1:
         groups = "; ".join(", ".join(sorted(names)) for names in by_backup.values())

@@ -66,7 +66,7 @@ def new_array(node: ArrayNode | None, chunks: Chunks, dtype: DType, unresolved: 
     """Create an array from an expression of the engine, or from an `Unresolved`."""
     array = object.__new__(_array_class)  # the constructor takes the arguments of dask's class
     array.chunks, array.dtype = chunks, dtype
-    array._state = State(node, unresolved)  # noqa: SLF001 - the only way to create an array
+    array._state = State(node, unresolved)
     return array
 
 
