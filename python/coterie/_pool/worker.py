@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import pickle
 import signal
 import sys
@@ -48,6 +49,26 @@ class Codec:
     def encoding_failure(self, why: BaseException, result: object) -> bytes:
         """Pickle the error of a result that cannot be pickled."""
         return self.failure(_unencodable(why, result))
+
+
+class _WorkerCodec(Codec):
+    """Also ends a child that a task has forked, when an exception leaves the task. The child has no channel."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._process = os.getpid()
+
+    def failure(self, error: BaseException) -> bytes:
+        if os.getpid() == self._process:
+            return super().failure(error)
+        code = error.code if isinstance(error, SystemExit) else "".join(traceback.format_exception(error))
+        try:
+            if not isinstance(code, int | None):
+                sys.stderr.write(f"{code}\n")
+            sys.stdout.flush()
+            sys.stderr.flush()
+        finally:
+            os._exit(code or 0 if isinstance(code, int | None) else 1)
 
 
 def rebuild_error(failure: bytes, source: str, index: int | None = None) -> BaseException:
@@ -160,7 +181,7 @@ def work(
     interrupted = _handle_signals(channel, environment)
     _reseed(environment)
     _forget_executors()
-    codec = Codec()
+    codec = _WorkerCodec()
     try:
         initializer.prepare(worker)
         initialized.initialize(initializer.function, initializer.initargs)

@@ -430,3 +430,19 @@ while multiprocessing.active_children():
     time.sleep(0.01)
 """)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_a_child_of_a_task_exits_as_in_multiprocessing() -> None:
+    done = run("""
+import os, sys
+from coterie import Pool
+
+def fork(end):
+    if child := os.fork():
+        return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    sys.exit(end)
+
+with Pool(1) as pool:
+    print(pool.map(fork, [None, 3, "a message"]))
+""")
+    assert (done.stdout, done.stderr) == ("[0, 3, 1]\n", "a message\n")
