@@ -112,7 +112,7 @@ CALLS = {
     "X.map_overlap(scaled, 1, 0, True, function=np.exp)": "np.exp(X)",
     "da.array(a=[1, 2], dtype='f4')": "da.array(x=[1, 2], dtype='f4')",
     "da.array([1, 2], 'f4', 2)": "da.array([[1, 2]], dtype='f4')",
-    "da.Array(X._node, X.chunks, X.dtype)": "X",
+    "da.Array(X._state.node, X.chunks, X.dtype)": "X",
     "generator().choice(5, 12, True, None, 0, 4)": "generator().choice(5, 12, chunks=4)",
     "generator().choice(50, 12, False, None, 0, False)": "generator().choice(50, 12, False, shuffle=False)",
     "generator().choice(5, 12, True, None, 0, True, 4)": "generator().choice(5, 12, chunks=4)",

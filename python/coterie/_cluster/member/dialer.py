@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, cast
 
 from coterie._cluster.client.arguments import File
 from coterie._cluster.connect.urls import open_core
@@ -19,9 +19,10 @@ class Dialer(NamedTuple):
 
     def open(self, url: str, *, waits: bool = False, stays: bool = False) -> ClientCore:
         """Return the core of a client; see `open_core`."""
-        return open_core(
+        core = open_core(
             url, self.timeout, None, self.cluster, self.secret, self.tls, waits=waits, stays=stays
         )
+        return cast("ClientCore", core)  # the URL is one of members
 
     def open_member(self, address: str) -> ClientCore:
         """Return the core of a client that asks only the member at ``host:port``, and does not move to the leader."""

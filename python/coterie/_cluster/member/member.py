@@ -267,7 +267,7 @@ class Member(Client):
         moved = [] if next_secret is None else [dialer._replace(secret=next_secret, tls=None)]
         self._runtime = runtime = MemberRuntime(self._member, grace, [dialer, *moved])
         super().__init__(f"member:{name}", runtime.client, timeout)
-        self.members = _Members(self._core, timeout, runtime.dialers)
+        self.members = _Members(runtime.client, timeout, runtime.dialers)
         others = [each for peer, each in peers.items() if peer != name]
         try:
             if join is None:

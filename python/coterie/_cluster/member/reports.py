@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterable
 from typing import NamedTuple, TypedDict
 
+from coterie._cluster.client.cores import Core
 from coterie._cluster.client.rules import NO_RECORDS, NO_REPORT
 from coterie._cluster.client.values import MemberInfo, members_of
 from coterie._coterie import ClientCore
@@ -115,7 +116,7 @@ class StoreStatus(NamedTuple):
     digest: int
 
 
-def store_status(core: ClientCore, timeout: float) -> StoreStatus:
+def store_status(core: Core, timeout: float) -> StoreStatus:
     """Return the state of the store. This needs a majority, as a write does."""
     return StoreStatus(*core.store_status(timeout))
 

@@ -58,7 +58,7 @@ class SharedObject(Proxy):
         cls, kind: type, follower: ObjectFollower | None, source: Source | None, *, reads_locally: bool
     ) -> Self:
         """Return an instance of the subclass for `kind`. Without a follower, it opens its copy at its first use."""
-        subclass = class_for(cls, kind, reads_locally=reads_locally, operators_wait=OPERATORS_WAIT)
+        subclass = class_for(SharedObject, kind, reads_locally=reads_locally, operators_wait=OPERATORS_WAIT)
         self: Self = object.__new__(subclass)
         object.__setattr__(self, "_source", source)
         if follower is None:
