@@ -60,7 +60,7 @@ _log = logging.getLogger("coterie.tasks")
 _NO_RESULT = {
     "failed": "has failed: ",
     "canceled": "was canceled",
-    "unknown": "is unknown: it is past its result_ttl, or the store was full when it ended",
+    "unknown": "is unknown: it is past its result_ttl, its failure was retried or discarded, or the store was full when it ended",
 }
 # Seconds between two attempts in an outage, and the longest time between two checks for due periodic tasks.
 _INTERVAL = 1.0
@@ -527,16 +527,30 @@ def _start_process(client: list[Client], modules: list[str]) -> None:
 
 def _call(address: tuple[str, str, str], args: list[object], kwargs: dict[str, object]) -> _Outcome:
     """Run a task in a process of the pool."""
+    process = os.getpid()
     try:
         result = _registered[address].function(*args, **kwargs)
         if inspect.iscoroutine(result):
             result = import_module("asyncio").run(result)
+        if os.getpid() != process:
+            sys.exit()  # the pool ends a child that the job has forked
         return _Outcome("done", result=to_json(result))
-    except Postpone as postponement:
-        return _Outcome("postponed", delay=postponement.delay)
-    except BaseException as error:  # noqa: BLE001 - even `sys.exit` only fails the job, and ends no worker
+    except BaseException as error:
+        if os.getpid() != process:
+            raise
+        if (delay := _postponement(error)) is not None:
+            return _Outcome("postponed", delay=delay)
         return _Outcome("failed", described(error), traceback.format_exc().rstrip())
     finally:
         for stream in (sys.stdout, sys.stderr):
             with contextlib.suppress(AttributeError, OSError, ValueError):  # it is None, broken or closed
                 stream.flush()
+        signal.alarm(0)  # or it would end the next job
+
+
+def _postponement(error: BaseException) -> float | None:
+    """Return the delay of a `Postpone`, also in a group that has no other exceptions."""
+    if isinstance(error, BaseExceptionGroup):
+        delays = [_postponement(each) for each in error.exceptions]
+        return None if None in delays else max(each or 0.0 for each in delays)
+    return error.delay if isinstance(error, Postpone) else None

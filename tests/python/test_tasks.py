@@ -391,3 +391,33 @@ def test_ctrl_c_leaves_no_lock_of_the_worker_held(tasks: Tasks) -> None:
             sys.setprofile(None)
         assert job.status() in ("waiting", "done")
         job.cancel()
+
+
+@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
+def test_a_child_of_a_job_ends_when_it_leaves_the_task(tasks):
+    @tasks.task
+    def fork(status):
+        if child := os.fork():
+            return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        return sys.exit(status) if status else None
+
+    jobs = [fork.enqueue(status) for status in (0, 3)]
+    tasks.work(concurrency=1, burst=True)
+    assert [job.result() for job in jobs] == [0, 3]
+
+
+def test_a_job_leaves_no_alarm_for_the_next(tasks):
+    alarm = tasks.task(lambda seconds: signal.alarm(seconds))  # noqa: PLW0108 - a task needs a signature
+    jobs = [alarm.enqueue(600), alarm.enqueue(0)]
+    tasks.work(concurrency=1, burst=True)
+    assert [job.result() for job in jobs] == [0, 0]
+
+
+def test_a_postponement_in_an_exception_group_uses_no_try(tasks):
+    @tasks.task
+    def later():
+        raise ExceptionGroup("as from a task group", [Postpone(600)])
+
+    job = later.enqueue()
+    tasks.work(concurrency=1, burst=True)
+    assert job.status() == "waiting"

@@ -221,3 +221,15 @@ def test_a_full_store_leaves_no_result_that_others_cannot_invalidate() -> None:
         numbers = iter(range(9))
         number = client.cached("numbers", ttl=600)(lambda: next(numbers))
         assert [number(), number()] == [0, 1]
+
+
+def test_a_cached_function_may_call_itself_with_the_same_arguments():
+    attempts = []
+    with coterie.connect("memory:", timeout=30) as client:
+
+        @client.cached("pages", ttl=60)
+        def fetch(url):
+            attempts.append(url)
+            return "page" if len(attempts) > 1 else fetch(url)
+
+        assert (fetch("home"), fetch("home"), len(attempts)) == ("page", "page", 2)

@@ -361,3 +361,18 @@ def test_a_job_that_awaits_a_cancelled_task_has_failed():
             return await jobs.failures()
 
     assert asyncio.run(main()) == [b"mail"]
+
+
+@pytest.mark.parametrize("is_caught", [False, True])
+def test_the_end_of_a_block_completes_a_postponement_that_has_failed(connect, monkeypatch, is_caught):
+    def fail(*_):
+        monkeypatch.undo()
+        raise coterie.UnavailableError("a planted outage")
+
+    jobs = connect().queue("jobs", tries=1)
+    jobs.put("mail")
+    with contextlib.suppress(coterie.UnavailableError), jobs.get() as job:
+        monkeypatch.setattr(jobs._follower, "finish", fail)
+        with contextlib.suppress(*[coterie.UnavailableError] * is_caught):
+            job.postpone(600)
+    assert jobs.counts() == {"waiting": 1, "running": 0, "failed": 0}

@@ -17,7 +17,7 @@ from coterie._cluster.client.asynchronous.locks import RecipeLock
 from coterie._cluster.client.cores import OUTAGES
 from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.rules import NO_RECORDS
-from coterie._cluster.client.tasks import OPERATORS_WAIT, sleep, try_spawn
+from coterie._cluster.client.tasks import OPERATORS_WAIT, owner, sleep, try_spawn
 from coterie._cluster.recipes import results
 from coterie._cluster.recipes.asynchronous.mirrors import delete_each
 from coterie._cluster.recipes.methods import Arguments, Keywords
@@ -105,6 +105,8 @@ class _Cache:
         self._waiting: int | None = None
         # The results that were computed meanwhile. It is replaced, not cleared, so that calls in progress cannot refill it.
         self._local: dict[str, bytes] = {}
+        # The keys that are being computed here, each with its thread or task.
+        self._computing: set[tuple[str, object]] = set()
 
     async def invalidate(self, /, *args: object, **named: object) -> None:
         """Delete the result for these arguments, in all processes. One that is being computed is not stored."""
@@ -133,10 +135,16 @@ class _Cache:
 
     async def call(self, function: _Function, args: Arguments, named: Keywords) -> object:
         context, call = self._context(), Call(*self._keys.of(args, named), self._age_max)
+        if (computation := (call.key, owner())) in self._computing:
+            return await function(*args, **named)  # it calls itself, and would wait for its own lock
 
         async def compute() -> None:
             call.is_started = True
-            call.result = await function(*args, **named)
+            self._computing.add(computation)
+            try:
+                call.result = await function(*args, **named)
+            finally:
+                self._computing.discard(computation)
             call.is_computed = True
 
         if self._waiting != os.getpid():

@@ -18,7 +18,7 @@ from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.rules import NO_RECORDS
 from coterie._cluster.client.synchronous.contexts import BaseClient, Context, context_of
 from coterie._cluster.client.synchronous.locks import RecipeLock
-from coterie._cluster.client.threads import OPERATORS_WAIT, sleep, try_spawn
+from coterie._cluster.client.threads import OPERATORS_WAIT, owner, sleep, try_spawn
 from coterie._cluster.recipes import results
 from coterie._cluster.recipes.methods import Arguments, Keywords
 from coterie._cluster.recipes.results import Budget, Call, Keys, Stored, log
@@ -106,6 +106,8 @@ class _Cache:
         self._waiting: int | None = None
         # The results that were computed meanwhile. It is replaced, not cleared, so that calls in progress cannot refill it.
         self._local: dict[str, bytes] = {}
+        # The keys that are being computed here, each with its thread or task.
+        self._computing: set[tuple[str, object]] = set()
 
     def invalidate(self, /, *args: object, **named: object) -> None:
         """Delete the result for these arguments, in all processes. One that is being computed is not stored."""
@@ -134,10 +136,16 @@ class _Cache:
 
     def call(self, function: _Function, args: Arguments, named: Keywords) -> object:
         context, call = self._context(), Call(*self._keys.of(args, named), self._age_max)
+        if (computation := (call.key, owner())) in self._computing:
+            return function(*args, **named)  # it calls itself, and would wait for its own lock
 
         def compute() -> None:
             call.is_started = True
-            call.result = function(*args, **named)
+            self._computing.add(computation)
+            try:
+                call.result = function(*args, **named)
+            finally:
+                self._computing.discard(computation)
             call.is_computed = True
 
         if self._waiting != os.getpid():

@@ -85,8 +85,8 @@ class WorkItem(Uncopied):
     `KeyboardInterrupt` and `sys.exit` with the status 0, 130 or 143 do not use up a try. An unfinished item
     that is garbage collected returns to the queue with a `ResourceWarning`.
 
-    If `done` or `give_back` fails during an outage, you can call it again. Otherwise, your next
-    `WorkQueue.get` completes the call in the background.
+    If `done`, `give_back` or `postpone` fails during an outage, you can call it again. Otherwise, the end of the
+    block or your next `WorkQueue.get` completes the call.
 
     Attributes
     ----------
@@ -112,6 +112,8 @@ class WorkItem(Uncopied):
         self._queue, self._stored = queue, stored
         self.value, self.tries = stored.value, stored.tries
         self._is_over, self._process = False, os.getpid()
+        # The argument of an `_end` that has failed, in a tuple because it may be None.
+        self._decided: tuple[Return | None] | None = None
 
     def done(self) -> None:
         """Remove the item from the queue permanently.
@@ -162,6 +164,7 @@ class WorkItem(Uncopied):
             self._is_over = True
             raise
         except CoterieError:
+            self._decided = (returned,)
             self._queue.unfinished[self] = owner(), functools.partial(WorkItem._end_later, returned=returned)
             raise
         self._is_over = True
@@ -186,7 +189,9 @@ class WorkItem(Uncopied):
         if self._is_over or self._process != os.getpid():
             return
         returned = None
-        if error is not None and is_shutdown(error):
+        if self._decided is not None:
+            [returned] = self._decided
+        elif error is not None and is_shutdown(error):
             returned = Return(self._stored.untried())
         elif error is not None:
             returned = self._queue.retries.after_failure(self._stored, described(error))
@@ -201,7 +206,9 @@ class WorkItem(Uncopied):
     def __del__(self) -> None:
         if self._is_over or self._process != os.getpid():
             return
-        if self._queue.finish_later(
+        if self._decided is not None:
+            self._end_later(*self._decided)
+        elif self._queue.finish_later(
             self._stored, self._queue.retries.after_failure(self._stored, "garbage collected")
         ):
             warnings.warn(
