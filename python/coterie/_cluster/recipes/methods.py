@@ -114,6 +114,20 @@ def is_marked(kind: type, name: str) -> bool:
     return hasattr(getattr(attribute, "fget", attribute), "_coterie_reads")
 
 
+def is_method(kind: Any, name: str) -> bool:
+    """Return whether looking up a name of a class gives its instances something to call."""
+    attribute = getattr(kind, name)
+    if callable(attribute):
+        return True
+    if not inspect.ismethoddescriptor(attribute) or isinstance(attribute, functools.cached_property):
+        return False
+    # Only a lookup tells a decorator that is a descriptor from a property. An empty instance keeps it harmless.
+    try:
+        return callable(getattr(kind.__new__(kind), name))
+    except Exception:  # noqa: BLE001 - a property misses its attributes
+        return False
+
+
 @functools.cache
 def check_method(kind: type, name: str) -> None:
     """Raise an exception unless a class has this method, and it is not a coroutine function."""

@@ -11,7 +11,8 @@ import pickle
 import sys
 from collections.abc import Callable
 from enum import Enum
-from typing import Any, Final, NoReturn, Self, TypeVar
+from types import FunctionType
+from typing import Any, Final, NoReturn, Self, TypeVar, cast
 
 from coterie._cluster.client.connections import Origin
 from coterie._cluster.recipes.shapes import (
@@ -422,6 +423,25 @@ def _copier(value: Any, seen: set[int]) -> Callable[[], Any] | None:
         return result
 
     return (lambda: tuple(deep())) if kind is tuple else deep if inner else shallow
+
+
+def grafted(value: _T, replacements: dict[int, object]) -> _T:
+    """Return a deep copy in which the objects with these ids are replaced. Bound methods follow their objects."""
+    kept: list[object] = []
+
+    class Pickler(pickle.Pickler):
+        def persistent_id(self, part: object) -> int | None:
+            if id(part) not in replacements and not isinstance(part, type | FunctionType | Enum):
+                return None
+            kept.append(replacements.get(id(part), part))
+            return len(kept) - 1
+
+    class Unpickler(pickle.Unpickler):
+        def persistent_load(self, index: int) -> object:
+            return kept[index]
+
+    Pickler(stream := io.BytesIO()).dump(value)
+    return cast("_T", Unpickler(io.BytesIO(stream.getvalue())).load())
 
 
 def copy_of(value: _T) -> _T:

@@ -6,8 +6,16 @@ import functools
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from coterie._cluster.recipes.attributes import detach_error
 from coterie._cluster.recipes.counters import TALLIES, FrozenTally, Tally
-from coterie._cluster.recipes.methods import OPERATORS, class_attribute, is_marked, is_read, may_store
+from coterie._cluster.recipes.methods import (
+    OPERATORS,
+    class_attribute,
+    is_marked,
+    is_method,
+    is_read,
+    may_store,
+)
 from coterie._cluster.recipes.pickles import IMMUTABLE
 from coterie._cluster.recipes.replicas import WHOLE
 from coterie.exceptions import ConfigError, StoppedError
@@ -155,7 +163,11 @@ def _reading(kind: type, name: str) -> Callable[..., object]:
         with follower.changed:
             if may_change:
                 follower.replica.note_read(name)
-            value = method(follower.replica.state, *args)
+            try:
+                value = method(follower.replica.state, *args)
+            except Exception as error:
+                detach_error(error)
+                raise
             if type(value) in IMMUTABLE:
                 return value
             value = follower.replica.outside(value)
@@ -196,9 +208,7 @@ def class_for(base: type[Proxy], kind: type, *, reads_locally: bool, operators_w
         if class_attribute(kind, name) is not None and is_read(kind, name):
             operators[name] = _operator(name)
     methods = {
-        name: _method(kind, name)
-        for name in dir(kind)
-        if not name.startswith("_") and callable(getattr(kind, name))
+        name: _method(kind, name) for name in dir(kind) if not name.startswith("_") and is_method(kind, name)
     }
     members: dict[str, object] = {**operators, **methods}
     for name in members if reads_locally else ():
@@ -207,6 +217,7 @@ def class_for(base: type[Proxy], kind: type, *, reads_locally: bool, operators_w
             is_read(kind, name)
             and class_attribute(kind, name) is getattr(kind, name)
             and hasattr(getattr(kind, name), "__get__")
+            and callable(getattr(kind, name))
         ):
             members[name] = _reading(kind, name)
     if reads_locally and _is_dict(kind):

@@ -14,6 +14,17 @@ from typing import Any, Final, NamedTuple
 
 from coterie._cluster.client.arguments import applying, refused, whole_number
 from coterie._cluster.recipes import pickles, plain
+from coterie._cluster.recipes.attributes import (
+    add_attributes,
+    attributes_of,
+    class_containers,
+    detach_error,
+    detached,
+    owner_of,
+    plain_attributes,
+    private_attributes,
+    read_only,
+)
 from coterie._cluster.recipes.counters import Tally
 from coterie._cluster.recipes.fingerprints import fingerprint_of
 from coterie._cluster.recipes.methods import (
@@ -153,11 +164,12 @@ class Replica:
                 f"{name!r} would be of the type {self.kind.__name__}, which cannot change: share a dict or a class of your own"
             )
         #: Names the code that this process runs. Calls and snapshots carry it.
-        self.tag = f"{self.version}.{fingerprint_of(self.kind, _attributes(self.state).values())}"
+        self.tag = f"{self.version}.{fingerprint_of(self.kind, plain_attributes(self.state).values())}"
         #: False for built-in classes, whose methods are the same in all releases of a program.
         self.has_code = self.tag != "0."
         # From the state alone, a new attribute looks like one that a method has deleted.
-        self._declared = set(_attributes(self.state))
+        self._declared = set(attributes_of(self.state))
+        self._class_containers = class_containers(self.state)
         #: Whether the calls of any code are applied, on a best-effort basis.
         self.is_forced = False
         #: Whether only earlier versions have changed the object. They may continue, so this process must not store it.
@@ -299,6 +311,7 @@ class Replica:
             self.migrate()
             self.is_of_earlier_version, self._unmigrated = False, None
         before, outcomes = self.commands // self.interval, []
+        sizes = {name: len(each) for name, each in self._class_containers.items()} if is_ours else {}
         for method, args, named in self._calls_in(batch):
             outcome = self._apply(revision, method, args, named)
             if outcome.error is not None and tag and self.has_code:
@@ -310,6 +323,7 @@ class Replica:
                 raise CannotFollowError(
                     f"{method} has raised {outcome.error!r}, perhaps only in this process"
                 )
+        self._warn_of_class_attributes(sizes)
         self._log_bytes += len(batch)
         # Every process computes the digest, and not only the one that saves the state: `adopt` compares them.
         if self.commands // self.interval > before or self._log_bytes > max(
@@ -318,6 +332,17 @@ class Replica:
             self._log_bytes = 0
             self._digests[self.commands] = self._digest()
         return outcomes
+
+    def _warn_of_class_attributes(self, sizes: dict[str, int]) -> None:
+        """Warn once of each container of the class that no longer has this size."""
+        for name, size in sizes.items():
+            if len(self._class_containers[name]) != size:
+                del self._class_containers[name]
+                log.warning(
+                    "a call of %r has changed the class attribute %r, which is not stored: set it in __init__",
+                    self.name,
+                    name,
+                )
 
     def _calls_in(self, batch: bytes) -> list[_Call]:
         """Return the calls to apply next, or raise `CannotFollowError` before any of them has an effect."""
@@ -428,10 +453,8 @@ class Replica:
             applying.name = ""
 
     def _outside(self, outcome: Outcome) -> Outcome:
-        if (raised := outcome.error) is not None:
-            # It may refer to containers of the state. Other objects keep their identity, and need not allow a copy.
-            raised.args = tuple(map(_plain_copy, raised.args))
-            vars(raised).update({name: _plain_copy(value) for name, value in vars(raised).items()})
+        if outcome.error is not None:
+            detach_error(outcome.error)
         if type(outcome.value) in IMMUTABLE:
             return outcome
         try:
@@ -570,7 +593,7 @@ class Replica:
         except Exception as error:
             raise CannotFollowError(f"its stored state cannot be read here ({error})", _DEPLOY) from error
         if not migrates:
-            declared = set(_attributes(state)) if snapshot.declared is None else snapshot.declared
+            declared = set(attributes_of(state)) if snapshot.declared is None else snapshot.declared
             if tag != self.tag:
                 declared = self._complete(state, version, declared, is_migrated=False)
             self.state, self._declared = state, declared
@@ -624,7 +647,7 @@ class Replica:
         try:
             if self._migrate is None:
                 state = self._load(old.data, is_call=False)
-                declared = set(_attributes(state)) if old.declared is None else old.declared
+                declared = set(attributes_of(state)) if old.declared is None else old.declared
             else:
                 state, declared = self._convert(old)
         except StoppedError:
@@ -672,7 +695,7 @@ class Replica:
     def _migrated(self, old: _Unmigrated, unconverted: Unconverted) -> tuple[object, set[str]]:
         """Return the state after `migrate`, and those declared attributes that it has not removed."""
         state = self._before_migration(old, unconverted)
-        before, loaded_kind = set(_attributes(state)), type(state)
+        before, loaded_kind = set(attributes_of(state)), type(state)
         declared = before if old.declared is None else old.declared
         try:
             if self._migrate is not None and (migrated := self._migrate(state, old.version)) is not None:
@@ -685,7 +708,7 @@ class Replica:
             raise StoppedError(
                 f"migrate has failed for version {old.version} of {self.name!r}, which is unchanged: {error!r}"
             ) from error
-        return state, declared - (before - _attributes(state).keys())
+        return state, declared - (before - attributes_of(state).keys())
 
     def _complete(self, state: object, version: int, declared: set[str], *, is_migrated: bool) -> set[str]:
         """Give a state of other code the attributes that are new in this code, and return all declared ones."""
@@ -693,23 +716,40 @@ class Replica:
             raise StoppedError(
                 f"{self.name!r} would be a {type(state).__name__}, and not a {self.kind.__name__}"
             )
-        stored, initial = _attributes(state), _attributes(self._factory())
+        stored, initial = attributes_of(state), attributes_of(fresh := self._factory())
         added = [name for name in initial if name not in stored and name not in declared]
         removed = sorted(declared - initial.keys())
-        # Probably an attribute has another name, and its initial value would replace the stored one.
-        if added and removed and not is_migrated:
+        # The unpickler has already given new private attributes of a model their defaults.
+        has_lost_private = not private_attributes(state).keys().isdisjoint(removed)
+        new = added or [
+            name for name in private_attributes(fresh) if has_lost_private and name not in declared
+        ]
+        methods = [
+            name
+            for name in removed
+            if name in stored and inspect.isfunction(class_attribute(self.kind, name))
+        ]
+        # A renamed attribute would get its initial value, and a stored attribute would hide a method.
+        if (new and removed and not is_migrated) or methods:
+            instead = f"the methods {methods}" if methods else new
             raise StoppedError(
-                f"{self.name!r} is stored with the attributes {removed}, and this {self.kind.__name__} has {added} instead: open it with version={max(version + 1, self.version)} and a migrate function"
+                f"{self.name!r} is stored with the attributes {removed}, and this {self.kind.__name__} has {instead} instead: open it with version={max(version + 1, self.version)} and a migrate function"
             )
-        for name in added:
-            object.__setattr__(state, name, initial[name])
+        add_attributes(state, fresh, added)
         return set(initial) if is_migrated else declared | initial.keys()
 
     def read(self, name: str, args: Arguments, named: Keywords) -> object:
         """Return the result of a read-only method, or the value of an attribute."""
         if is_marked(self.kind, name):
             self.note_read(name)
-        return self.outside(self._call(self.state, name, args, named))
+        try:
+            value = self.outside(self._call(self.state, name, args, named))
+        except Exception as error:
+            detach_error(error)
+            raise
+        # A bound method in an attribute, or from `__getattr__`, looks like a method of the shared object.
+        is_disguised = owner_of(value) is not None and class_attribute(self.kind, name) is None
+        return read_only(value, name) if is_disguised else value
 
     def note_read(self, name: str) -> None:
         """Note that a method with the mark `reads` is about to run."""
@@ -737,26 +777,13 @@ class Replica:
             return iter(copy_of(list(value)))
         if isinstance(value, (KeysView, ItemsView, ValuesView)):
             return _view_of(value)
-        return copy_of(value)
-
-
-def _plain_copy(value: object) -> object:
-    with contextlib.suppress(Exception):  # a user's class may raise any exception
-        return copy_of(value) if isinstance(value, dict | list | set | tuple) else value
-    return value
+        return detached(value, self.state) if callable(value) else copy_of(value)
 
 
 @functools.cache
 def _with_dict(kind: type) -> type:
     """Return a subclass whose instances accept any attribute, although the class has slots."""
     return type(kind.__name__, (kind,), {"__module__": kind.__module__})
-
-
-def _attributes(value: object) -> dict[str, object]:
-    slots = slots_of(type(value))
-    return getattr(value, "__dict__", {}) | {
-        name: getattr(value, name) for name in slots if hasattr(value, name)
-    }
 
 
 def _view_of(view: Iterable[Any]) -> object:

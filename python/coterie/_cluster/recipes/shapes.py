@@ -103,14 +103,16 @@ def slots_of(kind: type) -> list[str]:
 def reduced_by_name(member: Enum) -> object:
     """Return how to pickle a member of an enum by its name, in a way that needs no code of ours to be read."""
     kind = type(member)
+    if isinstance(member, Flag):
+        # A combination is stored as its bits, even if it has a name: a later release may add to that name.
+        bits = [each for each in type(member) if each.value.bit_count() == 1 and each in member]
+        unnamed = member.value - sum(each.value for each in bits)
+        if len(bits) > 1 and not unnamed:
+            return functools.reduce, (operator.or_, bits)
+        if bits and unnamed > 0 and isinstance(member, int) and member._name_ not in kind.__members__:
+            return functools.reduce, (operator.or_, [*bits, unnamed])
     if kind.__members__.get(member._name_) is member:
         return operator.getitem, (kind, member._name_)
-    if isinstance(member, Flag):
-        parts = [each for each in type(member).__members__.values() if each.value and each in member]
-        # Not the names of combinations, to which a later release may add.
-        parts = [each for each in parts if each.value.bit_count() == 1]
-        if parts and functools.reduce(operator.or_, parts) == member:
-            return functools.reduce, (operator.or_, parts)
     return NotImplemented
 
 
@@ -135,7 +137,7 @@ class StandIn:
         return member
 
     def __or__(self, flag: Any) -> Self:
-        return self.__class_getitem__(f"{vars(self)['name']}|{flag.name}")
+        return self.__class_getitem__(f"{vars(self)['name']}|{getattr(flag, 'name', flag)}")
 
     __ror__ = __or__
 
@@ -281,7 +283,8 @@ class ShapeUnpickler(pickle._Unpickler):  # noqa: SLF001 - the version in Python
         self.stack.pop()
         if stored is UNKNOWN and not dataclasses.is_dataclass(kind):
             values = _by_name(stored, state)
-            state = dict.fromkeys(["__pydantic_extra__", "__pydantic_private__"])
+            private = {name: values.pop(name) for name in instance.__private_attributes__ if name in values}
+            state = {"__pydantic_extra__": None, "__pydantic_private__": private}
             self._build_model(instance, state | {"__dict__": values, "__pydantic_fields_set__": {*values}})
             return
         if stored[0] == "model":

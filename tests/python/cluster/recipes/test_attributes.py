@@ -1,0 +1,200 @@
+"""Attributes of shared objects: nothing changes one copy alone, and a release keeps what the last one stored."""
+
+from __future__ import annotations
+
+import functools
+import sys
+import textwrap
+import types
+
+import pytest
+
+import coterie
+from coterie.client import reads
+
+
+@pytest.fixture
+def client():
+    with coterie.connect("memory:", timeout=30) as client:
+        yield client
+
+
+@pytest.fixture
+def release(monkeypatch):
+    """A function that replaces the module `app` by one with the given source."""
+
+    def release(source):
+        monkeypatch.setitem(sys.modules, "app", app := types.ModuleType("app"))
+        exec(compile(textwrap.dedent(source), "<string>", "exec", dont_inherit=True), vars(app))
+        return app
+
+    return release
+
+
+class Logged:
+    def __init__(self, function):
+        self.function = function
+
+    def __get__(self, instance, owner=None):
+        return self if instance is None else functools.partial(self.function, instance)
+
+
+class Lazy(Logged):
+    def __get__(self, instance, owner=None):
+        return self if instance is None else self.function(instance)
+
+
+class Basket:
+    def __init__(self):
+        self.items = [2, 1]
+        self.put, self.push = self.add, self.items.append
+
+    def __getattr__(self, name):
+        if name not in ("append", "index"):
+            raise AttributeError(name)
+        return getattr(self.items, name)
+
+    def add(self, item):
+        self.items.append(item)
+        return lambda: self.items.remove(item)
+
+    @Logged
+    def add_logged(self, item=0):
+        self.items.append(item)
+
+    @Lazy
+    def size(self):
+        return len(self.items)
+
+    @reads
+    def check(self, *_):
+        raise ValueError(self.items)
+
+
+@pytest.mark.parametrize("name", ["put", "push", "append"])
+def test_a_change_through_a_bound_method_in_an_attribute_is_refused(client, name):
+    basket = client.object("basket", Basket)
+    with pytest.raises(coterie.ConfigError, match=f"{name} is no method"):
+        getattr(basket, name)(3)
+    assert (basket.items, basket.index(1)) == ([2, 1], 1)
+
+
+def test_a_returned_closure_works_on_a_copy(client):
+    basket = client.object("basket", Basket)
+    basket.add(3)()
+    assert basket.items == [2, 1, 3]
+
+
+def test_a_descriptor_is_a_method_if_it_returns_a_function(client):
+    basket = client.object("basket", Basket)
+    assert hasattr(basket, "add_logged")
+    basket.add_logged(5)
+    assert (basket.items, basket.size) == ([2, 1, 5], 3)
+
+
+@pytest.mark.parametrize("arguments", [(), ([],)])
+def test_the_exception_of_a_read_has_a_copy_of_the_state(client, arguments):
+    basket = client.object("basket", Basket)
+    with pytest.raises(ValueError, match="2, 1") as raised:
+        basket.check(*arguments)
+    raised.value.args[0].sort()
+    assert basket.items == [2, 1]
+
+
+def test_a_change_of_a_class_attribute_is_reported_once(client, release, caplog):
+    app = release("""
+        class Log:
+            lines = []
+            def add(self, line): self.lines.append(line)
+    """)
+    log = client.object("log", app.Log)
+    log.add("one")
+    log.add("two")
+    assert caplog.text.count("class attribute 'lines', which is not stored") == 1
+
+
+COUNTER = """
+import enum
+class Phase(enum.Enum):
+    NEW, USED = 1, 2
+class Counter:
+    def __init__(self):
+        self.total, self.log, self.phase = 0, [], Phase.NEW
+    def add(self):
+        self.total, self.phase = self.total + 1, Phase.USED
+"""
+
+
+def test_a_new_attribute_refers_to_the_stored_object(client, release):
+    with client.object("counter", release(COUNTER).Counter) as counter:
+        counter.add()
+    new = """
+        self.steps, self.note, self.first = [self.add], self.log.append, Phase.NEW
+    def run(self):
+        self.steps[0]()
+        self.note(self.first.name)
+    def add("""
+    counter = client.object("counter", release(COUNTER.replace("\n    def add(", new)).Counter)
+    counter.run()
+    assert (counter.total, counter.log) == (2, ["NEW"])
+
+
+def test_an_attribute_that_becomes_a_method_needs_a_migration(client, release):
+    with client.object("counter", release(COUNTER).Counter) as counter:
+        counter.add()
+    app = release(
+        COUNTER.replace("self.log, self.phase = 0, [],", "self.phase = 0,") + "    def log(self): return 7"
+    )
+    with pytest.raises(coterie.StoppedError, match=r"the methods \['log'\] instead"):
+        client.object("counter", app.Counter)
+    assert (
+        client.object("counter", app.Counter, version=1, migrate=lambda old, _: delattr(old, "log")).log()
+        == 7
+    )
+
+
+@pytest.mark.parametrize(
+    ("kind", "before", "value", "after"),
+    [
+        ("Flag", "READ, WRITE, ALL = 1, 2, 3", "P.READ | P.WRITE", "READ, WRITE, ADMIN, ALL = 1, 2, 4, 7"),
+        ("IntFlag", "READ, WRITE = 1, 2", "P.READ | 64", "ADMIN, READ, WRITE = 1, 2, 4"),
+    ],
+)
+def test_a_combination_of_flags_keeps_its_single_flags(client, release, kind, before, value, after):
+    source = f"import enum\nclass P(enum.{kind}): {{}}\nvalue = {value}"
+    with client.object("rights", dict) as rights:
+        rights["ann"] = release(source.format(before)).value
+    app = release(source.format(after))
+    assert client.object("rights", dict)["ann"] == app.value
+
+
+MODEL = """
+from pydantic import BaseModel
+class Ids(BaseModel):
+    _last: int = 0
+    def next(self):
+        self._last += 1
+        return self._last
+"""
+
+
+def test_a_renamed_private_attribute_of_a_model_needs_a_migration(client, release):
+    with client.object("ids", release(MODEL).Ids) as ids:
+        ids.next()
+    with pytest.raises(coterie.StoppedError, match=r"'_last'.* has .*'_newest'"):
+        client.object("ids", release(MODEL.replace("_last", "_newest")).Ids)
+
+
+def test_a_new_private_attribute_of_a_model_comes_from_the_factory(client, release):
+    with client.object("ids", release(MODEL).Ids) as ids:
+        ids.next()
+    new = "    _step: int\n    def model_post_init(self, _): self._step = 10"
+    assert client.object("ids", release(MODEL.replace("+= 1", "+= self._step") + new).Ids).next() == 11
+
+
+def test_a_plain_class_becomes_a_model_with_private_attributes(client, release):
+    plain = MODEL.replace("(BaseModel)", "").replace("_last: int = 0", "def __init__(self): self._last = 0")
+    with client.object("ids", release(plain).Ids) as ids:
+        ids.next()
+    ids = client.object("ids", release(MODEL + "    prefix: str = 'id'").Ids)
+    assert (ids.next(), ids.next(), ids.prefix) == (2, 3, "id")
