@@ -119,7 +119,7 @@ def is_method(kind: Any, name: str) -> bool:
     attribute = getattr(kind, name)
     if callable(attribute):
         return True
-    if not inspect.ismethoddescriptor(attribute) or isinstance(attribute, functools.cached_property):
+    if isinstance(attribute, functools.cached_property) or not inspect.ismethoddescriptor(attribute):
         return False
     # Only a lookup tells a decorator that is a descriptor from a property. An empty instance keeps it harmless.
     try:

@@ -724,10 +724,9 @@ class Replica:
         new = added or [
             name for name in private_attributes(fresh) if has_lost_private and name not in declared
         ]
+        kind: type = self.kind
         methods = [
-            name
-            for name in removed
-            if name in stored and inspect.isfunction(class_attribute(self.kind, name))
+            name for name in removed if name in stored and inspect.isfunction(class_attribute(kind, name))
         ]
         # A renamed attribute would get its initial value, and a stored attribute would hide a method.
         if (new and removed and not is_migrated) or methods:

@@ -109,7 +109,7 @@ def reduced_by_name(member: Enum) -> object:
         unnamed = member.value - sum(each.value for each in bits)
         if len(bits) > 1 and not unnamed:
             return functools.reduce, (operator.or_, bits)
-        if bits and unnamed > 0 and isinstance(member, int) and member._name_ not in kind.__members__:
+        if bits and unnamed > 0 and int in kind.__mro__ and member._name_ not in kind.__members__:
             return functools.reduce, (operator.or_, [*bits, unnamed])
     if kind.__members__.get(member._name_) is member:
         return operator.getitem, (kind, member._name_)

@@ -1,1 +1,1 @@
-"""What an array is, and how it is computed. Nothing here imports the other directories."""
+"""The state of an array, and its computation. Nothing here imports the other directories."""

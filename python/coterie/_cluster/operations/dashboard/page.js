@@ -96,7 +96,7 @@ function draw(state) {
     const isKnown = id === "charts" || id in state;
     $(id).classList.toggle("stale", !isKnown);
     const nodes = isKnown ? view(state) : [], present = $(id).childNodes;
-    // What has not changed stays, and with it the selection and the focus.
+    // Unchanged elements stay, so the selection and the focus are kept.
     if (isKnown && nodes.length !== present.length) $(id).replaceChildren(...nodes);
     else nodes.forEach((node, n) => node.isEqualNode(present[n]) || present[n].replaceWith(node));
   }
