@@ -1,4 +1,4 @@
-//! Boxes of indices, and an index that finds those which meet a region.
+//! Boxes of indices, and an index that finds the boxes that intersect a region.
 
 #![forbid(unsafe_code)]
 
@@ -19,8 +19,8 @@ pub(super) fn common(one: &[Range<usize>], other: &[Range<usize>]) -> Region {
     one.iter().zip(other).map(|(a, b)| a.start.max(b.start)..a.end.min(b.end)).collect()
 }
 
-/// Returns the number of boxes into which `cuts` divide an array. They have for each axis the start of each piece, and the
-/// end of the last one.
+/// Returns the number of boxes into which `cuts` divide an array. For each axis, `cuts` holds the start of
+/// each piece, and the end of the last one.
 pub(super) fn box_count(cuts: &[Vec<usize>]) -> usize {
     cuts.iter().map(|cuts| cuts.len() - 1).fold(1, usize::saturating_mul)
 }
@@ -40,7 +40,8 @@ pub(super) fn region(cuts: &[Vec<usize>], number: usize) -> Region {
     cuts.iter().zip(coordinates(cuts, number)).map(|(cuts, at)| cuts[at]..cuts[at + 1]).collect()
 }
 
-/// Finds the boxes of a list that may meet a region, so that a task does not look at each of a thousand joined files.
+/// Finds the boxes of a list that may intersect a region, so that a task does not look at each of a thousand
+/// joined files.
 #[derive(Debug, Default)]
 pub(super) struct BoxIndex {
     /// The axis along which the boxes differ most.
@@ -79,7 +80,8 @@ impl BoxIndex {
         index
     }
 
-    /// Returns the numbers of the boxes that may meet a region, in ascending order. `range` gives the region along an axis.
+    /// Returns the numbers of the boxes that may intersect a region, in ascending order. `range` gives the
+    /// region along an axis.
     pub(super) fn candidates(&self, range: impl Fn(usize) -> Range<usize>) -> SmallVec<[usize; 8]> {
         let mut numbers = SmallVec::from_slice(&self.long);
         if !self.short.is_empty() {

@@ -73,7 +73,8 @@ pub(super) fn machine_memory() -> usize {
     *BYTES
 }
 
-/// Returns the least memory limit of the control groups in `/proc/self/cgroup` and their ancestors, in version 1 or 2.
+/// Returns the least memory limit of the control groups in `/proc/self/cgroup` and their ancestors, in
+/// version 1 or 2.
 fn cgroup_limit(groups: &str, root: &Path) -> Option<usize> {
     let files = groups.lines().filter_map(|line| match line.splitn(3, ':').collect::<Vec<_>>()[..] {
         [_, "", group] => Some((root.to_owned(), group, "memory.max")),

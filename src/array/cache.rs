@@ -1,11 +1,12 @@
 //! The chunks of one computation: each is fetched or computed once, and kept until its last reader has it.
 //!
-//! [`super::schedule`] has counted the reads of each chunk before. A chunk that has to wait stays in memory while there is
-//! room, and otherwise in the spill file.
+//! [`super::schedule`] has counted the reads of each chunk before. A chunk that has to wait stays in memory
+//! while there is room, and otherwise in the spill file.
 //!
-//! A thread that needs a chunk which another one is making does not idle: it makes the next chunk of the schedule. That
-//! cannot deadlock. Chunks are ranked so that each comes after its inputs, and a thread only begins or waits for chunks that
-//! rank below all those that it is making; sources need no other chunk, and so are always allowed.
+//! A thread that needs a chunk which another one is making does not idle: it makes the next chunk of the
+//! schedule. That cannot deadlock. Chunks are ranked so that each comes after its inputs, and a thread only
+//! begins or waits for chunks that rank below all those that it is making; sources need no other chunk, and
+//! so are always allowed.
 
 #![forbid(unsafe_code)]
 #![expect(
@@ -39,11 +40,11 @@ impl Chunk {
     }
 }
 
-/// What a computation needs of a chunk.
+/// The planned reads of a chunk.
 pub(super) struct Demand {
     /// The number of reads that are still to come.
     pub(super) reads: usize,
-    /// The box around all that they need.
+    /// The bounding box of these reads.
     pub(super) region: Region,
     /// The chunk's position in an order in which each comes after its inputs.
     pub(super) rank: usize,
@@ -53,27 +54,27 @@ pub(super) struct Demand {
 enum State {
     Absent,
     InProgress,
-    /// Made, and not yet read. `ahead`: by a thread that was waiting for another chunk.
+    /// Computed, but not yet read. `ahead` means that a thread prefetched it while waiting for another chunk.
     Fresh {
         chunk: Chunk,
         took: Duration,
         ahead: bool,
     },
-    /// In memory; `counted` unless it is on its way to the spill file.
+    /// In memory. `counted` says whether it counts towards `held`; it does not while it is being spilled.
     Held {
         chunk: Chunk,
         counted: bool,
     },
     Spilled(Arc<SpilledBlock>, Region),
-    /// Not kept, because the source is fast or the disk is short: each reader reads its own part.
+    /// Not kept, because the source is fast or disk space is low: each reader reads its own part.
     Dropped,
 }
 
 /// About how many bytes a second go to the spill file and back.
 const SPILL_RATE: f64 = 1e9;
 
-/// The memory for waiting chunks if the data come from files, and may be of any size. Writing further chunks to the spill file
-/// costs about as much as the new pages that they would take.
+/// The memory limit for cached chunks when the data come from files, which may be of any size. Spilling
+/// further chunks costs about as much as allocating new pages for them.
 const HELD_OF_FILES: usize = 128 << 20;
 
 struct Entries {
@@ -120,7 +121,8 @@ impl ChunkCache {
         ChunkReader { cache: self, below: usize::MAX }
     }
 
-    /// Announces the chunks that the next passes will make, of which `ahead` may be made before they are read.
+    /// Announces the chunks that the next passes will make, of which `ahead` may be made before they are
+    /// read.
     pub(super) fn expect(
         &self,
         upcoming: VecDeque<ChunkId>,
@@ -153,9 +155,11 @@ impl ChunkCache {
         Ok(State::Spilled(Arc::new(self.spill.write(&chunk.block).map_err(failed)?), chunk.region.clone()))
     }
 
-    /// Moves a chunk that has further readers out of memory. Without a spill file it stays there if there is room.
+    /// Moves a chunk that has further readers out of memory. Without a spill file it stays there if there is
+    /// room.
     fn set_aside(&self, id: ChunkId, chunk: &Chunk, is_source: bool) -> Result<(), ComputeError> {
-        // A source can be read again, so it leaves half of the disk to others.
+        // A source can be read again, so its chunks are spilled only while they leave half of the disk space
+        // free.
         let spilled =
             if is_source && !self.spill.has_plenty() { Ok(None) } else { self.spilled(chunk).map(Some) };
         let entries = &mut *self.lock();
@@ -181,7 +185,7 @@ impl ChunkCache {
 }
 
 impl Entries {
-    /// Begins the next chunk of the schedule, if a thread that may make chunks ranked `below` can.
+    /// Picks the next scheduled chunk to prefetch: one that ranks lower than `below`, or needs no inputs.
     fn begin_upcoming(&mut self, below: usize) -> Option<(Arc<ChunkedArray>, usize)> {
         let is_absent = |id: &ChunkId| matches!(self.chunks.get(id), Some((_, State::Absent)));
         while self.upcoming.front().is_some_and(|id| !is_absent(id)) {
@@ -274,7 +278,8 @@ impl<'a> ChunkReader<'a> {
         Ok(entries)
     }
 
-    /// Hands out a chunk that has been made. After its first read, this decides where it waits for the others.
+    /// Hands out a chunk that has been made. After its first read, this decides where it is kept for the
+    /// remaining reads.
     fn count_read(
         self,
         mut guard: MutexGuard<'a, Entries>,

@@ -1,5 +1,5 @@
-//! Arrays that come in chunks: sources, such as files, and the results of functions on blocks. This says which chunks a box
-//! needs, and joins them; [`super::cache`] sees to it that each is made once.
+//! Arrays that come in chunks: sources, such as files, and the results of functions on blocks. This module
+//! finds which chunks a box needs, and joins them; [`super::cache`] ensures that each is made once.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,7 +14,7 @@ use super::program::ProgramPiece;
 use super::run::ComputeError;
 use super::site::{SiteResult, checked_call};
 
-/// The most elements of a source that are read in one piece though few of them are needed.
+/// A bounding box of up to this many elements is read in one piece, even if few of them are needed.
 const DENSE: usize = 1 << 14;
 
 /// A source or a function on blocks, with the compiled inputs of that function.
@@ -24,7 +24,7 @@ pub(super) struct ChunkedArray {
     pub(super) inputs: Vec<ProgramPiece>,
 }
 
-/// What a box needs of one chunk.
+/// The part of one chunk that a box reads.
 pub(super) struct ChunkRead {
     /// The chunk's number, in C order.
     pub(super) chunk: usize,
@@ -34,10 +34,11 @@ pub(super) struct ChunkRead {
     picks: Vec<Arc<[usize]>>,
 }
 
-/// What a box needs of an array.
+/// The chunk reads that one box requires.
 pub(super) struct Reading {
     pub(super) reads: Vec<ChunkRead>,
-    /// The box of the array into which the chunks are joined; `None` if elements are gathered into the reading box.
+    /// The box of the array into which the chunks are joined; `None` if elements are gathered into the
+    /// reading box.
     joined: Option<Region>,
     /// The number of elements in the result.
     pub(super) size: usize,
@@ -83,7 +84,8 @@ impl ChunkedArray {
         Ok(Chunk { block, region })
     }
 
-    /// Returns what a box needs if it reads the array at `axes`. It has length 1 along axes on which no index depends.
+    /// Returns the chunk reads for the box `reader`, which reads the array at `axes`. The box has length 1
+    /// along axes on which no index depends.
     pub(super) fn reading(&self, axes: &[Axis], reader: &[Range<usize>]) -> Reading {
         let cuts = &self.call().cuts;
         let around = read_region(axes, reader);
@@ -140,7 +142,7 @@ impl ChunkedArray {
         reads
     }
 
-    /// Returns the elements that a box reads at `axes`. It lies in a pass of this shape.
+    /// Returns the elements that a box reads at `axes`. `shape` is the shape of the pass.
     pub(super) fn read(
         self: &Arc<Self>,
         axes: &[Axis],
@@ -149,7 +151,7 @@ impl ChunkedArray {
         reader: ChunkReader<'_>,
     ) -> Result<SiteResult, ComputeError> {
         let Reading { reads, joined, .. } = self.reading(axes, region);
-        // A single chunk is used where it lies, without a copy.
+        // A single chunk is used in place, without a copy.
         if let [read] = &reads[..] {
             let chunk = reader.read(self, read)?;
             return Ok(SiteResult::new(chunk.block, axes, &chunk.region, shape));
@@ -205,10 +207,11 @@ unsafe fn gather(read: &ChunkRead, chunk: &Chunk, axes: &[Axis], reader: &[Range
     unsafe { scatter(memory.start.wrapping_offset(base), target, &offsets, size) }
 }
 
-/// Copies elements one by one. `offsets` has for each axis of the target where its elements are read and written.
+/// Copies elements one by one. `offsets` has for each axis of the target where its elements are read and
+/// written.
 ///
 /// # Safety
-/// All elements can be read below `from`, and written below `to`.
+/// All offsets are valid for reads relative to `from`, and for writes relative to `to`.
 unsafe fn scatter(from: *const u8, to: *mut u8, offsets: &[Vec<[isize; 2]>], size: usize) {
     // SAFETY: as the caller promises.
     unsafe {
@@ -251,7 +254,8 @@ pub(super) fn area(cuts: &[Vec<usize>], coordinates: &[Range<usize>]) -> Region 
     cuts.iter().zip(coordinates).map(|(cuts, range)| cuts[range.start]..cuts[range.end]).collect()
 }
 
-/// Returns the box of an input that the block with these coordinates needs, which covers `part` of the result.
+/// Returns the box of an input that the block with these coordinates needs, which covers `part` of the
+/// result.
 pub(super) fn input_region(
     spans: &[AxisSpan],
     shape: &[usize],

@@ -38,7 +38,7 @@ pub struct ExpressionNode {
 /// An operation with its inputs.
 #[derive(Clone, Debug)]
 pub enum Op {
-    /// No operation: what remains of a node while it is dropped.
+    /// A placeholder that replaces the operation while a node is dropped.
     Gone,
     /// Elements in memory.
     Memory(ElementMemory),
@@ -112,8 +112,8 @@ pub enum Axis {
 }
 
 impl Axis {
-    /// Reads an axis at these indices. Neighbours, and one index again and again, need no table, so that more can be
-    /// computed in one pass. The borders of overlaps are such indices.
+    /// Reads an axis at these indices. Consecutive indices, or one repeated index, as at the borders of
+    /// overlaps, need no table, which lets more operations share a pass.
     pub fn at(dim: usize, indices: Vec<usize>) -> Self {
         let start = indices.first().map_or(0, |first| *first as isize);
         let step = indices.get(1).map_or(1, |second| *second as isize - start);
@@ -190,9 +190,10 @@ pub trait BlockFunction: Any + Send + Sync {
         false
     }
 
-    /// Returns the result for a block as an expression, and in it what stands for the blocks of the inputs, if the function
-    /// does nothing but combine them by operations of the engine. `inputs` are the boxes of the inputs that the block needs.
-    /// The expression must be the same for all blocks of one shape, except for those at the ends of an axis.
+    /// Traces the function for one block. Returns the result as an expression, and the placeholder nodes for
+    /// the input blocks, if the function uses only the engine's operations. `inputs` are the boxes of the
+    /// inputs that the block needs. The expression must be the same for all blocks of one shape, except for
+    /// those at the ends of an axis.
     fn traced(
         &self,
         _block: &[usize],
@@ -389,7 +390,7 @@ impl ExpressionNode {
         let inputs: Vec<Expression> =
             inputs.into_iter().map(|input| Self::broadcast(&input, shape)).collect();
         let name = name.into();
-        // A change of shape needs memory, and an operation after it may make that unnecessary: so it comes last.
+        // A reshape needs a copy, which a later operation may make unnecessary, so the reshape is moved last.
         if let Some(inputs) = before_reshape(&inputs) {
             let map = Self::make(inputs[0].shape.clone(), dtype, Op::Map { name, kernel, inputs });
             return Self::make(shape.to_vec(), dtype, Op::Reshape(map));
@@ -465,7 +466,7 @@ impl ExpressionNode {
             input.shape.iter().zip(&reduced).filter(|(_, reduced)| !**reduced).map(|(length, _)| *length);
         let shape = kept.collect();
         let op = match &input.op {
-            // The shape does not matter if everything becomes one number, unless that is an index.
+            // A reduction over all axes can skip a reshape, unless its result is an index.
             Op::Reshape(below) if !fold.is_index() && !reduced.contains(&false) => {
                 Op::Fold { fold, input: Arc::clone(below), reduced: vec![true; below.shape.len()] }
             }
@@ -502,7 +503,8 @@ impl ExpressionNode {
         self.is_same_as(other, &mut BTreeSet::new())
     }
 
-    /// The same; `known` has the pairs that were compared already, as a node may be the input of many others.
+    /// Implements `is_same`. `known` has the pairs that were compared already, as a node may be the input of
+    /// many others.
     fn is_same_as(self: &Arc<Self>, other: &Arc<Self>, known: &mut BTreeSet<[*const Self; 2]>) -> bool {
         // A pair that was compared before was equal: a difference ends the whole comparison.
         if Arc::ptr_eq(self, other) || !known.insert([Arc::as_ptr(self), Arc::as_ptr(other)]) {

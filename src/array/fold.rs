@@ -1,7 +1,7 @@
 //! Reductions: elements are accumulated in cells, and the cells of different tasks are merged.
 //!
 //! Cells are wide: sums of small integers do not overflow, and single precision is summed as exactly as
-//! double precision. Which elements meet in which cell does not depend on threads, so every run gives the
+//! double precision. The assignment of elements to cells does not depend on threads, so every run gives the
 //! same bits.
 
 use std::num::Wrapping;
@@ -29,7 +29,7 @@ pub enum Fold {
     SkipMaximum,
     /// The sum of squared deviations from the mean.
     Deviations,
-    /// The same for the elements that are not nan.
+    /// The sum of squared deviations from the mean, ignoring nan.
     SkipDeviations,
     /// The index of the first minimum.
     WhereMinimum,
@@ -42,7 +42,7 @@ pub enum Fold {
 #[derive(Clone, Copy)]
 pub(super) struct ReductionLoops {
     pub(super) planes: usize,
-    /// A cell without any elements.
+    /// The initial value of a cell.
     pub(super) initial: [u64; 3],
     /// Accumulates many elements in one cell.
     pub(super) run: Kernel,
@@ -185,8 +185,8 @@ fn plain<T: Copy, W: Copy>(
     }
 }
 
-/// Returns the loops of a reduction whose cells have an extreme value and its index. `beats` says whether a value is
-/// more extreme than another one.
+/// Returns the loops of a reduction whose cells have an extreme value and its index. `beats` says whether a
+/// value is more extreme than another one.
 fn extreme_index<T: Copy, W: Copy + PartialEq>(
     initial: u64,
     widen: impl Fn(T) -> W + Copy,
@@ -317,8 +317,8 @@ unsafe fn run_index_loop<T: Copy, W: Copy>(
     // SAFETY: as the caller promises.
     let (elements, at, best, index) =
         unsafe { (call.elements::<T>(0), call.first::<[i64; 2]>(1), call.cell::<W>(0), call.cell::<i64>(1)) };
-    // The extreme is found without its index first, which is vectorized. Only if it can win is its place
-    // searched.
+    // First find the extreme value alone, which vectorizes. Search for its index only if it can replace the
+    // current one.
     let Some(extreme) = joined(elements, widen, join) else { return };
     // The present extreme stays if it is better, and below also if it is equal and has the smaller index.
     if !same(join(*best, extreme), extreme) {
@@ -350,8 +350,8 @@ unsafe fn rows_index_loop<T: Copy, W: Copy>(
         prefetch(elements.as_ptr().wrapping_add(4 * GROUP).cast(), GROUP * size_of::<T>());
         for k in 0..end - start {
             let (value, before, index) = (widen(elements[k]), bests[k], &mut indices[k]);
-            // Each choice depends on one comparison. Combined conditions are vectorized too, but take three times
-            // as long.
+            // Each choice depends on one comparison. Combined conditions are vectorized too, but take three
+            // times as long.
             let unless_better = if beats(before, value) { *index } else { at.min(*index) };
             *index = if beats(value, before) { at } else { unless_better };
             bests[k] = join(before, value);

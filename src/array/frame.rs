@@ -74,7 +74,7 @@ pub(super) struct TileProgram<'a> {
     program: &'a Program,
     buffers: Vec<Buffer>,
     values: Vec<Operand>,
-    /// For each leaf its parts, as far as tiles have met them.
+    /// For each leaf, the programs of its parts, created when a tile first touches them.
     parts: Vec<BTreeMap<usize, Self>>,
     /// For each result that is a scalar, a buffer with copies of it, and the scalar.
     spread: Vec<Option<(Buffer, [u8; 16])>>,
@@ -123,14 +123,15 @@ impl<'a> TileProgram<'a> {
                     // A function of scalars is a scalar, so it is computed once for the whole tile.
                     let is_scalar = operands.iter().all(|operand| operand.is_scalar);
                     for (target, value) in targets.iter_mut().zip(outputs) {
-                        // There is room for one tile only where a result is written directly.
+                        // `direct` holds exactly one tile, so scalars and longer results use their own
+                        // buffer.
                         let is_own = is_scalar || *more > 0;
                         *target = if is_own { self.own(*value) } else { self.target(*value, direct) };
                         self.values[*value] = Operand { start: *target, is_scalar };
                     }
                     let count = if is_scalar { 1 } else { count + more };
-                    // SAFETY: each value's buffer has room for a tile, no result lies where an operand does, and values were
-                    // written by the steps before.
+                    // SAFETY: each value's buffer has room for a tile, no result lies where an operand does,
+                    // and values were written by the steps before.
                     unsafe { kernel(operands, &targets[..outputs.len()], count) }
                 }
             }
@@ -307,7 +308,7 @@ fn each_run(address: &Address, tile: &Tile, mut body: impl FnMut(usize, isize, &
         step: address.steps[last],
         table: address.tables[last].as_deref().map(|table| &table[range.clone()]),
     };
-    // The outer axes turn like the wheels of an odometer.
+    // Iterate over the outer axes in C order.
     let mut at: SmallVec<[usize; 4]> = smallvec![0; last];
     let mut done = 0;
     'runs: loop {
@@ -351,20 +352,20 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
         // exactly if the rest of its row is the same element.
         return Operand { start, is_scalar: !is_dense || is_scalar && address.steps.last() == Some(&0) };
     }
-    // SAFETY: what an expression reads is there, and the buffer has room for a tile.
+    // SAFETY: the compiler has checked the bounds of the reads, and the buffer has room for a tile.
     unsafe { copy(start, &address.steps, target, &strides(&tile.lengths, size), &tile.lengths, size) }
     prefetch_next(start, &address.steps, &tile.lengths, size);
     Operand { start: target, is_scalar: false }
 }
 
-/// Asks the CPU for the tile after the one at `start`, if that has many short runs of elements, as with a transposed
-/// matrix. The CPU foresees only long runs by itself.
+/// Prefetches the tile after the one at `start`, if that has many short runs of elements, as with a
+/// transposed matrix. The hardware prefetcher only detects long runs.
 fn prefetch_next(start: *const u8, steps: &[isize], lengths: &[usize], size: usize) {
     let mut axes = lengths.iter().copied().zip(steps.iter().copied()).filter(|(length, _)| *length > 1);
     let (Some(first), Some(last), None) = (axes.next(), axes.next(), axes.next()) else { return };
     let ((runs, distance), (length, step)) =
         if last.1 == size as isize { (first, last) } else { (last, first) };
-    // Runs that share a page are read in order, which is foreseen.
+    // Runs that share a page are read in order, which the hardware prefetcher detects.
     if step != size as isize || distance.unsigned_abs() < 4096 {
         return;
     }
@@ -376,7 +377,7 @@ fn prefetch_next(start: *const u8, steps: &[isize], lengths: &[usize], size: usi
 
 fn gather(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *mut u8) {
     each_run(address, tile, |at, first, next| {
-        // SAFETY: what an expression reads is there, and the buffer has room for a tile.
+        // SAFETY: the compiler has checked the bounds of the reads, and the buffer has room for a tile.
         unsafe {
             let (from, to) = (start.wrapping_offset(first), target.add(at * size));
             if next.table.is_none() {

@@ -1,5 +1,5 @@
-//! The grid of an expression: where the chunks that it reads begin and end. Tasks and the engine's own blocks follow it, so that
-//! most of them read one chunk of each source, where it lies.
+//! The grid of an expression: where the chunks that it reads begin and end. Tasks and the engine's own blocks
+//! follow it, so that most of them read one chunk of each source, without a copy.
 
 #![forbid(unsafe_code)]
 
@@ -18,7 +18,7 @@ pub(super) type Cuts = Vec<Vec<usize>>;
 /// Pieces with fewer elements than this cost more than they save.
 const SMALL: usize = 1 << 14;
 
-/// The grids of expressions, as far as they are known.
+/// A cache of the grids of expressions.
 #[derive(Default)]
 pub(super) struct Grids(BTreeMap<*const ExpressionNode, Option<Arc<Cuts>>>);
 
@@ -83,7 +83,8 @@ fn sorted(mut cuts: Cuts) -> Arc<Cuts> {
     Arc::new(cuts)
 }
 
-/// Adds the cuts of another grid, except where that would leave slivers, as a view that is shifted by one element does.
+/// Adds the cuts of another grid, except where that would leave slivers, as a view that is shifted by one
+/// element does.
 fn merged(first: Arc<Cuts>, other: &Arc<Cuts>) -> Arc<Cuts> {
     if first == *other {
         return first;
@@ -99,7 +100,7 @@ fn merged(first: Arc<Cuts>, other: &Arc<Cuts>) -> Arc<Cuts> {
         }
     }
     let all = sorted(all);
-    // Rows and columns would cross in single elements.
+    // Merging a grid of rows with a grid of columns would give tiny pieces, so their number is bounded.
     let size: usize = first.iter().map(|cuts| cuts[cuts.len() - 1]).product();
     let most = (size / SMALL).max(box_count(&first).saturating_add(box_count(other)));
     if box_count(&all) > most { first } else { all }

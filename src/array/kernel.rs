@@ -24,7 +24,7 @@ pub struct Operand {
     pub is_scalar: bool,
 }
 
-/// A loop over operands, outputs and a number of elements: it writes this many results to each output.
+/// A loop that takes operands, outputs and a count, and writes that many results to each output.
 ///
 /// # Safety
 /// Each operand has that many elements, or one if it is a scalar. Each output has room for that many, and
@@ -43,7 +43,7 @@ pub(super) struct LoopCall<'a> {
 }
 
 impl<'a> LoopCall<'a> {
-    /// Returns the elements of an operand that is no scalar.
+    /// Returns the elements of an operand that is not a scalar.
     #[inline(always)]
     pub(super) unsafe fn elements<T>(self, input: usize) -> &'a [T] {
         // SAFETY: as the caller promises.
@@ -111,7 +111,7 @@ pub(super) fn prefetch(start: *const u8, bytes: usize) {
 #[inline(always)]
 pub(super) unsafe fn zero_sized<F: Copy>() -> F {
     const { assert!(mem::size_of::<F>() == 0, "a kernel captures nothing") };
-    // SAFETY: nothing is read, as there is nothing.
+    // SAFETY: `F` is zero-sized, so no bytes are read.
     unsafe { mem::transmute_copy::<(), F>(&()) }
 }
 
@@ -229,7 +229,7 @@ unsafe fn fitting_loop<A: Copy>(
         // SAFETY: as the caller promises.
         return unsafe { call.output(0).fill(careful(call.first(0))) };
     }
-    // SAFETY: as the caller promises; the operand is no scalar.
+    // SAFETY: as the caller promises; the operand is not a scalar.
     let (input, output) = unsafe { (call.elements::<A>(0), call.output::<A>(0)) };
     // The first loop has no branch, so it is vectorized. Only a tile with an unsupported argument is computed
     // a second time.
@@ -268,8 +268,8 @@ unsafe fn sin_cos_loop(call: LoopCall<'_>) {
     }
 }
 
-/// Returns the loop that adds `c` to the result of an operation on `a` and `b`, or subtracts it. The first result is
-/// rounded, as if there were two loops. Returns `None` if there is no such loop.
+/// Returns the loop that adds `c` to the result of an operation on `a` and `b`, or subtracts it. The first
+/// result is rounded, as if there were two loops. Returns `None` if there is no such loop.
 pub(super) fn with_sum(first: Fusible, is_sum: bool) -> Option<Kernel> {
     Some(match (first, is_sum) {
         (Fusible::Product, true) => ternary(|a: f64, b: f64, c: f64| a * b + c),
@@ -520,7 +520,7 @@ fn remainder(a: f64, b: f64) -> f64 {
 
 /// Returns the loop that converts elements from one type to another.
 pub fn cast(from: DType, to: DType) -> Option<Kernel> {
-    // The macros choose a type each, so two of them give an option in an option.
+    // Each macro dispatches on one type and returns an `Option`, so nesting two gives a nested `Option`.
     let loops = match (from, to) {
         (_, Bool) => return numbers!(from, A, unary(|x: A| x != (0 as A))),
         (Bool, _) => return numbers!(to, T, unary(|x: u8| u8::from(x != 0) as T)),
@@ -544,26 +544,27 @@ pub fn cast(from: DType, to: DType) -> Option<Kernel> {
     loops.flatten()
 }
 
-/// Returns the integer part; for what does not fit, the lowest integer.
+/// Truncates to an integer. Returns `i32::MIN` for nan and for values out of range.
 #[inline(always)]
 fn to_i32(x: f64) -> i32 {
     if x > -2_147_483_649.0 && x < 2_147_483_648.0 { x as i32 } else { i32::MIN }
 }
 
-/// The same with 64 bits.
+/// Like `to_i32`, with 64 bits.
 #[inline(always)]
 fn to_i64(x: f64) -> i64 {
     if x.abs() < 9_223_372_036_854_775_808.0 { x as i64 } else { i64::MIN }
 }
 
-/// The same without a sign: the upper half of the numbers is moved down and back, and negative ones wrap.
+/// Like `to_i32`, but unsigned: the upper half of the range is shifted down and back, and negative numbers
+/// wrap.
 #[inline(always)]
 fn to_u32(x: f64) -> u32 {
     const HALF: u32 = 1 << 31;
     if x >= f64::from(HALF) { to_i32(x - f64::from(HALF)) as u32 ^ HALF } else { to_i32(x) as u32 }
 }
 
-/// The same with 64 bits.
+/// Like `to_u32`, with 64 bits.
 #[inline(always)]
 fn to_u64(x: f64) -> u64 {
     const HALF: u64 = 1 << 63;

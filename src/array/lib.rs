@@ -1,28 +1,67 @@
 //! Chunked arrays: expressions over whole arrays, computed tile by tile on all CPUs.
 //!
-//! ```text
-//!   expression   what is to be computed; nothing happens when it is built
-//!   rewrite      traverses expressions, and replaces their nodes
-//!   loops        functions on blocks that are known as expressions
-//!   plan         which expressions get memory, and in what order
-//!   need         the box of each expression that the results depend on
-//!   split        what is too large for memory, as functions on blocks
-//!   solve        the passes over memory that this takes
-//!   program      one pass as a list of loops; views become the places at which memory is read
-//!   rows         what several values of a program have in common
-//!   site         the functions that a pass calls
-//!   grid  boxes  where the chunks of an expression begin, which tasks follow
-//!   chunks       which chunks of a source, or blocks of a function, a box needs
-//!   schedule     a rehearsal that orders the tasks and counts the reads of each chunk
-//!   cache  spill each chunk is made once, and waits in memory or in a file for its last reader
-//!   run  frame   threads take boxes, and go through them in tiles that fit the CPU's cache
-//!   sink  budget where the results of tiles go, and how much memory they may take
-//!   kernel fold  the loops: one operation over a tile, compiled for old and for modern CPUs
-//!   workers      the threads for functions, which nobody can stop
-//!   bins  sort   what functions on blocks leave to the engine
+//! # Computing an expression
+//!
+//! An [`Expression`] is a graph of operations, which have NumPy's names. Building one computes nothing.
+//! [`compute`] runs it and returns a [`Block`] for each root, and [`explain`] describes the plan.
+//!
+//! ```
+//! use coterie_array::{ComputeObserver, ExpressionNode, Fold, FunctionFailure, SolveSettings};
+//!
+//! struct Quiet;
+//!
+//! impl ComputeObserver for Quiet {
+//!     fn on_progress(&self, _share: f64) -> Result<(), FunctionFailure> {
+//!         Ok(()) // an error would cancel the computation
+//!     }
+//! }
+//!
+//! // The sum of the squares of 0, 1, ..., 999. The squares are never stored as an array.
+//! let numbers = ExpressionNode::count(vec![1000]);
+//! let squares = ExpressionNode::map("square", vec![numbers], &[1000]).unwrap();
+//! let roots = [ExpressionNode::fold(Fold::Sum, &squares, vec![true]).unwrap()];
+//! assert!(coterie_array::explain(&roots, None).unwrap().contains("computes the sum"));
+//!
+//! let settings =
+//!     SolveSettings { threads: 2, remote_threads: 0, limit: None, spills_results: false, watch: &Quiet };
+//! let blocks = coterie_array::compute(&roots, settings).unwrap();
+//! let (start, _strides) = blocks[0].memory.layout();
+//! // SAFETY: the block holds one `i64`, and keeps its memory alive.
+//! assert_eq!(unsafe { start.cast::<i64>().read_unaligned() }, 332_833_500);
 //! ```
 //!
-//! Tiles are not chunks. A chunk is what a source reads, or a function on blocks computes, at a time.
+//! # Terms
+//!
+//! - A *box* is a range of indices along each axis.
+//! - A *chunk* is the box that a source reads, or a block function computes, at a time.
+//! - A *pass* is one traversal of an array. It is divided into *tasks*, which threads run.
+//! - A *tile* is the part of a task that is computed at a time. It fits the CPU's cache.
+//! - A *cell* is an accumulator of a reduction.
+//!
+//! # Modules
+//!
+//! ```text
+//!   expression   the graph of operations
+//!   rewrite      traverses expressions, and replaces their nodes
+//!   loops        inlines block functions that can be traced as expressions
+//!   plan         which expressions get memory, and in what order
+//!   need         the box of each expression that the results depend on
+//!   split        turns operations that are too large for memory into block functions
+//!   solve        divides a plan into passes, and runs them
+//!   program      compiles a pass to a list of loops; views become address calculations
+//!   rows         shares work between values that differ by an offset along a row
+//!   site         the functions that a pass calls
+//!   grid  boxes  the chunk boundaries of an expression, which tasks follow
+//!   chunks       which chunks of a source, or blocks of a function, a box needs
+//!   schedule     a dry run that orders the tasks and counts the reads of each chunk
+//!   cache  spill keep each chunk in memory or in a file until its last read
+//!   run  frame   threads take tasks, and compute them tile by tile
+//!   sink  budget where the results of tiles go, and how much memory they may take
+//!   kernel fold  the loops: one operation over a tile, compiled for old and for modern CPUs
+//!   workers      the threads for functions, which cannot be interrupted
+//!   bins  sort   histograms and sorting, for use by block functions
+//!   bag          word counts and JSON parsing for bags
+//! ```
 
 #![expect(
     clippy::inline_always,

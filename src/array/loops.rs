@@ -1,7 +1,9 @@
-//! Functions on blocks that are known as expressions: they become part of a pass, so that their blocks need no memory.
+//! Inlines block functions that can be traced as expressions. They become part of a pass, so their blocks
+//! need no memory.
 //!
-//! The engine asks for the expression of one block of each kind. Where an element of the result depends on elements at fixed
-//! distances alone, as in a stencil, one expression serves all blocks of a kind, or even the whole array.
+//! The engine asks for the expression of one block of each kind. Where an element of the result depends on
+//! elements at fixed distances alone, as in a stencil, one expression serves all blocks of a kind, or even
+//! the whole array.
 
 #![forbid(unsafe_code)]
 
@@ -16,10 +18,10 @@ use super::plan::{REPEATED, weight};
 use super::program::{PARTS, ValueKey, read_part, value_key};
 use super::rewrite;
 
-/// The greatest depth of an expression that is looked through: that is recursive, and takes stack.
+/// The maximum depth of a traced expression. Inlining is recursive, so this bounds its use of the stack.
 const DEPTH: usize = 200;
 
-/// Replaces the calls of functions that are known as expressions. Returns `None` if there are none.
+/// Inlines the calls of traceable functions. Returns `None` if there are none.
 pub(super) fn with_loops(roots: &[Expression]) -> Option<Vec<Expression>> {
     let order = rewrite::order(roots);
     let is_known = |node: &Expression| matches!(&node.op, Op::Call(call) if call.function.is_traceable());
@@ -78,8 +80,8 @@ fn looped(node: &Expression, call: &Call, costs: &[usize]) -> Option<Expression>
     Some(ExpressionNode::assemble(parts, node.shape.clone(), node.dtype))
 }
 
-/// Divides the blocks along an axis into kinds that have the same shape and the same inputs, up to their place. Returns the
-/// number of the first block of each kind, and the number of blocks.
+/// Divides the blocks along an axis into kinds that have the same shape and the same inputs, up to their
+/// place. Returns the number of the first block of each kind, and the number of blocks.
 fn kinds(call: &Call, dim: usize) -> Vec<usize> {
     let cuts = &call.cuts[dim];
     let last = cuts.len() - 2;
@@ -101,8 +103,8 @@ fn kinds(call: &Call, dim: usize) -> Vec<usize> {
     starts
 }
 
-/// For expressions the number of operations for an element; the greatest number stands for functions, which may not be
-/// called several times.
+/// The number of operations per element of each expression. `usize::MAX` marks an expression that calls a
+/// function, which must not be called more than once.
 #[derive(Default)]
 struct Costs(BTreeMap<*const ExpressionNode, (usize, Expression)>);
 
@@ -123,7 +125,7 @@ impl Costs {
                 Op::Call(_) => usize::MAX,
                 Op::Map { .. } | Op::Random(..) => below.fold(weight(&node.op), usize::saturating_add),
                 Op::View { .. } | Op::Assemble(_) => below.max().unwrap_or(0),
-                _ => 0, // what lies below is computed before
+                _ => 0, // an earlier pass computes its inputs
             };
             // The entry keeps the node, so that no other one gets its address.
             self.0.insert(Arc::as_ptr(&node), (cost, Arc::clone(&node)));
@@ -140,12 +142,14 @@ struct Blocks<'a> {
     /// For each axis, whether there are other blocks along it.
     repeats: Vec<bool>,
     result: Expression,
-    /// For each input, what stands for its block in the result, and the box of the input that the first block needs.
+    /// For each input, its placeholder node in the result, and the box of the input that the first block
+    /// needs.
     inputs: Vec<(Expression, Vec<Range<usize>>)>,
     /// How many times the blocks read each input.
     reads: Vec<usize>,
     operations: usize,
-    /// The joined expressions, by their place in that of one block and by their shape, with the axes, which keep their tables.
+    /// A cache of `joined`, keyed by the traced node, its axes and the shape. The axes are stored to keep
+    /// their tables alive.
     known: BTreeMap<(ValueKey, Vec<usize>), (Expression, Vec<Axis>)>,
 }
 
@@ -172,16 +176,17 @@ impl<'a> Blocks<'a> {
         let origin = self.first.iter().map(|range| -(range.start as isize)).enumerate();
         let axes = origin.map(|(dim, start)| Axis::Along { dim, start, step: 1 }).collect();
         let joined = self.joined(&result, axes, shape)?;
-        // What takes many operations at several places is better computed once for each block.
-        let is_dear = |(cost, reads): (&usize, &usize)| *reads > 1 && cost.saturating_mul(*reads) > REPEATED;
+        // An expensive value that is read at several places is cheaper to compute once per block.
+        let is_expensive =
+            |(cost, reads): (&usize, &usize)| *reads > 1 && cost.saturating_mul(*reads) > REPEATED;
         let steps = rewrite::order(&[result]).len();
         let is_better =
-            self.operations > steps.max(2 * REPEATED) || costs.iter().zip(&self.reads).any(is_dear);
+            self.operations > steps.max(2 * REPEATED) || costs.iter().zip(&self.reads).any(is_expensive);
         (!is_better).then_some(joined)
     }
 
-    /// Returns what stands at `axes` of `node` in the expression of each block. Returns `None` if it depends on the block's
-    /// place.
+    /// Returns one expression that reads `node` at `axes` for all blocks, or `None` if that depends on the
+    /// block's position.
     fn joined(&mut self, node: &Expression, axes: Vec<Axis>, shape: &[usize]) -> Option<Expression> {
         let key = (value_key(node, &axes), shape.to_vec());
         if let Some((joined, _)) = self.known.get(&key) {
@@ -226,7 +231,7 @@ impl<'a> Blocks<'a> {
         let input_of_call = &self.call.inputs[input];
         let mut moved = Vec::new();
         for ((axis, range), span) in axes.iter().zip(region).zip(&input_of_call.spans) {
-            // Blocks further on need parts of the input that lie as much further on.
+            // A block's input region must move by the same offset as the block itself.
             let along = match span {
                 AxisSpan::Ranges(dim, _) | AxisSpan::Same(dim) if self.repeats[*dim] => Some(*dim),
                 _ => None,

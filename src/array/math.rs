@@ -1,4 +1,5 @@
-//! Sine, cosine, exponential and logarithm without branches, so that compilers turn loops over them into vector instructions.
+//! Sine, cosine, exponential and logarithm without branches, so that compilers turn loops over them into
+//! vector instructions.
 //!
 //! Each function is within 2 units in the last place for the arguments that its `fits` function accepts; for
 //! all others the caller uses the system's function. They need a CPU with fused multiply-add. The
@@ -30,7 +31,8 @@ pub(super) fn sin_cos(x: f64) -> (f64, f64) {
     let p = q * MIDDLE;
     let r = a - p;
     // The rounding errors of r and p, and the third part of π/2: near a multiple of π they are most of the
-    // sine. They are negated, and subtracted below: -0 - 0 keeps the sign of sin(-0), which -0 + 0 would lose.
+    // sine. They are negated, and subtracted below: -0 - 0 keeps the sign of sin(-0), which -0 + 0 would
+    // lose.
     let excess = q.mul_add(LOW, q.mul_add(MIDDLE, -p) - ((a - r) - p));
 
     // The polynomials are evaluated by Estrin's scheme (1960): a CPU computes pairs of terms in

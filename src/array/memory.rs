@@ -24,7 +24,7 @@ pub struct ElementMemory {
     pub(super) start: *const u8,
     /// For each axis, the distance to the next element in bytes.
     pub(super) strides: Vec<isize>,
-    /// The addresses that may be read: those of the elements for which the owner was asked.
+    /// The addresses that may be read: the extent of the array that was originally borrowed.
     reach: Range<isize>,
     /// Keeps the memory alive.
     owner: Arc<dyn Any + Send + Sync>,
@@ -66,7 +66,7 @@ impl ElementMemory {
         Self { start, reach: reach(start, &strides, shape, 8), strides, owner: Arc::new(words) }
     }
 
-    /// Returns other elements of the same owner.
+    /// Returns another view of the same memory.
     pub(super) fn with(&self, start: *const u8, strides: Vec<isize>) -> Self {
         Self { start, strides, reach: self.reach.clone(), owner: Arc::clone(&self.owner) }
     }
@@ -145,8 +145,8 @@ impl Buffer {
     pub(super) fn new(bytes: usize) -> Option<Self> {
         // A huge page has to begin at a multiple of its size. Other buffers begin at a cache line.
         let align = if bytes >= 2 * HUGE { HUGE } else { 64 };
-        // The buffer is aligned here. glibc's aligned allocation leaves slivers that keep freed blocks from being used
-        // again, so that memory would grow with the number of blocks.
+        // The buffer is aligned here. glibc's aligned allocation leaves slivers that keep freed blocks from
+        // being used again, so that memory would grow with the number of blocks.
         let layout = Layout::from_size_align(bytes.checked_add(align)?, 8).ok()?;
         // SAFETY: the size is not zero.
         let base = NonNull::new(unsafe { alloc::alloc(layout) })?.as_ptr();
@@ -159,7 +159,8 @@ impl Buffer {
         Some(Self { start, bytes, base, layout, is_file: false, _spilled: None })
     }
 
-    /// Maps a part of a temporary file, whose space is reserved or written. `spilled` is the block there, if the file has several.
+    /// Maps a part of a temporary file, whose space is reserved or written. `spilled` is the block there, if
+    /// the file has several.
     pub(super) fn map(
         file: &File,
         offset: u64,
@@ -209,8 +210,8 @@ pub(super) fn new_block(region: &[Range<usize>], dtype: DType) -> Result<(Block,
     Ok((Block { memory: ElementMemory::dense(Arc::clone(&buffer), &shape, dtype), shape, dtype }, buffer))
 }
 
-/// Copies a box from a block that covers the box `from` into a buffer that covers the box `to`, in C order. No other thread
-/// may use that part of the buffer.
+/// Copies a box from a block that covers the box `from` into a buffer that covers the box `to`, in C order.
+/// No other thread may use that part of the buffer.
 pub(super) fn copy_box(
     part: &[Range<usize>],
     block: &Block,

@@ -1,5 +1,5 @@
-//! The box of each expression that the results depend on. Passes compute no more, so one month of a climatology, or one station,
-//! reads only its own chunks.
+//! The box of each expression that the results depend on. Passes compute no more, so one month of a
+//! climatology, or one station, reads only its own chunks.
 
 #![forbid(unsafe_code)]
 
@@ -12,7 +12,7 @@ use super::chunks::{area, chunk_numbers, read_region};
 use super::expression::{AxisSpan, Expression, ExpressionNode, Op};
 use super::rewrite;
 
-/// The needed box of each expression. One that is missing is not needed at all.
+/// The needed box of each expression. An expression without an entry is not needed at all.
 pub(super) type Needs = BTreeMap<*const ExpressionNode, Region>;
 
 pub(super) fn whole(shape: &[usize]) -> Region {
@@ -86,7 +86,8 @@ pub(super) fn read_of_input(
     })
 }
 
-/// Returns a box in the shape `old` around a box in the shape `new`. Groups of axes with the same number of elements correspond.
+/// Returns the bounding box, in the shape `old`, of a box in the shape `new`. Groups of axes with the same
+/// number of elements correspond.
 fn before_reshape(region: &[Range<usize>], new: &[usize], old: &[usize]) -> Region {
     let mut read = whole(old);
     let (mut from, mut to) = (0, 0);

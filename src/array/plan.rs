@@ -1,5 +1,5 @@
-//! The plan of a computation: which expressions get memory of their own, in which order they are computed, and
-//! how long each result is kept.
+//! The plan of a computation: which expressions get memory of their own, in which order they are computed,
+//! and how long each result is kept.
 //!
 //! All others are computed where they are needed, without memory. That may be in several places, so an
 //! expression that is needed in several and takes many operations is kept, too: time then grows with the
@@ -19,10 +19,10 @@ use super::split::in_blocks;
 pub(super) const REPEATED: usize = 32;
 /// With more operations than this, an expression is kept even if it takes most of the memory.
 const ENDLESS: usize = 100_000;
-/// The most boxes and functions on blocks inside of each other: each takes a part of the threads' stacks.
+/// The maximum nesting of assembled arrays and block functions. Each level uses space on the threads' stacks.
 const NESTED: usize = 32;
 
-/// What is known of one expression.
+/// The planner's state for one expression.
 #[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 struct Node {
     expression: Expression,
@@ -33,15 +33,16 @@ struct Node {
     level: usize,
     /// Whether the expression is read in several places, such as at different indices or in different passes.
     is_shared: bool,
-    /// The number of operations for an element, of those that are not kept; an upper bound.
+    /// An upper bound on the operations per element, not counting inputs that are kept.
     cost: usize,
     /// The axes along which the elements come from several boxes, as bits.
     joined_axes: u64,
     /// Whether the elements come from chunks of a source or blocks of a function, at least some of them.
     reads_chunks: bool,
-    /// Whether the expression is to be computed in blocks, which wait for their readers, instead of being kept whole.
+    /// Whether the expression is to be computed in blocks, which wait for their readers, instead of being
+    /// kept whole.
     wants_blocks: bool,
-    /// How many boxes and functions on blocks lie inside of each other.
+    /// The nesting depth of assembled arrays and block functions.
     nesting: usize,
 }
 
@@ -65,7 +66,7 @@ impl Node {
 type Reader = (usize, usize);
 
 pub(super) struct Plan {
-    /// The expressions that stand for those which were asked for.
+    /// The requested expressions, after rewriting.
     pub(super) roots: Vec<Expression>,
     /// The needed box of each expression, if any calls a function on parts of an array.
     pub(super) needs: Option<Needs>,
@@ -76,7 +77,8 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Plans the computation of expressions. A result is kept without need only if it has at most `room` bytes.
+    /// Plans the computation of expressions. An optional intermediate result is kept only if it has at most
+    /// `room` bytes.
     pub(super) fn new(roots: &[Expression], room: usize) -> Self {
         Self::planned(roots, room, true)
     }
@@ -106,7 +108,8 @@ impl Plan {
         for at in 0..nodes.len() {
             let expression = Arc::clone(&nodes[at].expression);
             let is_reshape = matches!(expression.op, Op::Reshape(_));
-            // A change of shape needs its input in memory in C order, and a function what each of its calls reads whole.
+            // A reshape needs its input in memory in C order. An input that every call of a function reads
+            // whole must be in memory too.
             for (operand, input) in nodes[at].inputs.clone().into_iter().enumerate() {
                 let is_read_whole = matches!(&expression.op, Op::Call(call) if call.reads_whole(operand));
                 nodes[input].is_kept |= is_reshape || is_read_whole && !nodes[input].is_memory();
@@ -116,7 +119,7 @@ impl Plan {
         // levels are set before, and again after.
         set_levels(&mut nodes);
         find_shared(&mut nodes, &root_numbers);
-        keep_what_is_repeated(&mut nodes, room, may_add_blocks);
+        keep_repeated_nodes(&mut nodes, room, may_add_blocks);
         if nodes.iter().any(|node| node.wants_blocks) {
             let order: Vec<_> = nodes.iter().map(|node| Arc::clone(&node.expression)).collect();
             let wants_blocks = |node: &Expression| nodes[numbers[&Arc::as_ptr(node)]].wants_blocks;
@@ -189,13 +192,14 @@ fn find_shared(nodes: &mut [Node], roots: &BTreeSet<usize>) {
     }
 }
 
-fn keep_what_is_repeated(nodes: &mut [Node], room: usize, may_add_blocks: bool) {
+fn keep_repeated_nodes(nodes: &mut [Node], room: usize, may_add_blocks: bool) {
     for at in 0..nodes.len() {
         if nodes[at].is_kept || nodes[at].is_memory() {
             continue;
         }
         let expression = Arc::clone(&nodes[at].expression);
-        // Lists of indices cannot be divided among boxes.
+        // An index list cannot be split across the parts of an assembled array, so that input is
+        // materialized.
         if let Op::View { axes, .. } = &expression.op {
             let input = nodes[at].inputs[0];
             let input = &mut nodes[input];
@@ -217,13 +221,13 @@ fn keep_what_is_repeated(nodes: &mut [Node], room: usize, may_add_blocks: bool) 
         let is_nested =
             matches!(expression.op, Op::Assemble(_)) || node.has_chunks() && !node.inputs.is_empty();
         let nesting = below().map(|input| input.nesting).max().unwrap_or(0) + usize::from(is_nested);
-        // `cost` counts a shared input once for each use, so the slower `is_dearer` confirms it.
+        // `cost` counts a shared input once for each use, so the slower `costs_more_than` confirms it.
         let is_repeated =
-            node.is_shared && !node.has_chunks() && cost > REPEATED && is_dearer(nodes, at, REPEATED);
+            node.is_shared && !node.has_chunks() && cost > REPEATED && costs_more_than(nodes, at, REPEATED);
         let wants_blocks = is_repeated && reads_chunks && may_add_blocks && nesting < NESTED;
         let has_room = || {
             expression.size() * expression.dtype.size() <= room
-                || cost > ENDLESS && is_dearer(nodes, at, ENDLESS)
+                || cost > ENDLESS && costs_more_than(nodes, at, ENDLESS)
         };
         let is_kept = nesting > NESTED || is_repeated && !wants_blocks && has_room();
         let node = &mut nodes[at];
@@ -249,7 +253,7 @@ fn joined_axes(node: &Expression, inner: u64) -> u64 {
     }
 }
 
-/// Returns about how many additions an operation is worth.
+/// Returns the approximate cost of an operation, in additions.
 pub(super) fn weight(op: &Op) -> usize {
     match op {
         Op::Gone | Op::Memory(_) => 0,
@@ -262,9 +266,9 @@ pub(super) fn weight(op: &Op) -> usize {
     }
 }
 
-/// Whether an expression takes more than `limit` operations for an element. Each is counted once for the place
-/// where it is read: an expression may use another one many times and still compute it only once.
-fn is_dearer(nodes: &[Node], root: usize, limit: usize) -> bool {
+/// Whether an expression takes more than `limit` operations for an element. Each is counted once for the
+/// place where it is read: an expression may use another one many times and still compute it only once.
+fn costs_more_than(nodes: &[Node], root: usize, limit: usize) -> bool {
     let mut cost = 0;
     let mut seen: BTreeSet<(usize, Reader)> = BTreeSet::new();
     let mut left = vec![(root, (root, 0))];

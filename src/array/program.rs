@@ -1,5 +1,5 @@
-//! The compiler: it turns expressions over a box into a list of loops over tiles. Views become no loops, but
-//! part of the addresses at which memory is read.
+//! The compiler: it turns expressions over a box into a list of loops over tiles. Views need no loops: they
+//! become part of the addresses at which memory is read.
 
 #![forbid(unsafe_code)]
 
@@ -258,8 +258,8 @@ impl ProgramPiece {
     }
 }
 
-/// Returns parts of a box in each of which a program reads no more than one part of each joined array. A padded array is
-/// read where it lies then, except at its edges. Returns nothing if that is not worth it.
+/// Returns parts of a box in each of which a program reads no more than one part of each joined array. A
+/// padded array is then read in place, except at its edges. Returns nothing if that is not worth it.
 fn parts_of(shape: &[usize], program: &Program) -> Vec<Vec<Range<usize>>> {
     let mut cuts: Vec<BTreeSet<usize>> = shape.iter().map(|length| [0, *length].into()).collect();
     let mut left = vec![program];
@@ -323,7 +323,7 @@ fn tile(within: &[Range<usize>], program: &Program) -> Vec<usize> {
 }
 
 /// An expression and where it is read, which together identify a value. A table is identified by its address,
-/// so whoever keeps a place must keep the table, too, or its address could be used again.
+/// so the table must be kept alive as long as the key, or its address could be reused.
 pub(super) type ValueKey = (usize, Vec<[isize; 4]>);
 
 pub(super) fn value_key(node: &Expression, axes: &[Axis]) -> ValueKey {
@@ -342,7 +342,7 @@ struct Compiler<'a> {
     sites: &'a mut Sites,
     arrays: &'a mut ChunkedArrays,
     program: Program,
-    /// The values by their place, with the axes, which keep their tables.
+    /// The values compiled so far. The axes are stored to keep their tables alive.
     known: BTreeMap<ValueKey, (usize, Vec<Axis>)>,
 }
 
@@ -448,7 +448,7 @@ impl<'a> Compiler<'a> {
         let is_empty = self.within.iter().any(Range::is_empty);
         let around = if is_empty { Vec::new() } else { read_region(axes, &self.within) };
         for part in parts {
-            // Most of a thousand joined files are far away.
+            // Skip parts outside the region early: an array may consist of thousands of files.
             let mut extents = around.iter().zip(part.origin.iter().zip(&part.expression.shape));
             if extents.any(|(read, (origin, length))| read.end <= *origin || origin + length <= read.start) {
                 continue;
@@ -495,7 +495,7 @@ impl<'a> Compiler<'a> {
         Ok(self.leaf(LeafSource::Site(number), Address::default(), node.dtype.size()))
     }
 
-    /// Compiles the inputs of a source or a function on blocks, once for all who read it.
+    /// Compiles the inputs of a source or a function on blocks, once for all its readers.
     fn chunked(&mut self, node: &Expression) -> Result<Arc<ChunkedArray>, PinnedExpression> {
         let address = Arc::as_ptr(node).addr();
         if !self.arrays.contains_key(&address) {
@@ -515,7 +515,7 @@ impl<'a> Compiler<'a> {
         self.join_sums();
         self.program.tile = tile(&self.within, &self.program);
         let program = &mut self.program;
-        // The value in whose buffer each one lies.
+        // For each value, the value that owns its buffer.
         let mut owners: Vec<usize> = (0..program.sizes.len()).collect();
         let mut last = vec![0; program.sizes.len()];
         for (at, step) in program.steps.iter().enumerate() {
@@ -524,7 +524,7 @@ impl<'a> Compiler<'a> {
                 Step::Shift { of, value, .. } => {
                     owners[*value] = owners[*of];
                     let end = program.tile.len() - 1;
-                    program.tile[..end].fill(1); // another row does not follow the first one
+                    program.tile[..end].fill(1); // a shift needs tiles of a single row
                 }
                 Step::Load { .. } => {}
             }
@@ -588,8 +588,8 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Fuses a product, sum or difference with the sum or difference that alone uses it, so that the first result stays in a
-    /// register.
+    /// Fuses a product, sum or difference with the sum or difference that alone uses it, so that the first
+    /// result stays in a register.
     fn join_sums(&mut self) {
         let Program { leaves, steps, sizes, results, .. } = &mut self.program;
         let mut uses = vec![0; sizes.len()];
@@ -640,8 +640,8 @@ impl<'a> Compiler<'a> {
     }
 }
 
-/// Returns which part of a box reads this part of an array, and where, if the box reads the whole array at `axes`. Lists of
-/// indices have to lie in the part.
+/// Returns which part of a box reads this part of an array, and where, if the box reads the whole array at
+/// `axes`. Lists of indices have to lie in the part.
 pub(super) fn read_part(
     part: &ArrayPart,
     axes: &[Axis],

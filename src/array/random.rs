@@ -38,7 +38,7 @@ impl Distribution {
                 law.fill_loop(seed, first, output, true);
             }
             if super::kernel::is_modern() {
-                // SAFETY: the CPU has what the function was compiled for.
+                // SAFETY: the CPU has the features that the function was compiled for.
                 unsafe { modern(self, seed, first, output) }
                 return;
             }

@@ -31,8 +31,8 @@ pub fn replaced(root: &Expression, others: &[(Expression, Expression)]) -> Expre
     rewritten(roots, &order(roots), |old, _| others.get(&Arc::as_ptr(old)).copied().cloned()).remove(0)
 }
 
-/// Returns expressions in which `change` replaces nodes; it gets each node as it was, and with its new inputs. `order` has
-/// all nodes.
+/// Rewrites expressions bottom-up. `change` receives the original node and the node with its rewritten
+/// inputs, and may return a replacement. `order` lists all nodes in topological order.
 pub(super) fn rewritten(
     roots: &[Expression],
     order: &[Expression],
@@ -49,7 +49,8 @@ pub(super) fn rewritten(
     roots.iter().map(|root| Arc::clone(&known[&Arc::as_ptr(root)])).collect()
 }
 
-/// Returns expressions in which equal operations on the same inputs are one node, so that they are computed once.
+/// Returns expressions in which equal operations on the same inputs are one node, so that they are computed
+/// once.
 pub(super) fn deduplicated(roots: &[Expression]) -> Vec<Expression> {
     #[derive(PartialEq, Eq, PartialOrd, Ord)]
     enum Operation {

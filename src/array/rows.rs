@@ -1,5 +1,5 @@
-//! Values that differ only in their place in a row are computed together, such as the sums of columns in a filter of 3 × 3
-//! elements: the first one gets some more elements, and the others begin within it.
+//! Shares work between values that differ only by an offset along a row, such as the column sums of a 3 × 3
+//! filter. The first value is computed for a few extra elements, and the others are slices of it.
 
 #![forbid(unsafe_code)]
 
@@ -10,20 +10,20 @@ use super::program::{Leaf, LeafSource, Program, Step, TILE};
 
 /// The greatest distance between elements that are computed together, in both directions.
 const NEAR: isize = 16;
-/// The most elements after a tile.
+/// The maximum number of extra elements that are computed after a tile.
 pub(super) const MORE: usize = 2 * NEAR as usize;
-/// The most operations in a program that is searched: each is compared with all others.
+/// Programs with more operations are not searched, because the search is quadratic.
 const OPERATIONS: usize = 256;
 
-/// What several values have in common that begin at different places of a row.
+/// A computation shared by values that begin at different offsets in a row.
 struct Shared {
     /// The step that computes the first of them.
     step: usize,
-    /// For an operation, what its operands share, and where they begin.
+    /// For an operation, the position of each operand.
     inputs: Vec<Position>,
     /// Whether all elements of a row are equal.
     is_constant: bool,
-    /// Where the first value begins, and the last one, if there are any.
+    /// The offsets of the first and the last value, or `None` if no value is used.
     reach: Option<(isize, isize)>,
 }
 
@@ -37,7 +37,8 @@ impl Shared {
     }
 }
 
-/// Joins such values of a program with tiles of these lengths. It has only loads and single operations yet.
+/// Merges values that differ only by a row offset. `tile` has the tile's lengths. The program must not have
+/// fused steps yet.
 pub(super) fn join(program: &mut Program, tile: &[usize]) {
     let count = program.steps.iter().filter(|step| matches!(step, Step::Apply { .. })).count();
     // In other tiles, memory is read across the rows, or the rows are short.
@@ -66,7 +67,7 @@ pub(super) fn join(program: &mut Program, tile: &[usize]) {
     rebuild(program, &shared, &positions);
 }
 
-/// Returns what the values of a program share, and for each value its place there.
+/// Returns a program's shared computations, and the position of each value in one of them.
 fn find_shared(program: &Program, row: usize) -> (Vec<Shared>, Vec<Position>) {
     let mut shared: Vec<Shared> = Vec::new();
     let mut positions = vec![(0, 0); program.sizes.len()];
@@ -116,7 +117,8 @@ fn find_shared(program: &Program, row: usize) -> (Vec<Shared>, Vec<Position>) {
     (shared, positions)
 }
 
-/// Returns how many elements further on in the same row another leaf begins, if both read rows of the same memory in the same way.
+/// Returns how many elements further on in the same row another leaf begins, if both read rows of the same
+/// memory in the same way.
 fn distance(one: &Leaf, other: &Leaf, size: usize) -> Option<isize> {
     let (LeafSource::Memory(memory), LeafSource::Memory(others)) = (&one.source, &other.source) else {
         return None;
@@ -134,7 +136,7 @@ fn distance(one: &Leaf, other: &Leaf, size: usize) -> Option<isize> {
     (is_alike && (bytes == 0 || is_near)).then_some(distance)
 }
 
-/// Replaces the steps of a program by those that compute what its values share.
+/// Rewrites a program's steps so that each shared computation runs once.
 fn rebuild(program: &mut Program, shared: &[Shared], positions: &[Position]) {
     let old = std::mem::take(&mut program.steps);
     let value = |known: &Shared| old[known.step].outputs()[0];

@@ -25,7 +25,7 @@ use super::schedule::BatchOrder;
 use super::sink::{Sink, SinkState, dense_address};
 use super::site::{CallSite, SiteResults};
 use super::spill::spill_directory;
-use super::workers::{LOOK, watched};
+use super::workers::{PROGRESS_INTERVAL, watched};
 
 /// An observer that never cancels.
 pub(super) struct NoObserver;
@@ -75,7 +75,7 @@ pub enum ComputeError {
     /// A check of the engine's own work failed.
     #[error("{0}")]
     Internal(&'static str),
-    /// A thread has given up because another one failed, whose error the caller gets.
+    /// This thread stopped because another one failed. The caller gets the other thread's error.
     #[error("another thread has failed")]
     Stopped,
 }
@@ -127,7 +127,8 @@ const CALL: usize = 1 << 17;
 /// long: the CPU reads ahead only within a row.
 pub(super) const ROW: usize = 4096;
 
-/// The most elements in a task that follows a grid, unless a chunk has more: a broadcast or a shuffle may leave long pieces.
+/// The most elements in a task that follows a grid, unless a chunk has more: a broadcast or a shuffle may
+/// leave long pieces.
 const GRID_TASK: usize = 1 << 21;
 
 /// Returns the tasks of a piece that reads chunks on this grid.
@@ -135,12 +136,13 @@ pub(super) fn cuts_on_grid(piece: &ProgramPiece, grid: &Cuts) -> Cuts {
     let longest = |cuts: &Vec<usize>| cuts.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0);
     let calls = piece.sites.list.iter().map(CallSite::call).filter(|call| call.has_chunks());
     let chunk = calls.map(|call| call.cuts.iter().map(longest).product::<usize>()).max().unwrap_or(0);
-    // The threads share a single chunk.
+    // A single chunk is divided into smaller tasks, so that all threads have work.
     refined(grid.clone(), if box_count(grid) == 1 { GRID_TASK / 4 } else { GRID_TASK.max(2 * chunk) })
 }
 
-/// Returns the tasks of a piece that reads no chunks. They do not depend on the number of threads, so that sums always have the
-/// same bits. The axis `whole` is not divided, and the last one into at most one piece for each `row` elements.
+/// Returns the tasks of a piece that reads no chunks. They do not depend on the number of threads, so that
+/// sums always have the same bits. The axis `whole` is not divided, and the last one into at most one piece
+/// for each `row` elements.
 pub(super) fn cuts(
     piece: &ProgramPiece,
     reduced: &dyn Fn(usize) -> bool,
@@ -190,8 +192,8 @@ pub(super) struct Batch {
     passes: Vec<Pass>,
     tasks: Vec<(usize, usize)>,
     cache: Arc<ChunkCache>,
-    /// The next task. Relaxed operations suffice here and below: the end of the batch waits for all threads, and
-    /// so publishes their results.
+    /// The next task. Relaxed operations suffice here and below: the end of the batch waits for all threads,
+    /// and so publishes their results.
     next: AtomicUsize,
     stopped: AtomicBool,
     failed: Mutex<Option<ComputeError>>,
@@ -211,16 +213,17 @@ impl Batch {
         Self { passes, tasks, cache: Arc::clone(cache), next, stopped, failed }
     }
 
-    /// Runs a pass that calls no function, and gives it back. The engine's own loops pause after each tile, so the caller
-    /// works too.
+    /// Runs a pass that calls no function, and gives it back. The engine's own loops can be cancelled after
+    /// each tile, so the calling thread runs tasks too.
     pub(super) fn run_loops(
         pass: Pass,
         cache: &Arc<ChunkCache>,
         settings: ComputeSettings<'_>,
     ) -> Result<Pass, ComputeError> {
         let tasks = box_count(&pass.cuts);
-        // Starting a thread takes as long as some hundred thousand additions. Constants are not loaded for each
-        // element, so what remains of them is the sink's loop, in the cache and about four times as fast as a step.
+        // Starting a thread costs a few hundred thousand additions. Constants are not loaded per element, so
+        // a pass of constants costs only the sink's loop, which runs in cache and about four times as fast as
+        // a step.
         let steps = |program: &Program| {
             program
                 .steps
@@ -241,7 +244,8 @@ impl Batch {
         batch.outcome().map(|()| batch.passes.remove(0))
     }
 
-    /// Runs passes that call functions. A function cannot be interrupted, so the caller calls none and only waits.
+    /// Runs passes that call functions. A function cannot be interrupted, so the caller calls none and only
+    /// waits.
     pub(super) fn run_calls(
         passes: Vec<Pass>,
         order: BatchOrder,
@@ -298,7 +302,7 @@ impl Batch {
             // Read the clock only every eighth time: that takes as long as a small tile.
             if tiles.is_multiple_of(8)
                 && let Some(watch) = watch
-                && looked.elapsed() > LOOK
+                && looked.elapsed() > PROGRESS_INTERVAL
             {
                 looked = Instant::now();
                 let begun = self.next.load(Ordering::Relaxed).min(self.tasks.len());
@@ -325,8 +329,8 @@ impl Batch {
         let region = region(cuts, task);
         if !piece.sites.is_empty() {
             pause()?;
-            // The results of the last task are freed only now. Otherwise the allocator would give their pages back
-            // to the system, and getting them again takes as long as a simple function.
+            // The results of the last task are freed only now. Otherwise the allocator would give their pages
+            // back to the system, and getting them again takes as long as a simple function.
             buffers.results = piece.sites.call(&piece.shape, &region, self.cache.reader())?;
         }
         // Cells belong to the task and not to the thread, so the result does not depend on which thread takes

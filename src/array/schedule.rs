@@ -1,7 +1,8 @@
-//! The schedule of a computation that reads chunks: it is rehearsed without any data, which tells how often each chunk is read.
+//! The schedule of a computation that reads chunks: a dry run (the rehearsal) counts how often each chunk is
+//! read.
 //!
-//! Passes that do not depend on each other run as one batch, such as the mean of each month. Their tasks are interleaved so
-//! that the readers of a chunk follow each other, and it need not wait.
+//! Passes that do not depend on each other run as one batch, such as the mean of each month. Their tasks are
+//! interleaved so that the readers of a chunk follow each other, and the chunk can be freed early.
 
 #![forbid(unsafe_code)]
 
@@ -25,7 +26,7 @@ pub(super) struct BatchOrder {
     pub(super) chunks: VecDeque<ChunkId>,
     /// The greatest memory that the functions of one task need.
     pub(super) task_bytes: usize,
-    /// Whether a source is far away, so that more threads than CPUs are useful.
+    /// Whether a source is remote, so that more threads than CPUs are useful.
     pub(super) is_remote: bool,
 }
 
@@ -45,7 +46,7 @@ pub(super) struct Schedule {
     pub(super) has_sources: bool,
     /// The rank of the present batch's first chunk.
     first_rank: usize,
-    /// By whether the array is a source, and its name.
+    /// The statistics for `explain`, keyed by whether the array is a source and by its name.
     tallies: Option<BTreeMap<(bool, String), Tally>>,
 }
 
@@ -100,8 +101,8 @@ impl Schedule {
         }
     }
 
-    /// Counts the reads of a box, as [`super::site::Sites::call`] will make them. Returns the greatest memory that it needs: a
-    /// result stays until its last reader has returned, and inputs only during their call.
+    /// Counts the reads of a box, as [`super::site::Sites::call`] will make them. Returns the greatest memory
+    /// that it needs: a result stays until its last reader has returned, and inputs only during their call.
     fn visit(&mut self, piece: &ProgramPiece, region: &[Range<usize>], order: &mut BatchOrder) -> usize {
         let mut results = BTreeMap::new();
         let (mut held, mut most) = (0, 0);
@@ -166,7 +167,8 @@ impl Schedule {
         [bytes, inputs]
     }
 
-    /// Describes how many chunks of each source are fetched, and how many blocks of each function are computed.
+    /// Describes how many chunks of each source are fetched, and how many blocks of each function are
+    /// computed.
     pub(super) fn describe(&self, text: &mut String) {
         for ((is_source, name), Tally { chunks, bytes, waiting }) in self.tallies.iter().flatten().rev() {
             let (verb, noun) = if *is_source { ("fetches", "chunk") } else { ("computes", "block") };
@@ -181,12 +183,12 @@ impl Schedule {
     }
 }
 
-/// How well the next task of a pass fits; less is better.
+/// The priority of a pass's next task; the lowest runs first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Fit {
-    /// The number of chunks that it still has to make; the greatest number if it uses none that has been made.
+    /// The number of chunks that the task still has to make, or `usize::MAX` if it needs only new chunks.
     missing: usize,
-    /// When it became the next one: equals take turns.
+    /// When the task was queued, so that passes of equal priority take turns.
     since: usize,
     pass: usize,
 }

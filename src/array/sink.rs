@@ -38,11 +38,11 @@ pub(super) struct Folding {
 /// The cells (accumulators) of a reduction's tasks.
 #[derive(Default)]
 pub(super) struct TaskCells {
-    /// For each task its cells, from its end until they are merged.
+    /// The cells of each finished task, until they are merged.
     pub(super) of_tasks: Vec<Option<Vec<u64>>>,
     /// The cells of the whole result, into which those of the first `next` tasks are merged.
     merged: Vec<u64>,
-    /// Stands for `merged` if the cells are in a file; otherwise they may have a reservation.
+    /// Replaces `merged` if the cells are in a file. Cells in memory may have a reservation instead.
     pub(super) in_file: Option<Buffer>,
     pub(super) reserved: Option<Reserved>,
     next: usize,
@@ -172,7 +172,8 @@ impl Folding {
     }
 
     fn take(&self, elements: *const u8, tile: &Tile, size: usize, state: &mut SinkState) {
-        // With a single cell the whole tile is one run. Finding that out below takes half as long as summing it.
+        // With a single cell the whole tile is one run. Finding that out below takes half as long as summing
+        // it.
         if state.plane == 1 && !self.fold.is_index() {
             let start = state.cells.as_mut_ptr();
             let planes =
@@ -207,8 +208,8 @@ impl Folding {
                 _ => groups.push(group),
             }
         }
-        // The loop for kept elements needs cells that are neighbours. They are not where a tile has a single element
-        // along the last axis, as at the end of 33 columns: then it goes from element to element.
+        // The `rows` loop needs contiguous cells. They are not contiguous if a tile has one element along the
+        // last axis, as in the last of 33 columns; then elements are reduced one at a time.
         let is_row = groups.last().is_some_and(|last| last.is_reduced || last.cell_step == 1);
         let inner = if is_row { groups.pop() } else { None };
         let inner = inner.unwrap_or(AxisGroup { length: 1, is_reduced: true, cell_step: 0, index_step: 1 });
@@ -382,8 +383,8 @@ unsafe fn scan<const IS_FLOAT: bool, const IS_PRODUCT: bool>(
     let fold = if IS_PRODUCT { Fold::Product } else { Fold::Sum };
     let outer = strides(shape, 1);
     let inner = strides(&tile.lengths, 1);
-    // The inner loop goes along the axis, or along the rows if they are longer or fill a cache line: sums that
-    // lie side by side do not wait for each other, and are vectorized.
+    // The inner loop goes along the axis, or along the rows if they are longer or fill a cache line: sums
+    // that lie side by side do not wait for each other, and are vectorized.
     let last = shape.len() - 1;
     let is_across = axis != last && tile.lengths[last] >= tile.lengths[axis].min(8);
     let along = if is_across { last } else { axis };
@@ -402,7 +403,8 @@ unsafe fn scan<const IS_FLOAT: bool, const IS_PRODUCT: bool>(
         let to = output.cast::<u64>().wrapping_offset(to);
         let cells = &mut state.cells[cell as usize..];
         if is_across {
-            // The elements may be those of the output itself. With two loops, the compiler need not rule that out.
+            // The elements may be those of the output itself. With two loops, the compiler need not rule that
+            // out.
             for (k, cell) in cells[..count].iter_mut().enumerate() {
                 // SAFETY: as the caller promises.
                 *cell = joined(fold, dtype, *cell, unsafe { from.add(k).read_unaligned() });

@@ -31,7 +31,8 @@ pub(super) struct SiteResult {
 }
 
 impl SiteResult {
-    /// Returns a block as the result for a pass of this shape, which reads it at `axes`. The block begins at `region`.
+    /// Returns a block as the result for a pass of this shape, which reads it at `axes`. The block begins at
+    /// `region`.
     pub(super) fn new(block: Block, axes: &[Axis], region: &[Range<usize>], shape: &[usize]) -> Self {
         let mut address = Address::new(axes, &block.memory.strides, shape);
         let origin =
@@ -41,7 +42,7 @@ impl SiteResult {
         Self { memory: block.memory, address }
     }
 
-    /// The same for a block that has the shape of the reading box, as [`CallSite::narrowed`] gives it.
+    /// Like `new`, for a block that has the shape of the reading box, as [`CallSite::narrowed`] gives it.
     pub(super) fn of_box(block: Block, axes: &[Axis], region: &[Range<usize>], shape: &[usize]) -> Self {
         let mut in_box = identity(region.len());
         for dim in (0..region.len()).filter(|dim| !varies(axes, *dim)) {
@@ -59,7 +60,7 @@ pub(super) type SiteResults = BTreeMap<usize, SiteResult>;
 pub(super) enum SiteInputs {
     /// Programs over the same box, which may read the results of earlier functions.
     Elementwise(Vec<ProgramPart>),
-    /// Those of a source or a function on blocks, which all its sites share.
+    /// The inputs of a source or a block function, shared by all its sites.
     Chunks(Arc<ChunkedArray>),
 }
 
@@ -127,7 +128,7 @@ impl Sites {
                 }
             }
         }
-        // What the program itself reads has to stay until the end of the task.
+        // Results that the program itself reads must stay until the end of the task.
         program.each_site(&mut |site| last_reader[site] = None);
         for (site, reader) in last_reader.into_iter().enumerate() {
             if let Some(reader) = reader {
@@ -207,7 +208,7 @@ impl CallSite {
         [count * self.node.dtype.size(), count * inputs]
     }
 
-    /// Calls the function for what `region` reads.
+    /// Calls the function for the elements that `region` reads.
     fn result(
         &self,
         shape: &[usize],
@@ -237,7 +238,8 @@ impl CallSite {
     }
 }
 
-/// Calls the function of `node` for a block, and checks the result: it comes from foreign code, and is read through raw pointers.
+/// Calls the function of `node` for a block, and checks the result: it comes from foreign code, and is read
+/// through raw pointers.
 pub(super) fn checked_call(
     node: &Expression,
     call: &Call,
@@ -309,7 +311,7 @@ impl Program {
         (is_stored && self.results == [value]).then_some(source)
     }
 
-    /// Returns a box of the program's only result where it lies, if the program does nothing but read it.
+    /// Returns a box of the program's only result without a copy, if the program does nothing but read it.
     fn borrowed(&self, region: &[Range<usize>], dtype: DType, results: &SiteResults) -> Option<Block> {
         let (memory, address) = match self.source()? {
             LeafSource::Memory(memory) => (memory, &self.leaves[0].address),

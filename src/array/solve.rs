@@ -69,7 +69,8 @@ pub fn compute(roots: &[Expression], settings: SolveSettings<'_>) -> Result<Vec<
     })
 }
 
-/// Describes the passes of [`compute`], the chunks that it fetches and its greatest use of memory, without computing anything.
+/// Describes the passes of [`compute`], the chunks that it fetches and its greatest use of memory, without
+/// computing anything.
 pub fn explain(roots: &[Expression], limit: Option<usize>) -> Result<String, ComputeError> {
     let settings =
         SolveSettings { threads: 1, remote_threads: 0, limit, spills_results: false, watch: &NoObserver };
@@ -96,8 +97,8 @@ fn with_plan<T: Send>(
     let roots = with_loops(roots).unwrap_or_else(|| roots.to_vec());
     let depth = roots.iter().map(|root| root.depth).max().unwrap_or(0);
     with_deep_stack(depth, settings.watch, |watch| {
-        // `room` bounds what is kept in memory only to save time, so that most memory stays free for what has
-        // to be there.
+        // `room` bounds the optional intermediate results, so that most memory stays free for the required
+        // ones.
         let room = (settings.limit.unwrap_or(usize::MAX) / 2).min(machine_memory() / 8);
         let roots = deduplicated(&roots);
         let roots = split(&roots, room).unwrap_or(roots);
@@ -110,7 +111,7 @@ struct Solver<'a> {
     settings: ComputeSettings<'a>,
     done: FinishedResults,
     reserved: BTreeMap<*const ExpressionNode, Reserved>,
-    /// Whether nothing is computed: the solver only writes the schedule, which a second one follows.
+    /// Whether this is a dry run, which only writes the schedule for a second solver to follow.
     is_rehearsal: bool,
     schedule: Schedule,
     cache: Arc<ChunkCache>,
@@ -124,7 +125,7 @@ struct Solver<'a> {
     passes: usize,
     /// The results that are still to be computed, with their sizes in bytes. They need memory.
     results: BTreeMap<*const ExpressionNode, usize>,
-    /// What lies in a file.
+    /// The expressions whose results are stored in files.
     in_files: BTreeSet<*const ExpressionNode>,
 }
 
@@ -168,7 +169,7 @@ impl<'a> Solver<'a> {
             self.results = plan.roots.iter().map(result).collect();
         }
         for (level, results) in plan.levels.iter().enumerate() {
-            // Passes look themselves only if they take long.
+            // Short passes do not report progress, so report it at each level.
             let share = if self.is_rehearsal { 0.0 } else { level as f64 / plan.levels.len() as f64 };
             self.settings.watch.on_progress(share).map_err(ComputeError::Failed)?;
             self.level(results)?;
@@ -233,7 +234,7 @@ impl<'a> Solver<'a> {
 
     /// Computes an expression now.
     fn one(&mut self, node: &Expression) -> Result<(), ComputeError> {
-        // The batch may have it.
+        // The pending batch may compute this expression.
         self.run_batch()?;
         match &node.op {
             _ if self.done.contains_key(&Arc::as_ptr(node)) => Ok(()),
@@ -253,7 +254,7 @@ impl<'a> Solver<'a> {
 
     /// Compiles expressions of one shape, after computing those that they need in memory.
     fn piece(&mut self, nodes: &[&Expression]) -> Result<ProgramPiece, ComputeError> {
-        // Each refusal computes one more input, so the loop ends.
+        // Each failed attempt computes one more input, so the loop ends.
         loop {
             match ProgramPiece::new(&nodes[0].shape, nodes, &self.done, &mut self.arrays) {
                 Ok(piece) => return Ok(piece),
@@ -337,7 +338,8 @@ impl<'a> Solver<'a> {
         Ok(())
     }
 
-    /// Whether memory that is no result would take half of what is left, or the last quarter, which tasks need.
+    /// Whether an intermediate buffer belongs in a file: it would take over half of the free memory, or part
+    /// of the last quarter, which tasks need.
     fn belongs_in_file(&self, bytes: usize) -> bool {
         let budget = self.settings.budget;
         let wanted: usize = self.results.values().sum();
@@ -352,14 +354,14 @@ impl<'a> Solver<'a> {
         if !self.belongs_in_file(bytes) {
             cells.reserved = Some(self.settings.budget.reserve(bytes, "a reduction")?);
         } else if !self.is_rehearsal && bytes >= 1 << 16 {
-            // Without a file they take memory beyond the limit, rather than fail.
+            // If no file can be created, the cells exceed the memory limit rather than fail.
             cells.in_file = buffer_in_file(bytes).ok();
         }
         Ok(())
     }
 
-    /// Allocates the memory of a result, and counts it against the budget. What only later passes need lies in a
-    /// file if it would take most of the memory.
+    /// Allocates the memory of a result, and counts it against the budget. An intermediate result is stored
+    /// in a file if it would take most of the memory.
     fn output(&mut self, node: &Expression) -> Result<Arc<Buffer>, ComputeError> {
         let bytes = node.size() * node.dtype.size();
         let what = format!("an array of shape {:?}", node.shape);
@@ -378,8 +380,8 @@ impl<'a> Solver<'a> {
         buffer.map(Arc::new).ok_or(ComputeError::NoMemory(ByteCount(bytes), what))
     }
 
-    /// Gives a result another shape. That takes no copy, as results are in C order; only functions may return
-    /// another one.
+    /// Gives a result another shape. This needs no copy, unless a function returned its result in an order
+    /// other than C order.
     fn rename(&mut self, node: &Expression, input: &Expression) -> Result<(), ComputeError> {
         let mut memory = self.done[&Arc::as_ptr(input)].clone();
         let dense = strides(&input.shape, input.dtype.size());
@@ -405,7 +407,7 @@ impl<'a> Solver<'a> {
     ) -> Result<(ElementMemory, Option<Reserved>), ComputeError> {
         let copied = ExpressionNode::memory(memory, node.shape.clone(), node.dtype);
         self.one(&copied)?;
-        // The expression ends here, and its address may be used again.
+        // The expression is dropped here, and its address may be reused.
         let address = Arc::as_ptr(&copied);
         let memory = self.done.remove(&address).ok_or(ComputeError::Internal("a copy was not made"))?;
         Ok((memory, self.reserved.remove(&address)))
@@ -414,7 +416,8 @@ impl<'a> Solver<'a> {
     fn whole(&mut self, node: &Expression, call: &Call) -> Result<(), ComputeError> {
         let bytes = node.size() * node.dtype.size();
         let is_result = self.results.remove(&Arc::as_ptr(node)).is_some();
-        // A function may return the copy of its last input, overwritten. If that lies in a file, it takes no memory.
+        // A function may return the copy of its last input, overwritten. If that lies in a file, it takes no
+        // memory.
         let may_overwrite = !is_result
             && !call.borrows
             && call.inputs.last().is_some_and(|input| input.expression.shape == node.shape);
@@ -526,7 +529,7 @@ impl<'a> Solver<'a> {
         let mut pass = Pass { piece, cuts, sinks: vec![Sink::Fold(folding)] };
         self.note(&pass, std::slice::from_ref(node));
         if !self.is_rehearsal {
-            // Otherwise each task has whole lines, and the first pass is not needed.
+            // The first pass is needed only if the axis is divided among tasks.
             let carries = if is_cut && tasks > 1 {
                 pass = self.run_loops(pass)?;
                 carries(&pass, axis, fold, node.dtype, start)
@@ -596,7 +599,7 @@ impl<'a> Solver<'a> {
     }
 }
 
-/// Whether an expression is computed by a pass of its own or of others, too.
+/// Whether an expression is computed by an ordinary pass, which it may share with others.
 fn is_pass(op: &Op) -> bool {
     match op {
         Op::Scan { .. } | Op::Reshape(_) => false,

@@ -1,4 +1,5 @@
-//! Temporary files for arrays and chunks that do not fit into memory. They have no name, and disappear with the process.
+//! Temporary files for arrays and chunks that do not fit into memory. They have no name, and disappear with
+//! the process.
 
 #![forbid(unsafe_code)]
 
@@ -19,7 +20,7 @@ pub(super) fn spill_directory() -> PathBuf {
     env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from)
 }
 
-/// Allocates a buffer in a file of its own. The system takes its pages whenever it needs them for something else.
+/// Allocates a buffer in a file of its own. The kernel can evict its pages under memory pressure.
 pub(super) fn buffer_in_file(bytes: usize) -> io::Result<Buffer> {
     let file = tempfile::tempfile_in(spill_directory())?;
     // `mmap` refuses a length of zero.
@@ -43,7 +44,7 @@ fn reserve(file: &File, bytes: usize) -> io::Result<()> {
     Ok(())
 }
 
-/// The file in which chunks wait. It is created with the first one.
+/// The file for spilled chunks. It is created on first use.
 #[derive(Default)]
 pub(super) struct SpillFile {
     file: Mutex<Option<Arc<File>>>,
@@ -104,7 +105,7 @@ impl SpilledBlock {
 impl Drop for SpilledBlock {
     fn drop(&mut self) {
         use rustix::fs::{FallocateFlags, fallocate};
-        // Where that fails, the space is freed with the file.
+        // If punching the hole fails, the space is freed when the file is closed.
         let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         let _ = fallocate(&self.file, flags, self.offset, self.length as u64);
     }

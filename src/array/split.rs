@@ -1,7 +1,8 @@
-//! Large changes of shape, running sums and reductions as functions on blocks, so that their results need no memory.
+//! Large changes of shape, running sums and reductions as functions on blocks, so that their results need no
+//! memory.
 //!
 //! Otherwise they are written to memory as a whole, which is faster. Here the input of a running sum is used
-//! twice: the first time for the sum of each block, where the next one begins.
+//! twice: first to compute each block's total, from which the next block continues.
 
 #![forbid(unsafe_code)]
 
@@ -22,8 +23,9 @@ use super::solve::{SolveSettings, compute};
 /// The number of elements in a block, if the shape allows it.
 const BLOCK: usize = 1 << 19;
 
-/// Replaces the changes of shape and the running sums that have more than `room` bytes, and the large changes of shape, running
-/// sums and reductions of arrays that come in chunks. The roots themselves stay, as their results are wanted in memory.
+/// Replaces the changes of shape and the running sums that have more than `room` bytes, and the large changes
+/// of shape, running sums and reductions of arrays that come in chunks. The roots themselves stay, as their
+/// results are wanted in memory.
 pub(super) fn split(roots: &[Expression], room: usize) -> Option<Vec<Expression>> {
     let mut grids = Grids::default();
     let mut is_large = |node: &Expression| match &node.op {
@@ -50,8 +52,8 @@ pub(super) fn split(roots: &[Expression], room: usize) -> Option<Vec<Expression>
     }))
 }
 
-/// Returns an expression as a function on the blocks of its own grid. Each block is then computed once, when it is needed,
-/// and can be read in any order.
+/// Returns an expression as a function on the blocks of its own grid. Each block is then computed once, when
+/// it is needed, and can be read in any order.
 pub(super) fn in_blocks(node: &Expression) -> Option<Expression> {
     let cuts = refined(grid(node)?, 16 * BLOCK);
     let function =
@@ -132,8 +134,8 @@ fn input(expression: &Expression, at: usize, axis: usize, ranges: Vec<Range<usiz
     FunctionInput { expression: Arc::clone(expression), spans }
 }
 
-/// Returns the starts of blocks of at least `length`, and the end of the last one: multiples of `unit` that lie
-/// between two chunks of the input if possible.
+/// Returns the starts of blocks of at least `length`, and the end of the last one: multiples of `unit` that
+/// lie between two chunks of the input if possible.
 pub fn cuts(input: &Expression, axis: usize, length: usize, unit: usize) -> Vec<usize> {
     let (end, length) = (input.shape[axis], length.next_multiple_of(unit));
     // Much longer chunks, or ones that never end at a multiple, would make blocks of any size.
@@ -203,7 +205,7 @@ fn common_divisor(a: usize, b: usize) -> usize {
 
 fn scan(node: &Expression, fold: Fold, below: &Expression, axis: usize) -> Option<Expression> {
     let sums_of = move |_: Vec<usize>, inputs: &[Expression]| ExpressionNode::scan(fold, &inputs[0], axis);
-    // Blocks with whole lines along the axis need nothing of each other.
+    // Blocks with whole lines along the axis are independent of each other.
     if let Some(cuts) = grid(below).map(|grid| refined(grid, 16 * BLOCK)).filter(|cuts| cuts[axis].len() == 2)
     {
         return Some(on_grid(EngineFunction(sums_of, "running sums"), below, cuts));

@@ -1,7 +1,7 @@
 //! Threads that run functions while the caller waits.
 //!
-//! Nobody can stop a function, a file read or a matrix product. So the caller only waits, and gives up at
-//! once when the observer says so: after Ctrl-C, for example. The threads then end by themselves.
+//! A function, such as a file read or a matrix product, cannot be interrupted. So the caller only waits, and
+//! returns as soon as the observer cancels: after Ctrl-C, for example. The threads then end by themselves.
 //!
 //! No thread is kept for a later computation, so the process can safely fork in between.
 
@@ -19,15 +19,15 @@ use crossbeam_channel::RecvTimeoutError;
 use super::expression::FunctionFailure;
 use super::run::{ByteCount, ComputeError, ComputeObserver};
 
-/// How often the observer is asked.
-pub(super) const LOOK: Duration = Duration::from_millis(20);
+/// The interval between calls of the observer.
+pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The stack of a thread that runs functions. Libraries count on the 8 MiB of a main thread: OpenBLAS overflows
-/// Rust's default of 2 MiB when it inverts a matrix. Only pages that are used take memory.
+/// The stack of a thread that runs functions. Libraries count on the 8 MiB of a main thread: OpenBLAS
+/// overflows Rust's default of 2 MiB when it inverts a matrix. Only pages that are used take memory.
 const STACK: usize = 16 << 20;
 
-/// The id of a process in the upper half, and the number of its threads that run functions in the lower half. A
-/// forked child inherits the number without the threads, and sees from the id that it is not its own.
+/// The id of a process in the upper half, and the number of its threads that run functions in the lower half.
+/// A forked child inherits the number without the threads, and sees from the id that it is not its own.
 static RUNNING: AtomicU64 = AtomicU64::new(0);
 
 /// Counts a thread while it runs, even if it panics.
@@ -85,7 +85,7 @@ pub(super) fn watched(
     // The channel disconnects only when all senders are gone, this one included.
     drop((work, ended));
     loop {
-        match all_ended.recv_timeout(LOOK) {
+        match all_ended.recv_timeout(PROGRESS_INTERVAL) {
             Ok(panic) => return Err(ComputeError::Failed(panic)),
             Err(RecvTimeoutError::Timeout) => watch.on_progress(share()).map_err(ComputeError::Failed)?,
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
@@ -93,13 +93,13 @@ pub(super) fn watched(
     }
 }
 
-/// Returns what a panic says.
+/// Returns a panic's message.
 fn message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a thread of the engine panicked")
 }
 
-/// Passes on what another thread's observer says.
+/// Relays progress to an observer on another thread, and relays its cancellation back.
 #[derive(Default)]
 struct RelayedObserver {
     share: AtomicU64,
@@ -114,9 +114,9 @@ impl ComputeObserver for RelayedObserver {
     }
 }
 
-/// Calls `body` for expressions of this depth, through which it goes recursively: on a thread with a stack of
-/// its own if they are very deep. The observer is always asked on the caller's thread, because only there it
-/// may learn of signals.
+/// Calls `body`, which recurses through expressions of this depth. For very deep expressions it runs on a new
+/// thread with a large stack. The observer is always called on the caller's thread, because only that thread
+/// may see signals.
 #[expect(clippy::disallowed_methods, reason = "a stack of its own is a thread of its own")]
 pub(super) fn with_deep_stack<T: Send>(
     depth: usize,
@@ -140,7 +140,7 @@ pub(super) fn with_deep_stack<T: Send>(
         let running =
             started.unwrap_or_else(|error| panic!("no thread for an expression of depth {depth}: {error}"));
         while !running.is_finished() {
-            thread::park_timeout(LOOK);
+            thread::park_timeout(PROGRESS_INTERVAL);
             if let Err(failure) = watch.on_progress(f64::from_bits(relay.share.load(Ordering::Relaxed))) {
                 // The thread borrows from the caller and cannot be abandoned. It ends when it next asks its
                 // observer.

@@ -7,10 +7,10 @@ use std::borrow::Cow;
 
 use super::ONES;
 
-/// How deeply values may be nested; Python can read some more.
+/// How deeply values may be nested; Python's limit is higher.
 const DEPTH_MAX: usize = 100;
 
-/// The start of a JSON value, or all of it if it is no object and no array.
+/// The start of a JSON value, or all of it if it is neither an object nor an array.
 #[derive(Clone, Debug, PartialEq)]
 pub enum JsonToken<'a> {
     /// `null`
@@ -21,7 +21,7 @@ pub enum JsonToken<'a> {
     Integer(i64),
     /// Any other number.
     Float(f64),
-    /// A text.
+    /// A string.
     Text(Cow<'a, str>),
     /// An object; its members follow: see [`JsonReader::members`].
     Object,
@@ -29,8 +29,8 @@ pub enum JsonToken<'a> {
     Array,
 }
 
-/// Reads a JSON value. Every method returns `None` where a text is no JSON, and also where Python reads more than JSON
-/// allows, or larger numbers than fit: only Python can tell.
+/// Reads a JSON value. Every method returns `None` for invalid JSON, for Python's extensions of JSON and for
+/// integers beyond 64 bits; the caller then falls back to Python.
 #[derive(Debug)]
 pub struct JsonReader<'a> {
     text: &'a str,
@@ -44,7 +44,7 @@ impl<'a> JsonReader<'a> {
         Self { text, at: 0, depth: 0 }
     }
 
-    /// Reads the next value up to where another one may begin.
+    /// Reads a scalar value, or the opening bracket of an object or an array.
     #[inline]
     pub fn token(&mut self) -> Option<JsonToken<'a>> {
         match self.next()? {
@@ -108,7 +108,7 @@ impl<'a> JsonReader<'a> {
         Some(())
     }
 
-    /// Returns the next byte that is no space, and goes past it.
+    /// Consumes and returns the next byte that is not whitespace.
     #[inline]
     fn next(&mut self) -> Option<u8> {
         let bytes = self.text.as_bytes();
@@ -172,14 +172,14 @@ impl<'a> JsonReader<'a> {
         self.at > start
     }
 
-    /// Reads a string whose first quote is behind.
+    /// Reads a string whose opening quote has been consumed.
     #[inline]
     fn string(&mut self) -> Option<Cow<'a, str>> {
         let start = self.at;
         // Eight bytes at a time, up to the first quote, backslash or control character.
         while let Some(bytes) = self.text.as_bytes().get(self.at..)?.first_chunk() {
             let bytes = u64::from_le_bytes(*bytes);
-            // A borrow can mark a wrong byte, but only behind a right one.
+            // A borrow in the subtraction can cause a false match, but only after a true one.
             let below = |bytes: u64, limit: u64| bytes.wrapping_sub(limit * ONES) & !bytes & (0x80 * ONES);
             let marks =
                 below(bytes ^ (0x22 * ONES), 1) | below(bytes ^ (0x5c * ONES), 1) | below(bytes, 0x20);
@@ -195,7 +195,7 @@ impl<'a> JsonReader<'a> {
         Some(self.text[start..self.at - 1].into())
     }
 
-    /// Goes on with a string that begins at `start`, byte by byte.
+    /// Reads the rest of a string that begins at `start`, byte by byte.
     #[inline(never)]
     fn rest_of_string(&mut self, mut start: usize) -> Option<Cow<'a, str>> {
         let mut decoded = String::new();
@@ -238,7 +238,7 @@ impl<'a> JsonReader<'a> {
                     let second = self.hexadecimal().filter(|second| (0xdc00..0xe000).contains(second))?;
                     return char::from_u32(0x1_0000 + ((first - 0xd800) << 10) + second - 0xdc00);
                 }
-                // Python also reads one half of a pair, which is no character.
+                // Python also accepts a lone surrogate, which is not a valid `char`.
                 char::from_u32(first)?
             }
             _ => return None,
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_json_is_not_read() {
+    fn rejects_invalid_and_unsupported_json() {
         for text in [
             "",
             "{",

@@ -1,6 +1,6 @@
-//! What workers do with text that needs no Python: words are counted, and lines of JSON read and added up.
+//! Native text processing for bags: word counts, JSON parsing, and sums over lines of JSON.
 //!
-//! All give exactly what Python's own functions give, or nothing: then the caller asks Python.
+//! Each operation returns exactly Python's result, or `None`, in which case the caller falls back to Python.
 
 #![forbid(unsafe_code)]
 
@@ -14,5 +14,5 @@ pub use sums::{JsonSum, JsonSums};
 pub use table::TextTable;
 pub use words::WordCounts;
 
-/// One in each of eight bytes.
+/// A word in which every byte is 1.
 const ONES: u64 = 0x0101_0101_0101_0101;

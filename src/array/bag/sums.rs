@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{JsonReader, JsonToken};
 
-/// For each value that one member of JSON objects has: the sum of another member, or the number of objects.
+/// Groups JSON objects by one member, and sums another member or counts the objects in each group.
 #[derive(Debug)]
 pub struct JsonSums<'a> {
     key: &'a str,
@@ -27,17 +27,17 @@ pub enum JsonSum {
 
 type KeyBytes = SmallVec<[u8; 24]>;
 
-/// The first bytes of keys that are no texts. UTF-8 has neither.
+/// Tag bytes for keys that are not strings. Neither occurs in UTF-8.
 const NULL: u8 = 0xfe;
 const INTEGER: u8 = 0xff;
 
 impl<'a> JsonSums<'a> {
-    /// Begins to add up the members named `value`, or to count without one, by the members named `key`.
+    /// Groups by the member `key`. Sums the member `value`, or counts objects if `value` is `None`.
     pub const fn new(key: &'a str, value: Option<&'a str>) -> Self {
         Self { key, value, sums: Vec::new(), indices: HashTable::new() }
     }
 
-    /// Adds the object in a line. `None` says that only Python can tell what this line gives.
+    /// Adds the object in a line. Returns `None` if the line must be left to Python.
     pub fn add(&mut self, line: &str) -> Option<()> {
         let mut reader = JsonReader::new(line);
         if reader.token()? != JsonToken::Object {
@@ -100,7 +100,8 @@ impl<'a> JsonSums<'a> {
     }
 }
 
-/// Returns bytes that are equal for equal keys. Floats and truth values have none: for Python they may equal an integer.
+/// Returns bytes that are equal for equal keys. Returns `None` for floats and booleans, because in Python
+/// they may equal an integer.
 fn bytes_of<'b>(key: &'b JsonToken<'_>, integer: &'b mut [u8; 9]) -> Option<&'b [u8]> {
     match key {
         JsonToken::Text(text) => Some(text.as_bytes()),
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_python_can_add_is_left_to_it() {
+    fn unsupported_lines_are_left_to_python() {
         let mut sums = JsonSums::new("k", Some("v"));
         assert_eq!(sums.add(r#"{"k": 1, "v": 9223372036854775807}"#), Some(()));
         for line in [

@@ -3,7 +3,7 @@
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A value for each text.
+/// A map from strings to values that remembers the insertion order.
 #[derive(Debug, Default)]
 pub struct TextTable<V> {
     entries: HashTable<Entry<V>>,
@@ -13,7 +13,8 @@ pub struct TextTable<V> {
 
 #[derive(Debug)]
 struct Entry<V> {
-    /// The key's first bytes. Most keys have no others: then nothing else is read to find one, which halves the time.
+    /// The key's first eight bytes. Most keys are no longer, so a lookup reads nothing else, which halves its
+    /// time.
     start: u64,
     /// The key's offset in the text of all keys.
     at: usize,

@@ -2,14 +2,14 @@
 
 use super::{ONES, TextTable};
 
-/// The different words of texts, and how often each comes. Words are what Python's `str.split` makes of a text.
+/// The number of occurrences of each word. Text is split as by Python's `str.split`.
 #[derive(Debug, Default)]
 pub struct WordCounts {
     words: TextTable<u64>,
 }
 
 impl WordCounts {
-    /// Adds the words of a text; `counts` says for each how often it comes.
+    /// Adds the words of a text; `counts` yields the count to add for each word.
     pub fn add(&mut self, text: &str, counts: impl IntoIterator<Item = u64>) {
         let mut counts = counts.into_iter();
         let mut add = |from, to| {
@@ -45,7 +45,7 @@ impl WordCounts {
         self.words.is_empty()
     }
 
-    /// Returns the words in the order in which they first came, with spaces between them, and how often each comes.
+    /// Returns the words in order of first occurrence, separated by spaces, and their counts.
     pub fn into_parts(self) -> (String, Vec<u64>) {
         (self.words.keys().into(), self.words.iter().map(|(_, count)| count).collect())
     }
@@ -54,13 +54,14 @@ impl WordCounts {
 /// How many bytes are searched for spaces at once.
 const BLOCK: usize = 64;
 
-/// Returns a bit for each byte with which a space may begin. No branch depends on the text, so the CPU need not guess
-/// how long the words are.
+/// Returns a bit for each byte with which a space may begin. No branch depends on the text, so the CPU need
+/// not guess how long the words are.
 fn marks(block: &[u8]) -> u64 {
     if let Ok(block) = <&[u8; BLOCK]>::try_from(block)
         && block.is_ascii()
     {
-        // Eight bytes at a time: the highest bit of each byte says whether that byte is at least so much.
+        // Eight bytes at a time: the highest bit of each byte of `at_least(n)` says whether that byte is at
+        // least `n`.
         let words = block.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes));
         return words.rev().fold(0, |marks, bytes| {
             // No sum carries into the next byte, because all bytes of ASCII are below 0x80.
@@ -75,8 +76,8 @@ fn marks(block: &[u8]) -> u64 {
     block.iter().rev().fold(0, |marks, byte| marks << 1 | u64::from(is_mark(*byte)))
 }
 
-/// Returns the length of the space that begins at a marked byte, if there is one. Spaces are what Python's `str.isspace` says:
-/// those of Unicode, and four control characters.
+/// Returns the length of the space that begins at a marked byte, if there is one. Spaces are defined as in
+/// Python's `str.isspace`: Unicode whitespace and four control characters.
 fn space_length(text: &str, at: usize) -> Option<usize> {
     if text.as_bytes()[at].is_ascii() {
         return Some(1);
