@@ -185,7 +185,7 @@ pub trait BlockFunction: Any + Send + Sync {
         false
     }
 
-    /// Whether [`Self::traced`] may return something.
+    /// Whether [`Self::traced`] may return an expression.
     fn is_traceable(&self) -> bool {
         false
     }
@@ -331,7 +331,7 @@ impl ExpressionNode {
         Self::make(shape.to_vec(), self.dtype, op)
     }
 
-    /// Returns the block of this expression's shape and type whose elements lie in `memory`.
+    /// Returns the block of this expression's shape and type whose elements are in `memory`.
     pub fn block(&self, memory: ElementMemory) -> Block {
         Block { memory, shape: self.shape.clone(), dtype: self.dtype }
     }
@@ -614,7 +614,7 @@ fn without_ones(input: &Expression, shape: &[usize]) -> Option<Expression> {
 }
 
 /// Returns the strides for the same memory in another shape, if there are any: groups of axes that have the
-/// same number of elements in both shapes must lie in memory without gaps.
+/// same number of elements in both shapes must be contiguous in memory.
 fn merged_strides(old: &[usize], old_strides: &[isize], new: &[usize]) -> Option<Vec<isize>> {
     // No element is ever read, so any strides will do.
     if new.contains(&0) {

@@ -22,7 +22,7 @@ impl Tile {
         self.lengths.iter().product()
     }
 
-    /// Copies the tile's elements, which lie at `from` in C order, to their place in a larger box. That box
+    /// Copies the tile's elements, which are at `from` in C order, to their place in a larger box. That box
     /// begins at the index `origin` and at the address `to`, and has the strides `steps`.
     ///
     /// # Safety

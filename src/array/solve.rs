@@ -46,7 +46,7 @@ pub struct SolveSettings<'a> {
     pub remote_threads: usize,
     /// The number of bytes that the computation may add to the memory of the process; `None` means no limit.
     pub limit: Option<usize>,
-    /// Whether results that do not fit may lie in files, as intermediate ones do.
+    /// Whether results that do not fit may be stored in files, as intermediate ones do.
     pub spills_results: bool,
     /// Receives the progress, and may cancel the computation.
     pub watch: &'a dyn ComputeObserver,
@@ -416,7 +416,7 @@ impl<'a> Solver<'a> {
     fn whole(&mut self, node: &Expression, call: &Call) -> Result<(), ComputeError> {
         let bytes = node.size() * node.dtype.size();
         let is_result = self.results.remove(&Arc::as_ptr(node)).is_some();
-        // A function may return the copy of its last input, overwritten. If that lies in a file, it takes no
+        // A function may return the copy of its last input, overwritten. If that is in a file, it takes no
         // memory.
         let may_overwrite = !is_result
             && !call.borrows
@@ -453,7 +453,7 @@ impl<'a> Solver<'a> {
             }
             inputs.push(input.block(memory));
         }
-        // A copy without a reservation lies in a file.
+        // A copy without a reservation is in a file.
         let in_file = copies.last().is_some_and(Option::is_none);
         let copy = inputs.last().filter(|_| in_file).map(|input| input.memory.layout().0);
         let region: Vec<Range<usize>> = node.shape.iter().map(|length| 0..*length).collect();

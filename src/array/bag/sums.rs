@@ -11,7 +11,7 @@ use super::{JsonReader, JsonToken};
 pub struct JsonSums<'a> {
     key: &'a str,
     value: Option<&'a str>,
-    /// In the order in which the keys first came. A key is a text, an integer or null: see [`bytes_of`].
+    /// In the order in which the keys first came. A key is a string, an integer or null: see [`bytes_of`].
     sums: Vec<(KeyBytes, JsonSum)>,
     indices: HashTable<u32>,
 }
