@@ -54,7 +54,7 @@ fn borrowed(array: &Bound<'_, PyAny>) -> PyResult<Block> {
         None => coterie_array::strides(&shape, dtype.size()),
     };
     let owner = Arc::new(Owner(Some(array.clone().unbind())));
-    // SAFETY: the array owns that memory or keeps its owner, and is itself kept.
+    // SAFETY: the array owns that memory or keeps its owner alive, and `owner` keeps the array alive.
     let memory = unsafe { ElementMemory::borrow(address as *const u8, strides, &shape, dtype.size(), owner) };
     Ok(Block { memory, shape, dtype })
 }
@@ -76,8 +76,8 @@ fn parsed(kind: &str) -> DType {
     }
 }
 
-/// An index; an axis of the result, with a start and a step; or an axis of the result, with an array of
-/// indices.
+/// How a view selects from one input axis: a fixed index; a result axis with a start and a step; or a result
+/// axis with an array of indices.
 #[derive(FromPyObject)]
 enum PyAxis<'py> {
     Along(usize, isize, isize),
@@ -105,8 +105,8 @@ fn axis(axis: PyAxis<'_>) -> PyResult<Axis> {
     })
 }
 
-/// The whole axis; the block's own range along an axis of the result; or a range for each block along such an
-/// axis.
+/// The range of one input axis that a block reads: the whole axis, the block's own range along a result axis,
+/// or an explicit range for each block along a result axis.
 #[derive(FromPyObject)]
 enum PySpan {
     Ranges(usize, Vec<(usize, usize)>),
@@ -139,7 +139,7 @@ fn expressions(nodes: &[PyRef<'_, ArrayNode>]) -> Vec<Expression> {
 #[shielded]
 #[pymethods]
 impl ArrayNode {
-    /// Returns the elements of an array, whose memory is borrowed.
+    /// Returns an expression that borrows the memory of an array.
     #[staticmethod]
     fn memory(array: &Bound<'_, PyAny>) -> PyResult<Self> {
         let Block { memory, shape, dtype } = borrowed(array)?;
@@ -182,7 +182,7 @@ impl ArrayNode {
         ExpressionNode::select(mask, yes, no, &shape).map(Self)
     }
 
-    /// Returns an array that consists of boxes. Where boxes overlap, the last one counts.
+    /// Returns an array assembled from rectangular parts. Where parts overlap, the last one wins.
     #[staticmethod]
     fn assemble(parts: Vec<(Vec<usize>, PyRef<'_, Self>)>, shape: Vec<usize>) -> PyResult<Self> {
         let dtype = parts.first().ok_or_else(|| errors::internal("an array has no parts"))?.1.0.dtype;
@@ -258,13 +258,14 @@ impl ArrayNode {
         typestr(self.0.dtype)
     }
 
-    /// Returns where pieces of at least this length begin along an axis, and the end of the last one: between two
-    /// blocks of the function or file that gives the elements.
+    /// Returns the boundaries, including the end, that split an axis into pieces of at least this length.
+    /// They fall between blocks of the function or file that produces the elements.
     fn cuts(&self, axis: usize, length: usize) -> Vec<usize> {
         coterie_array::cuts(&self.0, axis, length, 1)
     }
 
-    /// Returns where the chunks that the expression reads begin and end along each axis, or None if it reads none.
+    /// Returns where the chunks that the expression reads begin and end along each axis, or None if it reads
+    /// none.
     fn grid(&self) -> Option<Vec<Vec<usize>>> {
         coterie_array::grid(&self.0)
     }
@@ -349,7 +350,8 @@ impl BlockFunction for PyFunction {
             let inputs: Vec<ArrayBlock> = inputs.into_iter().map(ArrayBlock).collect();
             let result =
                 function.bind(py).call1((PyTuple::new(py, block)?, PyTuple::new(py, region)?, inputs))?;
-            // What the engine can compute itself needs no interpreter, so other functions run meanwhile.
+            // A returned expression is computed without the interpreter, so other functions can run
+            // meanwhile.
             if let Ok(node) = result.cast::<ArrayNode>() {
                 return Ok(Err(Arc::clone(&node.get().0)));
             }
@@ -389,7 +391,7 @@ impl BlockFunction for PyFunction {
             let traced: Option<(PyRef<'_, ArrayNode>, Vec<PyRef<'_, ArrayNode>>)> = traced.extract()?;
             Ok(traced.map(|(node, inputs)| (Arc::clone(&node.0), expressions(&inputs))))
         });
-        // Where that fails, the function is called, and its error is the user's.
+        // If tracing fails, the function is called normally, and any error reaches the user from there.
         traced.unwrap_or_default()
     }
 }
@@ -511,8 +513,8 @@ pub(super) fn array_bins<'py>(
     Ok(PyBytes::new(py, &bytes))
 }
 
-/// Sorts the lines along the last axis of an array in place. It is writable, in C order and of 64-bit numbers,
-/// and no other thread uses it.
+/// Sorts an array in place along its last axis. The array must be writable, in C order and of 64-bit numbers,
+/// and no other thread may use it.
 #[shielded]
 #[pyfunction]
 #[expect(clippy::cast_ptr_alignment, reason = "the alignment is checked")]
@@ -524,7 +526,8 @@ pub(super) fn array_sort(py: Python<'_>, numbers: &Bound<'_, PyAny>) -> PyResult
     if !is_plain || !is_wide || count == 0 {
         return Err(errors::internal("the numbers are not a writable, contiguous array of 64-bit numbers"));
     }
-    // SAFETY: NumPy's flag says that the elements are contiguous, aligned and writable, and `memory` keeps them.
+    // SAFETY: NumPy's flag says that the elements are contiguous, aligned and writable, and `memory` keeps
+    // them.
     let words = unsafe { std::slice::from_raw_parts_mut(start.cast::<u64>().cast_mut(), count) };
     py.detach(|| coterie_array::sort_lines(words, shape.last().copied().unwrap_or(1), dtype));
     Ok(())

@@ -1,7 +1,8 @@
 //! Awaitables for calls that block, such as the start and the end of a member.
 //!
 //! pyo3-async-runtimes completes the futures. Its Tokio runtime is not used, because that is global, does not
-//! survive a fork, and may call into an interpreter that is shutting down. Here each awaitable has one thread.
+//! survive a fork, and may call into an interpreter that is shutting down. Here each awaitable has one
+//! thread.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -40,7 +41,8 @@ pub(super) fn awaitable_join(py: Python<'_>) -> PyResult<()> {
     Ok(())
 }
 
-/// A process id in the upper half, and the number of its running threads in the lower. A forked child has none of them.
+/// A process id in the upper half, and the number of its running threads in the lower half. The id lets a
+/// forked child ignore its parent's threads.
 static RUNNING: AtomicU64 = AtomicU64::new(0);
 
 /// Counts a thread in [`RUNNING`] while it lives.
@@ -124,7 +126,8 @@ impl JoinError for TaskPanic {
     }
 }
 
-/// Runs a task on this thread. Not by Tokio, inside whose runtime a member could not start or drop its own.
+/// Runs a task on this thread. Tokio is avoided because a member cannot start or drop its own runtime inside
+/// another one.
 fn block_on(task: impl Future<Output = ()> + Send) {
     let mut task = pin!(task);
     park(Instant::NEVER, &mut |context| task.as_mut().poll(context));

@@ -1,4 +1,5 @@
-//! What `coterie.bag` leaves to Rust: counting words, reading lines of JSON, and adding up or packing the values of keys.
+//! The Rust kernels of `coterie.bag`: counting words, parsing JSON lines, and summing or packing values by
+//! key.
 
 #![forbid(unsafe_code)]
 
@@ -15,9 +16,9 @@ use smallvec::{SmallVec, smallvec};
 
 use super::pool::nested;
 
-/// Return the different words of texts, with spaces between them, and how often each comes, as 64-bit numbers.
+/// Return the distinct words of the texts, joined by spaces, and their counts as 64-bit integers.
 ///
-/// It reads texts until there are more than `most` different words. None says that a text is not in UTF-8.
+/// Stop reading once there are more than `most` distinct words. Return None if a text is not valid UTF-8.
 #[shielded]
 #[pyfunction]
 pub(super) fn bag_words<'py>(texts: &Bound<'py, PyAny>, most: usize) -> PyResult<Option<CountedWords<'py>>> {
@@ -33,7 +34,7 @@ pub(super) fn bag_words<'py>(texts: &Bound<'py, PyAny>, most: usize) -> PyResult
     Ok(Some(counted(texts.py(), words)))
 }
 
-/// Merge what `bag_words` has returned.
+/// Merge results of `bag_words`.
 #[shielded]
 #[pyfunction]
 pub(super) fn bag_merged_words<'py>(parts: &Bound<'py, PyAny>) -> PyResult<CountedWords<'py>> {
@@ -45,7 +46,7 @@ pub(super) fn bag_merged_words<'py>(parts: &Bound<'py, PyAny>) -> PyResult<Count
     Ok(counted(parts.py(), words))
 }
 
-/// Words with spaces between them, and how often each comes.
+/// The distinct words, joined by spaces, and their counts.
 type CountedWords<'py> = (Bound<'py, PyString>, Bound<'py, PyBytes>);
 
 fn counted(py: Python<'_>, words: WordCounts) -> CountedWords<'_> {
@@ -56,7 +57,8 @@ fn counted(py: Python<'_>, words: WordCounts) -> CountedWords<'_> {
 
 /// Return the JSON value of each line, or its items with these `keys`; None if `data` is not in UTF-8.
 ///
-/// A line that only Python can read is returned as bytes; the second value says whether there are none. Several keys give tuples.
+/// A line that only Python can parse is returned as bytes; the second result is true if there is no such
+/// line. Several keys give tuples.
 #[shielded]
 #[pyfunction]
 #[pyo3(signature = (data, keys=None))]
@@ -85,9 +87,10 @@ pub(super) fn bag_json<'py>(
     Ok(Some((rows, is_complete)))
 }
 
-/// Return pairs of each `key` in lines of JSON objects and the sum of its `value`s; without `value`, of how often it comes.
+/// Group JSON lines by their field `key`, and return each key with the sum of the field `value`, or with its
+/// count if `value` is None.
 ///
-/// None says that only Python can tell, or that there are more than `most` keys.
+/// Return None if the input needs Python's parser or arithmetic, or has more than `most` keys.
 #[shielded]
 #[pyfunction]
 #[pyo3(signature = (texts, key, value=None, *, most, skips_blank))]
@@ -126,13 +129,13 @@ pub(super) fn bag_json_sums<'py>(
 /// Makes Python objects of JSON values.
 struct JsonValues<'a, 'py> {
     py: Python<'py>,
-    /// The names of members so far. The objects of a file have mostly the same, in the same order.
+    /// The field names seen so far. The objects of a file mostly have the same names in the same order.
     names: Vec<(Cow<'a, str>, Bound<'py, PyString>)>,
     /// The index of the name that is expected next.
     next: usize,
 }
 
-/// Names beyond this number are not remembered: then they are probably data.
+/// The maximum number of cached field names. Further names are probably data, not a schema.
 const NAMES_MAX: usize = 64;
 
 impl<'a, 'py> JsonValues<'a, 'py> {
@@ -189,8 +192,8 @@ impl<'a, 'py> JsonValues<'a, 'py> {
 
     fn name(&mut self, name: Cow<'a, str>) -> Bound<'py, PyString> {
         let count = self.names.len();
-        // The search begins after the last name, where it mostly ends at once. A shared string also has its
-        // hash computed already.
+        // The search starts after the previous name, and usually succeeds at once. A cached string also has
+        // its hash computed already.
         let mut indices = (self.next..count).chain(0..self.next);
         let Some(index) = indices.find(|index| self.names[*index].0 == name) else {
             let text = PyString::new(self.py, &name);
@@ -205,7 +208,8 @@ impl<'a, 'py> JsonValues<'a, 'py> {
     }
 }
 
-/// Add the values of pairs to those that their keys have in `totals`; the first one to 0, unless `from_zero` is false.
+/// Add the value of each pair to its key's total in `totals`. A new total starts from 0, or from the first
+/// value if `from_zero` is false.
 ///
 /// It stops reading pairs soon after there are more than `most` keys.
 #[shielded]
@@ -219,7 +223,7 @@ pub(super) fn bag_sums(
 ) -> PyResult<()> {
     let zero = PyInt::new(totals.py(), 0_i32).into_any();
     let (mut pairs, most) = (pairs.try_iter()?, most.unwrap_or(usize::MAX));
-    // A total that is there already may be a float, to which the values have to be added one by one.
+    // An existing total may be a float, to which the values must be added one by one.
     let mut next =
         if totals.is_empty() { add_integers(totals, &mut pairs, most)? } else { next_pair(&mut pairs)? };
     while let Some((key, value)) = next {
@@ -238,7 +242,8 @@ pub(super) fn bag_sums(
 
 type Pair<'py> = (Bound<'py, PyAny>, Bound<'py, PyAny>);
 
-/// How many keys are looked up in a row. Without Python code between them, the CPU waits for several cache misses at once.
+/// How many keys are looked up in a row. Without Python code between them, the CPU waits for several cache
+/// misses at once.
 const BATCH: usize = 512;
 
 /// Adds up pairs of a `str` and an `int` without Python objects, and returns the first other pair.
@@ -293,13 +298,15 @@ fn next_pair<'py>(pairs: &mut Bound<'py, PyIterator>) -> PyResult<Option<Pair<'p
 enum PackedValues<'py> {
     /// Encoded as a pool encodes small items.
     Encoded(Vec<u8>),
-    /// One of them needs pickle.
+    /// Kept as objects, because at least one value needs pickle.
     Objects(Bound<'py, PyList>),
 }
 
-/// Group pairs, and return a dict with the values of each key: bytes for `bag_unpacked` if all are plain data, else a list.
+/// Group pairs, and return a dict with the values of each key: bytes for `bag_unpacked` if all are plain
+/// data, else a list.
 ///
-/// A value is encoded and freed while it is in the CPU cache. To collect all and then pickle them takes much longer.
+/// Each value is encoded and freed while it is in the CPU cache, which is much faster than collecting all
+/// values and then pickling them.
 #[shielded]
 #[pyfunction]
 pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyDict>> {
@@ -317,7 +324,7 @@ pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, 
             groups.len() - 1
         };
         let values = &mut groups[index].1;
-        // A value is encoded apart from the others, because an encoding that fails may leave a part behind.
+        // Each value is encoded into a scratch buffer, because a failed encoding may leave partial output.
         encoded.clear();
         match values {
             PackedValues::Objects(objects) => objects.append(value)?,
@@ -342,7 +349,7 @@ pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, 
     Ok(by_key)
 }
 
-/// Return one list of the values that `bag_packed` has returned for a key, each time.
+/// Concatenate the values that several calls of `bag_packed` returned for one key into a list.
 #[shielded]
 #[pyfunction]
 pub(super) fn bag_unpacked<'py>(parts: &Bound<'py, PyList>) -> PyResult<Bound<'py, PyList>> {

@@ -1,4 +1,4 @@
-//! A word of a mapped file, on which processes wait for each other.
+//! A counter in a memory-mapped file, through which processes wake each other.
 
 use std::os::fd::{BorrowedFd, RawFd};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -46,7 +46,7 @@ impl Bell {
         system::wake_one(self.word());
     }
 
-    /// Wait at most ``seconds`` seconds until the bell has rung more often than ``count`` says.
+    /// Wait at most ``seconds`` seconds until the bell's count differs from ``count``.
     fn wait(&self, py: Python<'_>, count: u32, seconds: f64) -> PyResult<()> {
         let left = Duration::try_from_secs_f64(seconds).unwrap_or_default();
         let until = system::now() + left;

@@ -1,4 +1,4 @@
-//! Errors of the cores as the classes of `coterie.exceptions`, with their fields.
+//! Converts Rust errors to the classes of `coterie.exceptions`, with their fields.
 
 use std::fmt::{Display, Write as _};
 use std::path::Path;

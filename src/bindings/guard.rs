@@ -10,7 +10,7 @@ use pyo3::prelude::*;
 
 use super::errors;
 
-/// Runs a short `body` under `lock` while attached, so that `body` may take and give references to Python
+/// Runs a short `body` under `lock` while attached, so that `body` may move and clone references to Python
 /// objects. `body` must run no Python code and drop no object. Taking a free lock costs nanoseconds. If the
 /// lock is taken, the thread detaches, yields, and tries again.
 ///
@@ -42,10 +42,11 @@ pub(super) fn collecting<T>(
     lock.try_lock().map_or(Ok(()), |held| body(&held))
 }
 
-/// Runs `body`; a panic in it becomes `InternalError` and not `PanicException`, which `except Exception` misses.
+/// Runs `body`; a panic in it becomes `InternalError` and not `PanicException`, which `except Exception`
+/// misses.
 #[inline]
 pub(super) fn shielded<T>(body: impl FnOnce() -> PyResult<T>) -> PyResult<T> {
-    // What a panic has left incomplete is behind a poisoned lock, so no later call can see it.
+    // Any state that a panic leaves inconsistent is behind a poisoned lock, so no later call can see it.
     catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(|payload| Err(errors::internal(&message(&*payload))))
 }
 

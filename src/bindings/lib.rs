@@ -1,5 +1,5 @@
-//! The Python bindings. `PyO3` is named only here, and no other module imports this one; code that the
-//! derives generate uses `words` and `guard`.
+//! The Python bindings. Only this crate uses `PyO3`, and no other crate depends on it. The code that the
+//! derive macros generate uses `words` and `guard`.
 //!
 //! The compiled module `coterie._coterie` is flat; the Python modules give it shape, documentation and types.
 
@@ -30,7 +30,7 @@ pub(crate) mod words;
 use coterie_macros::shielded;
 use pyo3::prelude::*;
 
-/// The compiled half of Coterie. Import `coterie` instead: the names here may change in any release.
+/// The compiled part of Coterie. Import `coterie` instead: the names here may change in any release.
 #[pymodule(gil_used = false)]
 mod _coterie {
     #[pymodule_export]

@@ -1,5 +1,5 @@
-//! Passes log records from Rust to Python's `logging`. That module is imported only with the first record:
-//! the import takes longer than starting a worker, and a program that never logs does without.
+//! Passes log records from Rust to Python's `logging`. That module is imported only for the first record: the
+//! import takes longer than starting a worker, and a program that never logs does not need it.
 //!
 //! Threads of members and clients never wait for the interpreter. A busy program would delay them; a program
 //! that ends, or that collects a client while it waits for the client's thread, would wait forever. So a
@@ -20,7 +20,7 @@ use pyo3::prelude::*;
 const LEVEL_MAX: LevelFilter = LevelFilter::Debug;
 /// How many records may wait to be logged. Further records are lost.
 const WAITING_MAX: usize = 10_000;
-/// How long a program that ends waits for records that are not logged yet.
+/// How long an exiting program waits for pending records to be logged.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
 static LOGGER: LazyLogger = LazyLogger(OnceLock::new());
@@ -33,7 +33,7 @@ struct LazyLogger(OnceLock<pyo3_log::Logger>);
 pub(super) fn install() {
     if log::set_logger(&LOGGER).is_ok() {
         log::set_max_level(LEVEL_MAX);
-        // If this fails, the last records of a program may be lost, and nothing else.
+        // If this fails, the only harm is that the program's last records may be lost.
         let _ = Python::attach(|py| {
             let register = py.import("atexit")?.getattr("register")?;
             register.call1((wrap_pyfunction!(flush_log, py)?,)).map(drop)

@@ -63,7 +63,7 @@ pub(super) struct PoolCore {
     decoding: AtomicU64,
 }
 
-/// The Python object that the pool calls, and the exception that kept a worker from starting.
+/// The Python object that the pool calls back, and the exception that prevented a worker from starting.
 struct PyHost {
     object: Py<PyAny>,
     problem: Mutex<Option<PyErr>>,
@@ -78,7 +78,8 @@ impl PyHost {
         Python::attach(|py| body(self.object.bind(py)))
     }
 
-    /// Does the same where no caller could handle an exception: reports it, and returns `None`.
+    /// Like `attach`, for callers that cannot handle an exception: reports it as unraisable, and returns
+    /// `None`.
     fn report<R>(&self, body: impl FnOnce(&Bound<'_, PyAny>) -> PyResult<R>) -> Option<R> {
         self.attach(|host| body(host).map_err(|error| error.write_unraisable(host.py(), None)).ok())
     }
@@ -161,8 +162,8 @@ impl PoolCore {
             pool,
             objects,
             threads,
-            // With retries, workers copy their arguments: one that has changed an argument and dies must not
-            // spoil it for the next attempt.
+            // With retries, workers copy their arguments, so that a worker that modifies an argument and then
+            // dies does not corrupt it for the next attempt.
             mode: if retries > 0 { PartMode::Kept } else { PartMode::Owned },
             host,
             held: HeldOffers::default(),
@@ -189,7 +190,7 @@ impl PoolCore {
         self.pool.memory().files(worker)
     }
 
-    /// Starts those of the first `size` workers that are missing.
+    /// Starts any of the first `size` workers that are not running.
     fn populate(&self, py: Python<'_>, size: usize) -> PyResult<()> {
         let pool = self.ours()?;
         // Detached, because the host may wait at the gate for a thread that needs the interpreter to fork.
@@ -216,8 +217,8 @@ impl PoolCore {
         Ok(self.ours()?.watch()?)
     }
 
-    /// Registers a function that tasks call. `views` are the buffers from `place` that its pickle left out; the other
-    /// arguments are those of `DefinitionHeader`.
+    /// Registers a function that tasks call. `views` are the buffers from `place` that its pickle left out;
+    /// the other arguments are those of `DefinitionHeader`.
     #[pyo3(signature = (style, function, views = Vec::new(), *, is_fresh = false, fails_once = false))]
     fn define(
         &self,
@@ -230,8 +231,8 @@ impl PoolCore {
         let (py, pool, style) = (function.py(), self.ours()?, CallStyle::named(style)?);
         let header = DefinitionHeader { style, is_parcel: !views.is_empty(), is_fresh, fails_once };
         let (definition, kept) = if self.threads {
-            // The driver frees definitions under its lock, where no object may be dropped. So that is done
-            // here.
+            // The driver frees definitions under its lock, where no Python object may be dropped, so their
+            // objects are dropped here.
             for freed in pool.freed() {
                 self.objects.take(py, codec::word(DefinitionHeader::split(&freed)?.1))?;
             }
@@ -249,8 +250,8 @@ impl PoolCore {
         Ok(PoolFunction::new(pool, number))
     }
 
-    /// Opens the job of single calls. If it is observed, the host is notified of their results; otherwise each
-    /// result is fetched by its index.
+    /// Opens the job of single calls. If it is observed, the host is notified of their results; otherwise
+    /// each result is fetched by its index.
     fn open_calls(slf: &Bound<'_, Self>, is_observed: bool) -> PyResult<PoolJob> {
         let order = if is_observed { ResultOrder::Calls } else { ResultOrder::Single };
         PoolJob::open(slf, order, 1, is_observed)
@@ -273,7 +274,7 @@ impl PoolCore {
         Ok(job)
     }
 
-    /// Encodes waiting offers of the job. To be called when the host is told that there is room.
+    /// Encodes the job's waiting offers. The host calls this when it is notified that there is room.
     fn serve(&self, py: Python<'_>, job: JobId) -> PyResult<()> {
         self.serve_waiting(py, job)
     }
@@ -397,7 +398,7 @@ impl PoolCore {
 #[pyfunction]
 pub(super) fn pool_hold(py: Python<'_>, timeout: f64) -> PyResult<bool> {
     let deadline = deadline(Some(timeout));
-    // Detached, because the threads that are inside need the interpreter to leave.
+    // Detached, because threads that are already in Python need the interpreter to finish.
     Ok(py.detach(|| gate::hold(deadline)))
 }
 
@@ -431,8 +432,9 @@ pub(super) fn pool_await_end(py: Python<'_>, process: i32, timeout: Option<f64>)
     }
 }
 
-/// Returns memory with `limit` bytes for large buffers. The default is a quarter of what this process may
-/// use; if that cannot be had (address space may be limited as well), the pool gets less, or none.
+/// Returns shared memory with `limit` bytes for large buffers. The default is a quarter of the memory
+/// available to this process; if that cannot be mapped (address space may be limited too), the pool gets
+/// less, or none.
 fn shared_memory(workers: usize, limit: Option<usize>) -> std::io::Result<PoolMemory> {
     if let Some(limit) = limit {
         return PoolMemory::shared(workers, limit);
@@ -465,7 +467,7 @@ impl PoolCore {
         }
     }
 
-    /// Adds an item that cannot be encoded, and so has failed already; returns its index.
+    /// Adds an item that could not be encoded as an already failed item; returns its index.
     fn offer_error(&self, py: Python<'_>, job: JobId, error: &PyErr) -> PyResult<u64> {
         let handle = self.objects.put(error.value(py))?.to_le_bytes();
         Ok(self.pool.offer_finished(job, Some((BodyKind::ObjectError, &handle))))
@@ -483,7 +485,7 @@ impl PoolCore {
         Err(StoppedError::new_err("this pool belongs to the parent process; make a new one here"))
     }
 
-    /// Calls `each` with the results, and whether each is a failure, until it returns false.
+    /// Calls `each` with every result and whether it is a failure, until `each` returns false.
     fn decode<'py>(
         &self,
         py: Python<'py>,
@@ -523,14 +525,14 @@ impl PoolCore {
     }
 }
 
-/// Returns the bug that the environment asks for, as only the soak test of a build with planted bugs does.
+/// Returns the planted bug that `COTERIE_POOL_MUTANT` names. Only the soak test of a `mutants` build sets it.
 #[cfg(feature = "mutants")]
 fn planted() -> Option<coterie_pool::scheduler::PoolMutant> {
     let name = std::env::var("COTERIE_POOL_MUTANT").ok()?;
     coterie_pool::scheduler::PoolMutant::ALL.iter().copied().find(|mutant| format!("{mutant:?}") == name)
 }
 
-/// Returns when a timeout in seconds from now is over; without a timeout, never.
+/// Returns the deadline for a timeout in seconds, or `Instant::NEVER` without a timeout.
 fn deadline(timeout: Option<f64>) -> Instant {
     let end = |seconds| system::now() + (Instant::from_seconds(seconds) - Instant::ZERO);
     timeout.map_or(Instant::NEVER, end)

@@ -1,5 +1,5 @@
-//! The bindings of `coterie.textbook`: groups in simulated worlds, and two state machines that work with
-//! objects in Python.
+//! The bindings of `coterie.textbook`: simulated groups, and two state machines that work with Python
+//! objects.
 //!
 //! The values stay in Python, which passes numbers in their place.
 #![forbid(unsafe_code)]
@@ -26,11 +26,11 @@ use super::guard;
 /// The simulated time after which a group counts as unable to answer.
 pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn written(number: u64) -> Bytes {
+fn encode_number(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_le_bytes())
 }
 
-/// Returns `None` if no number was ever written.
+/// Returns `None` if no number was ever encode_number.
 fn read(value: &Bytes) -> Option<u64> {
     Some(u64::from_le_bytes(value.as_ref().try_into().ok()?))
 }
@@ -47,7 +47,7 @@ pub(super) fn start_group<P: Fingerprint>(
     Mutex::new(world)
 }
 
-/// Runs a world until a request is answered.
+/// Runs a simulation until a request is answered.
 pub(super) fn answered<P: Fingerprint>(
     world: &mut World<P>,
     member: u64,
@@ -77,7 +77,7 @@ impl TextbookPaxos {
         guard::attached(py, &self.0, |world| {
             // All requests are made before the world runs, so that the proposers compete.
             let ask = |(member, number): (u64, u64)| {
-                world.request(NodeId(member), paxos::PaxosRequest::Propose(written(number)))
+                world.request(NodeId(member), paxos::PaxosRequest::Propose(encode_number(number)))
             };
             let asked: Vec<RequestId> = proposals.into_iter().map(ask).collect();
             let _ =
@@ -98,7 +98,7 @@ impl TextbookPaxos {
     }
 }
 
-/// Members that elect the heaviest of them as their leader.
+/// Members that elect the one with the highest weight as their leader.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(super) struct TextbookElection(Mutex<World<Election>>);
 
@@ -112,7 +112,7 @@ impl TextbookElection {
         Self(start_group(members, seed, make))
     }
 
-    /// Wait until all running members follow the heaviest of them. Return the leader and its term.
+    /// Wait until all running members follow the one with the highest weight. Return the leader and its term.
     fn elect(&self, py: Python<'_>) -> PyResult<Option<(u64, u64)>> {
         guard::attached(py, &self.0, |world| {
             let _ = world.run_until(ANSWER_TIMEOUT, |world| agreed(world).is_some());
@@ -158,7 +158,8 @@ impl TextbookReplication {
     /// Write a number, and return whether all members of the view have it.
     fn write(&self, py: Python<'_>, primary: u64, number: u64) -> PyResult<bool> {
         guard::attached(py, &self.0, |world| {
-            let answer = answered(world, primary, replication::ReplicationRequest::Write(written(number)));
+            let answer =
+                answered(world, primary, replication::ReplicationRequest::Write(encode_number(number)));
             answer == Some(Ok(replication::ReplicationAnswer::Written))
         })
     }
@@ -179,10 +180,11 @@ impl TextbookReplication {
     }
 }
 
-/// A state machine outside of any world. Its records count as durable at once, and its time stands still.
+/// A state machine outside any simulation. Its records count as durable at once, and its clock never
+/// advances.
 type SingleMachine<P> = Executor<P, NoJournal>;
 
-/// Passes a request to a machine, whose answer nobody reads.
+/// Passes a request to a machine, and ignores the answer.
 fn request<P: Protocol>(machine: &mut SingleMachine<P>, request: P::Request) {
     machine.request(Instant::ZERO, RequestId(0), request);
 }
@@ -209,10 +211,10 @@ impl TextbookGossip {
         Self { id, alone: Mutex::new(Executor::new(id, Gossip::new(id, [id]), NoJournal)) }
     }
 
-    /// Write a number, which replaces all that this member has seen.
+    /// Write a number, which supersedes all values that this member has seen.
     fn write(&self, py: Python<'_>, number: u64) -> PyResult<()> {
         guard::attached(py, &self.alone, |alone| {
-            request(alone, gossip::GossipRequest::Write(written(number)));
+            request(alone, gossip::GossipRequest::Write(encode_number(number)));
             // Nobody reads the effects of a write, but they must not pile up.
             tasks(alone);
         })
@@ -220,13 +222,14 @@ impl TextbookGossip {
 
     /// Send this member's number to another member. Return the other member's number if it has changed.
     fn tell(&self, py: Python<'_>, other: &Self) -> PyResult<Option<u64>> {
-        // One lock after the other, never both: `other` may be this member, or may be telling this one.
+        // The locks are never held together: `other` may be this member, or may be sending to it
+        // concurrently.
         let current = guard::attached(py, &self.alone, |alone| alone.protocol.current().clone())?;
         guard::attached(py, &other.alone, |alone| {
             // A member ignores messages from members that it does not know.
             alone.protocol.meet(self.id);
             alone.receive(Instant::ZERO, self.id, gossip::GossipMessage::Value(current));
-            tasks(alone).iter().find_map(|said| match said {
+            tasks(alone).iter().find_map(|task| match task {
                 ExecutorTask::Notify(gossip::GossipEvent::Changed { to, .. }) => read(&to.value),
                 _ => None,
             })
@@ -289,7 +292,7 @@ impl TextbookCommit {
         py: Python<'_>,
         body: impl FnOnce(&mut SingleMachine<Commit>),
     ) -> PyResult<AddressedMessages> {
-        let word = |said| match said {
+        let word = |task| match task {
             ExecutorTask::Send(to, commit::CommitMessage::Prepare) => Some((to.0, "prepare")),
             ExecutorTask::Send(to, commit::CommitMessage::Ready) => Some((to.0, "query")),
             ExecutorTask::Send(to, commit::CommitMessage::Decided(true)) => Some((to.0, "commit")),

@@ -32,7 +32,7 @@ const SCHEME: SignatureScheme = SignatureScheme {
     hash: sha256,
     sign: |secret, text| match Ed25519KeyPair::from_seed_unchecked(secret) {
         Ok(pair) => Bytes::copy_from_slice(pair.sign(text).as_ref()),
-        Err(_) => Bytes::new(), // not 32 bytes: the empty signature is valid for nobody
+        Err(_) => Bytes::new(), // not 32 bytes: an empty signature never verifies
     },
     verify: |public, text, signature| {
         UnparsedPublicKey::new(&ED25519, public).verify(text, signature).is_ok()
@@ -47,7 +47,8 @@ fn secret_key(seed: u64, member: u64) -> Bytes {
     sha256(&(String::from("a key for lessons"), (seed, member)).to_bytes())
 }
 
-/// Returns the keys of a ledger. Its chain is named after its members, so a changed member is another chain.
+/// Returns the keys of a ledger. The chain's id is a hash of its members, so changing a member gives a
+/// different chain.
 fn ledger_keys(members: &[(String, Bytes)]) -> LedgerKeys {
     let chain = sha256(&members.to_bytes());
     let public = (1..).map(NodeId).zip(members.iter().map(|(_, key)| key.clone())).collect();
@@ -70,7 +71,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
 }
 
-/// Reads what `hex` writes, and nothing else.
+/// Parses the output of `hex`, and rejects any other text.
 fn unhex(text: &str) -> Option<Bytes> {
     let digits: Option<Vec<u8>> =
         text.bytes().map(|digit| DIGITS.iter().position(|it| *it == digit).map(|at| at as u8)).collect();
@@ -91,7 +92,7 @@ fn entry(number: u64, text: String) -> LedgerEntry {
     LedgerEntry { number, data: text.into() }
 }
 
-/// Members that keep a ledger, some of whom may lie.
+/// Members that keep a ledger. Some of them may be Byzantine.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(super) struct TextbookLedger {
     keys: LedgerKeys,
@@ -124,7 +125,8 @@ impl TextbookLedger {
     fn append(&self, py: Python<'_>, member: u64, number: u64, text: String) -> PyResult<Option<u64>> {
         guard::attached(py, &self.world, |world| {
             let height = answered(world, member, LedgerRequest::Append(entry(number, text)))?.ok();
-            // The others learn soon that the block is final, unless they have another one.
+            // The other honest members soon learn that the block is final, unless they hold a different
+            // block.
             let honest = |world: &World<LedgerMember>| {
                 let running = world.nodes().filter_map(|id| world.machine(id)?.as_honest());
                 running.map(|ledger| ledger.last().height).collect::<BTreeSet<_>>().len() == 1
@@ -173,11 +175,11 @@ impl TextbookLedger {
         self.keys.proves(&proof).then(|| (height, String::from_utf8_lossy(&proof.entry.data).into_owned()))
     }
 
-    /// Let a member lie from now on.
+    /// Make a member Byzantine from now on.
     fn lie(&self, py: Python<'_>, member: u64) -> PyResult<()> {
         self.liars.lock().unwrap_or_else(PoisonError::into_inner).insert(NodeId(member));
         guard::attached(py, &self.world, |world| {
-            // The world builds a member anew at each start, and then finds this one among the liars.
+            // The simulation rebuilds a member at each start, and now finds this one in `liars`.
             world.crash(NodeId(member));
             world.restart(NodeId(member));
         })
@@ -188,7 +190,7 @@ impl TextbookLedger {
         guard::attached(py, &self.world, |world| world.crash(NodeId(member)))
     }
 
-    /// Restart a member, with the data on its disk, and let the members write what has waited for it.
+    /// Restart a member with the data on its disk, and let the members commit the pending entries.
     fn restart(&self, py: Python<'_>, member: u64) -> PyResult<()> {
         guard::attached(py, &self.world, |world| {
             world.restart(NodeId(member));
@@ -197,7 +199,7 @@ impl TextbookLedger {
     }
 }
 
-/// The names and public keys of a ledger's members, which suffice to check what they have signed.
+/// The names and public keys of a ledger's members, which suffice to verify their signatures.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(super) struct TextbookLedgerKeys(LedgerKeys);
 
@@ -207,12 +209,13 @@ impl TextbookLedgerKeys {
     /// Take the name and the public key of each member, in hexadecimal.
     #[new]
     fn new(members: Vec<(String, String)>) -> Self {
-        // What is no key has signed nothing.
+        // An invalid key becomes the empty key, which verifies no signature.
         let key = |(name, key): (String, String)| (name, unhex(&key).unwrap_or_default());
         Self(ledger_keys(&members.into_iter().map(key).collect::<Vec<_>>()))
     }
 
-    /// Return what is wrong with a block that follows the block `before` (None for the first one), or None.
+    /// Return why a block is not a valid successor of `before` (None for the first block), or None if it is
+    /// valid.
     fn fault(&self, before: Option<(u64, String)>, block: BlockRow) -> Option<&'static str> {
         let (height, hash, parent, entries, signatures) = block;
         let before = before.unwrap_or_else(|| (0, hex(&self.0.chain)));
@@ -243,7 +246,8 @@ impl TextbookLedgerKeys {
     }
 }
 
-/// Run a protocol once, without faults, and return the trace, a `coterie.sim.Trace`. Messages take a millisecond.
+/// Run a protocol once, without faults, and return the trace, a `coterie.sim.Trace`. Messages take a
+/// millisecond.
 #[shielded]
 #[pyfunction]
 pub(super) fn textbook_trace<'py>(
@@ -309,7 +313,7 @@ fn recorded<P: Fingerprint, H: SimulatedHost<P>>(
     let _ = world.run(Duration::from_millis(1));
     let id = world.request(NodeId(1), request);
     let _ = world.run_until(ANSWER_TIMEOUT, |world| world.answer(id).is_some());
-    // The others hear of the outcome, too.
+    // Run a little longer, so that the other members learn the outcome.
     let _ = world.run(Duration::from_millis(3));
     TraceRows::of(world.trace())
 }

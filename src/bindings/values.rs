@@ -85,8 +85,7 @@ impl Classes {
     fn register(&self, class: &Bound<'_, PyType>) -> PyResult<String> {
         let py = class.py();
         let qualified = class.qualname()?.extract::<String>()?;
-        // The name leaves out the function in which a class was defined, because it says nothing about the
-        // values.
+        // The name omits the function in which the class was defined, which is irrelevant to its values.
         let name = qualified.rsplit_once("<locals>.").map_or(qualified.as_str(), |(_, name)| name).to_owned();
         let known = guard::attached(py, &self.0, |classes| {
             classes.entry(name.clone()).or_insert_with(|| class.clone().unbind()).clone_ref(py)

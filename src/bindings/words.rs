@@ -46,7 +46,7 @@ pub(crate) fn field<T: PythonValue>(value: &Bound<'_, PyAny>, name: &str) -> PyR
     T::read(&value.getattr(name)?).map_err(|error| wrong_field(value, name, error))
 }
 
-// Apart from `field`, so that this is compiled once and not for each type.
+// Separate from `field`, so that this is compiled once and not for each type.
 fn wrong_field(value: &Bound<'_, PyAny>, name: &str, error: PyErr) -> PyErr {
     let py = value.py();
     let message = format!("{}.{name}: {}", type_name(value), error.value(py));
@@ -59,7 +59,7 @@ fn wrong_field(value: &Bound<'_, PyAny>, name: &str, error: PyErr) -> PyErr {
     wrong
 }
 
-/// The settings `$of` with these fields from the dictionary `$given`. The other fields have their defaults.
+/// Builds the settings `$of`, reading these fields from the dict `$given`. Other fields keep their defaults.
 macro_rules! read_settings {
     ($given:expr, $of:ident: $($name:ident)*) => {{
         let mut settings = $of::default();
@@ -217,7 +217,7 @@ impl<A: PythonValue, B: PythonValue> PythonValue for (A, B) {
     }
 }
 
-/// Lets an enumeration without fields, such as a role or a timer, cross to Python as the names of its variants.
+/// Converts an enum without fields, such as a role or a timer, to and from the names of its variants.
 macro_rules! named {
     ($type:ty, $what:literal: $($variant:ident)*) => {
         impl crate::words::PythonValue for $type {

@@ -11,7 +11,8 @@ use crate::errors;
 /// Key, value, create revision, modification revision and version.
 type BackupEntry<'py> = (Bound<'py, PyBytes>, Bound<'py, PyBytes>, u64, u64, u64);
 
-/// Return the revision of a full backup, and each key with its value, create revision, modification revision and version.
+/// Return the revision of a full backup, and each key with its value, create revision, modification revision
+/// and version.
 #[shielded]
 #[pyfunction]
 pub(crate) fn decode_backup<'py>(py: Python<'py>, content: &[u8]) -> PyResult<(u64, Vec<BackupEntry<'py>>)> {

@@ -49,7 +49,7 @@ use super::member::Setting as _;
 use crate::errors;
 use crate::errors::StoppedError;
 
-/// The compiled half of a client. Use `coterie.connect`.
+/// The compiled part of a client. Use `coterie.connect`.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(crate) struct ClientCore {
     client: ProcessBound<Client>,
@@ -114,7 +114,7 @@ fn show<T>(py: Python<'_>, finished: Finished<T>, view: AnswerView<T>) -> PyResu
 struct ProcessBound<T> {
     /// `None` only while it is dropped.
     value: Option<T>,
-    /// The number of forks before this process.
+    /// The fork count of the process that created the value.
     forks: u64,
 }
 
@@ -149,12 +149,13 @@ struct BlockedState<T> {
     waker: Option<Waker>,
 }
 
-/// How long a wait for a lock or for events counts as a call: longer than the client's thread leaves its tasks to callers.
+/// How long a thread that waits for a lock or for events offers to run the client's tasks. This exceeds the
+/// time for which the client's own thread leaves those tasks to callers.
 const CALLER_WAIT: Duration = Duration::from_millis(3);
 
 /// How often a blocked main thread checks for signals.
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(150);
-/// How often other threads check. They run no signal handlers, and thousands of them may wait.
+/// How often other threads check for signals. They run no signal handlers, and thousands of them may wait.
 const SIGNAL_CHECK_INTERVAL_LONG: Duration = Duration::from_secs(10);
 
 impl<T: Send> BlockedCall<T> {
@@ -193,8 +194,8 @@ impl<T: Send> BlockedCall<T> {
         self.start_and_wait(py, None, until, || {})
     }
 
-    /// Waits for the answer, and cancels the call at `until` or when a signal handler raises. `cancel` returns
-    /// false if it is too late for that, because the result is here or on its way.
+    /// Waits for the answer, and cancels the call at `until` or when a signal handler raises. `cancel`
+    /// returns false if it is too late for that, because the result is here or on its way.
     fn wait_or_cancel(
         &self,
         py: Python<'_>,
@@ -202,20 +203,23 @@ impl<T: Send> BlockedCall<T> {
         until: Instant,
         cancel: impl FnOnce() -> bool,
     ) -> PyResult<Option<T>> {
-        // After a series of calls, the client's tasks run only on a thread that waits as a caller. But a caller that
-        // waits for long would keep other threads from such series, so this one is a caller only at first.
+        // After a burst of calls, the client's tasks run only on a calling thread. A thread that kept that
+        // role during a long wait would deny other threads this fast path, so it gives up the role after
+        // `CALLER_WAIT`.
         let mut waited = self.start_and_wait(py, Some(client), until.min(client::now() + CALLER_WAIT), || {});
         if matches!(waited, Ok(None)) {
             waited = self.wait(py, until);
         }
         if !matches!(waited, Ok(Some(_))) && !cancel() {
-            // After a signal the result is dropped here, which releases a lock and returns events to their watch.
+            // After a signal the result is dropped here, which releases a lock and returns events to their
+            // watch.
             waited = waited.and(self.wait(py, Instant::NEVER));
         }
         waited?.transpose().map_err(|failure| errors::failure(py, &failure))
     }
 
-    /// Makes a call, and waits for the result. A thread that waits for a `client` does a part of its work meanwhile.
+    /// Starts a call, and waits for the result. With a `client`, this thread may run the client's tasks while
+    /// it waits.
     fn start_and_wait(
         &self,
         py: Python<'_>,
@@ -348,8 +352,8 @@ impl ClientCore {
 impl ClientCore {
     /// Return a client of the cluster whose members listen at these addresses.
     ///
-    /// Unless it ``waits`` for members, requests fail as soon as no member could be reached. If it ``stays``, it does not
-    /// move to the leader.
+    /// Unless it ``waits`` for members, requests fail as soon as no member could be reached. If it ``stays``,
+    /// it does not move to the leader.
     #[staticmethod]
     #[expect(clippy::too_many_arguments, reason = "a connection has as many settings")]
     fn network(
@@ -370,7 +374,7 @@ impl ClientCore {
         Ok(Self::over(network, grace))
     }
 
-    /// Return a client of a member in memory: of a new one, or of the one with this name.
+    /// Return a client of an in-memory member: the one with this name, or a new one if there is no name.
     #[staticmethod]
     #[pyo3(signature = (name, grace))]
     fn memory(name: Option<&str>, grace: Option<f64>) -> PyResult<Self> {
@@ -391,7 +395,7 @@ impl ClientCore {
         self.command(how, &StoreCommand::Put(put), convert::revision)
     }
 
-    /// Set many keys, each on its own and all at the same time, and return their revisions.
+    /// Set many keys with independent, concurrent requests, and return their revisions.
     fn put_many(
         &self,
         items: Vec<(Bound<'_, PyAny>, Bound<'_, PyAny>)>,
@@ -497,8 +501,8 @@ impl ClientCore {
         self.command(how, &command, convert::transaction)
     }
 
-    /// Ask for an item of a queue of work with `(consumer, now, until, tries, isolates)`. Return the kind of the offer, the
-    /// item's entry, when the next item is due, and the revision.
+    /// Request an item from a work queue with `(consumer, now, until, tries, isolates)`. Return the kind of
+    /// the offer, the item's entry, when the next item is due, and the revision.
     fn take_item(
         &self,
         queue: &Bound<'_, PyAny>,
@@ -510,7 +514,8 @@ impl ClientCore {
         self.command(how, &command, convert::offer)
     }
 
-    /// Replace the header of an item that is unchanged since `revision`, or move it to the failures. Answer as `transaction`.
+    /// Replace the header of an item that is unchanged since `revision`, or move it to the failed items. The
+    /// result has the same form as that of `transaction`.
     fn return_item(
         &self,
         queue: &Bound<'_, PyAny>,
@@ -525,7 +530,7 @@ impl ClientCore {
         self.command(how, &command, convert::transaction)
     }
 
-    /// List the items of a consumer, without their values. Answer as `range`.
+    /// List the items of a consumer, without their values. The result has the same form as that of `range`.
     fn held_items(
         &self,
         queue: &Bound<'_, PyAny>,
@@ -551,7 +556,7 @@ impl ClientCore {
         self.ask(how, MemberRequest::Status)
     }
 
-    /// Return, as JSON, what that member knows about its health, and its log from the record with this number on.
+    /// Return the connected member's health report as JSON, with its log records from number `first` on.
     fn report(&self, first: u64, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         self.ask(how, MemberRequest::Report(first))
     }
@@ -599,7 +604,7 @@ impl ClientCore {
         self.command(how, &StoreCommand::Disarm, convert::nothing)
     }
 
-    /// Create a lease that nobody renews and no connection ends, and return its id.
+    /// Create a lease that is neither renewed automatically nor tied to a connection, and return its id.
     fn grant(&self, ttl: f64, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         let grant = StoreCommand::Grant { lease: 0, ttl: duration(ttl), home: LeaseTerms::NO_HOLDER };
         self.command(how, &grant, convert::lease)
@@ -610,11 +615,12 @@ impl ClientCore {
         self.command(how, &StoreCommand::Revoke { lease }, convert::nothing)
     }
 
-    /// Acquire a ``lock``, or what else ``purpose`` names: an ``election``, a ``permit`` of a semaphore, or a
-    /// read-write lock as ``reader`` or ``writer``. A ``lease`` is a lock that is lost only when a member says so.
+    /// Acquire the primitive that ``purpose`` names: a ``lock``, an ``election``, a ``permit`` of a
+    /// semaphore, or a read-write lock as ``reader`` or ``writer``. A ``lease`` is a lock that is lost only
+    /// when a member reports the loss.
     ///
-    /// They are independent of others of the same name. A blocking call waits at most ``wait`` seconds
-    /// (None: forever; 0: take no place in the queue), and returns the held lock, or None. A call for an event
+    /// Different primitives of the same name are independent. A blocking call waits at most ``wait`` seconds
+    /// (None: forever; 0: do not join the queue), and returns the held lock, or None. A call for an event
     /// loop returns a handle that can cancel the acquisition.
     #[pyo3(signature = (name, value, ttl, wait, how, *, purpose = "lock"))]
     fn acquire(
@@ -643,7 +649,7 @@ impl ClientCore {
             let under_way = ProcessBound::new(client.acquire(acquire, |held| waiter.finish(held)));
             return ClientAcquisition { under_way }.into_py_any(py);
         }
-        // Without a place in the queue, the call ends by its own timeout.
+        // A call that does not join the queue is bounded by its request timeout alone.
         let until = deadline(wait.filter(|wait| *wait > 0.0));
         let (blocked, waiter) = BlockedCall::new();
         let under_way = client.acquire(acquire, |held| waiter.finish(held));
@@ -683,7 +689,7 @@ impl ClientCore {
         call(py, Some(client), to, convert::nothing, |waiter| client.close(|| waiter.finish(Ok(()))))
     }
 
-    /// Return why no member can be reached or none leads, if that is so.
+    /// Return why no member is reachable or there is no leader, or None if there is no such problem.
     fn trouble(&self) -> Option<String> {
         self.client.get().ok()?.trouble()
     }

@@ -19,7 +19,8 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PyList};
 use super::client::ClientCore;
 use crate::errors;
 
-/// The type of a member's setting. `FromPyObject` cannot serve, because some of the types are another crate's.
+/// A type that a member's setting can have. `FromPyObject` cannot be used, because some of the types belong
+/// to other crates.
 pub(crate) trait Setting: Sized {
     fn read(value: &Bound<'_, PyAny>) -> PyResult<Self>;
 }
@@ -41,7 +42,8 @@ impl<T: Setting> Setting for Option<T> {
     }
 }
 
-/// None or True: the secret of this user on loopback; bytes or a path: that secret; False: no secret.
+/// None or True selects this user's default secret on loopback addresses, bytes or a path give the secret,
+/// and False disables it.
 impl Setting for SecretSource {
     fn read(secret: &Bound<'_, PyAny>) -> PyResult<Self> {
         if secret.is_none() || secret.is(PyBool::new(secret.py(), true)) {
@@ -64,7 +66,7 @@ impl Setting for Certificates {
     }
 }
 
-/// Reads the content of a file, or its path.
+/// Reads a PEM argument, which is either the content as bytes or a path.
 fn pem(file: &Bound<'_, PyAny>) -> PyResult<Pem> {
     let bytes = file.cast::<PyBytes>().map(|bytes| Pem::Bytes(bytes.as_bytes().to_vec()));
     bytes.or_else(|_| file.extract().map(Pem::File))
@@ -83,7 +85,8 @@ pub(crate) fn endpoints(
     let is_loopback = |address: &String| {
         address.to_socket_addrs().is_ok_and(|mut resolved| resolved.all(|address| address.ip().is_loopback()))
     };
-    // Only the default secret depends on it, so no other client waits for a name server here.
+    // Only the default secret depends on whether the addresses are loopback, so other clients skip the DNS
+    // lookup.
     let loopback =
         matches!(secret, SecretSource::Automatic) && tls.is_none() && addresses.iter().all(is_loopback);
     let secret = secret.load(&cluster, loopback).map_err(errors::config)?;
@@ -184,7 +187,7 @@ impl MemberCore {
         py.detach(|| self.member.wait(timeout))
     }
 
-    /// Stop the member in order.
+    /// Stop the member gracefully.
     fn close(&self, py: Python<'_>) {
         py.detach(|| self.member.close());
     }
@@ -194,7 +197,7 @@ impl MemberCore {
         py.detach(|| self.member.kill());
     }
 
-    /// Let peers connect to a member that joins.
+    /// Let peers connect to a member that is joining the cluster.
     fn admit_peers(&self) {
         self.member.admit_peers();
     }
@@ -237,7 +240,8 @@ fn failed(py: Python<'_>, failure: &MemberFailure) -> PyErr {
     }
 }
 
-/// Discard everything behind the first damage in a member's write-ahead log. Return where that was, if anywhere.
+/// Truncate a member's write-ahead log at the first corruption. Return its file and offset, or None if the
+/// log is intact.
 #[shielded]
 #[pyfunction]
 pub(crate) fn accept_loss(py: Python<'_>, data_dir: PathBuf) -> PyResult<Option<(PathBuf, u64)>> {
@@ -258,13 +262,13 @@ impl PyStoppedMember {
             .map_err(|error| start_error(py, &error))
     }
 
-    /// Return whether the directory says under which quota its log is applied.
+    /// Return whether the directory records the storage quota that applies to its log.
     fn knows_quota(&self) -> bool {
         self.0.knows_quota
     }
 
-    /// Return the member's name, whether its directory has all acknowledged writes, the term and the index of its
-    /// last entry, and the revision.
+    /// Return the member's name, whether its directory has all acknowledged writes, the term and the index of
+    /// its last entry, and the revision.
     fn describe(&self) -> (&str, bool, u64, u64, u64) {
         let member = &self.0;
         (&member.name, member.is_complete, member.last.term, member.last.index, member.revision())
@@ -294,7 +298,7 @@ pub(crate) fn restore(
     py.detach(|| node::restore(&file, &member)).map_err(|error| start_error(py, &error))
 }
 
-/// Create an authority, and return its certificate and its key, in PEM.
+/// Create a certificate authority, and return its certificate and its key, in PEM.
 #[shielded]
 #[pyfunction]
 pub(crate) fn make_authority(py: Python<'_>) -> PyResult<(String, String)> {
@@ -318,7 +322,7 @@ pub(crate) fn make_certificate(
     issued.map(|issued| (issued.certificate, issued.key)).map_err(errors::config)
 }
 
-/// Return the encoded subject, the encoded issuer and the end, in seconds since 1970, of each certificate in PEM.
+/// Return the encoded subject, the encoded issuer and the expiry (Unix time) of each certificate in PEM.
 ///
 /// Nothing is verified. Damaged certificates, keys, revocation lists and comments are skipped.
 #[shielded]
@@ -327,19 +331,20 @@ pub(crate) fn read_certificates(pem: &[u8]) -> Vec<(Vec<u8>, Vec<u8>, i64)> {
     CertificateSummary::all_in(pem).into_iter().map(|it| (it.subject, it.issuer, it.expires)).collect()
 }
 
-/// Return the named secret of a user, from the secret of the cluster.
+/// Derive a user's named secret from the cluster's secret.
 #[shielded]
 #[pyfunction]
 pub(crate) fn named_secret(user: &str, cluster: &str, secret: &Bound<'_, PyAny>) -> PyResult<String> {
     match SecretSource::read(secret)?.load(cluster, true).map_err(errors::config)? {
-        // Members derive named secrets from the cluster's own, so one derived from another named secret would
-        // fit none.
+        // Members derive named secrets from the cluster's secret, so they would reject one derived from
+        // another named secret.
         Some(secret) if secret.user().is_none() => Ok(secret.named(user)),
         _ => Err(errors::config("secret: a named secret is made from the cluster's own secret")),
     }
 }
 
-/// Return a differential backup from two full ones or, with ``combines``, a full one from its base and a differential one.
+/// Return a differential backup from two full ones or, with ``combines``, a full one from its base and a
+/// differential one.
 #[shielded]
 #[pyfunction]
 pub(crate) fn compare_backups(

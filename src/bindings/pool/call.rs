@@ -33,8 +33,8 @@ pub(super) fn with_one<'py>(
 ) -> PyResult<Bound<'py, PyAny>> {
     let Some(vectorcall) = vectorcall() else { return function.call1((argument,)) };
     let mut arguments = [ptr::null_mut(), argument.as_ptr()];
-    // SAFETY: one argument, and a slot before it that the callee may write to and restores. The call returns a
-    // new reference, or null with an exception set.
+    // SAFETY: one argument, and a slot before it that the callee may write to and restores. The call returns
+    // a new reference, or null with an exception set.
     unsafe {
         let result = vectorcall(
             function.as_ptr(),

@@ -1,7 +1,7 @@
 //! Encodes Python objects as messages, and decodes them. An exact int of 64 bits, float, str, bytes or `None`
 //! is sent by value, and so are small containers of these (`nested.rs`). Everything else, subclasses
-//! included, goes through pickle, so that it arrives as what it was. Large data is in the arena: the bodies
-//! of messages, and the buffers that pickle leaves out of them.
+//! included, goes through pickle, which preserves its type. Large data is stored in the arena: message
+//! bodies, and pickle's out-of-band buffers.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -29,8 +29,8 @@ use pyo3::types::{IntoPyDict, PyByteArray, PyBytes, PyFloat, PyInt, PyMemoryView
 use super::super::{errors, guard};
 use super::nested;
 
-/// Objects that are passed between threads of this process, by handle. The lower half of a handle is a slot in
-/// the table, and the upper half counts the uses of that slot: a stale handle never means a later object.
+/// Objects that are passed between threads of this process, by handle. The lower half of a handle is a slot
+/// in the table, and the upper half counts the uses of that slot: a stale handle never means a later object.
 #[derive(Default)]
 pub(super) struct Objects(Mutex<ObjectTable>);
 
@@ -83,7 +83,7 @@ impl Objects {
         object.map(|object| object.into_bound(py)).ok_or_else(|| errors::internal("a function was lost"))
     }
 
-    /// Shows the garbage collector what is in the table.
+    /// Visits the objects in the table for the garbage collector.
     pub(super) fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
         guard::collecting(&self.0, |table| {
             table.slots.iter().flatten().try_for_each(|(_, object)| visit.call(object))
@@ -180,8 +180,8 @@ impl LentBytes {
         if self.0.len_bytes() == 0 {
             return &[];
         }
-        // SAFETY: contiguous bytes of an object that we hold. If a thread writes to an argument while it is
-        // sent, a mixture is sent.
+        // SAFETY: these are contiguous bytes of an object that we hold. If another thread writes to an
+        // argument while it is sent, the receiver gets a mix of old and new bytes.
         unsafe { std::slice::from_raw_parts(self.0.buf_ptr().cast::<u8>(), self.0.len_bytes()) }
     }
 }
@@ -192,7 +192,7 @@ pub(super) struct Sender<'a, 'py> {
     pub(super) arena: Option<&'a Arc<Arena>>,
     /// Whether the reader takes over the extents in the arena, or copies them.
     mode: PartMode,
-    /// Whether some data has found no room in the arena.
+    /// Whether some data did not fit into the arena.
     pub(super) is_crowded: Cell<bool>,
     /// Whether to fail instead of pickling an object.
     pub(super) refuses_pickle: Cell<bool>,
@@ -247,8 +247,8 @@ impl<'a, 'py> Sender<'a, 'py> {
         }
         let py = object.py();
         let made = self.dumps.call1((object,))?;
-        // `dumps` returns the pickle as bytes or another buffer, or in a pair with the buffers that it left
-        // out.
+        // `dumps` returns the pickle as bytes or another buffer, or a pair of the pickle and its out-of-band
+        // buffers.
         if let Ok(bytes) = made.cast::<PyBytes>() {
             return Ok(send(self.body(py, BodyKind::Pickle, bytes.as_bytes(), &[])));
         }
@@ -332,7 +332,7 @@ impl<'a, 'py> Sender<'a, 'py> {
 /// Copies bytes into a new extent of the arena, if there is room.
 pub(super) fn place(py: Python<'_>, arena: &Arc<Arena>, bytes: &[u8]) -> Option<OwnedExtent> {
     let extent = arena.claim(bytes.len())?;
-    if bytes.len() < DETACHED {
+    if bytes.len() < DETACHED_COPY_MIN {
         extent.fill(bytes);
     } else {
         py.detach(|| extent.fill(bytes));
@@ -340,16 +340,16 @@ pub(super) fn place(py: Python<'_>, arena: &Arc<Arena>, bytes: &[u8]) -> Option<
     Some(extent)
 }
 
-/// From this many bytes on, other threads may use the interpreter while bytes are copied.
-const DETACHED: usize = 1 << 18;
+/// Copies of at least this many bytes are made detached, so that other threads can use the interpreter.
+const DETACHED_COPY_MIN: usize = 1 << 18;
 
-/// Where the parts of a parcel that are in the arena come from.
+/// The origin of a parcel's arena extents.
 pub(super) enum Arrival<'a> {
-    /// There are none: all objects belong to this process.
+    /// There are no extents: all objects belong to this process.
     Nothing,
-    /// From the pool's process: the worker has yet to take them over.
+    /// From the pool's process: the worker has yet to take ownership of the extents.
     Pool(&'a Arc<Arena>),
-    /// From a worker: the pool has taken them over already.
+    /// From a worker: the pool already owns the extents.
     Worker(&'a mut VecDeque<OwnedExtent>),
 }
 
@@ -380,7 +380,7 @@ impl Arrival<'_> {
             _ => return Err(gone()),
         };
         let buffer = Bound::new(py, PoolBuffer { held, offset: location.offset, length: location.length })?;
-        // Unpickled classes get a `memoryview`, which supports what they may do with bytes.
+        // Unpickled classes get a `memoryview`, which supports the operations that they expect of bytes.
         Ok(PyMemoryView::from(&buffer)?.into_any())
     }
 }
@@ -531,7 +531,7 @@ impl Encoded {
                 true
             }
         })?;
-        // Only now: an item that cannot be encoded leaves the batch as it was.
+        // The item is recorded last, so that one that cannot be encoded leaves the batch unchanged.
         starts.push(start as u32);
         Ok(is_parcel || bytes.len() - start > BODY_MAX)
     }

@@ -5,7 +5,8 @@ use pyo3::prelude::*;
 
 use super::super::errors::internal;
 
-/// How an item is passed: as the one argument, as all positional arguments, or as a pair of arguments and keywords.
+/// How an item is passed: as the one argument, as all positional arguments, or as a pair of arguments and
+/// keywords.
 #[derive(Clone, Copy)]
 pub(super) enum CallStyle {
     One,
@@ -30,10 +31,11 @@ pub(super) struct DefinitionHeader {
     pub(super) style: CallStyle,
     /// Whether the pickle refers to buffers in the arena.
     pub(super) is_parcel: bool,
-    /// Whether the function is loaded anew for each call, which then does not see what earlier ones have changed in it.
+    /// Whether the function is reloaded for each call, so that no call sees state changed by earlier calls.
     pub(super) is_fresh: bool,
-    /// Whether the function belongs to a map, which raises one failure. A worker explains its first one; the others are
-    /// copies, so that a map whose items all fail takes no longer than another.
+    /// Whether the function belongs to a map, which raises only one failure. A worker encodes its first
+    /// failure in full and reuses it for the rest, so that a map whose items all fail is no slower than one
+    /// that succeeds.
     pub(super) fails_once: bool,
 }
 

@@ -12,7 +12,7 @@ use super::super::guard;
 use super::offer::{ItemSource, Offering};
 use super::{PoolCore, PoolFunction};
 
-/// Offers that wait, in the order in which they enter. Single calls are ordered by their indices.
+/// Waiting offers, in the order in which they will enter the pool. Single calls are ordered by index.
 ///
 /// The garbage collector does not see them: submitted work is done even if only its own arguments refer to
 /// the pool.
@@ -23,7 +23,7 @@ pub(super) struct HeldOffers(Mutex<BTreeMap<(JobId, u64), HeldOffer>>);
 enum HeldOffer {
     /// A single call.
     Call { function: Py<PoolFunction>, item: Py<PyAny> },
-    /// A single call that was withdrawn. Its index must still be taken up.
+    /// A single call that was withdrawn. It must still consume its index.
     Withdrawn,
     /// The remaining items of a map.
     Rest { function: Py<PoolFunction>, source: ItemSource, sealed: bool },
@@ -36,8 +36,8 @@ impl HeldOffers {
         })
     }
 
-    /// Removes and returns the next offer of a job that has `count` items, unless the submitting thread has
-    /// yet to put it here.
+    /// Removes and returns the next offer of a job that has `count` items. Returns `None` if the submitting
+    /// thread has not stored that offer yet.
     fn take_next(&self, py: Python<'_>, job: JobId, count: u64) -> PyResult<Option<(u64, HeldOffer)>> {
         guard::attached(py, &self.0, |offers| {
             let (&(_, position), held) = offers.range((job, 0)..=(job, u64::MAX)).next()?;
@@ -116,7 +116,7 @@ impl PoolCore {
         sealed: bool,
     ) -> PyResult<()> {
         let (py, pool) = (function.py(), self.ours()?);
-        // An iterator is read to its end here: it runs the user's code, which belongs in the caller's thread.
+        // An iterator is consumed here, because it runs user code, which must run in the caller's thread.
         let may_wait = !self.threads && source.can_be_read_later();
         if !may_wait || pool.has_room(job) {
             let mut offering = Offering::new(self, job, function, false)?;
@@ -150,7 +150,7 @@ impl PoolCore {
                 HeldOffer::Rest { function, mut source, sealed } => {
                     let mut offering = Offering::new(self, job, function.bind(py), false)?;
                     let is_over = offering.with_room(&mut source, true)?;
-                    // Before the job is sealed, so that the pump that follows finds no offer waiting.
+                    // This precedes sealing the job, so that the following pump finds no waiting offer.
                     if is_over {
                         pool.served(job);
                     }

@@ -43,7 +43,7 @@ impl Drop for PoolFunction {
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(in super::super) struct PoolJob {
     pub(super) core: Py<PoolCore>,
-    /// The number by which the pool tells its host of the job.
+    /// The id that identifies the job in the pool's notifications to its host.
     #[pyo3(get)]
     pub(super) id: JobId,
 }
@@ -60,7 +60,7 @@ impl PoolJob {
         Ok(Self { core: core.clone().unbind(), id })
     }
 
-    /// Returns the pool; in a forked child, which has no part in its jobs, there is none.
+    /// Returns the pool, or `None` in a forked child, which cannot use it.
     fn pool(&self) -> Option<&Pool> {
         self.core.get().ours().ok().map(|pool| &**pool)
     }
@@ -83,8 +83,8 @@ impl PoolJob {
         core.enter_items(self.id, function, ItemSource::of(items, !core.threads, chunks)?, sealed)
     }
 
-    /// Hands out a single call, now or when there is room, and returns its index. `waits`: the caller will wait
-    /// for the result, so no other thread needs to watch for it.
+    /// Hands out a single call, now or when there is room, and returns its index. `waits`: the caller will
+    /// wait for the result, so no other thread needs to watch for it.
     fn offer_call(
         &self,
         function: &Bound<'_, PoolFunction>,
@@ -94,16 +94,16 @@ impl PoolJob {
         self.core.get().enter_call(self.id, function, item, waits)
     }
 
-    /// Returns how many more items should be drawn from the job's input.
+    /// Returns how many more items should be read from the job's input.
     fn wanted_items(&self, py: Python<'_>, most: u64) -> PyResult<u64> {
         let core = self.core.get();
         let wanted = core.ours()?.wanted_items(self.id, most);
-        // Items that were drawn and wait for room are not to be drawn again.
+        // Items that were already read and are waiting for room count towards the demand.
         Ok(if wanted == 0 { 0 } else { wanted.saturating_sub(core.held.items(py, Some(self.id))?) })
     }
 
-    /// Waits until the result of a single `call` may be fetched, or any result without `call`, or none will come.
-    /// Returns false if the time is up before that.
+    /// Waits until a result is ready (that of `call`, if given) or no more results will come. Returns false
+    /// on timeout.
     #[pyo3(signature = (timeout, call = None))]
     fn wait(&self, py: Python<'_>, timeout: Option<f64>, call: Option<u64>) -> PyResult<bool> {
         let (pool, deadline) = (self.core.get().ours()?, super::deadline(timeout));
@@ -111,8 +111,9 @@ impl PoolJob {
         Ok(is_in_time(&end))
     }
 
-    /// Waits for the only unfinished call of an observed job, and calls `accept` with its value, if that is
-    /// a small plain one. Returns true if `accept` did, and the host will not be notified of the result.
+    /// Waits for the only unfinished call of an observed job, and passes its value to `accept` if the value
+    /// is small and plain. Returns true if `accept` took the value; the host is then not notified of the
+    /// result.
     fn wait_directly(&self, call: u64, timeout: f64, accept: &Bound<'_, PyAny>) -> PyResult<bool> {
         let Some(wait) = self.pool().and_then(|pool| pool.wait_directly(self.id, call)) else {
             return Ok(false);
@@ -141,8 +142,8 @@ impl PoolJob {
         Ok((list, failures))
     }
 
-    /// Returns the index of each item whose result may be fetched now, whether it has failed, and its result. With
-    /// `call` returns that of a single call.
+    /// Returns the index, failure flag and result of each item that is ready, or only of `call` if it is
+    /// given.
     #[pyo3(signature = (call = None))]
     fn outcomes<'py>(
         &self,
@@ -161,8 +162,8 @@ impl PoolJob {
         Ok(outcomes)
     }
 
-    /// Returns how many items are finished, how many there are, and whether no more will come. Returns None if the
-    /// pool has dropped the job.
+    /// Returns how many items are finished, how many there are, and whether no more will come. Returns None
+    /// if the pool has dropped the job.
     fn progress(&self) -> PyResult<Option<(u64, u64, bool)>> {
         Ok(self.core.get().ours()?.progress(self.id))
     }
@@ -174,7 +175,7 @@ impl PoolJob {
         }
     }
 
-    /// Marks the results as unwanted. The items are run all the same.
+    /// Marks the results as unwanted. The items still run.
     fn abandon(&self) {
         if let Some(pool) = self.pool() {
             pool.abandon(self.id);

@@ -13,11 +13,12 @@ use pyo3::prelude::*;
 
 use super::super::guard;
 
-/// Calls a function whenever a descriptor can be read, until the function returns False. Python does not know
-/// the thread while it sleeps, so that a check whether this process may fork does not find it.
+/// Calls a function whenever a descriptor is readable, until the function returns False. The sleeping thread
+/// is invisible to Python, so the check whether this process may fork does not count it.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(in super::super) struct PoolListener {
-    /// A channel that is disconnected when the thread has left Python. Any number of threads can wait for that.
+    /// A channel that is disconnected when the thread has left Python. Any number of threads can wait for
+    /// that.
     alive: Receiver<()>,
     thread: Mutex<Option<JoinHandle<()>>>,
     id: ThreadId,
@@ -34,7 +35,7 @@ impl PoolListener {
             // Dropped when the thread ends. `JoinHandle` cannot wait with a timeout, but the channel can.
             let _end = end;
             system::block_signals();
-            // The sleep may end early, without anything to read: then it goes on.
+            // After a spurious wake-up with nothing to read, the thread sleeps again.
             while !system::readable(&[file], Instant::NEVER)[0] || call_back(&callback) {}
             // Dropped while attached, so that the function's reference is released now and not at some later
             // call.
@@ -52,13 +53,14 @@ impl PoolListener {
         if system::process_id() != self.owner || std::thread::current().id() == self.id {
             return Ok(true);
         }
-        // Every caller waits, not only the first: the interpreter would crash if it exited under the thread.
+        // Every caller waits, not only the first: the interpreter would crash if it exited while the thread
+        // runs.
         let timeout = Instant::from_seconds(timeout) - Instant::ZERO;
         if py.detach(|| self.alive.recv_timeout(timeout)) == Err(RecvTimeoutError::Timeout) {
             return Ok(false);
         }
         if let Some(thread) = guard::attached(py, &self.thread, Option::take)? {
-            // Python's own machinery has reported a panic already.
+            // A panic in the thread has been reported already.
             let _ = py.detach(|| thread.join());
         }
         Ok(true)

@@ -80,8 +80,8 @@ impl MapResults {
     }
 }
 
-/// The results of a map, which are taken in while they are still in the CPU's caches. A map that a thread
-/// waits for may also be fed by that thread: then only as many items are encoded as keep the workers busy. Use
+/// The results of a map, which are decoded while they are still in the CPU's caches. The thread that waits
+/// for a map may also submit its items: it then encodes only enough of them to keep the workers busy. Use
 /// `coterie.Pool`.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(in super::super) struct PoolMap {
@@ -91,10 +91,10 @@ pub(in super::super) struct PoolMap {
 }
 
 struct MapState {
-    /// What is still to be offered, and the function to call with it.
+    /// The items that are still to be offered, and the function to call on them.
     source: Option<(ItemSource, Py<PoolFunction>)>,
     gathered: MapResults,
-    /// Whether all results are there.
+    /// Whether all results have arrived.
     is_over: bool,
 }
 
@@ -122,7 +122,7 @@ impl PoolMap {
                 }
                 is_hungry = !is_sealed && pool.lacks_chunks(job);
             }
-            // After the new items were offered: the workers run them while these results are decoded.
+            // Results are decoded after new items are offered, so that the workers stay busy meanwhile.
             for run in runs {
                 state.gathered.take(core, py, run)?;
             }
@@ -130,14 +130,15 @@ impl PoolMap {
                 state.is_over = true;
                 return Ok(true);
             }
-            // Even if results arrive so fast that this thread never sleeps, signals get their turn. Not in each
-            // round: the garbage collector runs then, too, and after a hundred runs it visits all objects.
+            // Check for signals even if results arrive so fast that this thread never sleeps. Do not check in
+            // every round: a check also runs the garbage collector, which visits all objects after a hundred
+            // runs.
             if system::now() - checked >= SIGNAL_CHECK_INTERVAL {
                 checked = system::now();
                 py.check_signals()?;
             }
             if is_hungry {
-                continue; // a chunk that stays together feeds one worker, and the others want more
+                continue; // a joined chunk occupies one worker, and the others need items too
             }
             match py.detach(|| pool.wait_results(job, None, deadline, check_signals))? {
                 WaitEnd::Over => {}
@@ -150,7 +151,8 @@ impl PoolMap {
 #[shielded]
 #[pymethods]
 impl PoolMap {
-    /// Prepares for `count` results. `items` are offered while a thread waits; without them, others offer the items.
+    /// Prepares for `count` results. If `items` are given, the waiting thread offers them; otherwise the
+    /// caller offers items through the job.
     #[new]
     #[pyo3(signature = (job, function, count, items = None, chunks = None))]
     fn new(
@@ -167,8 +169,7 @@ impl PoolMap {
         Ok(Self { job: job.clone().unbind(), state: Mutex::new(Some(state)) })
     }
 
-    /// Takes in results until the map is over, or none will come any more. Returns false if the time is up before
-    /// that.
+    /// Collects results until the map is complete or no more will come. Returns false on timeout.
     fn advance(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<bool> {
         let deadline = super::deadline(timeout);
         // Taken out of its lock, because decoding runs Python code and waiting detaches. It is put back after
@@ -179,8 +180,8 @@ impl PoolMap {
         waited
     }
 
-    /// Returns all results, in order, or none and the failure that came first. Returns None if the pool has ended
-    /// before the map.
+    /// Returns all results in order, or an empty list and the first failure. Returns None if the pool ended
+    /// before the map did.
     fn results<'py>(&self, py: Python<'py>) -> PyResult<Option<MapValues<'py>>> {
         let state = self.take_state(py)?;
         state.is_over.then(|| state.gathered.end(py)).transpose()

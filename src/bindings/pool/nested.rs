@@ -1,5 +1,5 @@
-//! Encodes small tuples, lists and dicts of plain values by value: for these, pickle takes longer than the
-//! work that they are sent for.
+//! Encodes small tuples, lists and dicts of plain values directly, because pickling them often takes longer
+//! than the task itself.
 //!
 //! An element is a tag and its content: the eight bytes of a number, a length and bytes, or a count and
 //! elements.
@@ -14,11 +14,11 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyList, PyString, PyTuple};
 use super::super::errors;
 use super::codec::{self, PlainObject};
 
-/// The largest encoding in bytes. For larger objects pickle pays, because it sends an object that occurs
-/// twice only once.
-const LARGEST: usize = 1 << 12;
+/// The maximum size of an encoding in bytes. Pickle is better for larger objects, because it sends a repeated
+/// object only once.
+const BYTES_MAX: usize = 1 << 12;
 /// How deep containers may be nested.
-const DEEPEST: u32 = 8;
+const DEPTH_MAX: u32 = 8;
 
 const NONE: u8 = 0;
 const FALSE: u8 = 1;
@@ -33,10 +33,10 @@ const DICT: u8 = 9;
 
 /// Appends the object. Returns false if it cannot be encoded here; a part of it may have been appended then.
 pub(super) fn encode(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8>) -> bool {
-    append(object, bytes, DEEPEST).is_some()
+    append(object, bytes, DEPTH_MAX).is_some()
 }
 
-/// Does the same with a container or a plain value. `bytes` must be empty.
+/// Like [`encode`], but also accepts a plain value. `bytes` must be empty.
 pub(in super::super) fn encode_any(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8>) -> bool {
     match codec::plain(object) {
         Some(plain) => append_plain(&plain, bytes).is_some(),
@@ -47,8 +47,8 @@ pub(in super::super) fn encode_any(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8
 fn append(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8>, depth: u32) -> Option<()> {
     let (py, container) = (object.py(), object.as_ptr());
     // PyO3's iterators over lists and dicts would take a reference to each element, and so change its count.
-    // SAFETY: the object is alive and of the type that each function wants, and indices are within its length.
-    // No Python code runs here, so what a container lends stays there.
+    // SAFETY: the object is alive and of the type that each function expects, and indices are within its
+    // length. No Python code runs here, so borrowed elements stay alive.
     unsafe {
         let kind = ffi::Py_TYPE(container);
         let element = |element, bytes: &mut _| append_element(&Borrowed::from_ptr(py, element), bytes, depth);
@@ -126,16 +126,16 @@ fn append_word(tag: u8, word: u64, bytes: &mut Vec<u8>) {
 
 /// Appends a tag and a length, if there is room for `length` bytes or elements.
 fn begin(tag: u8, length: usize, bytes: &mut Vec<u8>) -> Option<()> {
-    if bytes.len().saturating_add(length) > LARGEST {
+    if bytes.len().saturating_add(length) > BYTES_MAX {
         return None;
     }
-    // Two bytes are enough, because `LARGEST` is below 2^16.
+    // Two bytes are enough, because `BYTES_MAX` is below 2^16.
     let [low, high, ..] = length.to_le_bytes();
     bytes.extend_from_slice(&[tag, low, high]);
     Some(())
 }
 
-/// Decodes what [`encode`] appended. Most dicts have the same few keys, so recent keys are kept as objects.
+/// Decodes the output of [`encode`]. Most dicts have the same few keys, so recent keys are cached as objects.
 #[derive(Default)]
 pub(in super::super) struct Decoder {
     keys: Vec<Option<RecentKey>>,
@@ -148,9 +148,9 @@ struct RecentKey {
     object: Py<PyAny>,
 }
 
-/// Bytes of the longest key that is kept.
+/// The maximum length of a cached key, in bytes.
 const SHORT: usize = 23;
-/// The number of keys that are kept.
+/// The number of cached keys.
 const KEYS: usize = 64;
 
 impl Decoder {
@@ -158,7 +158,7 @@ impl Decoder {
         NestedReader { py, bytes, keys: &mut self.keys }.next()
     }
 
-    /// Appends the objects whose encodings follow each other to a list.
+    /// Decodes consecutive encodings, and appends the objects to a list.
     pub(in super::super) fn decode_all(&mut self, bytes: &[u8], list: &Bound<'_, PyList>) -> PyResult<()> {
         let mut reader = NestedReader { py: list.py(), bytes, keys: &mut self.keys };
         while !reader.bytes.is_empty() {
@@ -174,11 +174,11 @@ struct NestedReader<'a, 'py> {
     keys: &'a mut Vec<Option<RecentKey>>,
 }
 
-/// The readers of elements return `None` after a failure, which fits into a register as a `PyResult` does not.
-/// Python's exception is set then, unless the bytes are corrupt.
+/// Element readers return `None` on failure because an `Option` fits into a register and a `PyResult` does
+/// not. Python's exception is then set, unless the bytes are corrupt.
 impl<'a, 'py> NestedReader<'a, 'py> {
     fn next(&mut self) -> PyResult<Bound<'py, PyAny>> {
-        self.object(DEEPEST + 1).ok_or_else(|| PyErr::take(self.py).unwrap_or_else(corrupt))
+        self.object(DEPTH_MAX + 1).ok_or_else(|| PyErr::take(self.py).unwrap_or_else(corrupt))
     }
 
     #[inline(always)]
@@ -214,8 +214,8 @@ impl<'a, 'py> NestedReader<'a, 'py> {
             unsafe { set(sequence.as_ptr(), at, element) };
         }
         if is_tuple && length > 0 && !has_containers {
-            // SAFETY: a new tuple. One of plain values is in no cycle: the garbage collector would find that out
-            // and do the same.
+            // SAFETY: the tuple is new. A tuple of plain values cannot be in a cycle, so the garbage
+            // collector would untrack it too.
             unsafe { ffi::PyObject_GC_UnTrack(sequence.as_ptr().cast()) };
         }
         Some(sequence)

@@ -29,8 +29,8 @@ pub(super) struct ItemSource {
 
 /// How the items of a map are divided into chunks, whose items share objects.
 struct ItemChunks {
-    /// Is called with the items of a chunk. Returns a function that takes their numbers in the chunk and has the
-    /// items with it, or `None` if they share nothing.
+    /// A Python callable that receives the items of a chunk. It returns a function that holds the items and
+    /// takes an index into the chunk, or `None` if the items share no objects.
     join: Py<PyAny>,
     /// Whether `join` is called for all chunks, and not only where items are pickled.
     is_always: bool,
@@ -96,7 +96,7 @@ impl ItemSource {
         !matches!(self.items, Items::Iterator(_))
     }
 
-    /// Shows the garbage collector what it reads from.
+    /// Visits the source's Python objects for the garbage collector.
     pub(super) fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(self.ahead.as_ref().map(|(list, _)| list))?;
         visit.call(self.chunks.as_ref().map(|chunks| &chunks.join))?;
@@ -134,8 +134,9 @@ impl ItemSource {
             && self.ahead.is_none()
     }
 
-    /// Reads the rest of the current chunk after `first`, or the next chunk, and has it joined. Returns the number
-    /// of items and the function that has them. Without a function, the items are read again one by one.
+    /// Reads the rest of the current chunk after `first`, or the next chunk, and passes it to
+    /// `ItemChunks::join`. Returns the number of items and the function that holds them. Without a function,
+    /// the items are read again one by one.
     fn join<'py>(
         &mut self,
         py: Python<'py>,
@@ -229,8 +230,8 @@ impl Items {
     }
 }
 
-/// Returns an equal item that can be encoded later, whatever the program changes meanwhile, or None. That is a
-/// tuple of constants itself, and with `may_copy` the copy of a list or dict of constants.
+/// Returns a snapshot of an item that is safe to encode later, or None. A tuple of constants is its own
+/// snapshot; with `may_copy`, a list or dict of constants is copied.
 #[shielded]
 #[pyfunction]
 pub(in super::super) fn pool_snapshot(
@@ -266,7 +267,7 @@ pub(super) struct Offering<'a, 'py> {
     function: u32,
     waits: bool,
     batch: Encoded,
-    /// Whether `some` ends when a batch is handed out, and whether one was handed out since it began.
+    /// Whether `some` returns after handing out a batch, and whether its current call has handed one out.
     pauses: bool,
     has_handed_out: bool,
     watch: Spent<'a>,
@@ -311,8 +312,8 @@ impl<'a, 'py> Offering<'a, 'py> {
             match item {
                 Item::Number(bits) => self.push_number(Number { kind: BodyKind::Int, bits }),
                 Item::Object(object) => {
-                    // Items that travel by value share nothing. The first one that needs pickle makes Python
-                    // look at the rest of its chunk.
+                    // Items that are sent by value share no objects. At the first item that needs pickle,
+                    // Python inspects the rest of the chunk for shared objects.
                     self.sender.refuses_pickle.set(source.may_share());
                     let is_pushed = self.push(&object)?;
                     self.sender.refuses_pickle.set(false);
@@ -327,8 +328,8 @@ impl<'a, 'py> Offering<'a, 'py> {
         Ok(false)
     }
 
-    /// Has the rest of a chunk joined, after `first`, and hands it out if its items share objects. Returns the number
-    /// of its items, or `None` if they are to be handed out one by one.
+    /// Joins the rest of a chunk after `first`, and hands it out if its items share objects. Returns the
+    /// number of its items, or `None` if they must be handed out one by one.
     fn join(&mut self, source: &mut ItemSource, first: Option<&Bound<'py, PyAny>>) -> PyResult<Option<u64>> {
         let (count, Some(function)) = source.join(self.py, first)? else { return Ok(None) };
         // Earlier items go first: they have the lower indices, and need not stay together.
@@ -345,7 +346,7 @@ impl<'a, 'py> Offering<'a, 'py> {
     /// Encodes all items of a source, or with `may_wait` only as long as there is room; returns whether the
     /// source is exhausted.
     pub(super) fn with_room(&mut self, source: &mut ItemSource, may_wait: bool) -> PyResult<bool> {
-        // Whether there is room is asked once for each batch, because the question takes the pool's lock.
+        // Room is checked only once per batch, because the check takes the pool's lock.
         self.pauses = may_wait;
         loop {
             if self.some(source, u64::MAX)? {
@@ -378,7 +379,7 @@ impl<'a, 'py> Offering<'a, 'py> {
     }
 
     fn push_other(&mut self, item: &Bound<'py, PyAny>) -> PyResult<bool> {
-        // An item that its list and this function alone refer to is no other item as well.
+        // An item that only its list and this function refer to cannot occur twice in the chunk.
         if self.sender.refuses_pickle.get() && codec::references(item) > 2 && codec::plain(item).is_none() {
             return Ok(false);
         }
@@ -422,7 +423,7 @@ impl<'a, 'py> Offering<'a, 'py> {
     }
 
     fn offer(&mut self, function: u32, items: ItemOffer, sealed: bool) {
-        // The offer pumps, and that time is counted as transport.
+        // `offer` also pumps messages, and that time counts as transport, not as encoding.
         self.watch.uncounted(|| self.pool.offer(self.job, function, items, sealed, self.waits));
         self.has_handed_out = true;
     }

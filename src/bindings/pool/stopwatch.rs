@@ -12,8 +12,8 @@ const STRIDE_MAX: u32 = 64;
 /// Items that take longer than this, in nanoseconds, are measured one by one.
 const LONG: u64 = 20_000;
 
-/// The stopwatch of a worker. It reports all time except pauses, divided in the proportions of the item that
-/// was measured last.
+/// A worker's stopwatch. It reports all time except pauses, split between reading, calling and writing in the
+/// proportions of the last measured item.
 pub(super) struct Stopwatch {
     /// The time up to this moment is reported already.
     since: Instant,
@@ -54,9 +54,9 @@ impl Stopwatch {
         }
     }
 
-    /// Ends the item, and passes the time since the last report to `tell`.
+    /// Ends the item, and passes the time since the last report to `report`.
     #[inline]
-    pub(super) fn end(&mut self, tell: impl FnOnce([u64; 3])) {
+    pub(super) fn end(&mut self, report: impl FnOnce([u64; 3])) {
         if self.count == 0 {
             return;
         }
@@ -71,12 +71,12 @@ impl Stopwatch {
             (self.stride * 2).min(STRIDE_MAX)
         };
         self.left = self.stride - 1;
-        self.settle(now, tell);
+        self.settle(now, report);
     }
 
     /// Begins a pause, because there is no item.
-    pub(super) fn pause(&mut self, tell: impl FnOnce([u64; 3])) {
-        self.settle(system::now(), tell);
+    pub(super) fn pause(&mut self, report: impl FnOnce([u64; 3])) {
+        self.settle(system::now(), report);
     }
 
     /// Ends a pause.
@@ -85,17 +85,17 @@ impl Stopwatch {
         self.left = self.left.min(1); // items after a pause may be of another kind
     }
 
-    fn settle(&mut self, now: Instant, tell: impl FnOnce([u64; 3])) {
+    fn settle(&mut self, now: Instant, report: impl FnOnce([u64; 3])) {
         let span = (now - self.since).as_nanos() as u64;
         self.since = now;
         let whole: u64 = self.parts.iter().sum::<u64>().max(1);
         // In 128 bits: the product of two times of a few seconds, in nanoseconds, overflows 64.
         let share = |part: u64| (u128::from(span) * u128::from(part) / u128::from(whole)) as u64;
-        tell(self.parts.map(share));
+        report(self.parts.map(share));
     }
 }
 
-/// Adds the time from its creation to its drop to a sum.
+/// A guard that adds its own lifetime to a counter when it is dropped.
 pub(super) struct Spent<'a> {
     sum: &'a AtomicU64,
     began: Instant,
@@ -118,6 +118,6 @@ impl<'a> Spent<'a> {
 impl Drop for Spent<'_> {
     fn drop(&mut self) {
         let span = (system::now() - self.began).as_nanos() as u64;
-        self.sum.fetch_add(span, Ordering::Relaxed); // a statistic
+        self.sum.fetch_add(span, Ordering::Relaxed); // relaxed, because this is only a statistic
     }
 }

@@ -21,7 +21,7 @@ use super::codec::{self, Arrival, Objects, PackedObject, Receiver, Sender};
 use super::definition::{CallStyle, DefinitionHeader};
 use super::stopwatch::Stopwatch;
 
-/// What a worker knows of a function.
+/// The state of a function in a worker.
 enum WorkerFunction {
     Unknown,
     Unloaded(DefinitionHeader, Vec<u8>),
@@ -39,7 +39,7 @@ pub(in super::super) struct PoolWorkerChannel {
     objects: Option<Arc<Objects>>,
     /// Taken out while it is used, so that a signal handler finds no lock taken.
     channel: Mutex<Option<WorkerChannel>>,
-    /// The last claim that was interrupted, or for which that is too late.
+    /// The last claim that was interrupted or has already finished.
     interrupted: AtomicU32,
 }
 
@@ -59,8 +59,8 @@ impl PoolWorkerChannel {
         Ok(Self::new(Arc::new(PoolMemory::open(&files, workers, worker)?), worker, None))
     }
 
-    /// Whether a SIGINT that came is the first for the item that runs. A terminal's Ctrl-C comes twice: from the
-    /// terminal, and from the pool.
+    /// Whether a received SIGINT is the first one for the running item. Ctrl-C in a terminal arrives twice:
+    /// from the terminal, and from the pool.
     fn is_interrupted(&self) -> bool {
         let claim = self.memory.interrupted_claim(self.worker);
         claim.is_some_and(|claim| self.interrupted.swap(claim, Ordering::Relaxed) != claim)
@@ -123,9 +123,9 @@ struct WorkerLoop<'a, 'py> {
     receiver: Receiver<'a, 'py>,
     sender: Sender<'a, 'py>,
     functions: Vec<WorkerFunction>,
-    /// Which of the functions belong to a map.
+    /// Whether each function belongs to a map.
     fails_once: Vec<bool>,
-    /// The last function of a map that has failed, and its failure.
+    /// The map function that failed most recently, and its encoded failure.
     failure: Option<(u32, Vec<u8>)>,
     watch: Stopwatch,
 }
@@ -181,12 +181,13 @@ impl<'py> WorkerLoop<'_, 'py> {
                 }
                 ReaderResult::Message(header, body) => {
                     let item = self.decode(header.kind, body);
-                    // Only after decoding: `body` may be lent from the ring.
+                    // The message is released only after decoding, because `body` may borrow from the ring.
                     channel.release();
                     return Ok((header.function, item));
                 }
                 ReaderResult::Nothing => {
-                    // The fragments so far are copied out of the ring: make room for the rest, and ask for it.
+                    // The fragments so far are copied out of the ring: make room for the rest, and ask for
+                    // it.
                     channel.release();
                     channel.ring();
                     wait(self.py, channel, WorkerChannel::has_more)?;
@@ -208,7 +209,7 @@ impl<'py> WorkerLoop<'_, 'py> {
         self.functions[number] = self.load(header, &body);
         let result = self.call_loaded(number, item);
         if header.is_fresh {
-            // This also drops the loaded function, with whatever the call has changed in it.
+            // This also drops the loaded function, with any state that the call changed.
             self.functions[number] = WorkerFunction::Unloaded(header, body);
         }
         result
@@ -270,8 +271,8 @@ impl<'py> WorkerLoop<'_, 'py> {
             PackedObject::Small(kind, body) => send(self.py, channel, kind, body),
             PackedObject::Parcel(body, kept) => {
                 send(self.py, channel, BodyKind::Parcel, &body)?;
-                // Given up only once the message is written. After an error above they are dropped, and so
-                // freed.
+                // The extents pass to the pool only once the message is written. After an error above, they
+                // are dropped and freed.
                 kept.into_iter().for_each(ExtentKeeper::send);
                 Ok(())
             }
@@ -289,8 +290,8 @@ impl<'py> WorkerLoop<'_, 'py> {
         if let Some((_, failure)) = self.failure.as_ref().filter(|(failed, _)| *failed == function) {
             return send(self.py, channel, BodyKind::Error, failure);
         }
-        // This stores the traceback in the exception, or it is lost when the exception is raised again elsewhere.
-        // Assigning `__traceback__` would fail for a frozen class.
+        // This stores the traceback in the exception, or it is lost when the exception is raised again
+        // elsewhere. Assigning `__traceback__` would fail for a frozen class.
         let value = &error.clone_ref(self.py).into_value(self.py).into_bound(self.py).into_any();
         if let Some(objects) = self.receiver.objects {
             return send(self.py, channel, BodyKind::ObjectError, &objects.put(value)?.to_le_bytes());

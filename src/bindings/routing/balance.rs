@@ -36,8 +36,8 @@ use crate::{errors, guard};
 pub(crate) struct PyBalancer {
     pub(super) shared: Arc<SharedBalancer>,
     pub(super) view: LayerView,
-    /// The balancer below a layer; `None` for the lowest balancer, which alone reports the shared objects to the
-    /// garbage collector.
+    /// The balancer below a layer; `None` for the lowest balancer, which alone reports the shared objects to
+    /// the garbage collector.
     below: Option<Py<PyBalancer>>,
     /// Whether `pick` and `done` need the time.
     timed: bool,
@@ -55,13 +55,14 @@ pub(super) struct SharedBalancer {
     /// The slot of each backend, found by equality; [`NOWHERE`] while the backend is being added.
     slots: Py<PyDict>,
     clock: OnceLock<Py<PyAny>>,
-    /// The id of the process that created the lock, and a `threading.RLock` that is held during each change of the
-    /// table. A change looks backends up by `__hash__` and `__eq__`, which is Python code and must not run under
-    /// `inner`.
+    /// The id of the process that created the lock, and a `threading.RLock` that is held during each change
+    /// of the table. A change looks backends up by `__hash__` and `__eq__`, which is Python code and must not
+    /// run under `inner`.
     changes: ArcSwap<(u32, Py<PyAny>)>,
-    /// For a policy that places requests by key: whether its ring takes integer keys modulo 2^64. `None` for others.
+    /// For a policy that places requests by key: whether its ring takes integer keys modulo 2^64. `None` for
+    /// others.
     keyed: Option<bool>,
-    /// For a policy whose seed the user has left to chance: the value of [`forks`] in the process that drew it.
+    /// For a policy without a user-supplied seed: the value of [`forks`] in the process that drew the seed.
     seeded_in: Option<AtomicU64>,
 }
 
@@ -76,7 +77,7 @@ struct FastBalancer {
 struct BalancerTable {
     balancer: balance::Balancer,
     backends: Vec<Option<Py<PyAny>>>,
-    /// The backends that are texts, for a proxy, which takes them without the interpreter.
+    /// The backends that are strings, which a proxy reads as addresses without the interpreter.
     addresses: Vec<Option<Arc<str>>>,
     identities: Identities,
 }
@@ -90,13 +91,15 @@ fn healthy(given: &Bound<'_, PyDict>, seed: u64) -> PyResult<Healthy> {
     Ok(Healthy::new(settings, seed))
 }
 
-/// Converts a number of seconds that Python has checked. Numbers beyond the range of `Duration` give its maximum.
+/// Converts a number of seconds that Python has checked. Numbers beyond the range of `Duration` give its
+/// maximum.
 fn seconds(span: f64) -> Duration {
     Duration::try_from_secs_f64(span).unwrap_or(Duration::MAX)
 }
 
-/// The state of a backend for Python: the backend, its weight, picks, failures, open requests, expected latency in
-/// seconds, whether it is draining, why it would get no request, and its share of requests while it warms up.
+/// The state of a backend for Python: the backend, its weight, picks, failures, open requests, expected
+/// latency in seconds, whether it is draining, why it would get no request, and its share of requests while
+/// it warms up.
 type BackendState = (Py<PyAny>, f64, u64, u64, u64, Option<f64>, bool, Option<String>, Option<f64>);
 
 #[shielded]
@@ -141,15 +144,16 @@ impl PyBalancer {
         Self::lowest(py, policy, clock, None, seeded_in)
     }
 
-    /// Return a backend for a request. Call :meth:`done` when the request has ended, or use :meth:`lease` instead.
+    /// Return a backend for a request. Call :meth:`done` when the request has ended, or use :meth:`lease`
+    /// instead.
     ///
     /// Parameters
     /// ----------
     /// key : str, bytes or int, optional
     ///     The key of the request, such as a user's name. Only :class:`Hashed` uses it.
     /// exclude : iterable, optional
-    ///     Backends that must not get the request, such as those that have failed it before. Objects that are no
-    ///     backends of this balancer are ignored.
+    ///     Backends that must not get the request, such as those that have failed it before. Objects that are
+    ///     no backends of this balancer are ignored.
     ///
     /// Returns
     /// -------
@@ -203,8 +207,8 @@ impl PyBalancer {
     /// latency : float
     ///     The duration of the request in seconds.
     /// ok : bool, default True
-    ///     Whether the request succeeded. A fast failure does not make a backend look fast: policies that compare load
-    ///     or latency count a failure as a slow answer.
+    ///     Whether the request succeeded. A fast failure does not make a backend look fast: policies that
+    ///     compare load or latency count a failure as a slow answer.
     ///
     /// Raises
     /// ------
@@ -249,7 +253,7 @@ impl PyBalancer {
             let resume = |inner: &mut BalancerTable| {
                 let is_resumed = inner.balancer.resume(now, slot, weight);
                 if is_resumed && let Some(address) = cell(&mut inner.addresses, slot) {
-                    // A proxy knows a new backend by the new allocation of its address.
+                    // A proxy recognizes a new backend by the new allocation of its address.
                     *address = Arc::from(&**address);
                 }
                 is_resumed
@@ -262,7 +266,7 @@ impl PyBalancer {
             }
             return shared.publish(py);
         }
-        // First, because this calls the backend's `__hash__` and `__eq__`, which may raise.
+        // This comes first, because it calls the backend's `__hash__` and `__eq__`, which may raise.
         slots.set_item(backend, NOWHERE)?;
         let object = backend.clone().unbind();
         let address = backend.cast::<PyString>().ok().and_then(|text| text.to_str().ok()).map(Arc::from);
@@ -278,7 +282,7 @@ impl PyBalancer {
         if first { Ok(()) } else { shared.publish(py) }
     }
 
-    /// Make the first backends visible to picks without a lock.
+    /// Make the initial backends visible to lock-free picks.
     #[pyo3(name = "_publish")]
     fn publish(&self, py: Python<'_>) -> PyResult<()> {
         self.shared.publish(py)
@@ -300,7 +304,7 @@ impl PyBalancer {
         let _changing = shared.changing(py)?;
         let slot = shared.slot(py, backend)?;
         guard::attached(py, &shared.inner, |inner| inner.balancer.drain(slot))?;
-        // Before the removal below, so that no pick without a lock can still choose the backend afterwards.
+        // Publish before the removal below, so that no lock-free pick can choose the backend afterwards.
         shared.publish(py)?;
         guard::attached(py, &shared.inner, |inner| {
             if drain {
@@ -369,13 +373,15 @@ impl PyBalancer {
         Ok(states)
     }
 
-    /// The lock that is held during each change of the table. Python code takes it for changes in several steps.
+    /// The lock that is held during each change of the table. Python code takes it for changes in several
+    /// steps.
     #[getter(_changes)]
     fn changes(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         self.shared.changes(py)
     }
 
-    /// Return whether a `Healthy` layer panics, and how many ejections the layers' limits have prevented.
+    /// Return whether a `Healthy` layer is in panic mode, and how many ejections the layers' limits have
+    /// prevented.
     #[pyo3(name = "_health")]
     fn health(&self, py: Python<'_>) -> PyResult<(bool, u64)> {
         guard::attached(py, &self.shared.inner, |inner| {
@@ -485,8 +491,8 @@ impl PyBalancer {
         if self.timed { self.shared.now(py) } else { Ok(Instant::ZERO) }
     }
 
-    /// Picks a backend, and calls `then` with its slot under the same lock. Returns the backend and the result of
-    /// `then`.
+    /// Picks a backend, and calls `then` with its slot under the same lock. Returns the backend and the
+    /// result of `then`.
     fn choose<R>(
         &self,
         py: Python<'_>,
@@ -518,8 +524,8 @@ impl PyBalancer {
         let by_identity =
             |inner: &mut BalancerTable| inner.identities.find(backend.as_ptr()).map(|slot| done(inner, slot));
         if shared.reporting(py, by_identity)?.is_none() {
-            // The object is only equal to a backend. The lock keeps its slot from being reused between the
-            // lookup and the count.
+            // The object is equal to a backend but not identical. The lock keeps its slot from being reused
+            // between the lookup and the update of the counters.
             let changing = shared.changing(py)?;
             let slot = shared.slot(py, backend)?;
             let has_news = guard::attached(py, &shared.inner, |inner| {

@@ -10,14 +10,14 @@ use pyo3::ffi;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyInt, PyList, PyString};
 
-/// The keys of a batch, independent of the Python objects from which they were read: other threads may change those
-/// during the lookups, which run detached.
+/// The keys of a batch, independent of the Python objects from which they were read: other threads may change
+/// those during the lookups, which run detached.
 #[derive(Default)]
 pub(super) struct KeyBatch<'py> {
     /// The keys. They borrow from `full`, `open` and `kept`, so they must not outlive this batch.
     keys: Vec<RingKey<'static>>,
-    /// Buffers with the texts of short keys, one after the other. No buffer grows beyond its capacity, so no text
-    /// moves.
+    /// Buffers with the texts of short keys, one after the other. No buffer grows beyond its capacity, so no
+    /// text moves.
     full: Vec<Vec<u8>>,
     /// The buffer to which the next text is appended.
     open: Vec<u8>,
@@ -27,7 +27,8 @@ pub(super) struct KeyBatch<'py> {
     spare: Vec<Vec<u8>>,
 }
 
-/// The allocations of the last batch, reused by the next one: page faults in new memory take longer than the lookups.
+/// The allocations of the last batch, reused by the next one: page faults in new memory take longer than the
+/// lookups.
 static MEMORY: Mutex<Option<Allocations>> = Mutex::new(None);
 
 /// Empty vectors for keys and for texts.
@@ -38,8 +39,8 @@ const MEMORY_KEYS_MAX: usize = 1 << 18;
 /// Maximum capacity that is kept for the next batch, in bytes of text.
 const MEMORY_TEXTS_MAX: usize = 1 << 23;
 
-/// Maximum length in bytes of texts that are copied; of longer texts the object is kept. Copying a short text is
-/// cheaper than keeping a reference, which has to be released at the end of the batch.
+/// Maximum length in bytes of a text that is copied; a longer text is borrowed from its object. Copying a
+/// short text is cheaper than keeping a reference, which has to be released at the end of the batch.
 const COPIED_MAX: usize = 256;
 /// Capacity in bytes of a buffer for texts.
 const TEXTS: usize = 1 << 16;
@@ -121,8 +122,8 @@ impl<'py> KeyBatch<'py> {
             RingKey::Integer(integer) => RingKey::Integer(integer),
             RingKey::Text(text) if text.len() <= COPIED_MAX => RingKey::Text(self.copied(text)),
             RingKey::Text(text) => {
-                // SAFETY: the bytes belong to `item` or to `digits`, which are kept for as long as the keys; an
-                // object stays where it is when the reference to it moves.
+                // SAFETY: the bytes belong to `item` or to `digits`, which are kept for as long as the keys;
+                // an object stays where it is when the reference to it moves.
                 let text = unsafe { std::mem::transmute::<&[u8], &'static [u8]>(text) };
                 self.kept.extend(digits);
                 self.kept.push(item);
@@ -143,7 +144,8 @@ impl<'py> KeyBatch<'py> {
         }
         let start = self.open.len();
         self.open.extend_from_slice(text);
-        // SAFETY: there was room, so the bytes stay where they are until this is dropped, keys and all.
+        // SAFETY: the buffer had room and never reallocates, so the bytes stay in place until the batch and
+        // its keys are dropped.
         unsafe { std::mem::transmute::<&[u8], &'static [u8]>(&self.open[start..]) }
     }
 
@@ -177,7 +179,8 @@ impl<'py> KeyBatch<'py> {
         Ok(integers.map(|keys| self.keys = keys).is_some())
     }
 
-    /// Reads the texts of NumPy's `U` and `S` arrays. Returns `None` for other arrays, and if a text has no UTF-8 form.
+    /// Reads the texts of NumPy's `U` and `S` arrays. Returns `None` for other arrays, and if a text has no
+    /// UTF-8 form.
     fn read_texts(&mut self, buffer: &PyUntypedBuffer) -> Option<()> {
         let format = buffer.format().to_bytes();
         let (&unit, digits) = format.split_last()?;
@@ -198,7 +201,7 @@ impl<'py> KeyBatch<'py> {
             } else {
                 let points = element[..length_without_padding(element, 4)].chunks_exact(4);
                 let points = points.map(|point| u32::from_ne_bytes([point[0], point[1], point[2], point[3]]));
-                // ASCII is its own UTF-8, so such a text needs no encoding.
+                // ASCII is valid UTF-8, so such a text needs no encoding.
                 if points.clone().fold(0, |all, point| all | point) < 0x80 {
                     text.extend(points.map(|point| point as u8));
                 } else {
@@ -223,7 +226,8 @@ fn widened<T: Element + TryInto<i64>>(
     Ok(elements.into_iter().map(|element| element.try_into().ok().map(RingKey::Integer)).collect())
 }
 
-/// Returns the length of an element without the zeros with which NumPy pads texts, and which it ignores when reading.
+/// Returns the length of an element without the zeros with which NumPy pads texts, and which it ignores when
+/// reading.
 fn length_without_padding(element: &[u8], unit: usize) -> usize {
     let last = element.chunks_exact(unit).rposition(|unit| unit.iter().any(|&byte| byte != 0));
     last.map_or(0, |last| (last + 1) * unit)
@@ -250,7 +254,7 @@ pub(super) fn read_key<'a, 'py: 'a>(
     if item.is_instance_of::<PyInt>() {
         return read_integer(item, wraps, kept);
     }
-    // SAFETY: any object may be asked whether it is an index.
+    // SAFETY: `PyIndex_Check` accepts any object.
     if unsafe { ffi::PyIndex_Check(item.as_ptr()) } == 0 {
         let kind = item.get_type().name()?;
         return Err(PyTypeError::new_err(format!("a key is str, bytes or int, not {kind}")));

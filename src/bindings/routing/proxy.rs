@@ -77,7 +77,8 @@ fn certificate_files((certificate, key): (PathBuf, PathBuf)) -> CertificateFiles
     CertificateFiles { certificate, key }
 }
 
-/// A route's host, prefix and balancer, and the fields of its [`HealthCheck`]. Python keeps the balancer alive.
+/// A route's host, prefix and balancer, and the fields of its [`HealthCheck`]. Python keeps the balancer
+/// alive.
 type RouteArguments<'py> =
     (String, String, Bound<'py, PyBalancer>, Option<(String, Option<String>, Option<u16>, u32, u32)>);
 
@@ -100,9 +101,9 @@ fn routes_of(routes: Vec<RouteArguments<'_>>) -> PyResult<Vec<(ProxyRoute, Upstr
 struct ProxyBalancer {
     balancer: Arc<SharedBalancer>,
     view: LayerView,
-    /// Tells a thread of its own that the balancer has something to log. That needs the interpreter, for which no request
-    /// may wait.
-    news: Sender<()>,
+    /// Wakes a dedicated thread when the balancer has something to log. Logging needs the interpreter, and no
+    /// request may wait for that.
+    wake_logger: Sender<()>,
 }
 
 impl ProxyBalancer {
@@ -112,18 +113,22 @@ impl ProxyBalancer {
                 "the balancer has a clock of its own, which a proxy cannot read; build it without `clock`",
             ));
         }
-        let (news, received) = bounded(1);
+        let (wake_logger, received) = bounded(1);
         // The thread ends when the proxy drops the sender, and does not keep the balancer alive.
         let shared = Arc::downgrade(&balancer.shared);
         std::thread::Builder::new().name("coterie-proxy-log".to_owned()).spawn(move || {
             while received.recv().is_ok() {
                 let Some(shared) = shared.upgrade() else { return };
                 let _inside = gate::enter();
-                // A failure concerns a log record, and nobody could be told.
+                // A failure only loses a log record, and there is no caller to report it to.
                 let _ = Python::try_attach(|py| shared.report(py));
             }
         })?;
-        Ok(Arc::new(Self { balancer: Arc::clone(&balancer.shared), view: balancer.view.clone(), news }))
+        Ok(Arc::new(Self {
+            balancer: Arc::clone(&balancer.shared),
+            view: balancer.view.clone(),
+            wake_logger,
+        }))
     }
 }
 
@@ -150,7 +155,7 @@ impl Chooser for ProxyBalancer {
 
     fn done(&self, slot: BackendIndex, outcome: RequestOutcome) {
         if self.balancer.done_at(&self.view, slot, outcome) {
-            let _ = self.news.try_send(()); // if it is full, the thread looks soon anyway
+            let _ = self.wake_logger.try_send(()); // if it is full, a wake-up is already pending
         }
     }
 
@@ -168,7 +173,7 @@ pub(crate) struct PyProxy {
     /// `None` once it is closed.
     running: Mutex<Option<Proxy>>,
     /// The value of [`forks`] in the process that has the proxy's thread.
-    home: u64,
+    owner_forks: u64,
 }
 
 #[shielded]
@@ -186,7 +191,7 @@ impl PyProxy {
         let (routes, settings) = (routes_of(routes)?, settings.into());
         let proxy = py.detach(|| Proxy::start(&listeners, routes, settings))?;
         let addresses = proxy.addresses().iter().map(SocketAddr::to_string).collect();
-        Ok(Self { addresses, running: Mutex::new(Some(proxy)), home: forks() })
+        Ok(Self { addresses, running: Mutex::new(Some(proxy)), owner_forks: forks() })
     }
 
     /// Replace the routes and the certificate. Return whether the proxy runs.
@@ -201,7 +206,7 @@ impl PyProxy {
         Ok(py.detach(|| self.with(|proxy| proxy.reload(routes, files))).transpose()?.is_some())
     }
 
-    /// Return the numbers of `ProxyStats`; None after the end.
+    /// Return the counters of `ProxyStats`, or None once the proxy is closed.
     #[pyo3(name = "_counters")]
     fn counters(&self) -> Option<(u64, u64, u64, u64, u64, u64)> {
         self.with(|proxy| {
@@ -218,7 +223,7 @@ impl PyProxy {
         self.with(Proxy::newcomers).is_some_and(|count| count > 0)
     }
 
-    /// Take no more connections and requests.
+    /// Stop accepting connections and requests.
     #[pyo3(name = "_refuse_more")]
     fn refuse_more(&self) {
         self.with(Proxy::refuse_more);
@@ -233,17 +238,17 @@ impl PyProxy {
 }
 
 impl PyProxy {
-    /// Calls `body` with the proxy if it runs, and in this process.
+    /// Calls `body` with the proxy if it is running in this process.
     fn with<R>(&self, body: impl FnOnce(&Proxy) -> R) -> Option<R> {
         // A forked child lacks the proxy's thread, and another thread may have held the lock at the fork.
-        if forks() != self.home {
+        if forks() != self.owner_forks {
             return None;
         }
         self.running.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(body)
     }
 
     fn drop_proxy(&self, py: Python<'_>, proxy: Option<Proxy>) {
-        if forks() == self.home {
+        if forks() == self.owner_forks {
             // This waits for the proxy's thread, so other threads get the interpreter meanwhile.
             py.detach(|| drop(proxy));
         } else {

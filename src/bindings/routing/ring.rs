@@ -1,9 +1,10 @@
 //! The rings for Python: a single class for all kinds.
 //!
-//! A lookup reads one snapshot, which has the placement and the node objects together. So it sees the ring either
-//! before or after a change, never a mixture, and takes no lock. A change computes the next snapshot while detached
-//! from the interpreter, and swaps it in under the lock. If another thread has changed the ring meanwhile, the change
-//! starts again. Only `BoundedLoad`'s placement is kept under the lock itself, because each `acquire` changes it.
+//! A lookup reads one snapshot, which has the placement and the node objects together. So it sees the ring
+//! either before or after a change, never a mixture, and takes no lock. A change computes the next snapshot
+//! while detached from the interpreter, and swaps it in under the lock. If another thread has changed the
+//! ring meanwhile, the change starts again. Only `BoundedLoad`'s placement is kept under the lock itself,
+//! because each `acquire` changes it.
 #![forbid(unsafe_code)]
 
 use std::any::Any;
@@ -39,13 +40,13 @@ pub(crate) struct PyRing {
     snapshot: ArcSwap<RingSnapshot>,
     /// Whether integer keys beyond 64 bits are taken modulo 2^64, as [`Ring::wraps`] says.
     wraps: bool,
-    /// The placement of a `BoundedLoad`, `None` for other kinds. Every change of the ring holds this lock. Lock only
-    /// through `guard`.
+    /// The placement of a `BoundedLoad`, `None` for other kinds. Every change of the ring holds this lock.
+    /// Lock only through `guard`.
     bounded: Mutex<Option<BoundedLoad>>,
 }
 
-/// The nodes and the placement of a ring at one moment. It has Python objects, so its last reference must be dropped
-/// while attached to the interpreter.
+/// The nodes and the placement of a ring at one moment. It has Python objects, so its last reference must be
+/// dropped while attached to the interpreter.
 struct RingSnapshot {
     nodes: Vec<Py<PyAny>>,
     /// `None`: the placement is in `PyRing::bounded`, and matches this snapshot while that lock is held.
@@ -111,8 +112,8 @@ impl PyRing {
     /// Parameters
     /// ----------
     /// key : str, bytes or int
-    ///     The key. A text is hashed as its UTF-8, and an integer as its decimal text (in `Jump` as its 64 bits), so
-    ///     ``7``, ``"7"`` and ``b"7"`` have the same owner.
+    ///     The key. A text is hashed as its UTF-8, and an integer as its decimal text (in `Jump` as its 64
+    ///     bits), so ``7``, ``"7"`` and ``b"7"`` have the same owner.
     ///
     /// Returns
     /// -------
@@ -394,9 +395,9 @@ impl PyRing {
 
     /// Replaces the snapshot. `edit` removes the node `name` from the placement, or appends it.
     ///
-    /// The next placement is computed while detached and without the lock. The lock must only be held for a short time,
-    /// because a fork would copy it in its locked state. If another thread has changed the ring meanwhile, the loop
-    /// repeats.
+    /// The next placement is computed while detached and without the lock. The lock must only be held for a
+    /// short time, because a fork would copy it in its locked state. If another thread has changed the ring
+    /// meanwhile, the loop repeats.
     fn change(
         &self,
         py: Python<'_>,
@@ -408,7 +409,8 @@ impl PyRing {
             let (mut ring, current) = self.current(py)?;
             let at = position(ring.nodes(), name).ok();
             let next = py.detach(|| {
-                // The placement of a free ring belongs to its snapshot, too. `BoundedLoad`'s is a copy already.
+                // The placement is shared with the snapshot, so it is copied before the edit. `BoundedLoad`'s
+                // is a copy already.
                 if Arc::get_mut(&mut ring).is_none() {
                     ring = ring.copy();
                 }
@@ -443,8 +445,8 @@ impl PyRing {
         }
     }
 
-    /// Returns the current placement, and the snapshot to which it belongs. `BoundedLoad`'s placement is copied, so
-    /// that long computations need no lock.
+    /// Returns the current placement, and the snapshot to which it belongs. `BoundedLoad`'s placement is
+    /// copied, so that long computations need no lock.
     fn current(&self, py: Python<'_>) -> PyResult<(Arc<dyn Ring>, Arc<RingSnapshot>)> {
         let snapshot = self.snapshot.load_full();
         if let Some(ring) = &snapshot.ring {
@@ -454,7 +456,8 @@ impl PyRing {
     }
 }
 
-/// Returns a ring as a snapshot holds it, or, if it is a `BoundedLoad`, as `PyRing::bounded` does.
+/// Splits a ring into the values of `RingSnapshot::ring` and `PyRing::bounded`. A `BoundedLoad` goes into the
+/// second, any other ring into the first.
 fn separate(ring: Arc<dyn Ring>) -> (Option<Arc<dyn Ring>>, Option<BoundedLoad>) {
     if downcast::<BoundedLoad>(&*ring).is_none() {
         return (Some(ring), None);

@@ -17,17 +17,18 @@ use self::history::HistoryTable;
 use self::models::{Rows, with_model};
 use crate::errors;
 
-/// How many configurations are searched between two checks of the clock and for Ctrl-C, which takes a few
+/// How many configurations are searched between two checks for the timeout and Ctrl-C. A slice takes a few
 /// milliseconds.
 const SLICE: u64 = 50_000;
 
-/// The compiled half of `coterie.check.History`.
+/// The compiled part of `coterie.check.History`.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(crate) struct CheckHistory {
     table: HistoryTable,
 }
 
-/// The operations on one object that no order explains, and the position in the history where the search ended.
+/// The operations on one object that no order explains, and the position in the history where the search
+/// ended.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(crate) struct CheckPart {
     /// The part's records, in the order of their calls.
@@ -46,7 +47,7 @@ impl CheckPart {
 /// The verdict for Python: the outcome, why it is unknown, and the part that is not linearizable.
 type PyJudgment = (&'static str, Option<String>, Option<CheckPart>);
 
-/// The records of a conflict, their roles, and whether it is the smallest.
+/// The records of a conflict, their roles, and whether the conflict is minimal.
 type PyConflict = (Vec<u32>, Vec<&'static str>, bool);
 
 #[shielded]
@@ -69,7 +70,7 @@ impl CheckHistory {
         Ok(Self { table })
     }
 
-    /// Judge the history by a model.
+    /// Check the history against a model.
     ///
     /// ``keys`` are the objects that the records touch, if these differ from the keys of the history.
     fn _judge(
@@ -99,8 +100,8 @@ impl CheckHistory {
         timeout: f64,
         memory: u64,
     ) -> PyResult<PyConflict> {
-        // The model and the actions are made again, because the verdict keeps only the numbers of the
-        // records. So nobody pays for a conflict without asking for it.
+        // The model and the actions are rebuilt, because the verdict keeps only record numbers. This way a
+        // conflict costs nothing unless it is requested.
         let rows = Rows { table: &self.table, objects: None, part: Some(&part.records) };
         with_model!(rows, model, settings, |model, operations| {
             self.conflict(py, model, operations, part.position, JudgeBudget::new(timeout, memory))
@@ -158,21 +159,22 @@ impl CheckHistory {
     where
         M::Action: Send,
     {
-        // Detached from the start: a new checker sorts the operations, which takes a while for a long history.
+        // Detached from the start: a new checker sorts the operations, which takes a while for a long
+        // history.
         let (mut judge, mut progress) = py.detach(|| {
             let mut judge = Judge::new(model, operations, budget.limits);
             let progress = judge.advance(SLICE);
             (judge, progress)
         });
         loop {
-            // Before the verdict: after an exception the model refuses every step, which proves nothing about the
-            // history.
+            // Exceptions take precedence over the verdict: after one, the model refuses every step, which
+            // proves nothing about the history.
             if let Some(raised) = judge.model().raised(py) {
                 return Err(raised);
             }
             match progress {
-                // The deadline counts only while there is no verdict, so a short history is judged even with
-                // a timeout of 0.
+                // The deadline applies only while there is no verdict, so a short history is checked even
+                // with a timeout of 0.
                 JudgeProgress::Working if budget.is_over() => {
                     return Ok(("unknown", Some("the timeout has passed".to_owned()), None));
                 }
@@ -185,7 +187,8 @@ impl CheckHistory {
                     return Ok(("unknown", Some(explanation(reason)), None));
                 }
                 JudgeProgress::Done(Verdict::Violation { position }) => {
-                    // The checker has sorted the operations, but the position of a call still names its record.
+                    // The checker has sorted the operations, but the position of a call still names its
+                    // record.
                     let records = judge.part().iter().map(|it| self.table.record_at(it.call)).collect();
                     return Ok(("violation", None, Some(CheckPart { records, position })));
                 }
@@ -210,8 +213,8 @@ impl CheckHistory {
             if let Some(raised) = conflict.model().raised(py) {
                 return Err(raised);
             }
-            // A timeout is no error here: what is left at any stage is a conflict, though perhaps not the
-            // smallest.
+            // A timeout is not an error here: the remaining operations are a conflict at every stage, though
+            // perhaps not the smallest.
             if done || budget.is_over() {
                 break;
             }

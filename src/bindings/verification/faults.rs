@@ -13,7 +13,7 @@ dataclasses!(FaultKind Links);
 
 impl PythonValue for Duration {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        // By way of an instant, so that `Fault::FOR_EVER` becomes infinity.
+        // Converted through an instant, so that `Fault::FOR_EVER` becomes infinity.
         (Instant::ZERO + *self).show(py)
     }
 
@@ -22,7 +22,7 @@ impl PythonValue for Duration {
     }
 }
 
-/// In Python, the class says the kind, and inherits the other fields.
+/// In Python, each kind of fault is a class, which inherits the common fields.
 impl PythonValue for Fault {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         let fields = PyDict::new(py);

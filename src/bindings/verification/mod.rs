@@ -1,4 +1,4 @@
-//! Simulated worlds and judges.
+//! Simulations and history checkers.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! The members of a simulated world with processes in Python, beside which native members may take part.
+//! The members of a simulation that has processes written in Python, and possibly native Raft members too.
 
 use std::fmt::{self, Debug, Display};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,7 +25,7 @@ use crate::values::Classes;
 use crate::words::{PythonValue, class, instant};
 use crate::{errors, guard};
 
-/// A message, record, event or other value in such a world: one of Raft's, or any value from Python.
+/// A message, record, event or other value in a simulation: one of Raft's, or any value from Python.
 #[derive(Clone, PartialEq, Hash)]
 pub(crate) enum WorldMessage<N> {
     Native(N),
@@ -102,7 +102,7 @@ fn read_alarm(timer: &Bound<'_, PyAny>) -> PyResult<AlarmName> {
         timer.cast::<PyString>().map_err(|_| PyTypeError::new_err("the name of a timer must be a str"))?;
     let text = text.to_cow()?;
     let mut bytes = [0; ShortName::LENGTH_MAX];
-    // A long name is refused and not cut, because two timers could otherwise become one.
+    // A long name is rejected, not truncated, because truncation could merge two timers.
     let Some(room) = bytes.get_mut(..text.len()) else {
         let most = ShortName::LENGTH_MAX;
         return Err(PyValueError::new_err(format!(
@@ -113,12 +113,12 @@ fn read_alarm(timer: &Bound<'_, PyAny>) -> PyResult<AlarmName> {
     Ok(AlarmName::Named(ShortName { bytes, length: text.len() as u8 }))
 }
 
-/// The state that all processes of one world share.
+/// The state that all processes of one simulation share.
 pub(crate) struct WorldShared {
     pub(crate) classes: Arc<Classes>,
-    /// By process, from id 1 on: the time on its clock when it started for the first time.
+    /// Each process's clock reading at its first start, indexed by its id minus 1.
     first_starts: Vec<OnceLock<Instant>>,
-    /// Whether an exception that is to end the program, such as `KeyboardInterrupt`, was passed on.
+    /// Whether an exception that should end the program, such as `KeyboardInterrupt`, was already re-raised.
     passed_on: AtomicBool,
     failure: OnceLock<RaisedError>,
 }
@@ -140,7 +140,7 @@ impl WorldShared {
         })
     }
 
-    /// Whether a process has raised an exception, which ends the world.
+    /// Whether a process has raised an exception, which ends the simulation.
     pub(crate) fn has_failed(&self) -> bool {
         self.failure().is_some()
     }
@@ -153,7 +153,7 @@ impl WorldShared {
 
     /// Returns the error to raise after a process was interrupted (Ctrl-C, `sys.exit()`): the first time the
     /// exception itself, and then a `StoppedError`. The interrupted method may have done half of its work, so
-    /// the world cannot go on.
+    /// the simulation cannot continue.
     pub(crate) fn stop(&self, py: Python<'_>, raised: &RaisedError) -> PyErr {
         if self.passed_on.swap(true, Ordering::Relaxed) {
             let RaisedError { node, verb, .. } = raised;
@@ -170,11 +170,11 @@ impl WorldShared {
     }
 }
 
-/// A member of a world with processes in Python.
+/// A member of a simulation that has Python processes.
 pub(crate) enum WorldMember {
     Native(Box<Raft>),
     Python(PyProcess),
-    /// The member could not be made, and the world has failed.
+    /// The member could not be created, and the simulation has failed.
     Absent,
 }
 
@@ -187,12 +187,12 @@ pub(crate) struct PyProcess {
     flushes: bool,
     /// Whether the process overrides `link`.
     links: bool,
-    /// The time of the last input, and the number of inputs since that time began.
+    /// The time of the last input, and the number of inputs at that same time.
     last: (Instant, u32),
 }
 
-/// The greatest number of inputs that a process may get without any simulated time between them. Far more than a
-/// thousand processes send at once, and few enough to end a loop soon.
+/// The maximum number of inputs that a process may receive at one simulated instant. This is far more than a
+/// thousand processes send at once, but low enough to end an infinite loop quickly.
 const INPUTS_AT_ONCE_MAX: u32 = 100_000;
 
 impl PyProcess {
@@ -208,8 +208,8 @@ impl PyProcess {
         &self.object
     }
 
-    /// Calls a method of the process with the time on its clock and other arguments, and adds the effects that the
-    /// process has pushed to `out`.
+    /// Calls a method of the process with the time on its clock and other arguments, and adds the effects
+    /// that the process has pushed to `out`.
     fn call(
         &mut self,
         verb: &'static str,
@@ -217,8 +217,8 @@ impl PyProcess {
         out: &mut Outbox<WorldMember>,
         arguments: impl for<'py> FnOnce(Python<'py>, &Classes) -> PyResult<Vec<Bound<'py, PyAny>>>,
     ) {
-        // The world stops only after its current event, which may be a batch with more inputs. No Python code
-        // runs for them.
+        // The simulation stops only after its current event, which may be a batch with more inputs. No Python
+        // code runs for them.
         if self.shared.has_failed() {
             return;
         }
@@ -233,7 +233,7 @@ impl PyProcess {
         });
     }
 
-    // Apart from `call`, so that this is compiled once and not for each verb.
+    // Separate from `call`, so that this is compiled once and not for each verb.
     fn effects_of<'py>(
         &self,
         py: Python<'py>,
@@ -273,9 +273,9 @@ impl PyProcess {
 pub(super) fn show<'py, N: PythonValue>(
     py: Python<'py>,
     classes: &Classes,
-    said: &WorldMessage<N>,
+    message: &WorldMessage<N>,
 ) -> PyResult<Bound<'py, PyAny>> {
-    match said {
+    match message {
         WorldMessage::Native(word) => word.show(py),
         WorldMessage::Value(value) => classes.decode(py, value),
     }
@@ -295,7 +295,7 @@ fn read<N: PythonValue>(
     }
 }
 
-/// Passes one input to a native member, and its effects to the world.
+/// Passes one input to a native member, and its effects to the simulation.
 pub(super) fn native(out: &mut Outbox<WorldMember>, input: impl FnOnce(&mut Outbox<Raft>)) {
     let mut effects = Outbox::<Raft>::new();
     input(&mut effects);
@@ -485,7 +485,7 @@ pub(crate) struct SimOutbox {
     members: u64,
     /// The time on the process's clock when it started for the first time.
     first_start: Instant,
-    /// `None` once the input for which the outbox was made is handled.
+    /// `None` once the input that this outbox belongs to has been handled.
     effects: Mutex<Option<Vec<Effect<WorldMember>>>>,
 }
 
@@ -585,11 +585,11 @@ impl SimOutbox {
     /// timer : str
     ///     The timer's name, of 31 bytes at most.
     /// at : float
-    ///     When the timer expires, in seconds on the process's clock: ``now + 0.5`` for half a second. A time that
-    ///     has passed means at once.
+    ///     When the timer expires, in seconds on the process's clock: ``now + 0.5`` for half a second. A time
+    ///     that has passed means at once.
     fn set(&self, py: Python<'_>, timer: &Bound<'_, PyAny>, at: f64) -> PyResult<()> {
         let (timer, expires) = (read_alarm(timer)?, instant(at)?);
-        // A protocol may set a timer to a time that has just passed, but not to one before all that it has seen.
+        // A timer may be set to a time that has just passed, but not to one before the process's first start.
         if Instant::ZERO < expires && expires < self.first_start {
             return Err(PyValueError::new_err(format!(
                 "the timer {timer:?} is set to {at} s, but the clock of this process showed {:?} when it first started; \
@@ -612,8 +612,8 @@ impl SimOutbox {
 
     /// Answer a request at once. Each request must be answered exactly once.
     ///
-    /// An answer does not wait for records that are not durable yet. If a crash must not undo what it says, promise
-    /// a message to the process itself after the record, and answer when that message arrives.
+    /// An answer does not wait for records that are not durable yet. If a crash must not undo what it says,
+    /// promise a message to the process itself after the record, and answer when that message arrives.
     ///
     /// Parameters
     /// ----------

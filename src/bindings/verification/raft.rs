@@ -148,7 +148,7 @@ pub(crate) fn raft_begin<'py>(
         .show(membership.py())
 }
 
-/// The compiled half of `coterie.raft.Node`: the state machine of Raft, which acts only when it is called.
+/// The compiled part of `coterie.raft.Node`: the state machine of Raft, which acts only when it is called.
 #[pyclass(frozen, subclass, module = "coterie._coterie")]
 pub(crate) struct RaftNode {
     machine: Mutex<Raft>,
@@ -159,7 +159,7 @@ pub(crate) struct RaftNode {
 impl RaftNode {
     /// Returns a new machine with the id and the settings of this one.
     pub(crate) fn fresh(&self) -> Raft {
-        // A world never runs the machine of the user's node, which stays as it is.
+        // A simulation runs a new machine, so the user's node stays unchanged.
         Raft::new(self.id, self.settings.clone()).expect("settings that were checked when the node was made")
     }
 
@@ -169,8 +169,8 @@ impl RaftNode {
         py: Python<'py>,
         input: impl FnOnce(&mut Raft, &mut Outbox<Raft>),
     ) -> PyResult<Vec<Bound<'py, PyAny>>> {
-        // The effects take the form of those of a world's member, so that one function converts both. That
-        // happens after the lock is released, because it runs Python code.
+        // The effects are collected as those of a `WorldMember`, so that one function converts both. The
+        // conversion happens after the lock is released, because it runs Python code.
         let mut out = Outbox::new();
         guard::attached(py, &self.machine, |machine| native(&mut out, |out| input(machine, out)))?;
         out.as_slice().iter().map(|effect| show_effect(py, &Classes::default(), effect)).collect()
@@ -359,7 +359,7 @@ impl RaftNode {
         guard::attached(py, &self.machine, |machine| machine.status())?.show(py)
     }
 
-    /// Whether the machine leads and a lease lets it serve reads alone, at the latest time that it was given.
+    /// Whether the machine is the leader and its lease lets it serve reads locally, as of its latest input.
     #[getter]
     fn holds_lease(&self, py: Python<'_>) -> PyResult<bool> {
         guard::attached(py, &self.machine, |machine| machine.holds_lease())

@@ -1,4 +1,5 @@
-//! The bindings of `coterie_core::verification::sim::shrink`, for `World.shrink` and the test plugin. Python runs the trials.
+//! The bindings of `coterie_core::verification::sim::shrink`, for `World.shrink` and the test plugin. Python
+//! runs the trials.
 
 use std::time::Duration;
 
@@ -26,7 +27,8 @@ pub(crate) fn sim_shrink<'py>(
     trial: &Bound<'py, PyAny>,
 ) -> PyResult<Option<ShrinkResult<'py>>> {
     let plan = FaultPlan::new(Vec::<Fault>::read(faults)?);
-    // The shrinker knows no exceptions. One that a trial raises stops the search, and is raised afterwards.
+    // The shrinker cannot propagate exceptions. One that a trial raises stops the search, and is re-raised
+    // afterwards.
     let mut raised = None;
     let attempt = |plan: &FaultPlan, length: Duration| {
         try_plan(trial, plan, length).unwrap_or_else(|error| {

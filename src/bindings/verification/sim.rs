@@ -1,4 +1,4 @@
-//! The bindings of `coterie.sim`: worlds that Python creates, runs and inspects.
+//! The bindings of `coterie.sim`: simulations that Python creates, runs and inspects.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -35,14 +35,14 @@ type BoxedSimulation = Box<dyn Simulation>;
 /// The settings of the members that are Raft machines.
 type NativeSettings = BTreeMap<NodeId, RaftSettings>;
 
-/// The compiled half of `coterie.sim.World`.
+/// The compiled part of `coterie.sim.World`.
 #[pyclass(frozen, subclass, module = "coterie._coterie")]
 pub(crate) struct SimWorld {
-    /// `None` while a thread runs the world.
+    /// `None` while a thread runs the simulation.
     world: Mutex<Option<BoxedSimulation>>,
     shared: Arc<WorldShared>,
-    /// One reference, shared by this object and the world, so that the garbage collector sees every reference
-    /// there is.
+    /// A single Python reference, shared with the simulation, so that visiting it here accounts for both
+    /// owners to the garbage collector.
     factory: Arc<Py<PyAny>>,
     members: u64,
     seed: u64,
@@ -77,14 +77,14 @@ impl SimWorld {
         let membership = Option::<Membership>::read(membership)?
             .unwrap_or_else(|| Membership::of((1..=members).map(NodeId)));
         let (shared, factory) = (WorldShared::new(members), Arc::new(factory));
-        // All members are made first, because they decide which kind of world this is.
+        // All members are created first, because their types decide the kind of simulation.
         let first = (1..=members).map(NodeId).map(|id| Ok((id, make(py, &factory, id, &shared)?)));
         let first: BTreeMap<NodeId, WorldMember> = first.collect::<PyResult<_>>()?;
         let native: NativeSettings = first
             .iter()
             .filter_map(|(id, member)| Some((*id, member.native()?.settings().clone())))
             .collect();
-        // In a world with clients, the load generator tells the members their first membership.
+        // In a simulation with clients, the load generator gives the members their initial membership.
         let bootstraps = !native.is_empty() && clients.is_none();
         let mut simulation = match clients {
             Some(arguments) => standard(world, &native, arguments, through_bytes)?,
@@ -120,12 +120,14 @@ impl SimWorld {
 
     /// Raise the violation of an invariant, or the exception of a process, if there is one.
     fn _check(&self, py: Python<'_>) -> PyResult<()> {
-        // During a run, missing progress is found only when progress comes too late.
+        // During a run, a stall is detected only when progress resumes too late, so check for an ongoing one
+        // here.
         let is_violated = self.with(py, |simulation| {
             simulation.check_progress();
             simulation.failure().is_some()
         })?;
-        // `alone` builds the exception. It takes the world out of this object, which a sound world is spared.
+        // `alone` builds the exception. It takes the simulation out of this object, so it is called only
+        // after a failure.
         if is_violated || self.shared.has_failed() { self.alone(py, |_| Ok(())) } else { Ok(()) }
     }
 
@@ -164,8 +166,8 @@ impl SimWorld {
 
     fn _request(&self, py: Python<'_>, node: u64, request: &Bound<'_, PyAny>) -> PyResult<u64> {
         let node = NodeId(node);
-        let said = read_request(&self.shared.classes, request)?;
-        let asked = self.with(py, |simulation| simulation.request(node, said))?;
+        let message = read_request(&self.shared.classes, request)?;
+        let asked = self.with(py, |simulation| simulation.request(node, message))?;
         asked.map(|id| id.0).map_err(PyTypeError::new_err)
     }
 
@@ -199,7 +201,8 @@ impl SimWorld {
         runs.show(py)
     }
 
-    /// The leader of the latest term with a leader. A process in Python leads if it notifies this role.
+    /// The leader of the latest term with a leader. A Python process counts as leader once it reports that
+    /// role in an event.
     #[getter]
     fn leader(&self, py: Python<'_>) -> PyResult<Option<u64>> {
         Ok(self.with(py, |simulation| simulation.leader())?.map(|node| node.0))
@@ -292,8 +295,8 @@ impl SimWorld {
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(&*self.factory)?;
         guard::collecting(&self.world, |world| {
-            // While the world runs, its processes are not visited. The collector then takes them for
-            // reachable from outside, and keeps them.
+            // While the simulation runs, its processes are not visited. The collector then treats them as
+            // reachable, and keeps them.
             let Some(world) = world else { return Ok(()) };
             for node in (1..=self.members).map(NodeId) {
                 if let Some(object) = world.object(node) {
@@ -306,26 +309,28 @@ impl SimWorld {
 }
 
 impl SimWorld {
-    /// Takes the world out, lets `body` change it without the lock, and raises what has failed in it. Processes in Python
-    /// that use this object meanwhile get an error.
+    /// Takes the simulation out, runs `body` on it without the lock, and raises any failure of the
+    /// simulation. Python processes that use this object meanwhile get an error.
     fn alone(&self, py: Python<'_>, body: impl FnOnce(&mut BoxedSimulation) -> PyResult<()>) -> PyResult<()> {
         let mut simulation = guard::attached(py, &self.world, Option::take)?.ok_or_else(running)?;
-        // A panic drops the world, and later calls raise an error that says so.
+        // A panic drops the simulation, and later calls raise an error that says so.
         let verdict = body(&mut simulation).and_then(|()| self.verdict(py, &simulation));
-        // The world is put back after an error, too, so that it can be inspected, or go on after Ctrl-C.
+        // The simulation is put back after an error too, so that it can be inspected, or resumed after
+        // Ctrl-C.
         guard::attached(py, &self.world, |world| *world = Some(simulation))?;
         verdict
     }
 
-    /// Accesses the world under the lock. `look` must be short and run no Python code.
+    /// Accesses the simulation under the lock. `look` must be short and run no Python code.
     fn with<R>(&self, py: Python<'_>, look: impl FnOnce(&mut BoxedSimulation) -> R) -> PyResult<R> {
         guard::attached(py, &self.world, |world| world.as_mut().map(look))?.ok_or_else(running)
     }
 
     fn verdict(&self, py: Python<'_>, simulation: &BoxedSimulation) -> PyResult<()> {
-        // A process's exception comes first: its effects were dropped, which may be what has violated an invariant.
+        // A process's exception takes precedence: its effects were dropped, which may have caused the
+        // violation.
         let (failure, cause) = match (self.shared.failure(), simulation.failure()) {
-            // Others, such as `KeyboardInterrupt`, are to end the program.
+            // Exceptions outside `Exception`, such as `KeyboardInterrupt`, should end the program.
             (Some(raised), _) if !raised.error.is_instance_of::<PyException>(py) => {
                 return Err(self.shared.stop(py, raised));
             }
@@ -390,7 +395,7 @@ fn make(py: Python<'_>, factory: &Py<PyAny>, id: NodeId, shared: &Arc<WorldShare
 fn bare(world: WorldSettings, native: NativeSettings, through_bytes: bool) -> BoxedSimulation {
     let factory = move |id| Raft::new(id, native[&id].clone()).expect("the settings of a machine");
     let watch = RaftWatcher::default();
-    // The medium is a parameter of the type, so that a world by values pays nothing for the other one.
+    // The medium is a type parameter, so that a simulation that passes values pays nothing for byte encoding.
     if through_bytes {
         return Box::new(World::<Raft, KeyWrites, _, _, ByteMedium>::with(world, factory, watch, ()));
     }
@@ -441,18 +446,19 @@ fn mixed(
         Python::attach(|py| {
             make(py, &again, id, &shared).unwrap_or_else(|error| {
                 shared.fail(id, "factory", error);
-                // A world's factory cannot fail, so this stands in until the run ends with the exception.
+                // A simulation's factory cannot fail, so this placeholder is used until the run ends with the
+                // exception.
                 WorldMember::Absent
             })
         })
     };
-    // The first lives were made when the world was. Each restart asks the factory again, so no state survives a
-    // crash.
+    // The first instance of each member already exists. Each restart calls the factory again, so no state
+    // survives a crash.
     let make = move |id| first.remove(&id).unwrap_or_else(|| remake(id));
     Box::new(World::<WorldMember, NativeKeys, _, _>::with(world, make, RaftWatcher::default(), ()))
 }
 
-/// Returns the settings of a world: the defaults, and those that Python has given.
+/// Returns the settings of a simulation: the defaults, overridden by those from Python.
 fn world_settings(seed: u64, members: u64, given: &Bound<'_, PyDict>) -> PyResult<WorldSettings> {
     let mut settings = WorldSettings::new(seed, members);
     for (name, value) in given.iter() {
@@ -474,8 +480,8 @@ fn world_settings(seed: u64, members: u64, given: &Bound<'_, PyDict>) -> PyResul
 
 /// Return the faults that a swarm draws, shifted by ``start`` seconds.
 ///
-/// If ``everybody`` is true, a heal covers all members, because which quorum would do cannot be known
-/// beforehand.
+/// If ``everybody`` is true, healing covers all members, because the quorum that is needed is not known in
+/// advance.
 #[shielded]
 #[pyfunction]
 #[pyo3(signature = (seed, settings, *, members, start, horizon, everybody))]

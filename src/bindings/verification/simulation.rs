@@ -1,5 +1,5 @@
-//! One interface for Python to worlds with any kind of members: Raft alone, replicas with clients, or
-//! processes in Python.
+//! One interface for Python to simulations with any kind of members: Raft alone, replicas with clients, or
+//! Python processes.
 
 use std::borrow::Cow;
 
@@ -18,8 +18,8 @@ use pyo3::prelude::*;
 
 use super::process::{WorldMember, WorldMessage, WorldShared};
 
-/// Why a request is refused in a world with clients.
-const NOT_OF_CLIENTS: &str =
+/// Why a request is refused in a simulation with clients.
+const ONLY_CLIENTS_PROPOSE: &str =
     "in a world with clients, only the clients propose and read; request a Transfer, a Change or a Campaign";
 const NOT_OF_RAFT: &str = "a raft.Node takes only the requests of coterie.raft.requests";
 
@@ -28,7 +28,7 @@ pub(crate) type RequestResult = Result<WorldMessage<raft::RaftAnswer>, WorldMess
 
 /// Members that Python can control.
 pub(crate) trait PythonMembers: Fingerprint {
-    /// The number of steps between two checks for Ctrl-C, which take some 20 ms.
+    /// The number of steps between two checks for Ctrl-C. A slice takes about 20 ms.
     const SLICE: u32 = 20_000;
 
     /// Returns the Raft machine of a member in Rust.
@@ -40,9 +40,9 @@ pub(crate) trait PythonMembers: Fingerprint {
     }
 
     /// Converts a request from Python, or returns why the member does not accept it.
-    fn asked(said: WorldMessage<RaftRequest>) -> Result<Self::Request, &'static str>;
+    fn asked(message: WorldMessage<RaftRequest>) -> Result<Self::Request, &'static str>;
 
-    /// Converts an answer to one of Raft.
+    /// Converts the member's answer to a Raft answer or error.
     fn answered(answer: &Result<Self::Answer, Self::Error>) -> RequestResult;
 }
 
@@ -51,8 +51,8 @@ impl PythonMembers for Raft {
         Some(self)
     }
 
-    fn asked(said: WorldMessage<RaftRequest>) -> Result<RaftRequest, &'static str> {
-        said.into_native().ok_or(NOT_OF_RAFT)
+    fn asked(message: WorldMessage<RaftRequest>) -> Result<RaftRequest, &'static str> {
+        message.into_native().ok_or(NOT_OF_RAFT)
     }
 
     fn answered(answer: &Result<raft::RaftAnswer, raft::RaftError>) -> RequestResult {
@@ -66,12 +66,12 @@ impl PythonMembers for Replica {
     }
 
     /// Accepts only the requests of an operator.
-    fn asked(said: WorldMessage<RaftRequest>) -> Result<replica::ReplicaRequest, &'static str> {
-        match Raft::asked(said)? {
+    fn asked(message: WorldMessage<RaftRequest>) -> Result<replica::ReplicaRequest, &'static str> {
+        match Raft::asked(message)? {
             request @ (RaftRequest::Transfer { .. } | RaftRequest::Change { .. } | RaftRequest::Campaign) => {
                 Ok(replica::ReplicaRequest::Raft(request))
             }
-            _ => Err(NOT_OF_CLIENTS),
+            _ => Err(ONLY_CLIENTS_PROPOSE),
         }
     }
 
@@ -117,8 +117,8 @@ impl PythonMembers for WorldMember {
         }
     }
 
-    fn asked(said: WorldMessage<RaftRequest>) -> Result<WorldMessage<RaftRequest>, &'static str> {
-        Ok(said)
+    fn asked(message: WorldMessage<RaftRequest>) -> Result<WorldMessage<RaftRequest>, &'static str> {
+        Ok(message)
     }
 
     fn answered(answer: &RequestResult) -> RequestResult {
@@ -149,10 +149,10 @@ impl ExpectsProgress for replicated::ReplicatedJudge {
     }
 }
 
-/// A world with any kind of members.
+/// A simulation with any kind of members.
 pub(crate) trait Simulation: Send {
-    /// Runs a slice of steps, but not beyond `end`. Returns whether there may be more; if not, the time is `end`,
-    /// unless the world has failed.
+    /// Runs a slice of steps, but not beyond `end`. Returns whether there may be more; if not, the time is
+    /// `end`, unless the simulation has failed.
     fn slice(&mut self, end: Instant, shared: &WorldShared) -> bool;
     fn failure(&self) -> Option<WorldFailure>;
     fn trace(&self) -> &Trace;
@@ -173,7 +173,11 @@ pub(crate) trait Simulation: Send {
     fn act(&mut self, verb: &str, node: NodeId);
     fn cut(&mut self, kind: FaultKind);
     fn heal(&mut self);
-    fn request(&mut self, node: NodeId, said: WorldMessage<RaftRequest>) -> Result<RequestId, &'static str>;
+    fn request(
+        &mut self,
+        node: NodeId,
+        message: WorldMessage<RaftRequest>,
+    ) -> Result<RequestId, &'static str>;
     fn answer(&self, id: RequestId) -> Option<RequestResult>;
 }
 
@@ -188,7 +192,7 @@ where
 {
     fn slice(&mut self, end: Instant, shared: &WorldShared) -> bool {
         let length = end - Instant::ZERO;
-        // The world does not know of exceptions in Python, so each step looks for one.
+        // The simulator does not know about Python exceptions, so each step checks for one.
         let more = (0..P::SLICE).all(|_| !shared.has_failed() && self.step_within(length));
         if !more && !shared.has_failed() {
             // Nothing is left to do before `end`, but the clock still has to get there. `failure` returns the
@@ -272,8 +276,12 @@ where
         Self::heal(self);
     }
 
-    fn request(&mut self, node: NodeId, said: WorldMessage<RaftRequest>) -> Result<RequestId, &'static str> {
-        P::asked(said).map(|request| Self::request(self, node, request))
+    fn request(
+        &mut self,
+        node: NodeId,
+        message: WorldMessage<RaftRequest>,
+    ) -> Result<RequestId, &'static str> {
+        P::asked(message).map(|request| Self::request(self, node, request))
     }
 
     fn answer(&self, id: RequestId) -> Option<RequestResult> {

@@ -1,4 +1,4 @@
-//! What the watcher of Raft's invariants sees of members in a world with processes in Python.
+//! Lets the watcher of Raft's invariants observe the members of a simulation that has Python processes.
 
 use coterie_core::raft::{Raft, RaftEvent, RaftRecord};
 use coterie_core::verification::sim::standard::SpeaksRaft;

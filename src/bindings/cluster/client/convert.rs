@@ -23,7 +23,7 @@ use super::ClientHold;
 use super::handles::WatchedEvents;
 use crate::errors::{self, ConfigError};
 
-/// Reads a key or a name. A str stands for its UTF-8.
+/// Reads a key or a name. A str is encoded as UTF-8.
 pub(super) fn text(key: &Bound<'_, PyAny>) -> PyResult<Bytes> {
     if let Ok(text) = key.cast::<PyString>() {
         return Ok(Bytes::copy_from_slice(text.to_cow()?.as_bytes()));
@@ -34,7 +34,7 @@ pub(super) fn text(key: &Bound<'_, PyAny>) -> PyResult<Bytes> {
     Err(PyTypeError::new_err(format!("a key must be str or bytes, not {}", key.get_type().name()?)))
 }
 
-/// Reads a value: bytes of any kind, or a str for its UTF-8.
+/// Reads a value: a bytes-like object, or a str, which is encoded as UTF-8.
 pub(super) fn bytes(value: &Bound<'_, PyAny>) -> PyResult<Bytes> {
     if let Ok(bytes) = value.cast::<PyBytes>() {
         return Ok(Bytes::copy_from_slice(bytes.as_bytes()));

@@ -119,7 +119,7 @@ pub(crate) struct ClientWatch {
     pub(super) watcher: ProcessBound<Arc<Watcher>>,
 }
 
-/// Events on their way to a caller. They return to their watch if they are dropped before they reach one.
+/// Events on their way to a caller. If they are dropped before delivery, they are returned to their watch.
 pub(super) struct WatchedEvents {
     watcher: Arc<Watcher>,
     /// `None` at the end of the watch, and once the caller has the events.

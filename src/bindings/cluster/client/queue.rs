@@ -21,8 +21,8 @@ use crate::guard;
 /// The result of a call, which the event loop's thread converts to a Python object or an exception.
 type QueuedResult = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 
-/// The results for one event loop, which reads from a descriptor when there are some, and takes all of them
-/// at once.
+/// The queue of results for one event loop. A descriptor becomes readable when results arrive, and the loop
+/// then takes all of them at once.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(crate) struct ClientQueue {
     shared: ProcessBound<Arc<SharedFutures>>,
@@ -122,7 +122,7 @@ impl ClientQueue {
         Ok(Self { shared: ProcessBound::new(shared), futures: Mutex::default() })
     }
 
-    /// Return the descriptor that can be read from when there are results.
+    /// Return the descriptor that becomes readable when there are results.
     fn fileno(&self) -> PyResult<RawFd> {
         Ok(self.shared.get()?.reads.as_raw_fd())
     }
@@ -130,11 +130,13 @@ impl ClientQueue {
     /// Resolve the futures whose results have arrived.
     fn resolve(&self, py: Python<'_>) -> PyResult<()> {
         for (slot, result) in self.shared.get()?.take() {
-            // The future leaves the lock before it is used or dropped, because both may run Python code.
+            // The future is taken out from under the lock first, because using or dropping it may run Python
+            // code.
             let future = guard::attached(py, &self.futures, |futures| futures.take(slot))?;
             let (Some(future), Some(result)) = (future, result) else { continue };
             let future = future.bind(py);
-            // The result for a cancelled future is dropped, which releases a lock and returns events to their watch.
+            // The result for a cancelled future is dropped, which releases a lock and returns events to their
+            // watch.
             if future.call_method0(intern!(py, "done"))?.is_truthy()? {
                 continue;
             }

@@ -6,8 +6,8 @@ use coterie_core::balance::{BackendIndex, cell};
 use coterie_core::base::random::GOLDEN;
 use pyo3::prelude::*;
 
-/// The slot of each backend, found by object identity. `done` usually gets the same object that `pick` returned, so the
-/// lookup needs no call of `__hash__` or `__eq__`.
+/// The slot of each backend, found by object identity. `done` usually gets the same object that `pick`
+/// returned, so the lookup needs no call of `__hash__` or `__eq__`.
 #[derive(Clone, Default)]
 pub(super) struct Identities {
     /// The address of each slot's object; 0 for a free slot.
@@ -43,7 +43,8 @@ impl Identities {
     }
 }
 
-/// A hasher for object addresses. They are multiples of 16 and close together, so a single multiplication spreads them.
+/// A hasher for object addresses. They are multiples of 16 and close together, so a single multiplication
+/// spreads them.
 #[derive(Default)]
 struct AddressHasher(u64);
 
@@ -57,8 +58,8 @@ impl Hasher for AddressHasher {
         }
     }
     fn write_usize(&mut self, address: usize) {
-        // The low bits of the product are as empty as those of the address, but the table uses them. The
-        // rotation brings better ones there.
+        // The product's low bits are zero, like those of the address, but the hash table uses them. The
+        // rotation moves well-mixed bits there.
         self.0 = (self.0 ^ address as u64).wrapping_mul(GOLDEN).rotate_right(20);
     }
 }

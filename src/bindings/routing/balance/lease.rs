@@ -51,8 +51,8 @@ impl PyLease {
         self.backend.clone_ref(py)
     }
 
-    /// End the lease. `ok` says whether the request succeeded; None if that is unknown. Return False if it had ended
-    /// before.
+    /// End the lease. `ok` says whether the request succeeded; None if that is unknown. Return False if it
+    /// had ended before.
     #[pyo3(name = "_finish")]
     fn finish(&self, py: Python<'_>, ok: Option<bool>) -> PyResult<bool> {
         let balancer = self.balancer.get();

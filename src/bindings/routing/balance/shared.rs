@@ -54,8 +54,8 @@ impl BalancerTable {
 }
 
 impl SharedBalancer {
-    /// Takes the lock for changes of the table, which is held until the result is dropped. To avoid deadlocks, it must
-    /// be taken before `inner`, never after.
+    /// Takes the lock for changes of the table, which is held until the result is dropped. To avoid
+    /// deadlocks, it must be taken before `inner`, never after.
     pub(super) fn changing<'py>(&self, py: Python<'py>) -> PyResult<Changing<'py>> {
         let lock = self.changes(py)?.into_bound(py);
         lock.call_method0("acquire")?;
@@ -71,7 +71,8 @@ impl SharedBalancer {
         Ok(self.changes.load().1.clone_ref(py))
     }
 
-    /// Draws a new seed in a forked child, unless the user has chosen one. Otherwise all children would pick alike.
+    /// Draws a new seed in a forked child, unless the user chose one. Otherwise all children would make the
+    /// same picks.
     #[inline]
     pub(in super::super) fn reseed_after_fork(&self, py: Python<'_>) -> PyResult<()> {
         if let Some(seeded_in) = &self.seeded_in
@@ -84,29 +85,29 @@ impl SharedBalancer {
         Ok(())
     }
 
-    /// Runs `body` under the lock, and then [reports](Self::report) what it has caused, if anything.
+    /// Runs `body` under the lock, and then [reports](Self::report) any resulting events and removals.
     #[inline]
     pub(super) fn reporting<R>(
         &self,
         py: Python<'_>,
         body: impl FnOnce(&mut BalancerTable) -> R,
     ) -> PyResult<R> {
-        let (result, news) =
+        let (result, must_report) =
             guard::attached(py, &self.inner, |inner| (body(inner), inner.balancer.has_news()))?;
-        if news {
+        if must_report {
             self.report(py)?;
         }
         Ok(result)
     }
 
-    /// Logs the layers' decisions, and releases the objects of removed backends. Both may run Python code, so the lock
-    /// must not be held.
+    /// Logs the layers' decisions, and releases the objects of removed backends. Both may run Python code, so
+    /// the lock must not be held.
     pub(in super::super) fn report(&self, py: Python<'_>) -> PyResult<()> {
         let events = guard::attached(py, &self.inner, |inner| {
             let events = inner.balancer.take_events();
             events.into_iter().map(|event| inner.name(py, event)).collect::<Vec<_>>()
         })?;
-        // The events have their backends by now, so these can be named even if they are purged here.
+        // The events already hold their backends, so the log can name a backend that is purged here.
         self.purge(py)?;
         for (event, backend) in events {
             let name =
@@ -116,7 +117,8 @@ impl SharedBalancer {
         Ok(())
     }
 
-    /// Chooses a backend for a proxy, and returns its slot and its address, or why there is none. Needs no interpreter.
+    /// Chooses a backend for a proxy, and returns its slot and its address, or why there is none. Needs no
+    /// interpreter.
     pub(in super::super) fn pick_address(
         &self,
         view: &LayerView,
@@ -176,13 +178,13 @@ impl SharedBalancer {
         self.keyed.is_some()
     }
 
-    /// Returns whether the balancer reads a clock of the user's, which only the interpreter can.
+    /// Returns whether the balancer uses a user-supplied clock, which needs the interpreter.
     pub(in super::super) fn has_clock(&self) -> bool {
         self.clock.get().is_some()
     }
 
-    /// Runs a short `body` under the lock, in a thread that is not Python's. No fork happens meanwhile, so no child finds
-    /// the lock taken.
+    /// Runs a short `body` under the lock, in a thread that is not Python's. No fork happens meanwhile, so no
+    /// child finds the lock taken.
     fn without_interpreter<R>(&self, body: impl FnOnce(&mut BalancerTable) -> R) -> R {
         let _inside = gate::enter();
         body(&mut self.inner.lock().unwrap_or_else(PoisonError::into_inner))
@@ -190,7 +192,7 @@ impl SharedBalancer {
 
     /// Releases the objects of removed backends. Only after this may their slots be reused.
     pub(super) fn purge(&self, py: Python<'_>) -> PyResult<()> {
-        // Mostly there is nothing to release, and then the slower Python lock is not taken.
+        // Usually there is nothing to release, so the slower Python lock is skipped.
         if !guard::attached(py, &self.inner, |inner| inner.balancer.has_gone())? {
             return Ok(());
         }
@@ -218,7 +220,8 @@ impl SharedBalancer {
         self.purge(py)
     }
 
-    /// Reads the request's key; `None` if the policy does not use keys. The result borrows from `key` or from `kept`.
+    /// Reads the request's key; `None` if the policy does not use keys. The result borrows from `key` or from
+    /// `kept`.
     #[inline(always)]
     #[expect(clippy::inline_always, reason = "as a call, it returns its result through memory in each pick")]
     pub(super) fn key<'a, 'py: 'a>(
@@ -287,7 +290,7 @@ impl SharedBalancer {
         Ok(())
     }
 
-    /// Returns the slots of `backends`, without objects that are no backends of this balancer.
+    /// Returns the slots of `backends`, skipping objects that are not backends of this balancer.
     pub(super) fn slots_of(&self, backends: Option<&Bound<'_, PyAny>>) -> PyResult<Vec<BackendIndex>> {
         let Some(backends) = backends else { return Ok(Vec::new()) };
         if backends.is_instance_of::<PyString>() || backends.is_instance_of::<PyBytes>() {

@@ -1,5 +1,4 @@
-//! A history as a table of numbers. Each value, key and process is interned once, whichever model judges the
-//! history.
+//! A history as a table of numbers. Each value, key and process is interned once, independently of the model.
 
 use coterie_core::verification::check::linearizability::{NEVER, NOTHING, SequenceKind, ValueNumber};
 use pyo3::gc::PyVisit;
@@ -80,8 +79,8 @@ impl InternedValues {
 /// contains itself would overflow the stack.
 const DEPTH_MAX: usize = 1_000;
 
-/// Converts lists, sets and dicts of at most `depth` levels to hashable objects. A list becomes the tuple with the
-/// same items.
+/// Converts lists, sets and dicts of at most `depth` levels to hashable objects. A list becomes the tuple
+/// with the same items.
 fn freeze<'py>(value: &Bound<'py, PyAny>, depth: usize) -> PyResult<Bound<'py, PyAny>> {
     let py = value.py();
     // The most frequent values skip the tests for containers below.
@@ -117,7 +116,7 @@ pub(super) struct HistoryTable {
     values: InternedValues,
     processes: InternedValues,
     keys: InternedValues,
-    /// The record whose call is at each position, or `u32::MAX` where there is an end.
+    /// The record whose call is at each position, or `u32::MAX` if an operation ends at that position.
     at: Vec<u32>,
     /// The kind and the items of each value, by its number. Appends and sets need them.
     contents: Vec<(SequenceKind, Box<[ValueNumber]>)>,
@@ -197,7 +196,7 @@ impl HistoryTable {
             table.records.push(record);
         }
         table.assign_positions(start, end)?;
-        // After all records, so that every value has its content.
+        // This runs after all records are read, so that it covers every value.
         table.look_inside(py)?;
         Ok(table)
     }
@@ -216,7 +215,7 @@ impl HistoryTable {
         self.at[position as usize]
     }
 
-    /// Returns the number of each record's object, for objects that are not the keys.
+    /// Returns the object number of each record, for a history that is not partitioned by its keys.
     pub(super) fn objects(py: Python<'_>, keys: &Bound<'_, PyAny>) -> PyResult<Vec<u32>> {
         let mut numbers = InternedValues::new(py)?;
         let named = |(index, key): (usize, PyResult<Bound<'_, PyAny>>)| {
@@ -288,7 +287,8 @@ impl HistoryTable {
                 ((SequenceKind::Opaque, self.items(py, set)?), true)
             } else if let Ok(items) = value.cast_exact::<PyTuple>() {
                 ((SequenceKind::List, self.items(py, items)?), false)
-            // Texts are taken apart only if something is appended, because that copies each of them.
+            // Texts are split into characters only if the history has appends, because splitting copies each
+            // text.
             } else if appends {
                 (symbols(&value)?, false)
             } else {
@@ -316,7 +316,7 @@ impl HistoryTable {
     ) -> PyResult<(SequenceKind, Box<[ValueNumber]>)> {
         let frozen = freeze(value, DEPTH_MAX)?;
         let Ok(items) = frozen.cast_exact::<PyTuple>() else { return symbols(value) };
-        // No read has seen an item without a number, so such items need not be told apart.
+        // No read has seen an item that was never interned, so such items need not be distinguished.
         let numbers = items.iter().map(|item| Ok(self.number(&item)?.unwrap_or(ValueNumber::MAX)));
         Ok((SequenceKind::List, numbers.collect::<PyResult<_>>()?))
     }

@@ -13,8 +13,8 @@ use super::history::{HistoryRecord, HistoryTable, RecordOutcome};
 use super::python_model::PythonModel;
 use super::{Raises, malformed};
 
-/// Builds the model of this kind, with its settings from Python, and the operations of these rows. Evaluates `$body` with
-/// them, whatever their types are.
+/// Builds the model of this kind, with its settings from Python, and the operations of these rows. Evaluates
+/// `$body` with them, whatever their types are.
 macro_rules! with_model {
     ($rows:ident, $kind:ident, $settings:ident, |$model:ident, $operations:ident| $body:expr) => {{
         let (py, first) = ($settings.py(), || $settings.get_item(0));
@@ -73,7 +73,7 @@ const KEY_VALUE: &[(&str, RegisterVerb)] = &[
     ("set", RegisterVerb::Write),
 ];
 
-/// The rows of a history that are judged.
+/// The rows of a history to check.
 pub(super) struct Rows<'a> {
     pub(super) table: &'a HistoryTable,
     /// The object of each record, if the objects are not the keys.
@@ -102,12 +102,12 @@ impl Rows<'_> {
         self.table.calls().map(|index| row(index, object(index))).collect()
     }
 
-    /// Returns the meaning of each name of an operation.
+    /// Maps each operation name in the history to the model's verb.
     fn verbs<V: Copy>(&self, model: &str, known: &[(&str, V)]) -> PyResult<Vec<V>> {
         let verb = |(number, name): (usize, &String)| {
             known.iter().find(|(word, _)| word == name).map(|(_, verb)| *verb).ok_or_else(|| {
-                // Names are checked once each and not for each record, so the record for the message has to
-                // be looked up.
+                // Each name is checked once, not once per record, so the error message has to look up a
+                // record that uses it.
                 let record = self.table.records.iter().position(|record| record.operation as usize == number);
                 let words: Vec<&str> = known.iter().map(|(word, _)| *word).collect();
                 malformed(
@@ -257,8 +257,8 @@ impl Rows<'_> {
     pub(super) fn lock(&self, py: Python<'_>, expires: bool) -> PyResult<(Lock, Vec<Operation<LockAction>>)> {
         let meaning = self.verbs("lock", &[("acquire", true), ("release", false)])?;
         let mut tokens = BTreeMap::new();
-        // One more than the acquires of unknown outcome: a gap of this size between two tokens has room for
-        // all of them.
+        // One more than the number of acquires with an unknown outcome: a gap of this size between two tokens
+        // has room for all of them.
         let mut unknown = 1;
         for (index, record) in self.table.records.iter().enumerate() {
             if !meaning[record.operation as usize] {
@@ -388,7 +388,7 @@ impl Rows<'_> {
         settings: &Bound<'_, PyTuple>,
     ) -> PyResult<(PythonModel, Vec<Operation<u32>>)> {
         let py = settings.py();
-        let (model, reads, refused, unheard): (
+        let (model, reads, refused, unknown_result): (
             Bound<'_, PyAny>,
             Vec<String>,
             Bound<'_, PyAny>,
@@ -400,11 +400,11 @@ impl Rows<'_> {
             let is_read = reads.contains(name);
             let value = self.table.value(py, record.value);
             let answered = record.outcome == RecordOutcome::Ok;
-            let result = if answered { self.table.value(py, record.result) } else { &unheard };
+            let result = if answered { self.table.value(py, record.result) } else { &unknown_result };
             // Equal records become one action. So `step` runs once for all of them, and the search sees that
             // they are interchangeable.
             let input = (record.operation, record.value, answered.then_some(record.result));
-            model.action(input, name, value, result, &unheard, is_read)
+            model.action(input, name, value, result, &unknown_result, is_read)
         })?;
         Ok((model, operations))
     }

@@ -19,7 +19,7 @@ struct ModelAction {
     result: Py<PyAny>,
     is_read: bool,
     /// The number of the same action with an unknown result.
-    unheard: u32,
+    without_result: u32,
 }
 
 pub(super) struct PythonModel {
@@ -29,9 +29,9 @@ pub(super) struct PythonModel {
     states: Vec<Py<PyAny>>,
     actions: Vec<ModelAction>,
     by_content: BTreeMap<ModelInput, u32>,
-    /// The results of `step` so far: by state and action, the next state, or `None` if the model refuses the
+    /// Cached results of `step`: by state and action, the next state, or `None` if the model refuses the
     /// action.
-    said: BTreeMap<(StateNumber, u32), Option<StateNumber>>,
+    step_cache: BTreeMap<(StateNumber, u32), Option<StateNumber>>,
     raised: Option<PyErr>,
     bytes: usize,
 }
@@ -49,7 +49,7 @@ impl PythonModel {
             states: Vec::new(),
             actions: Vec::new(),
             by_content: BTreeMap::new(),
-            said: BTreeMap::new(),
+            step_cache: BTreeMap::new(),
             raised: None,
             bytes: 0,
         };
@@ -59,24 +59,29 @@ impl PythonModel {
         Ok(made)
     }
 
-    /// Returns the number of an action. The same action with an unknown result gets a number, too: the search for
-    /// a conflict forgets results.
+    /// Returns the number of an action. The same action with an unknown result gets a number, too: the search
+    /// for a conflict forgets results.
     pub(super) fn action(
         &mut self,
         input: ModelInput,
         operation: &str,
         value: &Bound<'_, PyAny>,
         result: &Bound<'_, PyAny>,
-        unheard: &Bound<'_, PyAny>,
+        unknown_result: &Bound<'_, PyAny>,
         is_read: bool,
     ) -> PyResult<u32> {
         if let Some(&known) = self.by_content.get(&input) {
             return Ok(known);
         }
         let forgotten = match input {
-            (name, number, Some(_)) => {
-                Some(self.action((name, number, None), operation, value, unheard, unheard, is_read)?)
-            }
+            (name, number, Some(_)) => Some(self.action(
+                (name, number, None),
+                operation,
+                value,
+                unknown_result,
+                unknown_result,
+                is_read,
+            )?),
             _ => None,
         };
         let number = self.actions.len() as u32;
@@ -86,7 +91,7 @@ impl PythonModel {
             value: value.clone().unbind(),
             result: result.clone().unbind(),
             is_read,
-            unheard: forgotten.unwrap_or(number),
+            without_result: forgotten.unwrap_or(number),
         });
         Ok(number)
     }
@@ -125,20 +130,20 @@ impl Model for PythonModel {
     type Action = u32;
 
     fn step(&mut self, state: StateNumber, action: u32) -> Option<StateNumber> {
-        if let Some(&said) = self.said.get(&(state, action)) {
-            return said;
+        if let Some(&next) = self.step_cache.get(&(state, action)) {
+            return next;
         }
         // After an exception the model is not called again. The search stops when it sees `has_failed`.
         if self.raised.is_some() {
             return None;
         }
-        // The search runs detached, so only a step that is new takes the interpreter.
+        // The search runs detached, so only a step that is not cached takes the interpreter.
         match Python::attach(|py| self.ask(py, state, action)) {
-            Ok(said) => {
-                self.said.insert((state, action), said);
-                // An estimate for the entry in `said`.
+            Ok(next) => {
+                self.step_cache.insert((state, action), next);
+                // The estimated size of the entry in `step_cache`.
                 self.bytes += 48;
-                said
+                next
             }
             Err(error) => {
                 self.raised = Some(error);
@@ -153,7 +158,7 @@ impl Model for PythonModel {
 
     fn forget(&self, action: u32) -> Option<u32> {
         let action = &self.actions[action as usize];
-        (!action.is_read).then_some(action.unheard)
+        (!action.is_read).then_some(action.without_result)
     }
 
     fn has_failed(&self) -> bool {
