@@ -30,7 +30,7 @@ fn encode_number(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_le_bytes())
 }
 
-/// Returns `None` if no number was ever encode_number.
+/// Decodes a number. Returns `None` if none was ever written.
 fn read(value: &Bytes) -> Option<u64> {
     Some(u64::from_le_bytes(value.as_ref().try_into().ok()?))
 }

@@ -352,8 +352,8 @@ impl ClientCore {
 impl ClientCore {
     /// Return a client of the cluster whose members listen at these addresses.
     ///
-    /// Unless it ``waits`` for members, requests fail as soon as no member could be reached. If it ``stays``,
-    /// it does not move to the leader.
+    /// Unless ``waits`` is true, requests fail as soon as no member can be reached. If ``stays`` is true, the
+    /// client does not reconnect to the leader.
     #[staticmethod]
     #[expect(clippy::too_many_arguments, reason = "a connection has as many settings")]
     fn network(

@@ -67,21 +67,16 @@ impl PythonModel {
         operation: &str,
         value: &Bound<'_, PyAny>,
         result: &Bound<'_, PyAny>,
-        unknown_result: &Bound<'_, PyAny>,
+        unknown: &Bound<'_, PyAny>,
         is_read: bool,
     ) -> PyResult<u32> {
         if let Some(&known) = self.by_content.get(&input) {
             return Ok(known);
         }
         let forgotten = match input {
-            (name, number, Some(_)) => Some(self.action(
-                (name, number, None),
-                operation,
-                value,
-                unknown_result,
-                unknown_result,
-                is_read,
-            )?),
+            (name, number, Some(_)) => {
+                Some(self.action((name, number, None), operation, value, unknown, unknown, is_read)?)
+            }
             _ => None,
         };
         let number = self.actions.len() as u32;
