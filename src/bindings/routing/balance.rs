@@ -153,7 +153,7 @@ impl PyBalancer {
     ///     The key of the request, such as a user's name. Only :class:`Hashed` uses it.
     /// exclude : iterable, optional
     ///     Backends that must not get the request, such as those that have failed it before. Objects that are
-    ///     no backends of this balancer are ignored.
+    ///     not backends of this balancer are ignored.
     ///
     /// Returns
     /// -------
