@@ -1,5 +1,5 @@
-//! A table of the file descriptors that members, clients and proxies own, so that a forked child process can close
-//! them.
+//! A table of the file descriptors that members, clients and proxies own, so that a forked child process can
+//! close them.
 //!
 //! A child process inherits every descriptor. While it holds a listener or a connection, other processes
 //! cannot see that the parent's member has ended; while it holds `LOCK`, the member cannot be started again.
@@ -13,11 +13,11 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 /// One bit for each descriptor, up to 65,536: whether a member or a client owns it.
 static OURS: [AtomicU64; 1024] = [const { AtomicU64::new(0) }; 1024];
 
-/// The number of forks between this process and the first process that had an owned descriptor or called [`forks`].
+/// The number of forks that separate this process from the ancestor that registered the fork handler.
 static FORKS: AtomicU64 = AtomicU64::new(0);
 
-/// Returns a number that differs in every child that is forked from now on. Unlike the process id, it needs no system
-/// call.
+/// Returns a number that differs in every child that is forked from now on. Unlike the process id, it needs
+/// no system call.
 pub fn forks() -> u64 {
     guard_forks();
     FORKS.load(SeqCst)
@@ -92,8 +92,7 @@ fn bit_of(descriptor: RawFd) -> Option<(&'static AtomicU64, u64)> {
     Some((OURS.get(descriptor / 64)?, 1 << (descriptor % 64)))
 }
 
-/// Registers the handler for forks, once. It runs in every forked child,
-/// whatever code calls fork.
+/// Registers the fork handler, once. It runs in every forked child, whatever code calls fork.
 fn guard_forks() {
     static GUARDED: Once = Once::new();
     GUARDED.call_once(|| {

@@ -1,4 +1,5 @@
-//! What members and clients need of the operating system: clocks, mutexes, and calls that have no safe wrapper.
+//! Operating system support for members and clients: clocks, mutexes, and system calls that have no safe
+//! wrapper.
 
 use std::os::fd::{BorrowedFd, RawFd};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,8 +8,8 @@ use std::time::Duration;
 use coterie_core::base::time::Instant;
 use rustix::time::{ClockId, clock_gettime};
 
-/// Returns the current time on a clock that also runs while the machine is suspended: a lease must not outlive a
-/// suspension.
+/// Returns the current time on a clock that also runs while the machine is suspended: a lease must not
+/// outlive a suspension.
 pub fn now() -> Instant {
     #[cfg(target_os = "linux")]
     return read(ClockId::Boottime);
@@ -16,7 +17,7 @@ pub fn now() -> Instant {
     read(ClockId::Monotonic)
 }
 
-/// Returns the time of day, which only records for people have: it may jump.
+/// Returns the wall-clock time. It may jump, so use it only for timestamps that people read.
 pub fn since_1970() -> Duration {
     read(ClockId::Realtime).since(Instant::ZERO)
 }
@@ -28,10 +29,10 @@ fn read(clock: ClockId) -> Instant {
 
 #[cfg(target_os = "linux")]
 fn tcp_info(socket: RawFd) -> Option<libc::tcp_info> {
-    // SAFETY: plain numbers, for which zeros are values.
+    // SAFETY: the struct contains only integers, for which zero is valid.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
     let mut size = size_of::<libc::tcp_info>() as libc::socklen_t;
-    // SAFETY: the kernel writes at most `size` bytes to where there is room for them, whatever the descriptor is.
+    // SAFETY: the kernel writes at most `size` bytes into `info`, even if the descriptor is invalid.
     let done = unsafe {
         libc::getsockopt(socket, libc::IPPROTO_TCP, libc::TCP_INFO, (&raw mut info).cast(), &raw mut size)
     };
@@ -42,7 +43,7 @@ fn tcp_info(socket: RawFd) -> Option<libc::tcp_info> {
 /// the connection ended, unless it was aborted, for which the kernel keeps no time.
 #[cfg(target_os = "linux")]
 pub fn gone_for(socket: RawFd) -> Option<Duration> {
-    // `enum` in the kernel's include/net/tcp_states.h.
+    // The value is from the kernel's include/net/tcp_states.h.
     const ESTABLISHED: u8 = 1;
     let info = tcp_info(socket).filter(|info| info.tcpi_state != ESTABLISHED)?;
     Some(Duration::from_millis(info.tcpi_last_ack_recv.into()))
@@ -65,7 +66,7 @@ pub const fn has_received_fin(_socket: RawFd) -> bool {
 #[cfg(not(target_os = "linux"))]
 pub fn gone_for(socket: RawFd) -> Option<Duration> {
     let mut asked = libc::pollfd { fd: socket, events: 0, revents: 0 };
-    // SAFETY: one descriptor is asked about, without waiting.
+    // SAFETY: the pointer refers to one valid `pollfd`, and the count is 1.
     let count = unsafe { libc::poll(&raw mut asked, 1, 0) };
     (count > 0 && asked.revents & (libc::POLLHUP | libc::POLLERR) != 0).then_some(Duration::ZERO)
 }
@@ -84,11 +85,11 @@ pub fn locked<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
     lock.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns free memory to the system. By itself glibc does so only at the end of its heap, where something nearly always
-/// is in use.
+/// Returns free memory to the system. By itself glibc does so only at the end of its heap, which is nearly
+/// always in use.
 pub fn trim_memory() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    // SAFETY: it only changes how free memory is kept.
+    // SAFETY: the call affects only memory that is already free.
     unsafe {
         libc::malloc_trim(0);
     }

@@ -1,8 +1,8 @@
 //! The file to which a member appends the lines of the audit trail.
 //!
-//! A member that starts applies entries again whose lines the file has already, and one that loads a snapshot never sees
-//! some lines. The numbers of the lines tell both. The file is synced before a snapshot is, so whatever a crash takes from
-//! its end is written again from the write-ahead log.
+//! A restarted member replays entries whose lines are already in the file, and a member that loads a snapshot
+//! skips some lines. Line numbers reveal both cases. The file is synced before a snapshot is, so any lines
+//! lost in a crash are written again from the write-ahead log.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom, Write as _};
@@ -20,14 +20,14 @@ pub(super) struct AuditFile {
     file: OwnedSocket<File>,
     /// The end of the trail after the last line of the file.
     head: AuditHead,
-    /// The member's directory, and the file in it that has the number of the last line that was written. A new audit file goes
-    /// on from there, because the lines before are in one that was moved away.
+    /// The member's directory, and the file in it that stores the number of the last line written. A new
+    /// audit file continues from there, because the earlier lines are in a rotated file.
     directory: PathBuf,
     written: File,
     begins_after: u64,
 }
 
-/// A line of the file, without its line break, and the offset behind it.
+/// A line of the file, without its line break, and the offset of the next line.
 type LineWithEnd = (Vec<u8>, u64);
 
 impl AuditFile {
@@ -56,7 +56,7 @@ impl AuditFile {
         opened.reader(end)?.read_until(b'\n', &mut rest)?;
         // After a loss of power, the end of a file may be zeros.
         let is_torn = rest.iter().zip(br#"{"line":"#).all(|(byte, wanted)| byte == wanted || *byte == 0);
-        // Only what looks like the beginning of a line of the trail is cut off, so a wrong path destroys
+        // Only bytes that look like the start of an audit line are truncated, so a wrong path destroys
         // nothing.
         let head = if end == 0 { Some(opened.head) } else { AuditHead::after(&line) };
         let foreign = || io::Error::other("it does not end with a line of an audit trail: move it away");
@@ -114,12 +114,12 @@ impl AuditFile {
         self.file.write_all(text)?;
         let last = text.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
         self.head = last.and_then(AuditHead::after).unwrap_or(self.head);
-        // Without this number, a new file repeats some lines, which is no reason to stop.
+        // If this write fails, a new audit file only repeats some lines, so the error is ignored.
         let _ = self.written.write_all_at(&self.head.line.to_le_bytes(), 0);
         Ok(())
     }
 
-    /// Returns false if the file has another line with the number of `head`.
+    /// Returns false if the file has a different line at the line number of `head`.
     fn agrees_with(&self, head: AuditHead) -> io::Result<bool> {
         if head.line == self.head.line {
             return Ok(head == self.head);
@@ -130,7 +130,8 @@ impl AuditFile {
         Ok(written.is_none_or(|written| written.line != head.line || written == head))
     }
 
-    /// Returns the last complete line for which `is_early` holds, by bisection: it must hold for all lines before.
+    /// Returns the last complete line for which `is_early` holds, by bisection: it must hold for all lines
+    /// before.
     fn last_line(&self, is_early: impl Fn(&[u8]) -> bool) -> io::Result<Option<LineWithEnd>> {
         let (mut last, mut low, mut high) = (None, 0, self.file.metadata()?.len());
         while low < high {

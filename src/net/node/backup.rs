@@ -1,5 +1,5 @@
-//! Backup files: written while the cluster is running, or from the directory of a stopped member, and restored into
-//! the directories of new members.
+//! Backup files: written while the cluster is running, or from the directory of a stopped member, and
+//! restored into the directories of new members.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -61,8 +61,9 @@ impl BackupWriter {
         part.push(".part");
         let part = PathBuf::from(part);
         let file = create_private(&part)?;
-        // The roles have a page of their own, because a range of all keys leaves them out. Only who may read everything
-        // may read them, so no backup lacks the keys that its maker could not see.
+        // The roles have a page of their own, because a range of all keys leaves them out. Reading them
+        // requires the right to read everything, so a restricted user cannot make an incomplete backup by
+        // accident.
         let next = KeyRange::One(Bytes::from_static(ROLES_KEY));
         Ok(Self { path: path.to_owned(), part, file, backup: None, length: 0, next })
     }
@@ -122,25 +123,27 @@ impl Drop for BackupWriter {
 /// The number of keys that are requested at once. The answer may have fewer.
 const PAGE: u64 = 10_000;
 
-/// The data of a stopped member, read from its directory. When a majority of the members is lost for good, this is
-/// what a new cluster can begin with.
+/// The data of a stopped member, read from its directory. When a majority of the members is lost for good, a
+/// new cluster can be restored from this data.
 pub struct StoppedMember {
     /// The member's name.
     pub name: String,
-    /// The last entry of the member's log. Of several directories, the one with the greatest position has most.
+    /// The last entry of the member's log. Of several directories, the one with the greatest position has the
+    /// most recent data.
     pub last: Position,
-    /// Whether the directory has all acknowledged writes, because no other member votes. Other voters may have
-    /// acknowledged writes that this member has never received.
+    /// Whether the directory has all acknowledged writes, because no other member votes. Other voters may
+    /// have acknowledged writes that this member has never received.
     pub is_complete: bool,
-    /// Whether the directory says under which quota its log is applied. That of an earlier release does not, before its
-    /// first snapshot.
+    /// Whether the directory records the quota under which its log is applied. A directory from an earlier
+    /// release does not until its first snapshot.
     pub knows_quota: bool,
     store: Store,
 }
 
 impl StoppedMember {
-    /// Reads the directory of a stopped member. Applies all entries of its log, because those that it does not
-    /// know to be committed may have been acknowledged, too. `quota` is the one with which the member ran, for a directory that does not say.
+    /// Reads the directory of a stopped member. Applies all entries of its log, because those that it does
+    /// not know to be committed may have been acknowledged, too. `quota` is the member's quota, and is given
+    /// only if the directory does not record it.
     pub fn read(data_dir: &Path, quota: Option<u64>) -> Result<Self, StartError> {
         let directory = DataDirectory::find(data_dir)?;
         let unusable = |complaint: &str| MemberFailure::damaged(directory.path(), None, complaint);
@@ -150,8 +153,7 @@ impl StoppedMember {
         let (_, recovery) =
             Wal::open(&mut directory.journal_files(), WalSettings::default()).map_err(journal)?;
         let settings = RaftSettings { cluster: cluster_id(&identity.cluster), ..RaftSettings::default() };
-        // Raft is started only to rebuild its log from the records. Nothing that it wants to send or to write
-        // is carried out.
+        // Raft is started only to rebuild its log from the records. Its messages and writes are discarded.
         let mut raft = Raft::new(identity.id, settings).map_err(|invalid| unusable(invalid.complaint))?;
         let mut out = Outbox::new();
         raft.start(Instant::ZERO, Random::new(0), recovery.decode().map_err(journal)?, &mut out);
@@ -218,17 +220,19 @@ pub struct RestoreTarget {
     pub quota: u64,
 }
 
-/// Returns the fingerprint of the backup that a member was restored from; `None` if it began with an empty directory, or
-/// was restored by an earlier release. The ids of those are odd. An even id has the fingerprint in its upper half, so
-/// members compare their backups by the ids in their handshakes.
+/// Returns the fingerprint of the backup that a member was restored from; `None` if it began with an empty
+/// directory, or was restored by an earlier release. Such members have odd ids. An even id has the
+/// fingerprint in its upper half, so members compare their backups by the ids in their handshakes.
 pub(super) const fn backup_of(id: NodeId) -> Option<u64> {
     if id.0 & 1 == 0 { Some(id.0 >> 32) } else { None }
 }
 
-/// Returns a new id for a restored member: see [`backup_of`]. The rest is random, because each directory has its own
-/// votes and log, and so must never be taken for another one that was restored with the same arguments.
+/// Returns a new id for a restored member: see [`backup_of`]. The rest is random, because each directory has
+/// its own votes and log, and so must never be taken for another one that was restored with the same
+/// arguments.
 fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFailure> {
-    // Members with other quotas would refuse other writes, and with other peers two could form a cluster each.
+    // The fingerprint covers the settings: members with different quotas would refuse different writes, and
+    // members with different peers could form two clusters.
     let settings =
         member.peers.keys().fold(member.quota, |seed, name| xxh3_64_with_seed(name.as_bytes(), seed));
     let fingerprint = xxh3_64_with_seed(backup, settings) >> 32;
@@ -237,9 +241,9 @@ fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFa
     Ok(NodeId(fingerprint << 32 | u64::from(u32::from_le_bytes(random).max(2) & !1)))
 }
 
-/// Creates the data directory of a member from a backup. The members that are restored from one backup with the
-/// same `peers` form a new cluster when all of them run, as those with empty directories do. Returns the revision at
-/// which they begin.
+/// Creates the data directory of a member from a backup. The members that are restored from one backup with
+/// the same `peers` form a new cluster when all of them run, as those with empty directories do. Returns the
+/// revision at which they begin.
 pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     let wrong = |setting, complaint| ConfigError { setting, complaint };
     let unreadable = |what: &dyn std::fmt::Display| wrong("file", format!("{}: {what}", file.display()));
@@ -247,8 +251,8 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     if !peers.is_empty() && !peers.contains_key(name) {
         return Err(wrong("peers", format!("{name:?} is not among them")).into());
     }
-    // A restored member is a new one. An old write-ahead log in its directory would bring back the old id and log.
-    // A fresh ext4 volume has `lost+found`.
+    // A restored member is a new one. An old write-ahead log in its directory would bring back the old id and
+    // log. A fresh ext4 volume has `lost+found`.
     let is_empty = fs::read_dir(data_dir).map_or(true, |mut entries| {
         entries.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found"))
     });
@@ -260,8 +264,8 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     let backup = Bytes::from(fs::read(file).map_err(|error| unreadable(&error))?);
     let store = Store::from_backup(&backup, *quota).map_err(|what| unreadable(&what))?;
     let (id, revision) = (restored_id(&backup, member)?, store.revision());
-    // The ids of the others are not known yet, so the entry after the snapshot names the members. A member that is
-    // added later receives both.
+    // The ids of the others are not known yet, so the entry after the snapshot names the members. A member
+    // that is added later receives both.
     let alone = (1, Arc::new(Membership::new([(id, WEIGHT)], [])));
     let membership = if peers.len() > 1 { (0, Arc::default()) } else { alone.clone() };
     // The ids of sessions are log indexes. The log begins at the revision, far beyond the old indexes, so

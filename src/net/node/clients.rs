@@ -29,7 +29,8 @@ use crate::system::locked;
 /// A connection from a client.
 pub(super) struct ServedConnection {
     pub(super) caller: Caller,
-    /// The client's certificate, if the client is trusted only because another member has the same.
+    /// The client's certificate, if the client is trusted only because another member has the same
+    /// certificate.
     pub(super) peer_certificate: Option<PresentedCertificate>,
     out: OutgoingBytes,
     /// The version that was agreed on with the client.
@@ -45,7 +46,8 @@ pub(super) struct ServedConnection {
     waiting: AtomicUsize,
     /// Signals that replies were sent, so that [`ServedConnection::has_room`] may be true again.
     room: Notify,
-    /// The leases whose holder uses this connection, by the member to which the holder's second connection goes.
+    /// The leases held over this connection, grouped by the member at the end of the holder's second
+    /// connection.
     holds: Mutex<BTreeMap<Option<NodeId>, ConnectionLeases>>,
     /// The client's watches, by the client's ids for them, with the request to the replica that each is
     /// waiting for.
@@ -67,12 +69,12 @@ struct BatchAnswers {
 const ASKS_MAX: usize = 16_384;
 /// The greatest number of bytes of queued replies. Beyond it, the member stops reading from the client.
 const REPLY_BYTES_MAX: usize = 16 << 20;
-/// How often a connection without room looks again. Nothing signals that queued bytes have left, because that
-/// would cost every write something.
+/// How often a connection under back-pressure checks its queue. There is no signal when queued bytes have
+/// been sent, because that would slow down every write.
 const ROOM_EVERY: Duration = Duration::from_millis(10);
 /// The greatest number of bytes of replies in a frame. A reply of [`LARGE`] bytes has a frame of its own.
 const FRAME_BYTES_MAX: usize = 8 << 20;
-/// The size from which on a reply is sent after the others, in bytes.
+/// Replies of at least this many bytes are sent after the smaller ones.
 pub(super) const LARGE: usize = 64 << 10;
 /// The number of bytes of queued replies at which the connection is closed, because the client does not read
 /// them.
@@ -105,14 +107,15 @@ impl ServedConnection {
     }
 
     /// Queues a reply until [`ServedConnection::send_replies`] is called. Returns whether it is the first in
-    /// the queue. Small replies pass large ones.
+    /// the queue. Small replies overtake large ones.
     pub(super) fn reply(&self, id: u64, reply: MemberResult) -> bool {
         self.waiting.fetch_sub(1, Relaxed);
         let priority = if size(&reply) < LARGE { Priority::Urgent } else { Priority::Bulk };
         self.tell(priority, id, reply)
     }
 
-    /// As [`ServedConnection::reply`], for a reply that ends no request. Those of one priority keep their order.
+    /// As [`ServedConnection::reply`], for a reply that ends no request. Replies of the same priority keep
+    /// their order.
     pub(super) fn tell(&self, priority: Priority, id: u64, reply: MemberResult) -> bool {
         let mut replies = locked(&self.replies);
         replies.bytes += size(&reply);
@@ -211,12 +214,14 @@ impl ServedConnection {
         head
     }
 
-    /// Records that the holder of a lease uses this connection, and perhaps a second one to the member `other`.
+    /// Records that the holder of a lease uses this connection, and perhaps a second one to the member
+    /// `other`.
     pub(super) fn hold(&self, (lease, attachment): (LeaseId, u64), other: Option<NodeId>, replica: &Replica) {
         let is_outdated = |lease, attachment| replica.is_outdated(lease, attachment);
         let mut holds = locked(&self.holds);
         if !holds.contains_key(&other) {
-            // The client has a new witness, so the leases that it held with earlier ones are about to be outdated.
+            // The client has a new witness, so the leases that it held with earlier ones are about to be
+            // outdated.
             holds
                 .retain(|_, leases| leases.iter().any(|(lease, attachment)| !is_outdated(lease, attachment)));
         }
@@ -224,7 +229,7 @@ impl ServedConnection {
         self.lease_count().add(lease, attachment, replica);
     }
 
-    /// Whether the client holds a lease by this connection for which `is_attached` is true.
+    /// Returns whether `is_attached` is true for any lease that the client holds over this connection.
     pub(super) fn holds_any(&self, is_attached: impl Fn(LeaseId, u64) -> bool) -> bool {
         let holds = locked(&self.holds);
         holds
@@ -233,7 +238,8 @@ impl ServedConnection {
             .any(|(lease, attachment)| is_attached(lease, attachment))
     }
 
-    /// Takes the leases that the client holds by this connection, by the member to which its second connection goes.
+    /// Takes the leases held over this connection, grouped by the member at the end of the client's second
+    /// connection.
     pub(super) fn take_holds(&self) -> BTreeMap<Option<NodeId>, ConnectionLeases> {
         std::mem::take(&mut locked(&self.holds))
     }
@@ -323,7 +329,7 @@ async fn hear(
             continue;
         }
         frames.fill(SILENCE_MAX, counters).await?;
-        // A client that uploads a large request hears nothing else meanwhile, and would take this member for
+        // A client that uploads a large request hears nothing else meanwhile, and would consider this member
         // dead.
         if frames.makes_progress(super::clock::now()) {
             connection.out.push(Priority::Urgent, |out| ping(connection.version, None, out));
@@ -335,7 +341,7 @@ async fn hear(
 fn take(connection: &Arc<ServedConnection>, frame: Frame, inbox: &Inbox) -> Result<(), Malformed> {
     match frame.kind {
         PING => {
-            // An empty ping is only a sign of life.
+            // An empty ping is only a keep-alive.
             if let Ok(grace) = frame.decode() {
                 inbox.push(MemberInput::ClientGrace(Arc::clone(connection), grace));
             }

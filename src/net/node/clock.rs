@@ -40,15 +40,15 @@ impl ThreadAlarm {
             () = sleep.as_mut() => {}
             () = note_wait => {}
         }
-        // A member that always has more to do must still look for events of the network between two rounds.
+        // A busy member must still poll for network events between two rounds.
         if !has_waited {
             tokio::task::yield_now().await;
         }
     }
 }
 
-/// Lets the tasks run that are ready. Unlike [`tokio::task::yield_now`], this does not look for events of the network,
-/// which takes a system call.
+/// Lets the ready tasks run. Unlike [`tokio::task::yield_now`], this does not poll for network events, which
+/// takes a system call.
 pub(super) async fn yield_to_ready_tasks() {
     let mut has_yielded = false;
     poll_fn(|context| {

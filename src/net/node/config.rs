@@ -28,8 +28,8 @@ pub struct Config {
     /// cluster is formed; later the log determines the members. Empty: the member forms a cluster alone. A
     /// member that is to be added to an existing cluster lists the members of that cluster.
     pub peers: BTreeMap<String, String>,
-    /// Whether the member never forms a cluster. Without a log it waits to be added to one, and talks to no peer before
-    /// [`Member::admit_peers`](super::Member::admit_peers).
+    /// Whether the member never forms a cluster. Without a log it waits to be added to one, and talks to no
+    /// peer before [`Member::admit_peers`](super::Member::admit_peers).
     pub joins: bool,
     /// The directory for the member's write-ahead log and snapshots. Each member needs its own.
     pub data_dir: PathBuf,
@@ -37,13 +37,13 @@ pub struct Config {
     pub audit: Option<PathBuf>,
     /// The name of the cluster. Default `coterie`.
     pub cluster: String,
-    /// The secret that members and clients must prove to know.
+    /// The secret that members and clients must prove that they know.
     pub secret: SecretSource,
-    /// A secret that alone admits members and clients, over TLS, beside those that the other settings admit. It lets
-    /// a cluster with certificates, or without any protection, move to a secret while it serves.
+    /// An additional secret that is sufficient to authenticate members and clients, over TLS. It lets a
+    /// cluster with certificates, or without any protection, migrate to a secret without downtime.
     pub next_secret: Option<SecretSource>,
-    /// The certificates for TLS. Without them, a member that does not listen on loopback requires TLS by its secret,
-    /// unless `insecure` is set.
+    /// The certificates for TLS. Without them, a member that does not listen on loopback requires TLS derived
+    /// from its secret, unless `insecure` is set.
     pub tls: Option<Certificates>,
     /// Whether the member may listen without TLS at an address that is not loopback. Everyone who can reach
     /// the port (and knows the secret, if there is one) has access then.
@@ -55,17 +55,17 @@ pub struct Config {
     /// The interval of the leader's heartbeats. `None`: 50 ms or, with leases, a third of a lease.
     pub heartbeat_interval: Option<Duration>,
     /// The length of the leader's lease, which lets the leader's process read without asking other members.
-    /// The clocks of the members must not differ in speed by more than 10 %. All members must be given the
-    /// same. `None`: no leases.
+    /// The clocks of the members must not differ in speed by more than 10 %. All members must use the same
+    /// value. `None`: no leases.
     pub read_lease: Option<Duration>,
     /// How long a lease of the store lasts after the connection of its holder has ended. Default 30 ms;
     /// `None`: its time to live.
     pub grace: Option<Duration>,
-    /// The least time for which a revision of the store can be read. `None`: until a client compacts the
+    /// The minimum time for which a revision of the store stays readable. `None`: until a client compacts the
     /// history. Default 1 h.
     pub history: Option<Duration>,
-    /// The greatest size of the store, in bytes, which this member sets for the cluster while it leads. `None`: the
-    /// cluster keeps its quota, and a new one has 2 GiB.
+    /// The greatest size of the store, in bytes, which this member sets for the cluster while it leads.
+    /// `None`: the cluster keeps its quota, and a new one has 2 GiB.
     pub quota: Option<u64>,
     /// The size of a segment of the write-ahead log, in bytes. Default 64 MiB.
     pub segment_bytes: u64,
@@ -81,9 +81,9 @@ pub struct Config {
     pub watches_max: usize,
     /// The greatest number of leases of one client. Default 65,536.
     pub leases_max: usize,
-    /// The newest version of the formats that this member sends and writes ([`coterie_core::base::wire::VERSION`]).
-    /// Default: the version of this build. During an upgrade of the members, set the previous version to be
-    /// able to go back: the previous build can then read all data.
+    /// The newest version of the formats that this member sends and writes
+    /// ([`coterie_core::base::wire::VERSION`]). Default: the version of this build. During an upgrade of the
+    /// members, set the previous version to be able to go back: the previous build can then read all data.
     pub format_version: u16,
 }
 
@@ -97,8 +97,8 @@ pub enum SecretSource {
     Automatic,
     /// The secret itself, at least 16 bytes.
     Bytes(Vec<u8>),
-    /// The contents of this file, without white space at both ends. It is read again for each connection, and may
-    /// name further secrets to accept ([`Secret::from_file`]).
+    /// The contents of this file, without white space at both ends. It is read again for each connection, and
+    /// may name further secrets to accept ([`Secret::from_file`]).
     File(PathBuf),
     /// No secret: everyone who can reach the port has access, unless certificates are required.
     None,
@@ -122,7 +122,7 @@ pub struct Certificates {
 pub struct ConfigError {
     /// The name of the setting.
     pub setting: &'static str,
-    /// What is wrong with it, and what to do.
+    /// The problem and its remedy.
     pub complaint: String,
 }
 
@@ -141,10 +141,10 @@ pub(super) struct Checked {
     pub(super) credentials: Credentials,
 }
 
-/// What a member authenticates by.
+/// A member's credentials.
 #[derive(Clone, Debug)]
 pub(super) struct Credentials {
-    /// The secret of connections in plain text or with certificates.
+    /// The secret for plaintext connections and for those that use certificates.
     pub(super) secret: Option<Secret>,
     pub(super) tls: Option<Tls>,
     pub(super) secret_tls: Option<SecretTls>,
@@ -255,7 +255,7 @@ impl Config {
                 ),
             );
         }
-        // With certificates, a secret is a second condition, and must not be enough.
+        // With certificates, the secret is an additional requirement, and must not be sufficient by itself.
         let sufficient = match (&self.next_secret, secret.clone().filter(|_| tls.is_none())) {
             (None, sufficient) => sufficient,
             (Some(next), None) => self.own_secret("next_secret", next, false)?,
@@ -278,7 +278,7 @@ impl Config {
     ) -> Result<Option<Secret>, ConfigError> {
         let secret =
             source.load(&self.cluster, loopback).map_err(|error| ConfigError { setting, ..error })?;
-        // Members derive the named secrets of users from their own, which therefore cannot be one of them.
+        // Users' named secrets are derived from the members' secret, so that cannot itself be a named secret.
         if let Some(user) = secret.as_ref().and_then(Secret::user) {
             return complain(
                 setting,
@@ -301,8 +301,8 @@ impl Config {
             snapshot_log_entries: self.snapshot_entries,
             snapshot_log_bytes: self.snapshot_bytes,
             log_bytes_max: self.log_bytes_max,
-            // A member puts the header with the caller before a command, which may have the greatest size
-            // already.
+            // Leaves room for the caller header, which a member prepends even to a command of the maximum
+            // size.
             entry_bytes_max: raft::RaftSettings::ENTRY_BYTES_MAX + store::CALLER_BYTES_MAX,
             ..raft::RaftSettings::default()
         };

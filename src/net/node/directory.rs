@@ -2,16 +2,16 @@
 //!
 //! ```text
 //!   LOCK            flock, and the process that holds it
-//!   member          who this is, and where others were last: checksummed, written beside and renamed
+//!   member          this member's identity and its peers' last addresses; checksummed, replaced atomically
 //!   member.json     the same for people and `coterie doctor`; no member reads it back
-//!   restored        like `member`, with the peers that a restore was given: read until they have formed the cluster
+//!   restored        like `member`, with the peers given to a restore; read until the cluster is formed
 //!   quota           the quota under which the log began, checksummed; earlier releases did not write it
-//!   superseded      why the member must not start: an older cluster has a member of its name, or a copy has run
+//!   superseded      why the member must not start: its name is in an older cluster, or a copy has run
 //!   wal/            the write-ahead log, which is authoritative
-//!   newest          how far wal/ is durable at least, checksummed; earlier releases did not write it
+//!   newest          the high-water mark of synced data in wal/, checksummed; absent in earlier releases
 //!   snap/           snapshots
 //!   audited         the number of the last line in the audit file, if there is one
-//!   reserve         room for the end, should the disk be full
+//!   reserve         disk space for a graceful shutdown when the disk is full
 //! ```
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -66,7 +66,8 @@ const QUOTA: &str = "quota";
 const SUPERSEDED: &str = "superseded";
 
 impl DataDirectory {
-    /// Opens and locks a directory, and reserves disk space in it. Creates the directory if it does not exist.
+    /// Opens and locks a directory, and reserves disk space in it. Creates the directory if it does not
+    /// exist.
     pub(super) fn open(path: &Path, segment_bytes: u64) -> Result<Self, StartError> {
         let complain = |error: io::Error| ConfigError {
             setting: "data_dir",
@@ -144,7 +145,7 @@ impl DataDirectory {
         Ok(self.read(RESTORED, decode_identity)?.ok_or_else(missing)?.members)
     }
 
-    /// Writes durably what [`DataDirectory::read_restored`] returns.
+    /// Writes the initial members of a restored cluster durably, for [`DataDirectory::read_restored`].
     pub(super) fn write_restored(&self, identity: &MemberIdentity) -> Result<(), MemberFailure> {
         self.replace(RESTORED, &encode_identity(identity, VERSION))
     }
@@ -305,7 +306,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_opener_at_a_time_and_what_it_wrote_is_read_back() {
+    fn a_directory_is_locked_and_its_identity_file_is_read_back() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("new");
         let directory = DataDirectory::open(&path, 1 << 16).expect("a directory");

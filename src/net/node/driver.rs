@@ -73,8 +73,8 @@ pub(super) struct Driver {
 pub(super) struct MemberWork {
     requests: RequestTable,
     reads: ReadLanes,
-    /// The requests of the watches and the connections that this batch of inputs has ended. They are abandoned
-    /// together, because the search for one takes as long as the search for all.
+    /// The pending requests of watches and connections that ended in this batch of inputs. They are abandoned
+    /// together, because finding one takes as long as finding all.
     abandoned: Vec<RequestId>,
     /// The messages to other members from this batch of inputs.
     messages: Vec<(NodeId, ReplicaMessage)>,
@@ -101,16 +101,16 @@ pub(super) struct MemberWork {
     is_disk_full: bool,
     killed: bool,
     syncs: u64,
-    /// The semantics of the store; 0: it has applied nothing yet.
+    /// The version of the store's semantics; 0 until the store has applied an entry.
     semantics: u16,
-    /// Who the callers in this process are.
+    /// The identity of callers in this process.
     own_caller: Caller,
     /// The commands that wait until the member knows whether commands name their caller.
     held: HeldRequests,
     /// The requests that wait until the member knows the roles and the members.
     awaiting_roles: HeldRequests,
-    /// Whether the member has caught up with a majority since its start and, with certificates and roles, since it last
-    /// had no leader.
+    /// Whether the member has caught up with a majority since its start. With certificates and roles, this is
+    /// reset whenever the member has no leader.
     has_caught_up: bool,
     /// The read by which the member learns that it has caught up, while it is pending.
     roles_probe: Option<RequestId>,
@@ -132,7 +132,8 @@ const SHRUNK_MIN: u64 = 16 << 20;
 const PIECE_BYTES: usize = 256 << 10;
 /// The greatest number of pieces that wait to be written to disk.
 const PIECES_MAX: usize = 16;
-/// The time for which lines of the audit trail are collected, so that another thread is not woken for each write.
+/// The time for which lines of the audit trail are collected, so that another thread is not woken for each
+/// write.
 const AUDIT_EVERY: Duration = Duration::from_millis(50);
 /// The time for which queued data may still be sent when a member has closed.
 const LINGER: Duration = Duration::from_millis(100);
@@ -180,7 +181,8 @@ impl Driver {
             self.probe_roles(now);
             self.advance_watches(now);
             self.run_effects(now);
-            // The entries that were just applied may have settled the roles or the semantics for which requests wait.
+            // The entries that were just applied may have settled the roles or the semantics for which
+            // requests wait.
             if self.release_awaiting_roles(now) | self.release_held(now) {
                 self.run_effects(now);
             }
@@ -226,7 +228,7 @@ impl Driver {
         match input {
             MemberInput::Message(from, _)
                 if self.work.foreign.contains(&from) || self.is_taken_for_another(from) => {}
-            // The sender has checked who its callers are, and only a member is believed.
+            // The sender vouches for the callers of forwarded requests, so it must still be a member.
             MemberInput::Message(from, ReplicaMessage::Forward { .. } | ReplicaMessage::Transfer { .. })
                 if self.network.has_roles() && self.network.is_removed(from) => {}
             MemberInput::Message(_, ReplicaMessage::Raft(ref message))
@@ -272,8 +274,8 @@ impl Driver {
         }
     }
 
-    /// Performs all effects that the replica asks for. The write-ahead log is synced at once, unless there are messages to send
-    /// first.
+    /// Performs all effects that the replica asks for. The write-ahead log is synced at once, unless there
+    /// are messages to send first.
     fn run_effects(&mut self, now: Instant) {
         if !self.work.abandoned.is_empty() {
             let ended = std::mem::take(&mut self.work.abandoned);
@@ -291,8 +293,9 @@ impl Driver {
             // The rest follows in the next round, also if no input comes.
             self.inbox.wake();
         }
-        // Each message takes a system call. So clients come first, because they wait for their replies; then the other
-        // members, which have yet to sync what they receive; and the own write-ahead log last.
+        // Each message takes a system call. So clients come first, because they wait for their replies; then
+        // the other members, which have yet to sync what they receive; and this member's write-ahead log
+        // last.
         for connection in self.work.replied.drain(..) {
             connection.send_replies();
         }
@@ -320,8 +323,8 @@ impl Driver {
     /// Starts a sync of the write-ahead log, if it holds new records and no other sync is running.
     fn start_sync(&mut self) {
         if let Some(sync) = self.executor.journal.begin_sync() {
-            // The write-ahead log's thread ends early only after it has reported its error, so this result can be
-            // ignored.
+            // The write-ahead log's thread ends early only after it has reported its error, so this result
+            // can be ignored.
             let _ = self.syncs.send(sync);
             self.work.observations.syncing = Some(clock::now());
         }
@@ -367,7 +370,7 @@ impl Driver {
             Ok(_) => {
                 self.work.syncs += 1;
                 self.work.observations.note_sync(now);
-                // The promises that have waited for this sync leave with the effects of this batch.
+                // The messages that have waited for this sync are sent with the effects of this batch.
                 self.executor.synced();
             }
             Err(error) => self.fail(MemberFailure::journal(&self.directory.wal(), &error)),
@@ -387,7 +390,7 @@ impl Driver {
             RequestSource::Local(respond) => respond(reply),
             RequestSource::Client(connection, id) => {
                 if connection.reply(id, reply) {
-                    // Only the first reply enters the connection, and all replies of the batch leave
+                    // The connection is listed once, at its first reply. All replies of the batch are sent
                     // together.
                     self.work.replied.push(connection);
                 }
@@ -398,7 +401,8 @@ impl Driver {
                 // That request is answered, so an `Unwatch` has nothing to abandon until `watch` makes the
                 // next.
                 connection.watches(number, None);
-                // Whatever their size, because the replies of a watch must keep their order.
+                // The replies of a watch must keep their order, so they have one priority whatever their
+                // size.
                 if connection.tell(Priority::Bulk, number, reply) {
                     self.work.replied.push(Arc::clone(&connection));
                 }
@@ -554,7 +558,8 @@ impl Driver {
         }
     }
 
-    /// Does what follows from changes of the store, for the network, the audit file and the memory.
+    /// Reacts to changes of the store: updates the roles and the quota, schedules audit lines, and frees
+    /// memory.
     fn follow_store(&mut self) {
         let (bytes, has_roles, has_lines) = self.with_machine(|machine| {
             let store = machine.state();
@@ -565,7 +570,8 @@ impl Driver {
         if has_lines && self.work.audit_at.is_none() {
             self.work.audit_at = Some(clock::now() + AUDIT_EVERY);
         }
-        // Memory is returned to the system once the store has shrunk by a quarter, after a deletion or a compaction.
+        // Memory is returned to the system once the store has shrunk by a quarter, after a deletion or a
+        // compaction.
         self.work.largest = self.work.largest.max(bytes);
         if self.work.largest - bytes > SHRUNK_MIN.max(self.work.largest / 4) {
             self.work.largest = bytes;
@@ -587,7 +593,7 @@ impl Driver {
             Ok(bytes) => bytes,
             Err(failure) => return self.fail(failure),
         };
-        // The file gets the lines so far before the snapshot replaces the store.
+        // Pending audit lines are written before the snapshot replaces the store.
         self.write_audit();
         let asked = self.with_machine(|machine| machine.install(snapshot, bytes));
         self.ask(asked);
@@ -598,8 +604,7 @@ impl Driver {
     }
 
     fn send_snapshot_job(&self, job: SnapshotJob) {
-        // The thread for snapshots ends early only after it has reported its error, so this result can be
-        // ignored.
+        // The snapshot thread ends early only after it has reported its error, so this result can be ignored.
         let _ = self.jobs.send(job);
     }
 
@@ -607,8 +612,8 @@ impl Driver {
     fn begin_snapshot(&mut self) {
         // A second snapshot would wait behind the first and replace it at once.
         if self.work.writing.is_none() && self.pieces.load(Relaxed) == 0 {
-            // The lines go to the thread before the snapshot does, so they are durable when it is complete. A
-            // restart does not apply the entries in a snapshot again.
+            // The audit lines go to the snapshot thread before the snapshot does, so they are durable when it
+            // is complete. A restart does not apply the entries in a snapshot again.
             self.write_audit();
             let version = self.network.version_of_all(self.work.membership.each());
             let writing = self.with_machine(|machine| machine.begin_snapshot(version));
@@ -617,8 +622,8 @@ impl Driver {
     }
 
     /// Notes that a member needs a snapshot whose version it cannot read, because it was added later or has
-    /// gone back to an earlier build. The member waits for a new snapshot, which the replica asks for if entries
-    /// were applied since the last one.
+    /// gone back to an earlier build. The member waits for a new snapshot, which the replica asks for if
+    /// entries were applied since the last one.
     fn rewrite_snapshot(&mut self, snapshot: SnapshotId, to: NodeId) {
         // The replica may try again; warn once for each member and snapshot.
         if self.work.too_new.insert(to, snapshot) != Some(snapshot) {

@@ -20,7 +20,7 @@ pub enum MemberFailure {
         path: PathBuf,
         /// The offset in the file, if it is known.
         offset: Option<u64>,
-        /// What is wrong, and what to do.
+        /// The problem and its remedy.
         complaint: String,
         /// Whether the only cause is a full disk.
         full: bool,
@@ -29,7 +29,7 @@ pub enum MemberFailure {
     /// not have that member's data.
     #[error("{complaint}")]
     Refused {
-        /// What is wrong, and what to do.
+        /// The problem and its remedy.
         complaint: String,
     },
     /// A bug in this library. Please report it.
@@ -56,7 +56,7 @@ impl MemberFailure {
         Self::Storage { path: path.into(), offset, complaint: complaint.into(), full: false }
     }
 
-    /// Returns the failure of a member that has used its reserve of disk space to close in order.
+    /// Returns the failure of a member that has used its reserve of disk space to close gracefully.
     pub(super) fn crowded(directory: &Path) -> Self {
         let complaint = "is on a full disk: the member has completed its writes, transferred its leadership and stopped; free \
                          disk space and start it again";

@@ -38,17 +38,19 @@ pub(super) struct WalFiles {
 #[derive(Debug)]
 struct OpenSegment {
     file: OwnedSocket<File>,
-    /// The offset from which on nothing was ever written.
+    /// The start of the space that has never been written.
     unwritten: u64,
 }
 
-/// How many zeros are written behind a small batch that reaches unwritten space.
+/// How many zeros are written after a small batch that reaches unwritten space.
 const ZEROS_BYTES: u64 = 256 << 10;
-/// The size up to which a batch is small, in bytes. For larger ones, writing all space twice costs more than it saves.
+/// The size up to which a batch is small, in bytes. For larger ones, writing all space twice costs more than
+/// it saves.
 const SMALL_BYTES: usize = 64 << 10;
 /// The greatest number of open files. Older ones are closed, and opened again when they are needed.
 const OPEN_MAX: usize = 4;
-/// The file of the high-water mark. It lies beside the directory, so that it stays when the segments are deleted.
+/// The file of the high-water mark. It is stored outside the log's directory, so that it stays when the
+/// segments are deleted.
 const HIGH_WATER: &str = "newest";
 
 impl WalFiles {
@@ -81,16 +83,16 @@ impl WalFiles {
 }
 
 impl OpenSegment {
-    /// Writes bytes, and behind a small batch zeros. That changes no contents, because unwritten space reads as zeros.
-    /// But the first sync of a block must also record that the block is in use, which takes further writes to the disk.
-    /// With the zeros, one sync does that for many batches.
+    /// Writes a batch, followed by zeros if it is small. The zeros change no contents, because unwritten
+    /// space reads as zeros. But the first sync of a block must also record that the block is in use, which
+    /// takes further writes to the disk. With the zeros, one sync does that for many batches.
     fn write(&mut self, offset: u64, bytes: &[u8], reserve: &Reserve) -> io::Result<()> {
         let end = offset + bytes.len() as u64;
         let is_new_space = end > self.unwritten;
         self.unwritten = self.unwritten.max(end);
         reserve.cover(|| self.file.write_all_at(bytes, offset))?;
         if is_new_space && bytes.len() <= SMALL_BYTES && !reserve.is_given_up() {
-            // The length must stay, because recovery draws conclusions from it.
+            // The file's length must not change, because recovery relies on it.
             let count = self.file.metadata()?.len().saturating_sub(end).min(ZEROS_BYTES);
             self.unwritten = end + count;
             return match self.file.write_all_at(&vec![0; count as usize], end) {
@@ -135,8 +137,8 @@ impl DirectoryAccess for WalFiles {
         let created = self.reserve.cover(|| {
             let created =
                 OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
-            // Once the reserve is in use, no space is allocated ahead: the rest is only enough for what is
-            // really written.
+            // Once the reserve is in use, no space is allocated ahead: the remaining space is only enough for
+            // actual writes.
             let allocated = if self.reserve.is_given_up() { Ok(false) } else { allocate(&created, room) };
             let made = allocated.and_then(|done| if done { Ok(()) } else { created.set_len(room) });
             if let Err(error) = made {
@@ -172,8 +174,7 @@ impl DirectoryAccess for WalFiles {
         let Some(remover) = &self.remover else {
             return fs::remove_file(path).map_err(|error| refused(FileAction::Remove, file, &error));
         };
-        // The thread for snapshots ends early only after it has reported its error, so this result can be
-        // ignored.
+        // The snapshot thread ends early only after it has reported its error, so this result can be ignored.
         let _ = remover.send(SnapshotJob::Remove(path));
         Ok(())
     }
@@ -291,12 +292,12 @@ mod tests {
             _ => Err(Errno::NXIO),
         };
         assert_eq!(end_of_data(100, holes), 40);
-        let senseless = |_| Ok(0);
-        assert_eq!(end_of_data(100, senseless), 100);
+        let implausible = |_| Ok(0);
+        assert_eq!(end_of_data(100, implausible), 100);
     }
 
     #[test]
-    fn the_zeros_behind_a_small_batch_change_neither_other_bytes_nor_the_length() {
+    fn the_zeros_after_a_small_batch_change_neither_other_bytes_nor_the_length() {
         const ROOM: usize = 600_000;
         let scratch = tempfile::tempdir().expect("a directory");
         let reserve = Arc::new(Reserve::take(scratch.path(), 1 << 16).expect("room"));
@@ -317,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_journal_on_disk_is_read_back_and_a_torn_end_is_cut_off() {
+    fn a_wal_on_disk_is_read_back_and_a_torn_end_is_cut_off() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path().join("wal");
         fs::create_dir_all(&path).expect("a directory");

@@ -58,7 +58,7 @@ pub(super) enum MemberInput {
     ClientGrace(Arc<ServedConnection>, Duration),
     /// The handshake with a peer is complete.
     Met(Agreement),
-    /// A peer has sent its directory of members.
+    /// A peer has sent its address book.
     KnownMembers(NodeId, Vec<KnownMember>),
     /// A peer has refused this member's connection.
     Refused(HandshakeRefusal),
@@ -68,18 +68,18 @@ pub(super) enum MemberInput {
     Ask(RequestSource, Duration, MemberRequest),
     /// The request to change the membership, with the ids of new members, or why the ids could not be found.
     Change(RequestSource, Result<RaftRequest, String>),
-    /// A job of the thread for snapshots is done or has failed.
+    /// A job of the snapshot thread is done or has failed.
     Snapshots(Result<RaftRequest, MemberFailure>),
     /// A member needs this snapshot but cannot read its version.
     TooNew(SnapshotId, NodeId),
-    /// A client's connection has ended: because the client's end has closed it, or for a reason that says nothing about
-    /// the client's life.
+    /// A client's connection has ended. `is_by_client` is true if the client's end closed it; otherwise the
+    /// client may well be alive.
     Gone { connection: Arc<ServedConnection>, is_by_client: bool },
     /// For tests: drop all messages to and from the peer with this name.
     Partition(String),
     /// For tests: end all partitions.
     Heal,
-    /// Close the member in order.
+    /// Close the member gracefully.
     Close,
     /// End the member at once, as if its process were killed.
     Kill,

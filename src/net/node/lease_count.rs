@@ -6,7 +6,7 @@ use coterie_core::store::LeaseId;
 
 use super::clock;
 
-/// The leases that a client has created, or holds, by one connection.
+/// The leases that a client has created, or holds, over one connection.
 #[derive(Default)]
 pub(super) struct LeaseCount {
     leases: ConnectionLeases,
@@ -16,7 +16,7 @@ pub(super) struct LeaseCount {
     recount_at: Instant,
 }
 
-/// A client that keeps asking at its limit costs the member at most this fraction of its time.
+/// Recounting the leases of a client that stays at its limit takes at most 1/`RECOUNT_SHARE` of the time.
 const RECOUNT_SHARE: u32 = 20;
 
 impl LeaseCount {
@@ -28,7 +28,8 @@ impl LeaseCount {
     pub(super) fn is_below(&mut self, limit: usize, replica: &Replica) -> bool {
         if self.leases.count() + self.requested >= limit {
             let began = clock::now();
-            // A few leases are counted in no time, and a pause of this thread must not delay the next count.
+            // Small sets are always recounted: that is cheap, and a pause of this thread must not delay the
+            // next count.
             if self.recount_at <= began || self.leases.count() <= 1024 {
                 self.leases.drop_outdated(|lease, attachment| replica.is_outdated(lease, attachment));
                 self.recount_at = began + clock::now().since(began) * RECOUNT_SHARE;

@@ -1,4 +1,5 @@
-//! The log of a member: its last records stay in memory for `coterie logs`, and all go to the program's own log.
+//! The log of a member: its last records stay in memory for `coterie logs`, and all go to the program's own
+//! log.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
@@ -22,7 +23,7 @@ pub(super) enum LogLevel {
 pub(super) struct MemberRecord {
     /// Counts from 0 at each start of the member.
     pub(super) number: u64,
-    /// Not the time of day, which may be set later.
+    /// Monotonic time, because the wall clock may be adjusted later.
     pub(super) time: Instant,
     pub(super) level: LogLevel,
     pub(super) text: String,
@@ -30,7 +31,7 @@ pub(super) struct MemberRecord {
 
 pub(super) struct MemberLog {
     member: String,
-    /// By level, so that many connections of clients do not displace an election.
+    /// One queue per level, so that many records of client connections do not evict that of an election.
     records: RefCell<[VecDeque<MemberRecord>; 4]>,
     next: Cell<u64>,
     /// When each text of [`MemberLog::once`] was logged last.
@@ -48,7 +49,7 @@ impl MemberLog {
     }
 
     pub(super) fn write(&self, level: LogLevel, text: String) {
-        // Texts have names that others have chosen, which must not begin lines or steer a terminal.
+        // Texts contain untrusted names, which must not inject line breaks or terminal escape sequences.
         let text =
             if text.contains(char::is_control) { text.replace(char::is_control, "\u{fffd}") } else { text };
         let member = &self.member;
@@ -66,14 +67,14 @@ impl MemberLog {
         records.push_back(MemberRecord { number, time: clock::now(), level, text });
     }
 
-    /// Logs what happens again with each attempt, at most once a minute.
+    /// Logs a recurring message, such as one for each retry, at most once a minute.
     pub(super) fn once(&self, level: LogLevel, text: String) {
         let (mut recent, now) = (self.recent.borrow_mut(), clock::now());
         if recent.get(&text).is_some_and(|logged| now < *logged + QUIET) {
             return;
         }
-        // Texts contain addresses and names from outside, so their number needs a bound. After it, some are
-        // logged again early.
+        // Texts contain addresses and names from outside, so their number needs a bound. When it is reached,
+        // some are logged again early.
         if recent.len() == RECORDS_MAX {
             recent.clear();
         }

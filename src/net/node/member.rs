@@ -64,9 +64,9 @@ struct MemberEnd {
     known: Condvar,
 }
 
-/// Discards the part of a member's write-ahead log that comes after the first damage. The member forgets what it has
-/// promised in that part. Returns the file and the offset at which it was cut off, or `None` if nothing is
-/// damaged.
+/// Discards the part of a member's write-ahead log that comes after the first damage. The member forgets what
+/// it has promised in that part. Returns the file and the offset at which it was cut off, or `None` if
+/// nothing is damaged.
 pub fn accept_loss(data_dir: &Path) -> Result<Option<(PathBuf, u64)>, StartError> {
     let directory = DataDirectory::find(data_dir)?;
     let journal = |error| MemberFailure::journal(&directory.wal(), &error);
@@ -75,8 +75,8 @@ pub fn accept_loss(data_dir: &Path) -> Result<Option<(PathBuf, u64)>, StartError
 }
 
 impl Member {
-    /// Checks the settings, opens the directory, reads the write-ahead log, listens, and starts the member's threads. A member of a
-    /// cluster that is not formed yet waits for the others.
+    /// Checks the settings, opens the directory, reads the write-ahead log, listens, and starts the member's
+    /// threads. A member of a cluster that is not formed yet waits for the others.
     pub fn start(config: &Config) -> Result<Self, StartError> {
         let checked = config.check()?;
         open_files::raise_limit(config.clients_max);
@@ -87,8 +87,8 @@ impl Member {
         let listener = opened.listen(&checked.config)?;
         let address = listener.local_addr().map_err(|error| unusable(&checked.config.listen, &error))?;
         opened.identity.listen = address.to_string();
-        // The number of this start is durable before any peer hears it. Peers tell the newer of two addresses
-        // by it, so it must not be used twice.
+        // The start counter is durable before any peer sees it. Peers use it to pick the newer of two
+        // addresses, so no value may be used twice.
         directory.write_identity(&opened.identity, checked.config.format_version)?;
         let quota = opened.settle_initial_quota(&directory, &checked.config)?;
         Self::spawn(checked, directory, (opened, quota), listener, address)
@@ -115,7 +115,8 @@ impl Member {
         let shared = Arc::new(PublishedStatus::new(machine, first_status(&config, id, &address)));
         let inbox = Arc::new(Inbox::default());
         let end = Arc::new(MemberEnd::default());
-        // Unlike crossbeam's receiver, this one does not spin before it sleeps, while the member's thread needs the core.
+        // Unlike crossbeam's receiver, this one does not spin before it sleeps, while the member's thread
+        // needs the core.
         let (syncs, to_sync) = std::sync::mpsc::channel();
         let (jobs, to_do) = crossbeam_channel::unbounded();
         files.removes_by(jobs.clone());
@@ -134,7 +135,7 @@ impl Member {
         })?);
         let handles = (Arc::clone(&inbox), Arc::clone(&shared));
         // The network uses `Rc`, so it and the driver are built on the member's thread.
-        let life = move |listener| {
+        let drive = move |listener| {
             let network = MemberNetwork::new(own, &config, credentials, handles.clone(), random.split());
             let ((inbox, shared), work) = (handles, MemberWork::default());
             let driver = Driver {
@@ -155,8 +156,8 @@ impl Member {
         threads.push(spawn(&name, "member", {
             let (inbox, end) = (Arc::clone(&inbox), Arc::clone(&end));
             move || {
-                let lived = catch_unwind(AssertUnwindSafe(|| run_tasks(listener, life)));
-                let outcome = lived.unwrap_or_else(|panic| Err(panicked(&*panic)));
+                let caught = catch_unwind(AssertUnwindSafe(|| run_tasks(listener, drive)));
+                let outcome = caught.unwrap_or_else(|panic| Err(panicked(&*panic)));
                 // After a panic, the driver has not answered the requests that were still queued.
                 for input in inbox.close() {
                     refuse(input, outcome.as_ref().err());
@@ -191,7 +192,7 @@ impl Member {
         ask: MemberRequest,
         respond: impl FnOnce(MemberResult) + Send + 'static,
     ) {
-        if self.is_of_the_parent() {
+        if self.is_inherited() {
             respond(Err(ReplicaError::Stopped("the member belongs to the parent process".into())));
             return;
         }
@@ -205,7 +206,7 @@ impl Member {
     /// all writes that were acknowledged before. Returns `None` without a lease; use [`Member::submit`] then.
     /// Entries are not applied while `read` runs, so it should be short.
     pub fn lease_read<R>(&self, read: impl FnOnce(&Store) -> R) -> Option<R> {
-        if self.is_of_the_parent() { None } else { self.shared.lease_read(read) }
+        if self.is_inherited() { None } else { self.shared.lease_read(read) }
     }
 
     /// Returns the member's present status.
@@ -215,26 +216,26 @@ impl Member {
 
     /// Returns why the member has failed, if it has.
     pub fn failure(&self) -> Option<MemberFailure> {
-        if self.is_of_the_parent() { None } else { self.end.lock().clone()?.err() }
+        if self.is_inherited() { None } else { self.end.lock().clone()?.err() }
     }
 
     /// Returns whether the member has ended.
     pub fn has_ended(&self) -> bool {
-        self.is_of_the_parent() || self.end.lock().is_some()
+        self.is_inherited() || self.end.lock().is_some()
     }
 
     /// Waits until the member has ended, at most for `timeout`. Returns whether it has ended.
     pub fn wait(&self, timeout: Duration) -> bool {
-        if self.is_of_the_parent() {
+        if self.is_inherited() {
             return true;
         }
         let waited = self.end.known.wait_timeout_while(self.end.lock(), timeout, |how| how.is_none());
         waited.unwrap_or_else(PoisonError::into_inner).0.is_some()
     }
 
-    /// Closes the member in order: transfers its leadership to another member, makes its write-ahead log durable and
-    /// sends the remaining replies. Each stage has a time limit, but the member waits for as long as its
-    /// clients keep moving to the leader. Returns when the member's threads have ended.
+    /// Closes the member gracefully: transfers its leadership to another member, makes its write-ahead log
+    /// durable and sends the remaining replies. Each stage has a time limit, but the member waits for as long
+    /// as its clients keep moving to the leader. Returns when the member's threads have ended.
     pub fn close(&self) {
         self.stop(MemberInput::Close);
     }
@@ -245,8 +246,8 @@ impl Member {
         self.stop(MemberInput::Kill);
     }
 
-    /// Lets peers connect to a member that [joins](Config::joins). Call it when the cluster has no other member of
-    /// this name: until then, peers would send to this member what is meant for that one.
+    /// Lets peers connect to a member that [joins](Config::joins). Call it when the cluster has no other
+    /// member of this name: until then, peers would send this member the messages meant for that one.
     pub fn admit_peers(&self) {
         self.shared.admits_peers.store(true, SeqCst);
     }
@@ -262,13 +263,13 @@ impl Member {
     }
 
     fn push(&self, input: MemberInput) {
-        if !self.is_of_the_parent() {
+        if !self.is_inherited() {
             self.inbox.push(input);
         }
     }
 
     fn stop(&self, how: MemberInput) {
-        if self.is_of_the_parent() {
+        if self.is_inherited() {
             return;
         }
         // Set from here, so that no new connection is accepted while the input waits in the queue.
@@ -281,14 +282,14 @@ impl Member {
         }
     }
 
-    fn is_of_the_parent(&self) -> bool {
+    fn is_inherited(&self) -> bool {
         self.forks != forks()
     }
 }
 
 impl Drop for Member {
     fn drop(&mut self) {
-        if self.is_of_the_parent() {
+        if self.is_inherited() {
             // The threads exist only in the parent process and cannot be joined here.
             let threads = self.threads.get_mut().unwrap_or_else(PoisonError::into_inner);
             threads.drain(..).for_each(std::mem::forget);
@@ -349,11 +350,11 @@ impl OpenedDirectory {
                 );
                 return Err(ConfigError { setting: "cluster", complaint }.into());
             }
-            // The write-ahead log decides, because a crash at the first start may have come before the identity file
-            // was written.
+            // The write-ahead log decides, because a crash at the first start may have come before the
+            // identity file was written.
             (Some((_, id)), _) => id,
-            // The identity file is written after the first record of the write-ahead log. So that log was lost,
-            // and with it the votes and entries that this member has promised to keep.
+            // The identity file is written after the first record of the write-ahead log. So that log was
+            // lost, and with it the votes and entries that this member has promised to keep.
             (None, Some(_)) => {
                 let complaint =
                     format!("has no write-ahead log any more, though the member had one: {REPLACE}");
@@ -392,8 +393,8 @@ impl OpenedDirectory {
         Ok(Self { files, wal, records, identity, random, audit })
     }
 
-    /// Returns the quota under which the log began, and must be applied again. The setting counts only if there is no log
-    /// yet, or if an earlier release has written it, and is recorded then.
+    /// Returns the quota under which the log began, and must be applied again. The setting is used, and
+    /// recorded, only if there is no log yet or an earlier release wrote the log.
     fn settle_initial_quota(&self, directory: &DataDirectory, config: &Config) -> Result<u64, MemberFailure> {
         let has_log = self
             .records
@@ -415,8 +416,8 @@ impl OpenedDirectory {
         };
         let listener = address.strip_suffix(":0").map_or_else(|| StdListener::bind(&address), bind_free_port);
         let listener = listener.map_err(|error| unusable(&address, &error))?;
-        // All clients of a leader that ends come at once, and one that finds the backlog full waits for a second.
-        // On a socket that listens already, this only changes the backlog.
+        // When a leader stops, all its clients reconnect at once, and a full backlog delays a client by a
+        // second. On a socket that listens already, this only changes the backlog.
         let _ = rustix::net::listen(&listener, config.clients_max.clamp(128, 65_535) as i32);
         // Tokio requires this of a listener that it takes over.
         listener.set_nonblocking(true).map_err(|error| unusable(&address, &error))?;
@@ -478,8 +479,8 @@ fn advertised(config: &Config, address: &SocketAddr) -> String {
     config.advertise.as_ref().or(named).cloned().unwrap_or_else(|| address.to_string())
 }
 
-/// Listens at a free port below the ephemeral range, so that no outgoing connection takes the port while the member
-/// is stopped.
+/// Listens at a free port below the ephemeral range, so that no outgoing connection takes the port while the
+/// member is stopped.
 fn bind_free_port(host: &str) -> std::io::Result<StdListener> {
     for _ in 0..100 {
         let port = 10_000 + u16::from_le_bytes(random_bytes()?) % 10_000;

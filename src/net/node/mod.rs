@@ -1,5 +1,5 @@
-//! A member: a [`Replica`](coterie_core::replica::Replica) of the [`Store`](coterie_core::store::Store) that uses real
-//! sockets, a real disk and the clock.
+//! A member: a [`Replica`](coterie_core::replica::Replica) of the [`Store`](coterie_core::store::Store) that
+//! uses real sockets, a real disk and the clock.
 //!
 //! ```text
 //!   any thread            the member's thread (a tokio runtime)                  thread "journal"
@@ -10,20 +10,20 @@
 //!                            └──► Outgoing ──► sockets ─┘                         thread "snapshots"
 //! ```
 //!
-//! - `driver`: takes the inputs, performs the effects of the replica in order, delays promises until the
-//!   records before them are durable, and applies entries. It never blocks except to wait for the next input
-//!   or alarm.
+//! - `driver`: takes the inputs, performs the effects of the replica in order, delays acknowledgements until
+//!   the records before them are durable, and applies entries. It never blocks except to wait for the next
+//!   input or alarm.
 //! - `network`: connections to peers, from peers and from clients; `clients`: the requests on a client's
 //!   connection.
 //! - `files`, `directory`, `snapshots`: the disk. A write or a sync that fails ends the member and is never
 //!   retried.
-//! - `log`, `audit_file`: what the member tells its operators.
+//! - `log`, `audit_file`: the member's log and its audit trail.
 //! - `member`: the handle. Everything else is private.
 //!
-//! **Identity.** A member chooses a random id at its first start, and makes it durable in the write-ahead log before
-//! it tells any other member. The member whose name sorts first learns the ids of all members in its `peers`,
-//! and forms the cluster with them, unless one of them belongs to a cluster already. From then on the log
-//! determines the members; names and addresses are hints that members exchange.
+//! **Identity.** A member chooses a random id at its first start, and makes it durable in the write-ahead log
+//! before it tells any other member. The member whose name sorts first learns the ids of all members in its
+//! `peers`, and forms the cluster with them, unless one of them belongs to a cluster already. From then on
+//! the log determines the members; names and addresses are hints that members exchange.
 //!
 //! **Threads.** One thread handles all inputs, because on few cores a switch between threads can cost as much
 //! as a whole write.

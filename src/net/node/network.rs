@@ -54,7 +54,7 @@ pub(super) struct MemberNetwork {
     own: RefCell<Hello>,
     /// The newest protocol version that this member speaks.
     version: u16,
-    /// The version that was agreed on with each member in their last handshake, and since when it is that one.
+    /// The version that was agreed on with each member in their last handshake, and when it last changed.
     versions: RefCell<BTreeMap<NodeId, (u16, Instant)>>,
     /// The oldest version that a peer may speak. The semantics of the log raise it.
     version_min: Cell<u16>,
@@ -66,8 +66,8 @@ pub(super) struct MemberNetwork {
     shared: Arc<PublishedStatus>,
     /// The known members with their names and addresses, by id. This member is always among them.
     address_book: RefCell<BTreeMap<NodeId, KnownMember>>,
-    /// The addresses in the settings, by name. They are tried in turn with those of the address book, because all
-    /// members may have moved while none of them ran.
+    /// The addresses in the settings, by name. They are tried in turn with those of the address book, because
+    /// all members may have moved while none of them ran.
     given: BTreeMap<String, String>,
     /// The members that the log names.
     members: RefCell<Arc<Membership>>,
@@ -95,7 +95,7 @@ struct DialledPeer {
     up: Cell<bool>,
     /// Why the last attempt to connect has failed.
     trouble: RefCell<Option<String>>,
-    /// Whether that was because the settings of the two members do not fit.
+    /// Whether that attempt failed because the two members' settings are incompatible.
     refuses: Cell<bool>,
     /// The version that was agreed on for this connection.
     version: Cell<u16>,
@@ -151,7 +151,8 @@ impl Drop for KnownSocket {
     }
 }
 
-/// Returns a refusal as a member's log has it: without advice for clients, and with ids as `coterie status` shows them.
+/// Formats a refusal for the member's log: without advice for clients, and with ids as `coterie status` shows
+/// them.
 fn for_operators(refusal: &HandshakeRefusal) -> String {
     match refusal {
         HandshakeRefusal::Secret => "the secret differs; give all members the same one".to_owned(),
@@ -248,7 +249,8 @@ impl MemberNetwork {
         }
     }
 
-    /// Returns the version that a member speaks, with the time since when, and why it cannot be dialled.
+    /// Returns a member's protocol version with the time when it last changed, and the last error in dialling
+    /// it.
     pub(super) fn state_of(&self, id: NodeId) -> (Option<(u16, Instant)>, Option<String>) {
         let peer = self.find(id).and_then(|known| self.peers.borrow().get(&known.name).cloned());
         (self.versions.borrow().get(&id).copied(), peer.and_then(|peer| peer.trouble.borrow().clone()))
@@ -313,7 +315,8 @@ impl MemberNetwork {
             let newer = before.as_ref().is_none_or(|before| before.life < known.life);
             // This member knows its own address better than any peer.
             if newer && !own && !known.address.is_empty() {
-                // A restart alone is no news, because the driver waits for the disk to store news.
+                // A restart alone does not count as a change, because the driver blocks on a disk sync for
+                // each change.
                 news |= before.is_none_or(|it| it.address != known.address || it.name != known.name);
                 if let Some(peer) = self.by_id.borrow().get(&known.id) {
                     peer.redial.notify_one();
@@ -323,7 +326,7 @@ impl MemberNetwork {
         }
         let members = self.known();
         if news {
-            // Only news is passed on, so the exchange ends when all members know the same.
+            // Only changes are passed on, so the gossip ends when all address books agree.
             self.tell_peers(|version, out| {
                 frame::write_in(version, ADDRESS_BOOK, 0, out, |payload| members.encode(payload));
             });
@@ -386,7 +389,8 @@ impl MemberNetwork {
                 // The task may be in a pause between two attempts at the old address.
                 peer.redial.notify_one();
             }
-            // A connected peer has said who it is. A member that catches up reads of its predecessors in the log.
+            // A connected peer keeps the id from its handshake: while this member catches up, the log may
+            // name earlier members with the same name.
             if let Some(id) = id.filter(|_| !peer.up.get()) {
                 peer.id.set(Some(id));
             }
@@ -440,8 +444,8 @@ impl MemberNetwork {
                     self.note_trouble(&peer, LogLevel::Warning, &address, &why);
                 }
                 Err(HandshakeError::Network(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                    // The peer's process has ended only if it was that process that listened there, and not a
-                    // proxy. Either report lets the others elect a leader without waiting for a timeout.
+                    // A refused connection proves that the peer's process has ended only if there is no proxy
+                    // in between. Either report lets the others elect a leader without waiting for a timeout.
                     let ended = direct.take_if(|(at, hello)| *at == address && !self.has_restarted(hello));
                     if let Some((_, hello)) = ended {
                         self.inbox.push(MemberInput::Link(hello.id, PeerLink::Refused));
@@ -451,7 +455,8 @@ impl MemberNetwork {
                     refused = true;
                     self.note_trouble(&peer, LogLevel::Info, &address, &"nothing listens there");
                 }
-                // The peer will be back, or is dialled again in vain: no reason to worry the user.
+                // Not worth a warning: either the peer comes back, or a later attempt reports that it is
+                // down.
                 Err(HandshakeError::ByPeer(HandshakeRefusal::Stopping)) => {}
                 Err(HandshakeError::ByPeer(refusal)) => {
                     let why = format!("it refuses: {}", for_operators(&refusal));
@@ -472,7 +477,8 @@ impl MemberNetwork {
         }
     }
 
-    /// Notes why a peer cannot be dialled, and logs it unless the last attempt has failed for the same reason.
+    /// Notes why a peer cannot be dialled, and logs it unless the last attempt has failed for the same
+    /// reason.
     fn note_trouble(&self, peer: &DialledPeer, level: LogLevel, address: &str, why: &dyn std::fmt::Display) {
         let why = why.to_string();
         if peer.trouble.replace(Some(why.clone())).as_ref() != Some(&why) {
@@ -551,7 +557,8 @@ impl MemberNetwork {
         self.inbox.push(MemberInput::Link(id, PeerLink::Down));
     }
 
-    /// Waits until a later start of a connected peer is known. The connection to a paused process does not end by itself.
+    /// Waits until a connected peer is known to have restarted. The connection to a paused process does not
+    /// end by itself.
     async fn await_restart(&self, peer: &DialledPeer, hello: &Hello) {
         loop {
             peer.redial.notified().await;
@@ -561,15 +568,15 @@ impl MemberNetwork {
         }
     }
 
-    /// Sends a ping at regular intervals, so that the peer does not take the connection for dead.
+    /// Sends a ping at regular intervals, so that the peer does not consider the connection dead.
     async fn keep_pinging(&self, out: &OutgoingBytes, version: u16) {
         let mut ticks = interval(PING_EVERY);
         // After a pause of this thread, one ping is enough.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            // Members of release 0.4.0 grant their clients a longer grace only if all peers report one. This member's
-            // clients need none from the leader: their leases do not end with this member.
+            // Members of release 0.4.0 grant their clients a longer grace only if all peers report one. This
+            // member's clients need none from the leader: their leases do not end with this member.
             out.push(Priority::Urgent, |out| ping(version, Some(Duration::ZERO), out));
         }
     }
@@ -639,7 +646,7 @@ impl MemberNetwork {
             Err(refused) => {
                 self.count(&refused);
                 let level = match refused {
-                    // Checks of the port and clients that have found another member end in this way.
+                    // Port probes, and clients that have chosen another member, disconnect in this way.
                     HandshakeError::Network(error) if error.kind() != io::ErrorKind::InvalidData => return,
                     HandshakeError::Here(HandshakeRefusal::Stopping) => return,
                     // Any program that finds the port causes these; the others point to a wrong setting.
@@ -663,7 +670,7 @@ impl MemberNetwork {
     async fn shake_hands(&self, stream: TcpStream) -> Result<AgreedConnection, HandshakeError> {
         let (socket, room) = (self.register(&stream), room_for(&stream));
         prepare(&stream)?;
-        // As in `introduce`, for the log.
+        // As in `introduce`: reloading here logs the outcome.
         self.reload_credentials();
         let encrypting = async {
             match (&self.secret_tls, &self.tls) {
@@ -683,13 +690,13 @@ impl MemberNetwork {
             _ => self.secret.as_ref(),
         };
         let may_be_member = self.may_be_peer(stream.certificate().as_ref());
-        let judge = |hello: &Hello, version| {
+        let check = |hello: &Hello, version| {
             let is_impostor = hello.party == ConnectionParty::Peer && !may_be_member;
             is_impostor
                 .then_some(HandshakeRefusal::NoMember)
                 .or_else(|| self.refusal_for(hello, version, room))
         };
-        let agreement = accept(HANDSHAKE_TIMEOUT, &mut stream, &own, self.version, secret, judge).await?;
+        let agreement = accept(HANDSHAKE_TIMEOUT, &mut stream, &own, self.version, secret, check).await?;
         Ok(AgreedConnection::new(socket, stream, agreement))
     }
 
@@ -731,7 +738,7 @@ impl MemberNetwork {
                 let namesake = address_book.values().find(|known| {
                     known.name == hello.name && known.id != hello.id && members.contains(known.id)
                 });
-                // A member that has not read of its own addition yet knows only earlier members.
+                // Until its log includes its own addition, this member's view of the membership is outdated.
                 let namesake = namesake.filter(|_| members.contains(self.own.borrow().id));
                 namesake.map(|known| HandshakeRefusal::NameTaken { name: hello.name.clone(), id: known.id })
             }
@@ -771,7 +778,8 @@ impl MemberNetwork {
         }
         self.inbox.push(MemberInput::Met(agreement));
         let mut frames = FrameReader::new(&mut connection.receiving, PEER_PAYLOAD_MAX, version);
-        // A peer that looks for another member at this address sends nothing, and goes on using its earlier connection.
+        // A peer that looks for another member at this address sends nothing, and goes on using its earlier
+        // connection.
         if let Err(end) = frames.fill(SILENCE_MAX, &self.shared.counters).await {
             return end.count(&self.shared.counters);
         }
@@ -811,11 +819,13 @@ impl MemberNetwork {
         }
     }
 
-    /// Lets this member and the peer know that the other is alive, while a large message arrives from the peer.
+    /// Lets this member and the peer know that the other is alive, while a large message arrives from the
+    /// peer.
     fn acknowledge_progress(&self, from: NodeId) {
         let by_id = self.by_id.borrow();
         let Some(peer) = by_id.get(&from).filter(|peer| !peer.cut.get()) else { return };
-        // The peer's heartbeats may wait behind the large message, or the peer for the answer to it.
+        // The peer's heartbeats may wait behind the large message, or the peer may be waiting for the reply
+        // to it.
         self.inbox.push(MemberInput::Heard(from));
         if peer.up.get() {
             peer.out.push(Priority::Urgent, |out| ping(peer.version.get(), None, out));

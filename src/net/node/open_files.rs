@@ -1,19 +1,21 @@
-//! The process's limit of open files, of which connections must leave some to the write-ahead log and the snapshots.
+//! The process's limit of open files, of which connections must leave some to the write-ahead log and the
+//! snapshots.
 //!
-//! The kernel gives out the lowest free descriptor. So while no connection keeps one of the highest, files find those
-//! free, and nothing needs to be counted: not even what other members and the program itself have opened.
+//! The kernel gives out the lowest free descriptor. Refusing connections that get one of the highest
+//! descriptors therefore keeps those free for files, without counting the descriptors that this member, other
+//! members or the program have opened.
 
 use std::os::fd::AsRawFd;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The number of descriptors that clients leave free, but at most a quarter of the limit. Peers and handshakes may take
-/// half of them.
+/// The number of descriptors that clients leave free, but at most a quarter of the limit. Peers and
+/// handshakes may take half of them.
 const RESERVE: u64 = 64;
 /// The number of descriptors that the process should have besides those of clients.
 const SPARE: u64 = 1024;
 
-/// For whom a new connection may be kept.
+/// The kinds of connection for which enough descriptors are left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ConnectionRoom {
     Anybody,
@@ -21,7 +23,7 @@ pub(super) enum ConnectionRoom {
     Nobody,
 }
 
-/// Returns for whom a connection that was just accepted may be kept.
+/// Returns the kinds of connection that may keep the descriptor of a newly accepted socket.
 pub(super) fn room_for(connection: &impl AsRawFd) -> ConnectionRoom {
     let limit = soft_limit();
     let (left, reserve) = (limit.saturating_sub(connection.as_raw_fd() as u64), RESERVE.min(limit / 4));

@@ -7,7 +7,7 @@ use coterie_core::store::{StoreCommand, StoreQuery};
 
 use super::inbox::RequestSource;
 
-/// What a request does, as far as the member's statistics and limits tell requests apart.
+/// The kind of a request, for the member's statistics and limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum RequestKind {
     /// A query that is answered without waiting for events.
@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_number_is_whose_it_was_once() {
+    fn a_reused_slot_gets_a_new_id() {
         let mut requests = RequestTable::default();
         let (one, two) = (requests.add(RequestSource::Nobody), requests.add(RequestSource::Nobody));
         assert_ne!(one, two);

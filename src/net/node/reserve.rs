@@ -27,8 +27,8 @@ pub(super) struct Reserve {
 const BYTES_MAX: u64 = 16 << 20;
 
 impl Reserve {
-    /// Reserves space in a directory: the size of a segment of the write-ahead log, but 16 MiB at most. Uses the file of
-    /// an earlier run if there is one.
+    /// Reserves space in a directory: the size of a segment of the write-ahead log, but 16 MiB at most. Uses
+    /// the file of an earlier run if there is one.
     pub(super) fn take(directory: &Path, segment_bytes: u64) -> Result<Self, MemberFailure> {
         let path = directory.join("reserve");
         let bytes = segment_bytes.min(BYTES_MAX);
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_given_up_once_and_what_found_no_room_is_done_again() {
+    fn a_full_disk_frees_the_reserve_and_the_write_is_retried_once() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path();
         let reserve = Reserve::take(path, 1 << 20).expect("room");
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn it_holds_as_much_as_it_says_and_not_what_an_earlier_life_wanted() {
+    fn the_reserve_is_resized_and_allocated_at_each_start() {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path();
         for segment_bytes in [1 << 20, 1 << 16, 1 << 32] {

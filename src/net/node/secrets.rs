@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_who_come_find_the_same_and_nobody_else_can_read_it() {
+    fn the_secret_is_stable_and_private_to_its_user() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("coterie").join("ours.secret");
         let made = in_file(&path).expect("a secret");
@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::disallowed_methods, reason = "the threads must race")]
-    fn threads_that_create_it_at_once_find_the_same() {
+    fn threads_that_create_it_at_once_get_the_same_secret() {
         let directory = tempfile::tempdir().expect("a directory");
         for round in 0..20 {
             let (path, together) =

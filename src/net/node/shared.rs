@@ -42,7 +42,8 @@ pub struct NodeStatus {
     pub members: Vec<MemberInfo>,
     /// The names and addresses of the initial members for which this one waits, until the cluster is formed.
     pub awaited: Vec<String>,
-    /// Whether this member, while it was empty, has met a peer that has a cluster. It forms none then, and must be added.
+    /// Whether this member, while it was empty, has met a peer that has a cluster. It then forms no cluster,
+    /// and must be added to that one.
     pub has_met_cluster: bool,
     /// The address of the last such peer. It may be none of those in the settings.
     pub met_address: Option<String>,
@@ -128,8 +129,8 @@ impl PublishedStatus {
         }
         let value = read(machine.state());
         drop(machine);
-        // The thread may have been paused for any length of time, so the lease is checked again after the read. The
-        // term is loaded last: if it is still the same, the expiry belongs to it.
+        // The thread may have been paused for any length of time, so the lease is checked again after the
+        // read. The term is loaded last: if it is still the same, the expiry belongs to it.
         let until = self.lease.until.load(SeqCst);
         let now = clock::now().as_nanos();
         (now < until && self.lease.term.load(SeqCst) == term).then_some(value)

@@ -27,7 +27,7 @@ use super::reserve::Reserve;
 use crate::rpc::OwnedSocket;
 use crate::system::trim_memory;
 
-/// A job of the thread for snapshots.
+/// A job for the snapshot thread.
 #[derive(Debug)]
 pub(super) enum SnapshotJob {
     /// Writes a part of a snapshot that arrives from another member.
@@ -38,12 +38,13 @@ pub(super) enum SnapshotJob {
     Read { id: SnapshotId, offset: u64, length: u64, to: NodeId, version: u16 },
     /// Deletes a snapshot that is not needed any more.
     Discard(SnapshotId),
-    /// Deletes a file of the write-ahead log that is not needed any more. This is done here because the deletion of a
-    /// large file takes milliseconds and would delay the write-ahead log.
+    /// Deletes a file of the write-ahead log that is not needed any more. This is done here because the
+    /// deletion of a large file takes milliseconds and would delay the write-ahead log.
     Remove(PathBuf),
     /// Returns free memory to the system. This is done here because it takes milliseconds, too.
     TrimMemory,
-    /// Appends to the audit file. This is done here because the file must be synced before a snapshot is complete.
+    /// Appends to the audit file. This is done here because the file must be synced before a snapshot is
+    /// complete.
     Audit(AuditLines),
 }
 
@@ -61,8 +62,8 @@ pub(super) fn run(
         let piece = matches!(job, SnapshotJob::Append { .. });
         let result = snapshots.take(job, inbox);
         if piece {
-            // Before the result of the last piece is reported, because the replica may then ask for the next snapshot,
-            // which the driver begins only if no piece waits.
+            // Decremented before the last piece is reported, because the replica may then ask for the next
+            // snapshot, which the driver begins only if no piece waits.
             pieces.fetch_sub(1, Relaxed);
         }
         match result {
@@ -118,8 +119,9 @@ pub(super) fn tidy(path: &Path, kept: Option<SnapshotId>) -> Result<(), MemberFa
     tidied.map_err(|error: io::Error| MemberFailure::storage(path, "could not be cleaned up", &error))
 }
 
-/// The size of the parts in which an incomplete snapshot is synced, in bytes. Each sync may take 10 ms, however
-/// small the part is, and writers wait when the log reaches its limit before the snapshot is complete.
+/// The size of the parts in which an incomplete snapshot is synced, in bytes. Each sync may take 10 ms,
+/// however small the part is, and writers wait when the log reaches its limit before the snapshot is
+/// complete.
 const SYNC_BYTES: u64 = 2 << 20;
 
 const FINISHED: &str = "snap";
@@ -138,7 +140,7 @@ struct SnapshotFiles {
 }
 
 impl SnapshotFiles {
-    /// Does a job. Returns the request that reports its result to the replica, if there is one.
+    /// Runs a job. Returns the request that reports its result to the replica, if there is one.
     fn take(&mut self, job: SnapshotJob, inbox: &Inbox) -> Result<Option<RaftRequest>, MemberFailure> {
         match (&job, &mut self.audit) {
             (SnapshotJob::Audit(lines), Some(audit)) => audit.append(lines)?,
@@ -198,8 +200,8 @@ impl SnapshotFiles {
         Ok(None)
     }
 
-    /// Writes a part and returns the number of bytes that are there from the start of the snapshot. A part that
-    /// leaves a gap, exceeds the end or repeats earlier bytes adds nothing.
+    /// Writes a part and returns the number of contiguous bytes received so far. A part that leaves a gap,
+    /// exceeds the end or repeats earlier bytes adds nothing.
     fn write(&mut self, id: SnapshotId, whole: u64, offset: u64, data: &[u8]) -> io::Result<u64> {
         // The leader sends a part again if the answer to the last one was lost.
         if fs::metadata(self.path.join(name(id, FINISHED))).is_ok_and(|finished| finished.len() == whole) {
@@ -208,7 +210,7 @@ impl SnapshotFiles {
         let (_, there) = self.part(id)?;
         let (mut there, end) = (*there, offset.saturating_add(data.len() as u64));
         if offset <= there && there < end && end <= whole {
-            // A part may overlap what is there; only its new end is appended.
+            // A part may overlap the bytes already written; only its new end is appended.
             there = self.append(id, &data[(there - offset) as usize..])?;
         }
         if there == whole {
@@ -217,9 +219,9 @@ impl SnapshotFiles {
         Ok(there)
     }
 
-    /// Appends to an incomplete snapshot and returns its length. Before the snapshot is complete, no sync is needed,
-    /// because a start removes the file; but a single sync of the whole file would delay the write-ahead log's syncs for as
-    /// long as it takes.
+    /// Appends to an incomplete snapshot and returns its length. Before the snapshot is complete, no sync is
+    /// needed, because a start removes the file; but a single sync of the whole file would delay the
+    /// write-ahead log's syncs for as long as it takes.
     fn append(&mut self, id: SnapshotId, data: &[u8]) -> io::Result<u64> {
         let reserve = Arc::clone(&self.reserve);
         let (file, length) = self.part(id)?;

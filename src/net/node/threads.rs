@@ -27,8 +27,8 @@ pub(super) fn spawn(
     })
 }
 
-/// Writes and syncs the batches of the write-ahead log in a thread of its own, so that the member's thread never
-/// waits for the disk.
+/// Writes and syncs the batches of the write-ahead log in a thread of its own, so that the member's thread
+/// never waits for the disk.
 pub(super) fn run_journal(mut files: WalFiles, syncs: &Receiver<SyncPlan>, inbox: &Inbox) {
     let is_mark = |operation: &FileOperation| matches!(operation, FileOperation::Mark { syncs: false, .. });
     for mut sync in syncs {
@@ -42,15 +42,15 @@ pub(super) fn run_journal(mut files: WalFiles, syncs: &Receiver<SyncPlan>, inbox
         if failed {
             return;
         }
-        // The marks are written after the report, because no promise depends on them.
+        // The high-water marks are written after the report, because no acknowledgement depends on them.
         let _ = sync.run(&mut files);
     }
 }
 
-/// Runs a member's tasks on this thread until `life` has finished.
+/// Runs a member's tasks on this thread until `drive` has finished.
 pub(super) fn run_tasks<F: Future<Output = Result<(), MemberFailure>> + 'static>(
     listener: StdListener,
-    life: impl FnOnce(TcpListener) -> F,
+    drive: impl FnOnce(TcpListener) -> F,
 ) -> Result<(), MemberFailure> {
     let internal = |complaint| MemberFailure::Internal { complaint };
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
@@ -59,8 +59,8 @@ pub(super) fn run_tasks<F: Future<Output = Result<(), MemberFailure>> + 'static>
     let outcome = tasks.block_on(&runtime, async {
         let listener = TcpListener::from_std(listener).map_err(|error| internal(error.to_string()))?;
         let _mark = MarkedDescriptor::of(&listener);
-        // As a task, because between two tasks the runtime need not look for events of the network.
-        spawn_local(life(listener)).await.unwrap_or_else(|panicked| resume_unwind(panicked.into_panic()))
+        // Spawned as a task, because the runtime can switch between tasks without polling for network events.
+        spawn_local(drive(listener)).await.unwrap_or_else(|panicked| resume_unwind(panicked.into_panic()))
     });
     // Dropping the tasks closes their connections. The shutdown does not wait for blocking work, such as the
     // lookup of a host name.

@@ -26,7 +26,8 @@ use crate::node::requests::RequestKind;
 use crate::node::subscriptions::Subscription;
 use crate::rpc::CertificateOwner;
 
-/// The number of election timeouts after which a silent voter no longer counts toward the majority after a change.
+/// The number of election timeouts after which a silent voter no longer counts toward the majority after a
+/// change.
 const SILENT_TIMEOUTS: u32 = 3;
 
 impl Driver {
@@ -38,7 +39,8 @@ impl Driver {
         mut ask: MemberRequest,
     ) {
         let deadline = now + timeout;
-        // Clients of earlier releases name their member as the home of a lease, although they do not die with it.
+        // Clients of earlier releases name their member as the home of a lease, although they do not die with
+        // it.
         if let (MemberRequest::Command { command, .. }, Some(_)) = (&mut ask, asker.connection()) {
             StoreCommand::clear_home(command);
         }
@@ -105,8 +107,8 @@ impl Driver {
         self.executor.request(now, id, request);
     }
 
-    /// Forwards a transfer, if another member leads and understands that. Returns the reply, after which the client
-    /// looks who leads.
+    /// Forwards a transfer, if another member is the leader and supports forwarded transfers. Returns the
+    /// reply, after which the client checks which member leads.
     fn forward_transfer(&mut self, to: NodeId) -> Option<ReplicaError> {
         let raft = self.replica().raft();
         let leader = raft.leader().filter(|leader| ![to, raft.id()].contains(leader))?;
@@ -121,7 +123,7 @@ impl Driver {
         Some(ReplicaError::Unknown)
     }
 
-    /// Returns the limit of a client that a request would exceed.
+    /// Returns the name of the per-client limit that a request would exceed, if any.
     fn limit_reached(&self, asker: &RequestSource, kind: RequestKind) -> Option<&'static str> {
         let connection = asker.connection()?;
         match kind {
@@ -165,7 +167,7 @@ impl Driver {
         })
     }
 
-    /// Notes by which connection a lease is held.
+    /// Records the connection over which a lease is held.
     fn watch_holder(
         &self,
         asker: &RequestSource,
@@ -187,8 +189,8 @@ impl Driver {
 
     pub(super) fn member_infos(&self) -> Vec<MemberInfo> {
         let membership = &self.work.membership;
-        // A promotion counts once it is complete. Until then the former voters need a majority of their own, so nobody
-        // must conclude that one of them can be stopped.
+        // A promotion counts once it is complete. Until then the former voters need a majority of their own,
+        // so the list must not suggest that one of them can be stopped.
         let is_promoted = |id| !membership.is_joint() || membership.outgoing().contains(&id);
         let info = |id| {
             let (name, address) =
@@ -234,8 +236,8 @@ impl Driver {
         });
     }
 
-    /// Refuses to take a vote away if the voters that this leader has heard from lately would be no majority of the rest.
-    /// The cluster could not even undo such a change.
+    /// Refuses to remove or demote a voter unless the leader has recently heard from a majority of the
+    /// remaining voters. The cluster could not even undo such a change.
     pub(super) fn check_majority(&self, now: Instant, request: RaftRequest) -> Result<RaftRequest, String> {
         let raft = self.replica().raft();
         let RaftRequest::Change { changes, .. } = &request else { return Ok(request) };
@@ -262,8 +264,8 @@ impl Driver {
         ))
     }
 
-    /// Handles the end of a client's connection: abandons its requests and, if the client has closed it, reports that
-    /// to its leases, so that they may end.
+    /// Handles the end of a client's connection: abandons its requests and, if the client has closed it,
+    /// reports that to its leases, so that they may end.
     pub(super) fn lose_client(
         &mut self,
         now: Instant,
@@ -329,7 +331,8 @@ async fn find(network: &Rc<MemberNetwork>, name: &str, address: &str) -> Result<
     if hello.name != name {
         return Err(format!("{address} is {:?} and not {name:?}", hello.name));
     }
-    // Its log begins behind a snapshot, which the leader would take for a part of its own log.
+    // A restored member's log begins with a snapshot, which the leader would mistake for a part of its own
+    // log.
     if !hello.formed && backup_of(hello.id).is_some() {
         return Err(format!(
             "{name:?} has a restored directory, which begins a new cluster: start it with an empty one"

@@ -1,5 +1,5 @@
-//! Names the caller of each request to the store, checks the requests that the store does not see, and reports what the
-//! roles deny.
+//! Attaches the caller to each request for the store, authorizes the requests that the store does not see,
+//! and reports denials.
 
 use std::collections::VecDeque;
 
@@ -20,7 +20,7 @@ use crate::node::log::LogLevel;
 pub(super) struct HeldRequests {
     pub(super) requests: VecDeque<(RequestSource, Instant, MemberRequest)>,
     bytes: usize,
-    /// No deadline is earlier.
+    /// A lower bound on the requests' deadlines.
     pub(super) until: Option<Instant>,
 }
 
@@ -34,7 +34,8 @@ impl HeldRequests {
         if self.bytes > HELD_BYTES_MAX {
             return Some(asker);
         }
-        // Each request counts a little, so that the number of requests without a command is bounded, too.
+        // Each request has a fixed overhead, so that the number of requests without a command is bounded,
+        // too.
         self.bytes += 64 + if let MemberRequest::Command { command, .. } = &ask { command.len() } else { 0 };
         self.until = Some(self.until.map_or(deadline, |until| until.min(deadline)));
         self.requests.push_back((asker, deadline, ask));
@@ -42,7 +43,8 @@ impl HeldRequests {
     }
 }
 
-/// Returns whether the answer to a request depends on who asks. Every user may ask about the members' health.
+/// Returns whether the answer to a request depends on the caller. Every user may ask about the members'
+/// health.
 const fn needs_rights(ask: &MemberRequest) -> bool {
     !matches!(
         ask,
@@ -63,9 +65,10 @@ impl Driver {
         }
     }
 
-    /// Returns the error for a request that the roles deny, among those that the store does not see.
+    /// Authorizes a request that the store does not see. Returns the error if the roles deny it.
     pub(super) fn deny(&self, asker: &RequestSource, ask: &MemberRequest) -> Option<ReplicaError> {
-        // Its connection is about to be closed, but requests may have come or waited before that.
+        // A client with a former member's certificate is about to be disconnected, but may have requests
+        // queued.
         if let Some(certificate) =
             asker.connection().and_then(|connection| connection.peer_certificate.as_ref())
             && self.network.has_roles()
@@ -132,7 +135,7 @@ impl Driver {
     ) -> Result<(), ReplicaError> {
         let caller = self.caller_of(asker);
         match request {
-            // Only members write the header. With one of its own, a client could claim any name.
+            // Only members write the header. By sending its own header, a client could claim any name.
             ReplicaRequest::Command { command, .. } if Caller::is_in(command) => {
                 return Err(ReplicaError::Malformed);
             }
@@ -148,8 +151,8 @@ impl Driver {
                     *command = caller.with_header(command, clock::since_1970().as_millis() as u64);
                 }
             }
-            // A query is not written to the log, so only the limits of the roles need its caller, and no
-            // time.
+            // A query is not written to the log, so it needs a header only for restricted callers, and no
+            // timestamp.
             ReplicaRequest::Query { query, consistency, .. } if !caller.is_trusted => {
                 *query = caller.with_header(query, 0);
                 // A stale store has stale roles.
@@ -162,15 +165,16 @@ impl Driver {
         Ok(())
     }
 
-    /// Returns whether a request must wait. A member that has not applied its log yet does not know the semantics, and
-    /// in a new cluster they are about to change. The command would lose its caller, and with that its rights.
+    /// Returns whether a request must wait. A member that has not applied its log yet does not know the
+    /// semantics, and in a new cluster they are about to change. The command would lose its caller, and with
+    /// that its rights.
     #[inline]
     pub(super) fn must_hold(&self, ask: &MemberRequest) -> bool {
         let is_ordered = matches!(
             ask,
             MemberRequest::Command { .. } | MemberRequest::CloseSession(_) | MemberRequest::Change(_)
         );
-        // A request also waits behind those that are held already, so that none passes an earlier one.
+        // A request also waits behind those that are held already, so that requests keep their order.
         is_ordered && (!self.work.held.requests.is_empty() || !self.knows_semantics() || self.awaits_quota())
     }
 
@@ -191,7 +195,8 @@ impl Driver {
         }
     }
 
-    /// Goes on with the requests that were held, or ends those whose time is over. Returns whether there is anything to do.
+    /// Resumes the held requests, or fails those that have timed out. Returns whether there may be new
+    /// effects.
     pub(super) fn release_held(&mut self, now: Instant) -> bool {
         let Some(until) = self.work.held.until else { return false };
         let is_known = self.knows_semantics() && !self.awaits_quota();
@@ -203,11 +208,12 @@ impl Driver {
         true
     }
 
-    /// Returns whether a request must wait until the member knows the roles: it may have started from a snapshot that
-    /// is older than they are. Commands are checked in the order of the log, and queries wait for a majority anyway.
+    /// Returns whether a request must wait until the member knows the roles: it may have started from a
+    /// snapshot that is older than they are. Commands are checked in the order of the log, and queries wait
+    /// for a majority anyway.
     #[inline]
     pub(super) fn must_await_roles(&self, asker: &RequestSource, ask: &MemberRequest) -> bool {
-        // The member whose certificate this is may have been removed while this one was away.
+        // The member whose certificate this is may have been removed while this one was out of contact.
         if !self.work.has_caught_up
             && asker.connection().is_some_and(|connection| connection.peer_certificate.is_some())
         {
@@ -217,8 +223,8 @@ impl Driver {
             return false;
         }
         match ask {
-            // Without the log, a report is open to all users whatever the roles say, and the doctor needs it most
-            // when there is no majority. A member that belongs to no cluster yet has logged no keys.
+            // A report without log records is open to all users, and `coterie doctor` needs it most when
+            // there is no majority. A member that belongs to no cluster yet has logged no keys.
             MemberRequest::Report(first_record) => {
                 *first_record < u64::MAX && !self.work.membership.is_empty()
             }
@@ -249,7 +255,7 @@ impl Driver {
         true
     }
 
-    /// Takes requests that have waited once more. Those that still cannot be handled wait on, until their deadline.
+    /// Retries held requests. Those that still cannot be handled keep waiting until their deadline.
     fn retake(&mut self, now: Instant, held: HeldRequests, is_known: bool) {
         for (asker, deadline, ask) in held.requests {
             if is_known || now < deadline {
@@ -264,7 +270,7 @@ impl Driver {
     pub(super) fn doubt_membership(&mut self) {
         if self.config.tls.is_some() && self.network.has_roles() {
             self.work.has_caught_up = false;
-            // A read that is under way may be confirmed by the leader from before.
+            // A read that is under way may be confirmed by the previous leader.
             self.work.roles_probe = None;
         }
     }
@@ -276,7 +282,8 @@ impl Driver {
         }
     }
 
-    /// Begins a linearizable read, unless the member has caught up. Whatever it returns, the store is current after it.
+    /// Begins a linearizable read, unless the member has caught up. Whatever it returns, the store is current
+    /// after it.
     pub(super) fn probe_roles(&mut self, now: Instant) {
         if !self.work.has_caught_up
             && self.work.roles_probe.is_none()

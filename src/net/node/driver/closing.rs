@@ -1,5 +1,5 @@
-//! Closes a member in order: transfers its leadership, lets its clients move to the leader, makes its write-ahead log
-//! durable, and then ends its connections.
+//! Closes a member gracefully: transfers its leadership, lets its clients move to the leader, makes its
+//! write-ahead log durable, and then ends its connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +23,8 @@ pub(super) enum ClosingStage {
     /// The leadership is being transferred to another member.
     HandingOver { request: RequestId, until: Instant },
     /// The clients move to the leader, and attach their leases there: after the end of a connection, the
-    /// members would soon end its leases. The clients are told again at `again`. `left` of them still hold leases by
-    /// their connections to this member. `round` counts how often they were looked at.
+    /// members would soon end its leases. The next notification is due at `again`. `left` clients still hold
+    /// leases over their connections to this member. `round` counts the rounds of notifications.
     MovingClients { until: Instant, again: Instant, left: usize, round: usize },
     /// The write-ahead log is being made durable.
     Flushing { until: Instant },
@@ -33,11 +33,12 @@ pub(super) enum ClosingStage {
 }
 
 const HAND_OVER_MAX: Duration = Duration::from_millis(800);
-/// How long the member waits for the next client to move. On a busy machine, all together may take longer.
+/// How long the member waits for the next client to move. On a busy machine, moving all clients may take
+/// longer.
 const MOVE_MAX: Duration = Duration::from_secs(2);
 const MOVE_EVERY: Duration = Duration::from_millis(20);
-/// How many clients with leases, and how many others, are told to move at a time. A thousand that connect, attach and
-/// subscribe at once would keep the new leader from its other work.
+/// How many clients with leases, and how many others, are told to move at a time. A thousand that connect,
+/// attach and subscribe at once would keep the new leader from its other work.
 const MOVED_AT_ONCE: usize = 16;
 const FLUSH_MAX: Duration = Duration::from_millis(800);
 
@@ -51,7 +52,7 @@ impl ClosingStage {
         matches!(self, Self::HandingOver { .. } | Self::MovingClients { .. })
     }
 
-    /// Returns the time at which this stage goes on at the latest.
+    /// Returns when this stage must next be checked.
     pub(super) const fn next(&self) -> Instant {
         match self {
             Self::HandingOver { until, .. } | Self::Flushing { until } => *until,
@@ -71,11 +72,11 @@ impl Driver {
         let connected = self.network.connected();
         let leads = self.replica().raft().role() == RaftRole::Leader;
         // The voter with the longest log has least to catch up on before it can be elected.
-        let heir = self.work.membership.voters().iter().map(|(id, _)| *id);
-        let heir = heir
+        let successor = self.work.membership.voters().iter().map(|(id, _)| *id);
+        let successor = successor
             .filter(|id| *id != own && connected.contains(id))
             .max_by_key(|id| self.replica().raft().matched(*id));
-        self.work.closing = Some(match heir.filter(|_| leads) {
+        self.work.closing = Some(match successor.filter(|_| leads) {
             Some(to) => {
                 let request = self.work.requests.add(RequestSource::Nobody);
                 self.executor.request(now, request, ReplicaRequest::Raft(raft::RaftRequest::Transfer { to }));
@@ -86,8 +87,8 @@ impl Driver {
         });
     }
 
-    /// Begins to close the member if the disk is full. The reserve that was freed then has room for the
-    /// requests in progress and for the transfer of the leadership.
+    /// Begins to close the member if the disk is full. Freeing the reserve has made room for the requests in
+    /// progress and for the transfer of the leadership.
     pub(super) fn check_disk_space(&mut self, now: Instant) {
         if self.work.closing.is_none() && self.directory.reserve().is_given_up() {
             self.log(LogLevel::Error, "the disk is full: handing over, then stopping".to_owned());
@@ -141,8 +142,8 @@ impl Driver {
         }
     }
 
-    /// Tells some clients which member leads, so that they move there. Returns how many clients still hold a lease by
-    /// their connection to this member, and may yet move.
+    /// Tells some clients which member leads, so that they move there. Returns how many clients still hold a
+    /// lease over their connection to this member, and may yet move.
     fn move_clients(&self, round: usize) -> usize {
         let clients = self.network.clients();
         let replica = self.replica();
@@ -157,7 +158,7 @@ impl Driver {
         // During the election there is no other leader to name yet; a later round tells the clients.
         if replica.raft().leader().is_some_and(|leader| leader != replica.id()) {
             for group in [holders, others] {
-                // In turns, so that clients that do not move hold up no others.
+                // Round-robin, so that clients that do not move cannot block the others.
                 let first = (round * MOVED_AT_ONCE).checked_rem(group.len()).unwrap_or_default();
                 for client in group[first..].iter().chain(&group[..first]).take(MOVED_AT_ONCE) {
                     client.tell(Priority::Urgent, MEMBERS_REQUEST_ID, Ok(self.members()));

@@ -1,7 +1,8 @@
 //! Forms the cluster, and learns the names and addresses of its members.
 //!
-//! An empty member forms a cluster only if all its peers are empty, too. If one has a cluster, the member only publishes
-//! that ([`NodeStatus::has_met_cluster`](crate::node::NodeStatus::has_met_cluster)), and a client adds it.
+//! An empty member forms a cluster only if all its peers are empty, too. If one has a cluster, the member
+//! only publishes that ([`NodeStatus::has_met_cluster`](crate::node::NodeStatus::has_met_cluster)), and a
+//! client adds it.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,8 +21,8 @@ use crate::node::inbox::RequestSource;
 use crate::node::log::LogLevel;
 use crate::rpc::{Agreement, HandshakeRefusal, Hello, KnownMember};
 
-/// The time within which a peer that may have a cluster of its own must complete the handshake.
-const GREETING: Duration = Duration::from_millis(500);
+/// The handshake timeout for checking at startup whether a peer has a cluster of its own.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Driver {
     /// Connects to the peers in the settings, until the log determines the members.
@@ -70,7 +71,7 @@ impl Driver {
         }
     }
 
-    /// Publishes for which initial members this one waits, and logs them.
+    /// Publishes and logs the initial members that this one is waiting for.
     fn show_awaited(&self) {
         let formed = !self.work.membership.is_empty();
         let waits = |name: &String| !formed && *name != self.config.name && !self.work.met.contains_key(name);
@@ -80,8 +81,8 @@ impl Driver {
             let list = awaited.join(" and ");
             let mut text = format!("waits for {list}: at the first start all members must run");
             if self.backup().is_some() {
-                // A majority is not enough. A member that is restored a second time has forgotten its votes, and could form
-                // a second cluster with one that has not started yet.
+                // A majority is not enough. A member that is restored a second time has forgotten its votes,
+                // and could form a second cluster with one that has not started yet.
                 text += ". To go on without them, restore the others again with only themselves in --peers";
             }
             self.log(LogLevel::Info, text);
@@ -99,12 +100,13 @@ impl Driver {
         let strangers = self.config.peers.iter().filter(|(name, _)| {
             is_alone && **name != self.config.name && known.iter().all(|known| known.name != **name)
         });
-        // All are asked at once, so that peers that do not answer delay the start by `GREETING` only once.
+        // All are asked at once, so that peers that do not answer delay the start by `PROBE_TIMEOUT` only
+        // once.
         let mut asking = tokio::task::JoinSet::new();
         for (name, address) in strangers {
             let (network, name, address) = (Rc::clone(&self.network), name.clone(), address.clone());
             asking.spawn_local(async move {
-                let shown = timeout(GREETING, network.introduce(&address)).await;
+                let shown = timeout(PROBE_TIMEOUT, network.introduce(&address)).await;
                 shown.ok()?.ok().map(|connection| (name, address, connection.agreement.hello))
             });
         }
@@ -126,7 +128,8 @@ impl Driver {
     }
 
     /// Returns whether this member and a peer belong to different clusters: both have one, and neither knows
-    /// the other. Or this member has a backup, which the log of the peer's cluster does not continue.
+    /// the other. Also true if this member was restored from a backup and the peer's cluster was not restored
+    /// from the same one.
     fn is_of_another_cluster(&self, hello: &Hello) -> bool {
         let own = self.replica().id();
         if self.work.membership.is_empty() && hello.formed && self.backup().is_some() {
@@ -175,14 +178,14 @@ impl Driver {
         // The leader proposes the new semantics once the replica has seen that all members know them.
         let known = ReplicaRequest::Met { member: hello.id, semantics: version.min(SEMANTICS) };
         self.executor.request(now, RequestId(INTERNAL_REQUEST), known);
-        // Clusters are told apart by the ids that they know. So a cluster and an empty member, which may yet form another
-        // one, learn nothing from each other until it is added.
+        // Clusters are told apart by the ids that they know. So a cluster and an empty member, which may yet
+        // form another one, learn nothing from each other until it is added.
         if hello.formed || self.work.membership.is_empty() || self.work.membership.contains(hello.id) {
             self.learn(hello.id, hello.members.clone());
         }
         let is_new_peer = hello.formed && !self.config.peers.contains_key(&hello.name);
         if self.work.membership.is_empty() && (self.config.joins || is_new_peer) {
-            // Answers go over a connection that this member has dialled, and no log names the leader yet.
+            // Replies go over a connection that this member has dialled, and no log names the leader yet.
             self.network.dial(&hello.name, &hello.address, None);
         }
         if self.work.membership.is_empty() && !self.config.joins {
@@ -199,22 +202,22 @@ impl Driver {
         self.shared.update(|status| status.has_met_cluster = true);
     }
 
-    /// Returns whether the messages of a peer are meant for an earlier member of this name. The peer refuses this member's
-    /// connection for as long as that one is in its cluster.
+    /// Returns whether the messages of a peer are meant for an earlier member of this name. The peer refuses
+    /// this member's connection for as long as that one is in its cluster.
     pub(super) fn is_taken_for_another(&self, peer: NodeId) -> bool {
         self.work.membership.is_empty()
             && self.work.mistaken.contains(&peer)
             && !self.network.connected().contains(&peer)
     }
 
-    /// Drops the messages of a peer of another cluster, which could depose the leader. Stops this member if that cluster is
-    /// the older one, because both would grant the same locks.
+    /// Drops the messages of a peer of another cluster, which could depose the leader. Stops this member if
+    /// that cluster is the older one, because both would grant the same locks.
     fn meet_another_cluster(&mut self, Hello { id, name, address, members, .. }: &Hello) {
         self.work.foreign.insert(*id);
         let text = format!("{name} ({address}) belongs to a cluster that does not include this member");
         self.network.log.once(LogLevel::Error, text);
         let (own, directory) = (&self.config.name, self.directory.path().display());
-        // Members form a cluster without asking those that they do not list.
+        // Members form a cluster without contacting unlisted peers, so an older cluster can go unnoticed.
         let is_older = members.iter().any(|known| known.name == *own)
             && self.work.membership.each().all(|member| self.name_of(member) != *name);
         // A restore replaces an older cluster on purpose.
@@ -227,7 +230,8 @@ impl Driver {
         }
     }
 
-    /// Judges the peers that this member has met while it was empty, if it now belongs to a cluster.
+    /// Once this member belongs to a cluster, checks whether the peers that it met earlier belong to another
+    /// one.
     pub(super) fn review_met_peers(&mut self) {
         if self.work.membership.contains(self.replica().id()) {
             for hello in std::mem::take(&mut self.work.met).values() {
@@ -238,7 +242,7 @@ impl Driver {
         }
     }
 
-    /// Stops this member and its later starts, each of which would serve until a peer has reached it.
+    /// Stops this member and prevents restarts, after which it would serve clients until a peer reached it.
     fn stop_for_good(&mut self, complaint: String) {
         if let Err(failure) = self.directory.write_superseded(&complaint) {
             self.fail(failure);
@@ -246,8 +250,8 @@ impl Driver {
         self.fail(MemberFailure::Refused { complaint });
     }
 
-    /// Adds the members that a peer knows to the address book. Stops this member if another copy of its directory
-    /// has run since this one did.
+    /// Adds the members that a peer knows to the address book. Stops this member if another copy of its
+    /// directory has run since this one did.
     pub(super) fn learn(&mut self, peer: NodeId, members: Vec<KnownMember>) {
         if self.work.foreign.contains(&peer) || self.is_taken_for_another(peer) {
             return;
@@ -274,8 +278,8 @@ impl Driver {
         }
     }
 
-    /// Forms the cluster if this member's name sorts first, all other members are known and begin with the same data,
-    /// and none of them has a cluster already.
+    /// Forms the cluster if this member's name sorts first, all other members are known and begin with the
+    /// same data, and none of them has a cluster already.
     fn form(&mut self, now: Instant) {
         // All members sort the same names, so only one of them forms the cluster. Without `peers`, this
         // member forms it alone.
@@ -284,7 +288,7 @@ impl Driver {
         // If one of them has a cluster already, forming another would give two with the same members.
         let is_ready = |hello: &Hello| !hello.formed && backup_of(hello.id) == self.backup();
         let all_met = others().all(|name| self.work.met.get(name).is_some_and(is_ready));
-        // A peer beyond the settings may have one, too, if the cluster has grown.
+        // A peer that is not in the settings may have a cluster, too, if the cluster has grown.
         let has_met_cluster = self.work.met.values().any(|hello| hello.formed);
         if first.is_some_and(|first| *first != self.config.name) || !all_met || has_met_cluster {
             return;
@@ -308,8 +312,8 @@ impl Driver {
 
     /// Handles a peer's refusal of this member's connection.
     pub(super) fn be_refused(&mut self, refusal: HandshakeRefusal) {
-        // A member that has the cluster's log goes on, because the peer may have an older log. So does one that
-        // joins: the peer has not heard yet that its namesake was removed.
+        // A member that has the cluster's log goes on, because the peer may have an older log. So does one
+        // that joins: the peer has not heard yet that the earlier member of this name was removed.
         if let HandshakeRefusal::NameTaken { name, id } = refusal
             && self.work.membership.is_empty()
             && !self.config.joins
@@ -333,7 +337,8 @@ impl Driver {
     pub(super) fn write_identity(&mut self) {
         let mut members = self.network.known();
         members.sort_by(|one, other| one.name.cmp(&other.name));
-        // Until a peer knows the new address, the next start must look for a running original at the former one.
+        // Until a peer knows the new address, the file keeps the former one. This directory may be a copy,
+        // and the next start must check whether the original still runs there.
         if !self.work.has_met_peer
             && members.len() > 1
             && let Some(former) = self.identity.members.iter().find(|known| known.id == self.identity.id)

@@ -1,11 +1,11 @@
-//! Notices the end of an outage, in which no client could renew a lease: this member was suspended, or the cluster had no
-//! leader for longer than an election takes.
+//! Detects the end of an outage, in which no client could renew a lease: this member was suspended, or the
+//! cluster had no leader for longer than the election timeout.
 
 use coterie_core::base::time::Instant;
 
 use super::Driver;
 
-/// What the driver remembers from one round to the next.
+/// The state of outage detection, kept from one round to the next.
 #[derive(Default)]
 pub(super) struct OutageWatch {
     /// When the last round began, if there were leases after it.
@@ -30,7 +30,8 @@ impl Driver {
 
     /// Looks for the end of an outage. Must come before the timers of a round, which would end the leases.
     pub(super) fn notice_outage(&mut self, now: Instant) {
-        // Other members would replace a leader that pauses for so long, which gives all leases their full time, too.
+        // A leader that paused for this long would be replaced, which would also reset the leases' time to
+        // live.
         let limit = self.config.election_timeout;
         let OutageWatch { last_round, leader } = self.work.outages;
         let has_paused = last_round.is_some_and(|at| now.since(at) > limit);

@@ -1,7 +1,8 @@
 //! The quota, which is replicated state: a member's setting takes effect only through an entry of the log.
 //!
-//! Commands before the first such entry, which clusters of earlier formats have written, are applied under the *initial*
-//! quota. The directory records it, and a new member takes it over from the peer that sends it the log.
+//! Commands before the first such entry, which clusters of earlier formats have written, are applied under
+//! the *initial* quota. The directory records it, and a new member takes it over from the peer that sends it
+//! the log.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use coterie_core::store::LOGGED_QUOTA_FROM;
 use super::Driver;
 use crate::node::log::LogLevel;
 
-/// What a member knows of the quota.
+/// A member's view of the quota.
 #[derive(Default)]
 pub(super) struct QuotaState {
     /// The quota of the store, in bytes.
@@ -65,7 +66,7 @@ impl Driver {
                 self.log(LogLevel::Info, format!("the quota is {present} bytes"));
             }
         }
-        // Entries of earlier terms may bring quotas that are long gone.
+        // Entries of earlier terms may bring outdated quotas.
         let is_current = term > 0 && term == self.replica().raft().term();
         if wanted != present && is_current && !self.work.quota.has_warned && !self.awaits_quota() {
             self.work.quota.has_warned = true;
@@ -77,8 +78,8 @@ impl Driver {
         }
     }
 
-    /// Returns whether this member may be about to set another quota. Commands wait for that, so that the first ones
-    /// after a restart do not meet the old quota.
+    /// Returns whether this member may be about to set another quota. Commands wait for that, so that the
+    /// first ones after a restart are not checked against the old quota.
     #[inline]
     pub(super) fn awaits_quota(&self) -> bool {
         let raft = self.replica().raft();

@@ -1,9 +1,10 @@
 //! Shares the member's time and memory among the queries and watches of its clients.
 //!
-//! A query that may be answered, and a watch that has events, first wait in a lane of their connection. The lanes take
-//! turns for a slice of time after each batch of inputs, and a lane is passed over while its client has many bytes to
-//! read. So an answer is built only when it can be sent, and what waits costs a few bytes. A later answer is as good as
-//! an earlier one: the store only moves forward while the caller waits.
+//! A query that may be answered, and a watch that has events, first wait in a lane of their connection. The
+//! lanes take turns for a slice of time after each batch of inputs, and a lane is skipped while its client
+//! has a large backlog of replies. So an answer is built only when it can be sent, and a waiting read costs
+//! only a few bytes. A later answer is as good as an earlier one: the store only moves forward while the
+//! caller waits.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,23 +24,25 @@ use crate::node::clock;
 use crate::node::inbox::RequestSource;
 use crate::rpc::Priority;
 
-/// The least time for reads after a batch of inputs. They get as much as the batch has taken, so that writes cannot
-/// starve them.
+/// The least time for reads after a batch of inputs. They get as much as the batch has taken, so that writes
+/// cannot starve them.
 const SLICE_MIN: Duration = Duration::from_millis(2);
-/// No query is answered while this many bytes wait for its client. Watches pause at half of it, so that they leave room
-/// for the client's other calls.
+/// No query is answered while this many bytes wait for its client. Watches pause at half of it, so that they
+/// leave room for the client's other calls.
 const BACKLOG_MAX: usize = 8 << 20;
-/// How often lanes without room are looked at. Nothing signals that queued bytes have left.
+/// How often blocked lanes are checked. There is no signal when queued bytes have been sent.
 const ROOM_EVERY: Duration = Duration::from_millis(1);
-/// Answers are handed to their connections, which count them, after this many bytes.
+/// After this many bytes, answers are handed to their connections, so that they count towards the backlog.
 const PASS_BYTES: usize = 256 << 10;
 /// The size of the pieces in which the events of a large revision are sent.
 const PIECE_BYTES: usize = 4 << 20;
 /// How often watches without events learn the present revision.
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
-/// They learn it in steps, because a thousand clients that wake up together delay everything else on their machine.
+/// The interval between groups of progress notifications. They are staggered, because a thousand clients that
+/// wake up together delay everything else on their machine.
 const PROGRESS_STEP: Duration = Duration::from_millis(50);
-/// The greatest number of steps, all of which fit into [`PROGRESS_EVERY`], and the least number of watches in one.
+/// The greatest number of steps, all of which fit into [`PROGRESS_EVERY`], and the least number of watches in
+/// one.
 const PROGRESS_STEPS_MAX: usize = 80;
 const PROGRESS_WATCHES_MIN: usize = 128;
 
@@ -69,7 +72,7 @@ enum ReadJob {
     Query(Bytes),
     /// Answer a watch if it has events.
     Events,
-    /// Answer a watch if it has none.
+    /// Report the current revision to a watch that has no events.
     Progress,
     /// Send the next piece of an answer.
     Pieces(Box<UnsentEvents>),
@@ -130,7 +133,8 @@ impl Driver {
         }
     }
 
-    /// Lets the watches without events advance, if that is due. After a reconnection they then have little to catch up on.
+    /// Lets the watches without events advance, if that is due. After a reconnection they then have little to
+    /// catch up on.
     pub(super) fn advance_watches(&mut self, now: Instant) {
         if self.work.reads.lagging.is_empty() && self.work.reads.progress_at <= now {
             self.work.reads.progress_at = now + PROGRESS_EVERY;
@@ -141,7 +145,7 @@ impl Driver {
             && let Some(mut step) = reads.lagging.pop()
         {
             reads.step_at = now + PROGRESS_STEP;
-            // A lane that is still there may have the jobs of the last time, and must not grow without bound.
+            // An existing lane may still have the previous progress jobs, and must not grow without bound.
             step.retain(|(lane, _)| !reads.lanes.contains_key(lane));
             for (_, token) in step {
                 self.queue_read(token, ReadJob::Progress);
@@ -149,7 +153,8 @@ impl Driver {
         }
     }
 
-    /// Returns the watches that are behind the present revision. Those of a connection stay together, and share a frame.
+    /// Returns the watches that are behind the present revision. Those of a connection stay together, and
+    /// share a frame.
     fn lagging_in_steps(&self) -> Vec<Vec<(LaneKey, RequestToken)>> {
         let with_lane = |token| match self.source_of(token)? {
             RequestSource::Watcher(connection, ..) => Some(((Arc::as_ptr(connection).addr(), true), token)),
@@ -169,8 +174,8 @@ impl Driver {
         }
     }
 
-    /// Gives the lanes turns until `until`, or until the answers should go to their connections. Returns whether any
-    /// lane has had one.
+    /// Gives the lanes turns until `until`, or until the answers should go to their connections. Returns
+    /// whether any lane was served.
     pub(super) fn serve_reads(&mut self, until: Instant) -> bool {
         let (mut bytes, mut passed_over, mut has_served) = (0, 0, false);
         while passed_over < self.work.reads.turns.len()
@@ -199,7 +204,7 @@ impl Driver {
         has_served
     }
 
-    /// Returns who waits for the answer to a query, if anybody still does.
+    /// Returns the source of a query, if it is still pending.
     fn source_of(&self, token: RequestToken) -> Option<&RequestSource> {
         self.work.requests.get(self.replica().request_of(token)?).map(|(source, ..)| source)
     }
@@ -216,7 +221,7 @@ impl Driver {
         lane.jobs.push_back((token, job));
     }
 
-    /// Does a job. Returns the size of its answer.
+    /// Runs a job. Returns the size of its answer.
     fn run_read(&mut self, lane: LaneKey, token: RequestToken, job: ReadJob) -> usize {
         let Some(source) = self.source_of(token) else { return 0 };
         let takes_pieces =

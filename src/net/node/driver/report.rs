@@ -1,4 +1,4 @@
-//! What a member tells `coterie doctor`, `coterie logs` and the metrics about itself.
+//! A member's report on itself, for `coterie doctor`, `coterie logs` and the metrics.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::os::unix::ffi::OsStrExt as _;
@@ -19,7 +19,7 @@ use crate::node::latency::{BUCKET_BOUNDS, LatencyHistogram};
 use crate::node::open_files::soft_limit;
 use crate::node::requests::RequestKind;
 
-/// What a member has observed of its disk, its peers and its requests.
+/// A member's measurements of its disk, its peers and its requests.
 #[derive(Default)]
 pub(super) struct Observations {
     pub(super) started: Instant,
@@ -33,9 +33,9 @@ pub(super) struct Observations {
     writes: LatencyHistogram,
 }
 
-/// The number of syncs in a row that must be slow: any disk is slow once in a while.
+/// The number of consecutive slow syncs that indicate a slow disk. Any disk is slow once in a while.
 const SYNCS_KEPT: usize = 3;
-/// The time after which syncs say nothing about the disk any more.
+/// The age after which a sync's duration is ignored.
 const SYNCS_COUNT_FOR: Duration = Duration::from_secs(600);
 
 impl Observations {
@@ -71,8 +71,8 @@ impl Observations {
 }
 
 impl Driver {
-    /// Returns an object of JSON. It has the records of the log from number `first` on, unless the caller may not read them:
-    /// they name keys and users.
+    /// Returns the report as a JSON object. It has the records of the log from number `first` on, unless the
+    /// caller may not read them: they name keys and users.
     pub(super) fn report(&self, caller: &Caller, first: u64) -> String {
         let (now, seen, config) = (clock::now(), &self.work.observations, &self.config);
         let age = |then: Instant| now.since(then).as_secs_f64();
@@ -132,8 +132,8 @@ impl Driver {
     }
 }
 
-/// Returns the text of a report. A `Value` cannot hold its directory: bytes that are no UTF-8 become lone surrogates,
-/// from which Python restores the path.
+/// Returns the text of a report. A `Value` cannot hold its directory: bytes that are not valid UTF-8 become
+/// lone surrogates, from which Python restores the path.
 fn with_directory(fields: &Value, directory: &Path) -> String {
     #[derive(Serialize)]
     struct Report<'a> {
@@ -163,7 +163,7 @@ fn resident_bytes() -> Option<u64> {
 fn open_files() -> Option<u64> {
     match std::fs::read_dir("/dev/fd") {
         Ok(open) => Some(open.count() as u64),
-        // Counting them takes one more.
+        // Counting needs a descriptor itself, so `EMFILE` means that the limit is reached.
         Err(error) => (Errno::from_io_error(&error) == Some(Errno::MFILE)).then(soft_limit),
     }
 }

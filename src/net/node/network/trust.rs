@@ -1,4 +1,4 @@
-//! Who the other end of a connection is, and when an open connection must end because that has changed.
+//! Identifies the other end of a connection, and ends open connections when it is no longer trusted.
 //!
 //! The watches and pending requests of a connection carry its caller. Making the client reconnect is simpler
 //! than updating each of them.
@@ -17,7 +17,7 @@ use super::{AgreedConnection, MemberNetwork};
 use crate::node::log::LogLevel;
 use crate::rpc::{CertificateOwner, ConnectionParty, KnownMember, PresentedCertificate, Secret, Tls};
 
-/// What a member knows about the certificates of members, and about the roles.
+/// A member's view of the members' certificates and of the roles.
 #[derive(Default)]
 pub(super) struct MemberTrust {
     /// Whether roles are on, as far as this member has applied its log.
@@ -73,12 +73,12 @@ impl MemberNetwork {
         self.trust.changed.notify_waiters();
     }
 
-    /// Returns whether a peer was a member, and is none any more.
+    /// Returns whether a peer is a former member.
     pub(in crate::node) fn is_removed(&self, id: NodeId) -> bool {
         self.trust.removed.borrow().contains(&id) && !self.members.borrow().contains(id)
     }
 
-    /// Returns whether a certificate is one that members have; true without TLS. A member's certificate need not
+    /// Returns whether a certificate belongs to a member; true without TLS. A member's certificate need not
     /// have the member's name, and members may share one.
     pub(in crate::node) fn is_of_a_member(&self, certificate: Option<&PresentedCertificate>) -> bool {
         let (dialled, address_book) = (self.trust.dialled.borrow(), self.address_book.borrow());
@@ -97,7 +97,8 @@ impl MemberNetwork {
         let may_have_roles = self.has_roles() || !(self.knows_roles() || self.members.borrow().is_empty());
         let Some(certificate) = certificate.filter(|_| may_have_roles) else { return true };
         let dialled = self.trust.dialled.borrow();
-        // The leader may have been added while this member was away, which then knows it only from the other members.
+        // The leader may have been added while this member was away, which then knows it only from the other
+        // members.
         let has_it = |known: &KnownMember| match (dialled.get(&known.id), &certificate.owner) {
             (Some(owner), _) if *owner == certificate.owner => true,
             (_, CertificateOwner::Named(name)) => *name == known.name,
@@ -112,13 +113,14 @@ impl MemberNetwork {
             || (!self.knows_roles() && self.given.contains_key(certificate.name()))
     }
 
-    /// Returns who a client is.
+    /// Returns a client's identity.
     pub(super) fn identify(&self, connection: &AgreedConnection) -> Caller {
         let (certificate, hello) = (connection.certificate.as_ref(), &connection.agreement.hello);
         let is_of_a_member = self.is_of_a_member(certificate);
         let name = certificate.map_or("", PresentedCertificate::name);
         match hello.user().filter(|_| self.secret.is_some() || connection.is_secret_tls) {
-            // A client's own certificate comes first: with the cluster's secret, it could make any named one.
+            // A client's own certificate takes precedence: with the cluster's secret, the client could derive
+            // any user's named secret.
             Some(user) if is_of_a_member || name.is_empty() => {
                 Caller { name: user.to_owned(), is_trusted: false }
             }
@@ -126,7 +128,7 @@ impl MemberNetwork {
         }
     }
 
-    /// Waits until a client's connection must end. It gets the rights that it has now when it connects again.
+    /// Waits until a client's connection must end. The client gets its current rights when it reconnects.
     pub(super) async fn dismissal_of_client(
         &self,
         certificate: Option<&PresentedCertificate>,
@@ -158,7 +160,7 @@ impl MemberNetwork {
         }
     }
 
-    /// Waits until a certificate is revoked, or `has_lost_trust`. Waits forever without TLS.
+    /// Waits until a certificate is revoked, or `has_lost_trust` returns true. Waits forever without TLS.
     pub(super) async fn dismissal(
         &self,
         certificate: Option<&PresentedCertificate>,
@@ -167,7 +169,8 @@ impl MemberNetwork {
         let Some((certificate, tls)) = certificate.zip(self.tls.as_ref()) else {
             return std::future::pending().await;
         };
-        // The first files have no later list than the handshake had. Others may have come during the handshake.
+        // The handshake has checked the revocation list of generation 0. A later one may have been loaded
+        // since.
         let mut checked = 0;
         let why = loop {
             let generation = tls.generation();
@@ -204,17 +207,17 @@ impl MemberNetwork {
         self.secret_trouble();
     }
 
-    /// Reads the file of the secret again. Returns why it cannot be used.
+    /// Reads the file of the secret again. Returns the error if it cannot be used.
     pub(in crate::node) fn secret_trouble(&self) -> Option<String> {
         let reload = |secret: &Secret| secret.reload(ConnectionParty::Peer).err();
-        // Without certificates, both are the same secret if there are two.
+        // Without certificates, `secret` and `secret_tls` hold the same secret if both are set.
         let next = self.secret_tls.as_ref().filter(|_| self.tls.is_some() || self.secret.is_none());
         let error = self.secret.as_ref().and_then(reload).or(next.and_then(|it| reload(&it.secret)))?;
         self.log.once(LogLevel::Warning, format!("keeps its earlier secret: {error}"));
         Some(error.to_string())
     }
 
-    /// Loads the files of the certificates if they have changed. Returns why they cannot be used.
+    /// Loads the files of the certificates if they have changed. Returns the error if they cannot be used.
     pub(in crate::node) fn certificate_trouble(&self) -> Option<String> {
         let tls = self.tls.as_ref()?;
         let reloaded = tls.reload();
